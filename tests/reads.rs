@@ -205,3 +205,30 @@ fn f62_a_node_that_was_restarted_is_asked_again_over_a_new_connection() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn f98_a_long_read_outlasts_several_restarts_of_its_only_node() {
+    const SERIES: usize = 1_500;
+    simulated(async {
+        let mut plan = Plan::of(3);
+        plan.client =
+            ClientConfig { query_bytes: 1, read_ahead_bytes: 1, ..ClientConfig::default() };
+        let mut cluster = Cluster::simulated_with(plan, 798).await;
+        let client = cluster.client().await;
+        fill(&client, 1, SERIES as i64).await;
+        let node = NodeId(2);
+        let mut rows = client.query(Query { node: Some(node), ..Query::all("db") }).await.unwrap();
+        let mut count = 0;
+        while let Some(series) = rows.next().await {
+            series.unwrap();
+            count += 1;
+            // Several pages apart.
+            if count % 400 == 0 {
+                cluster.crash(node, Keep::Synced);
+                cluster.restart(node).await;
+            }
+        }
+        assert_eq!(count, SERIES);
+        cluster.finish().await;
+    });
+}

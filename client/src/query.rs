@@ -221,6 +221,7 @@ impl Reader for ShardReader {
             }
             match self.advance().await {
                 Ok(series) => {
+                    self.again.progressed();
                     if series.is_none() {
                         self.missed.tell(&self.core, self.shard, self.request.meta_index);
                     }

@@ -51,7 +51,7 @@ pub(crate) struct GivenUp {
 }
 
 /// Owners that may answer on another connection, since a node that was restarted knows nothing of the last one. When nobody
-/// else is left, each of them is asked once more.
+/// else is left, each of them is asked once more for the same series.
 #[derive(Default)]
 pub(crate) struct Again {
     /// And until when each is waited for.
@@ -68,6 +68,11 @@ impl Again {
         {
             self.lost.push((node, Instant::now() + core.config.connect_timeout));
         }
+    }
+
+    /// A series has come. A long read may lose the same owner again later.
+    pub(crate) fn progressed(&mut self) {
+        self.lost.drain(..std::mem::take(&mut self.asked));
     }
 
     /// The next of them that has a connection.

@@ -6,15 +6,21 @@
 //! what has failed, behind everything before it; nobody reads ahead for a reader that has gone. Used by
 //! [`crate::query`] for rows and by [`crate::aggregate`] for windows.
 
-use std::{cmp::Reverse, collections::BinaryHeap, sync::Arc};
+use std::{cmp::Reverse, collections::BinaryHeap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, mpsc},
+    task::yield_now,
+    time::Instant,
+};
 
 use crate::{core::Core, error::Error};
 
 /// Series that may wait for their reader, if `read_ahead_bytes` has room for them.
 const READ_AHEAD: usize = 16;
+/// How long a reader may keep its thread before the runtime gets to look at its sockets and timers.
+const TURN: Duration = Duration::from_millis(2);
 
 /// One shard, series by series.
 pub(crate) trait Reader: Send + 'static {
@@ -52,9 +58,15 @@ pub(crate) struct Items<T> {
     receiver: mpsc::Receiver<Item<T>>,
     /// The end, or an error, was seen.
     ended: bool,
+    /// When the reader last gave its thread up.
+    yielded: Instant,
 }
 
 impl<T> Items<T> {
+    fn new(receiver: mpsc::Receiver<Item<T>>) -> Self {
+        Self { receiver, ended: false, yielded: Instant::now() }
+    }
+
     /// Ends the reading.
     pub(crate) fn close(&mut self) {
         self.receiver.close();
@@ -64,6 +76,12 @@ impl<T> Items<T> {
     pub(crate) async fn next(&mut self) -> Option<Result<(Bytes, T), Error>> {
         if self.ended {
             return None;
+        }
+        // While pages are in memory, the reader and the merge wake each other, so the runtime is never idle. It then looks at
+        // its sockets once in thousands of series, and a reader that computes would make all connections time out.
+        if self.yielded.elapsed() >= TURN {
+            yield_now().await;
+            self.yielded = Instant::now();
         }
         match self.receiver.recv().await {
             Some(Ok(Some((key, item, _)))) => Some(Ok((key, item))),
@@ -121,7 +139,7 @@ pub(crate) fn merged<R: Reader>(
             } => {}
         }
     });
-    Items { receiver, ended: false }
+    Items::new(receiver)
 }
 
 /// Which shards will run out of what has come, and behind which series: the first first.
@@ -322,9 +340,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn f97_a_reader_that_computes_leaves_time_for_the_sockets() {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let address = socket.local_addr().unwrap();
+        let heard = tokio::spawn(async move { socket.recv(&mut [0]).await });
+        let (sender, receiver) = mpsc::channel(64);
+        while sender.try_send(Ok(Some((Bytes::new(), (), None)))).is_ok() {}
+        drop(sender);
+        std::net::UdpSocket::bind("127.0.0.1:0").unwrap().send_to(&[1], address).unwrap();
+        let mut stream = Items::new(receiver);
+        while let Some(Ok(_)) = stream.next().await {
+            std::thread::sleep(TURN);
+        }
+        assert!(heard.is_finished(), "a packet has waited for all 64 series");
+    }
+
+    #[tokio::test]
     async fn a_stream_that_breaks_off_does_not_pass_as_whole() {
         let (sender, receiver) = mpsc::channel(4);
-        let mut stream = Items { receiver, ended: false };
+        let mut stream = Items::new(receiver);
         let series = (Bytes::from_static(b"m"), Rows::default(), None);
         sender.send(Ok(Some(series))).await.unwrap();
         drop(sender);
@@ -333,7 +367,7 @@ mod tests {
         assert!(stream.next().await.is_none());
 
         let (sender, receiver) = mpsc::channel(4);
-        let mut stream: Items<Rows> = Items { receiver, ended: false };
+        let mut stream: Items<Rows> = Items::new(receiver);
         sender.send(Ok(None)).await.unwrap();
         assert!(stream.next().await.is_none(), "this one is whole");
         assert!(stream.next().await.is_none());

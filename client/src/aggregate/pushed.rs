@@ -115,6 +115,7 @@ impl Reader for ShardWindows {
             };
             match round(owner).await {
                 Ok(round) => {
+                    self.again.progressed();
                     if let Some((key, _)) = &round {
                         self.last_key = Some(key.clone());
                     }
