@@ -109,6 +109,22 @@ fn a_series_beyond_the_limit_costs_no_known_one_its_points() {
     });
 }
 
+#[test]
+fn f102_many_series_beyond_the_limit_cost_no_known_one_its_points() {
+    const NEW: usize = 120;
+    real(async {
+        let cluster = start("[shard]\nmax_series_per_database = 4\nfold_age_ms = 50\n").await;
+        let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
+        let mut stored = fill(gateway.addr()).await;
+        let known = stored.len();
+        let pair = |n| [point(n % known, 10_000 + n), point(known + n, 10_000)];
+        let lines: Vec<String> = (0..NEW).flat_map(pair).collect();
+        stored.extend(lines.iter().step_by(2).cloned());
+        check_refusal(&write(gateway.addr(), &lines).await, SERIES, NEW);
+        check_stored(&cluster, &stored).await;
+    });
+}
+
 fn at(time: i64) -> String {
     format!("cpu n=1i {time}")
 }

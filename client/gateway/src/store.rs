@@ -26,8 +26,9 @@ pub(crate) use reasons::{Rejected, quoted};
 const WRITER_BYTES: usize = 16 << 20;
 /// Batches that take more memory are not shared, however few points they have: others would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
-/// How often the rows of one request are divided: enough to find several bad ones among thousands.
-const DIVISIONS: usize = 64;
+/// How often the rows of a batch are still divided when half of the time of its request is over. Dividing until the deadline
+/// would end in 503, and the sender would come back with the same rows for ever.
+const LATE_DIVISIONS: usize = 64;
 /// What clients of InfluxDB call the policy that a database begins with.
 const FIRST_POLICY: &str = "autogen";
 
@@ -111,7 +112,7 @@ impl Store {
         deadline: Instant,
     ) -> Result<Rejected, Refusal> {
         let (mut rejected, mut left) = (Rejected::default(), vec![Cow::Borrowed(batch)]);
-        let mut divisions = DIVISIONS;
+        let mut divisions = LATE_DIVISIONS;
         while let Some(batch) = left.pop() {
             let Err(error) = self.attempt(to, &batch, deadline, &mut rejected).await else {
                 continue;
@@ -120,7 +121,7 @@ impl Store {
             for failed in &error.failed {
                 let is_alone = failed.rows.len() < 2 || failed.shard.is_none();
                 if costs_neighbours(failed.code) && !is_alone && divisions > 0 {
-                    divisions -= 1;
+                    divisions -= usize::from(Instant::now() + self.config.timeout() / 2 > deadline);
                     // The earlier half goes first, so that the later of two equal rows wins.
                     let halves = failed.rows.chunks(failed.rows.len().div_ceil(2)).rev();
                     left.extend(halves.map(|rows| Cow::Owned(pick(&batch, rows))));

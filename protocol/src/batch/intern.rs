@@ -20,10 +20,18 @@ impl Interner {
     }
 
     /// The string with this id, which came from this interner.
+    #[inline]
     pub(crate) fn get(&self, id: u32) -> &[u8] {
         let id = id as usize;
         let start = if id == 0 { 0 } else { self.ends[id - 1] };
         &self.bytes[start..self.ends[id]]
+    }
+
+    /// The string with this id, if there are so many.
+    #[must_use]
+    #[inline]
+    pub fn string(&self, id: u32) -> Option<&[u8]> {
+        ((id as usize) < self.len()).then(|| self.get(id))
     }
 
     /// The id of a string, if it is there.

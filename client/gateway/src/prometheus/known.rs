@@ -33,11 +33,25 @@ pub(super) struct Known {
     most: usize,
     labels: Interner,
     places: Vec<Place>,
+    /// The series that was learnt behind the one that was found last.
+    next: u32,
 }
 
 impl Known {
-    pub(super) fn find(&self, labels: &[u8]) -> Option<Place> {
-        self.places.get(self.labels.find(labels)? as usize).copied()
+    pub(super) fn find(&mut self, labels: &[u8]) -> Option<Place> {
+        self.next = self.labels.find(labels)?;
+        self.take_expected()
+    }
+
+    /// The labels that probably come next: each scrape of a target has its series in the same order.
+    pub(super) fn expected(&self) -> Option<&[u8]> {
+        self.labels.string(self.next)
+    }
+
+    /// The place of the series that was expected, which has come.
+    pub(super) fn take_expected(&mut self) -> Option<Place> {
+        self.next += 1;
+        self.places.get(self.next as usize - 1).copied()
     }
 
     pub(super) fn learn(&mut self, labels: &[u8], place: Place) {

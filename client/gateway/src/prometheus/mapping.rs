@@ -2,7 +2,7 @@
 //! `__name__` too, and the field is `value`.
 //!
 //! Invariant: every sample of a request is in a batch, left out because it has no number (NaN, staleness markers,
-//! infinities), or refused with a reason.
+//! infinities), or refused with a reason. The labels of a series are read once at most, however many samples it has.
 
 use quorate_client::{Batch, FieldType};
 use quorate_protocol::point::{PointError, check_key_len};
@@ -24,9 +24,10 @@ const NS_PER_MS: i64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Mapping<'a> {
     message: Message<'a>,
-    /// The series that is being read, as the wire has it.
-    series: &'a [u8],
-    /// Its labels, unless its place was known.
+    /// The labels of the series that is being read, as the wire has them, if it can be found again by them.
+    spelling: Option<&'a [u8]>,
+    /// The same while they are not in `labels`: a series whose place is known seldom needs them.
+    unread: Option<&'a [u8]>,
     labels: Labels<'a>,
     samples: Samples<'a>,
     /// None until its first sample with a number.
@@ -44,7 +45,8 @@ impl<'a> Mapping<'a> {
     pub(super) fn new(message: Message<'a>, learnt: Learnt) -> Self {
         Self {
             message,
-            series: &[],
+            spelling: None,
+            unread: None,
             labels: Labels::default(),
             samples: Samples::default(),
             place: None,
@@ -62,12 +64,18 @@ impl<'a> Mapping<'a> {
 
     /// Begins with a series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        (self.series, self.place) = (message, None);
-        if let Some((labels, samples)) = self.message.split(message)
-            && let Some(place) = self.known.find(labels)
+        let expected = self.known.expected().filter(|labels| message.starts_with(labels));
+        let expected = expected.map(<[u8]>::len);
+        let split = self.message.split(message, expected.unwrap_or(0));
+        (self.spelling, self.unread, self.place) = (split.map(|(labels, _)| labels), None, None);
+        if let Some((labels, samples)) = split
+            && let Some(place) = match expected == Some(labels.len()) {
+                true => self.known.take_expected(),
+                false => self.known.find(labels),
+            }
         {
             self.intake.spend(intake::SERIES + labels.len());
-            (self.samples, self.place) = (samples, Some(place));
+            (self.samples, self.unread, self.place) = (samples, Some(labels), Some(place));
             return Ok(());
         }
         let series = self.message.read_series(message, &mut self.labels)?;
@@ -89,8 +97,8 @@ impl<'a> Mapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
-        let Self { message, series, labels, samples, place, known, intake, .. } = self;
-        let (mut seen, mut left_out) = (0, 0);
+        let Self { spelling, labels, samples, place, known, intake, .. } = self;
+        let (mut seen, mut left_out, mut refused, mut reason) = (0, 0, 0, None);
         let has_number = |sample: &Result<Sample, Malformed>| {
             let has = sample.is_err() || sample.is_ok_and(|sample| sample.value.is_finite());
             seen += 1;
@@ -101,34 +109,38 @@ impl<'a> Mapping<'a> {
         // Nothing is made for a series that only has a staleness marker.
         if numbers.peek().is_some() {
             let found = place.map_or_else(|| find(&mut intake.batch, labels), Ok);
-            if let (None, Ok(found)) = (&place, &found)
-                && let Some((labels, _)) = message.split(series)
-            {
-                known.learn(labels, *found);
+            if let (None, Ok(found), Some(spelling)) = (&place, &found, spelling) {
+                known.learn(spelling, *found);
             }
             *place = found.as_ref().ok().copied();
             for sample in numbers {
                 let sample = sample?;
-                let added = match &found {
-                    Ok(place) => add(&mut intake.batch, *place, sample),
-                    Err(reason) => Err(reason.clone()),
+                match found.as_ref().map(|place| add(&mut intake.batch, *place, sample)) {
+                    Ok(Ok(())) => continue,
+                    Ok(Err(why)) => reason.get_or_insert(why),
+                    Err(why) => reason.get_or_insert_with(|| why.clone()),
                 };
-                if let Err(reason) = added {
-                    message.read_series(series, labels)?;
-                    intake.rejected.refuse(1, || format!("{}: {reason}", labels.text()));
-                }
+                refused += 1;
             }
         }
         intake.count(seen);
         intake.left_out += left_out;
+        if let Some(reason) = reason {
+            self.read_labels()?;
+            self.intake.rejected.refuse(refused, || format!("{}: {reason}", self.labels.text()));
+        }
         Ok(())
+    }
+
+    fn read_labels(&mut self) -> Result<(), Malformed> {
+        let Some(spelling) = self.unread.take() else { return Ok(()) };
+        self.message.read_series(spelling, &mut self.labels).map(drop)
     }
 
     /// The batch as it is. The series that is being read goes on in another one, perhaps.
     fn lend(&mut self) -> Result<Batch, Malformed> {
-        if self.place.take().is_some() {
-            self.message.read_series(self.series, &mut self.labels)?;
-        }
+        self.place = None;
+        self.read_labels()?;
         self.lent = std::mem::take(&mut self.known);
         Ok(self.intake.take())
     }

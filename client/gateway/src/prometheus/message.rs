@@ -73,12 +73,13 @@ impl<'a> Message<'a> {
     }
 
     /// The labels of a series as the wire has them, and its samples. None if those bytes mean something else in another
-    /// request, or if there is anything beside them.
-    pub(super) fn split(&self, series: &'a [u8]) -> Option<(&'a [u8], Samples<'a>)> {
+    /// request, or if there is anything beside them. Its first `known` bytes are labels, and are not looked at.
+    #[inline]
+    pub(super) fn split(&self, series: &'a [u8], known: usize) -> Option<(&'a [u8], Samples<'a>)> {
         if self.version != Version::V1 {
             return None;
         }
-        let mut fields = Fields::of(series);
+        let mut fields = Fields::of(series.get(known..)?);
         let samples = loop {
             let here = fields;
             match fields.next()?.ok()? {

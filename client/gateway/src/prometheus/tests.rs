@@ -347,6 +347,21 @@ fn answers_say_what_is_stored() {
     assert_eq!(answer(&mapping, Version::V1).status().as_u16(), 400);
 }
 
+/// If each refused sample read its series again, this would take hours.
+#[test]
+fn f99_a_long_series_of_refused_samples_is_read_once() {
+    const MANY: usize = 400_000;
+    let (done, outcome) = std::sync::mpsc::channel();
+    std::thread::spawn(move || {
+        let timeseries = vec![series(&[("__name__", "up")], &vec![(1.0, i64::MAX); MANY])];
+        let request = Request1 { timeseries, metadata: Vec::new() };
+        let _ = done.send(map(Version::V1, &request.encode_to_vec()).unwrap());
+    });
+    let outcome = outcome.recv_timeout(std::time::Duration::from_secs(60)).expect("it hangs");
+    assert_eq!((outcome.refused, outcome.lines.len()), (MANY, 0));
+    assert_eq!(outcome.reasons.matches("up: ").count(), 1, "{}", outcome.reasons);
+}
+
 /// What must become of a series, said another way: point by point.
 fn model(series: &Series1) -> Option<Vec<String>> {
     let labels: Vec<_> = series.labels.iter().filter(|label| !label.value.is_empty()).collect();
@@ -393,6 +408,25 @@ proptest! {
         prop_assert_eq!(outcome.lines.len() + outcome.left_out + outcome.refused, sent);
         prop_assert_eq!(outcome.refused == 0, outcome.reasons.is_empty());
         prop_assert_eq!(outcome.lines, expected);
+    }
+
+    /// The labels of one series may be the beginning of those of another.
+    #[test]
+    fn series_that_are_expected_or_not_become_the_same(
+        requests in prop::collection::vec(prop::collection::vec((0..5_usize, any::<bool>()), 0..9), 1..4),
+    ) {
+        let labels = [("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
+        let mut learnt = KnownSeries::new(1 << 24).take(usize::MAX);
+        for request in requests {
+            let one = |(time, (count, is_late))| {
+                series(&labels[..count], &[(1.0, if is_late { i64::MAX } else { time })])
+            };
+            let timeseries = (0..).zip(request).map(one).collect();
+            let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
+            let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
+            prop_assert_eq!(read(&mut mapping), map(Version::V1, &body));
+            learnt = mapping.into_learnt();
+        }
     }
 
     /// A damaged body is an error or another request, and nothing else.

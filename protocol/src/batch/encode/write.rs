@@ -46,12 +46,15 @@ fn tags(out: &mut Vec<u8>, measurement: &MeasurementBuilder, plan: &Plan, indice
     tags.sort_by(|a, b| a.key.cmp(&b.key));
     put_varint(out, plan.series.len() as u64);
     put_varint(out, tags.len() as u64);
+    // Per value of the batch: its index in the part's dictionary, plus one.
+    let mut places: Vec<u32> = Vec::new();
+    let mut dictionary = Vec::with_capacity(plan.series.len());
     for tag in tags {
         indices.clear();
-        // Per value of the batch: its index in the part's dictionary, plus one.
-        let mut places = vec![0_u32; tag.values.len()];
-        let mut dictionary = Vec::new();
-        for &series in &plan.series {
+        dictionary.clear();
+        places.clear();
+        places.resize(tag.values.len(), 0);
+        indices.extend(plan.series.iter().map(|&series| {
             let index = tag.of(series).map_or(0, |value| {
                 let place = &mut places[value as usize];
                 if *place == 0 {
@@ -60,8 +63,8 @@ fn tags(out: &mut Vec<u8>, measurement: &MeasurementBuilder, plan: &Plan, indice
                 }
                 *place
             });
-            indices.push(i64::from(index));
-        }
+            i64::from(index)
+        }));
         put_bytes(out, &tag.key);
         put_varint(out, dictionary.len() as u64);
         dictionary.iter().for_each(|value| put_bytes(out, tag.values.get(*value)));
