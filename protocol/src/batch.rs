@@ -25,7 +25,8 @@ mod store;
 pub use builder::Batch;
 pub use column::Column;
 pub use decode::{
-    DecodedBatch, DecodedMeasurement, DecodedSeries, EncodedBatch, Home, KnownSeries, PartError,
+    DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, Home, KnownSeries,
+    PartError,
 };
 pub use encode::{EncodeError, FieldIds, Selection, encode_part};
 pub use fill::{Cell, CellSlice, Cells, FillError, Filler};

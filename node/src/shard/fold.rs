@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::id::Sequence;
+use quorate_protocol::{batch::DecodedKeys, id::Sequence};
 
 use super::{
     Inner,
@@ -61,6 +61,8 @@ fn take(
 ) -> Result<(Gathered, Sequence), ShardError> {
     let limit = work.store.config.fold_cells;
     let (mut taken, mut last) = (Gathered::default(), applied);
+    // A sixteenth of what the rows may take.
+    let mut keys = DecodedKeys::new(usize::try_from(limit).unwrap_or(usize::MAX));
     for entry in entries.iter().filter(|entry| entry.sequence > applied) {
         if taken.cells() >= limit || taken.bytes() >= limit.saturating_mul(16) {
             break;
@@ -69,7 +71,7 @@ fn take(
         work.step_aside();
         let part = entry.batch.header().part;
         let decoded = if part.shard == work.slot.id {
-            entry.batch.decode().map_err(|error| error.to_string())
+            entry.batch.decode_with(&mut keys).map_err(|error| error.to_string())
         } else {
             Err(format!("it is addressed to shard {}", part.shard))
         };

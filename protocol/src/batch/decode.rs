@@ -14,10 +14,12 @@ use super::{BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader};
 use crate::rows::Rows;
 
 mod check;
+mod keys;
 mod known;
 mod measurement;
 
 pub use check::{Home, PartError};
+pub use keys::DecodedKeys;
 pub use known::KnownSeries;
 
 /// The bytes of one part, their checksum verified.
@@ -86,9 +88,17 @@ impl EncodedBatch {
     /// # Errors
     /// The part breaks a rule of the format.
     pub fn decode(&self) -> Result<DecodedBatch, DecodeError> {
+        self.decode_with(&mut DecodedKeys::default())
+    }
+
+    /// As [`Self::decode`], and faster if a part before this one had the same series.
+    ///
+    /// # Errors
+    /// The part breaks a rule of the format.
+    pub fn decode_with(&self, keys: &mut DecodedKeys) -> Result<DecodedBatch, DecodeError> {
         let mut measurements = Vec::new();
         self.walk(|block, budget| {
-            let (measurement, extent) = measurement::decode(&self.bytes, block, budget)?;
+            let (measurement, extent) = measurement::decode(&self.bytes, block, budget, keys)?;
             measurements.push(measurement);
             Ok::<_, DecodeError>(extent)
         })?;

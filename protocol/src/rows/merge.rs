@@ -4,20 +4,21 @@
 //! (version, canonical value)) and of nothing else, which makes merging associative, commutative
 //! and idempotent. Rows exist for the (time, version) pairs among the winners.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use super::Rows;
 use crate::{
     batch::{Column, Presence, Values},
     id::{FieldId, Version},
+    point::ValueRef,
     schema::FieldType,
 };
 
-/// Where a row of the result comes from.
+/// Where rows of the result come from.
 enum Source {
-    /// All of one row of one part.
-    Row { part: u32, row: u32 },
-    /// For each column of its own, from `cells[at..at + columns]`.
+    /// Whole rows of one part. Parts mostly overlap in a few rows only, so these are many.
+    Rows { part: u32, rows: Range<usize> },
+    /// One row, each column from a place of its own: `cells[at..at + columns]`.
     Cells { at: usize },
 }
 
@@ -139,17 +140,19 @@ impl Columns {
         let mut out = self.empty(times.len());
         for (at, column) in out.columns.iter_mut().enumerate() {
             for source in sources {
-                let cell = match *source {
-                    Source::Row { part, row } => Some((part, row)),
-                    Source::Cells { at: start } => cells[start + at],
+                let (part, rows) = match source {
+                    Source::Rows { part, rows } => (Some(*part), rows.clone()),
+                    Source::Cells { at: start } => match cells[start + at] {
+                        Some((part, row)) => (Some(part), row as usize..row as usize + 1),
+                        None => (None, 0..1),
+                    },
                 };
-                let from = cell.and_then(|(part, row)| {
-                    let from = self.index[part as usize][at]?;
-                    Some((&parts[part as usize].columns[from], row as usize))
+                let from = part.and_then(|part| {
+                    Some(&parts[part as usize].columns[self.index[part as usize][at]?])
                 });
                 match from {
-                    Some((from, row)) => column.extend(from, row..row + 1),
-                    None => column.push_absent(),
+                    Some(from) => column.extend(from, rows),
+                    None => rows.for_each(|_| column.push_absent()),
                 }
             }
         }
@@ -169,14 +172,23 @@ fn plan(parts: &[Rows], columns: &Columns) -> Plan {
             entries.push(Entry { time: *time, version: *version, part, row });
         }
     }
-    entries.sort_unstable();
+    // This sort finds the parts, which are sorted already.
+    entries.sort();
     let (mut times, mut versions) = (Vec::new(), Vec::new());
     let (mut sources, mut cells) = (Vec::new(), Vec::new());
     for group in entries.chunk_by(|a, b| a.time == b.time) {
-        if let [only] = group {
+        if let [only, others @ ..] = group
+            && others.iter().all(|other| is_twin(parts, columns, *only, *other))
+        {
             times.push(only.time);
             versions.push(only.version);
-            sources.push(Source::Row { part: only.part, row: only.row });
+            let row = only.row as usize;
+            match sources.last_mut() {
+                Some(Source::Rows { part, rows }) if (*part, rows.end) == (only.part, row) => {
+                    rows.end += 1
+                }
+                _ => sources.push(Source::Rows { part: only.part, rows: row..row + 1 }),
+            }
             continue;
         }
         let winners: Vec<Option<Entry>> =
@@ -195,15 +207,32 @@ fn plan(parts: &[Rows], columns: &Columns) -> Plan {
     (times, versions, sources, cells)
 }
 
+/// What a row has in a column of the result.
+#[inline]
+fn value<'a>(
+    parts: &'a [Rows],
+    columns: &Columns,
+    at: usize,
+    entry: Entry,
+) -> Option<ValueRef<'a>> {
+    let column = columns.index[entry.part as usize][at]?;
+    parts[entry.part as usize].columns[column].get(entry.row as usize)
+}
+
+/// Whether two rows of one time are the same, as when a write has also come by a hint or a repair.
+fn is_twin(parts: &[Rows], columns: &Columns, one: Entry, other: Entry) -> bool {
+    let is_same = |at| match (value(parts, columns, at, one), value(parts, columns, at, other)) {
+        (Some(one), Some(other)) => one.canonical_cmp(other).is_eq(),
+        (one, other) => one.is_none() && other.is_none(),
+    };
+    one.version == other.version && (0..columns.heads.len()).all(is_same)
+}
+
 /// The entry among rows of one time that wins a column.
 fn winner(parts: &[Rows], columns: &Columns, at: usize, group: &[Entry]) -> Option<Entry> {
-    let value = |entry: &Entry| {
-        let column = columns.index[entry.part as usize][at]?;
-        parts[entry.part as usize].columns[column].get(entry.row as usize)
-    };
-    let mut best: Option<(Entry, crate::point::ValueRef<'_>)> = None;
+    let mut best: Option<(Entry, ValueRef<'_>)> = None;
     for entry in group {
-        let Some(new) = value(entry) else { continue };
+        let Some(new) = value(parts, columns, at, *entry) else { continue };
         let better = best.is_none_or(|(old, old_value)| {
             entry.version.cmp(&old.version).then_with(|| new.canonical_cmp(old_value)).is_gt()
         });

@@ -47,8 +47,8 @@ impl Place {
 /// The name and the tags of a measurement's series, as they stand in a part.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Section<'a> {
-    bytes: &'a [u8],
-    sum: u32,
+    pub(super) bytes: &'a [u8],
+    pub(super) sum: u32,
 }
 
 impl<'a> Section<'a> {

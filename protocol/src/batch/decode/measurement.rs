@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{DecodedMeasurement, DecodedSeries};
+use super::{DecodedKeys, DecodedMeasurement, DecodedSeries};
 use crate::{
     batch::{
         Column, DecodeError, MAX_CELLS, MAX_KEY_BYTES,
@@ -54,10 +54,11 @@ pub(super) fn decode<'a>(
     part: &Bytes,
     block: &'a [u8],
     budget: &mut Budget,
+    known: &mut DecodedKeys,
 ) -> Result<(DecodedMeasurement, Extent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (escaped, series) = begin(&mut reader, budget)?;
-    let keys = keys(&mut reader, escaped, series, budget)?;
+    let keys = known.read((block, &mut reader), (escaped, series), budget)?;
     let Times { counts, times, range } = Times::decode(&mut reader, series, budget)?;
     let mut start = 0_u32;
     let mut out = Vec::with_capacity(series);

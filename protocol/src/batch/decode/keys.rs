@@ -1,0 +1,98 @@
+//! Remembers the series keys of parts that were decoded, for the next parts that list the same series.
+//!
+//! Invariant: a part decodes to the same with and without it, because only the very same bytes are recognised. With one row
+//! in each series, building and hashing keys is most of the work of decoding. Bounded in bytes.
+
+use std::collections::HashMap;
+
+use bytes::Bytes;
+
+use super::{
+    known::Section,
+    measurement::{self, Budget},
+};
+use crate::batch::{DecodeError, codec::Reader};
+
+/// Series keys with their hashes.
+type Keys = Vec<(Bytes, u64)>;
+
+/// The keys of parts that are decoded one after the other; see [`super::EncodedBatch::decode_with`].
+#[derive(Debug, Default)]
+pub struct DecodedKeys {
+    /// Bytes that may still be added.
+    room: usize,
+    /// The bytes of a section and its keys, by its checksum.
+    sections: HashMap<u32, (Box<[u8]>, Keys)>,
+}
+
+impl DecodedKeys {
+    /// Remembers about `room` bytes at most: what comes first.
+    #[must_use]
+    pub fn new(room: usize) -> Self {
+        Self { room, sections: HashMap::new() }
+    }
+
+    /// As [`measurement::keys`], where `reader` reads `block`.
+    pub(super) fn read<'a>(
+        &mut self,
+        (block, reader): (&'a [u8], &mut Reader<'a>),
+        (name, series): (&[u8], usize),
+        budget: &mut Budget,
+    ) -> Result<Keys, DecodeError> {
+        let is_used = self.room > 0 || !self.sections.is_empty();
+        let Some(section) = is_used.then(|| Section::find(block, reader, series)).flatten() else {
+            return measurement::keys(reader, name, series, budget);
+        };
+        let key_bytes = |keys: &Keys| keys.iter().map(|(key, _)| key.len()).sum::<usize>();
+        if let Some((bytes, keys)) = self.sections.get(&section.sum)
+            && **bytes == *section.bytes
+        {
+            measurement::tag_count(reader, series, budget)?;
+            budget.spend_keys(key_bytes(keys))?;
+            *reader = Reader::new(section.behind(block));
+            return Ok(keys.clone());
+        }
+        let keys = measurement::keys(reader, name, series, budget)?;
+        let bytes = section.bytes.len() + key_bytes(&keys) + size_of_val(&keys[..]);
+        if let Some(room) = self.room.checked_sub(bytes) {
+            self.room = room;
+            self.sections.insert(section.sum, (section.bytes.into(), keys.clone()));
+        }
+        Ok(keys)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        batch::{Batch, EncodedBatch, PartHeader, Selection, encode_part},
+        id::FieldId,
+        point::Point,
+    };
+
+    fn part(name: &str, first_host: i64, time: i64) -> EncodedBatch {
+        let mut batch = Batch::new();
+        for host in first_host..first_host + 20 {
+            let point = Point::builder(name).tag("host", format!("h{host}"));
+            batch.push(&point.field("v", host * time).at(time).unwrap());
+        }
+        let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
+        let bytes = encode_part(&batch, &PartHeader::default(), Selection::All, &id);
+        EncodedBatch::parse(bytes.unwrap()).unwrap()
+    }
+
+    #[test]
+    fn parts_decode_to_the_same_whatever_is_remembered() {
+        for (room, remembered) in [(0, 0), (1_500, 1), (1 << 20, 3)] {
+            let mut keys = DecodedKeys::new(room);
+            for time in 1..4 {
+                for part in [part("a", 0, time), part("b", 0, time), part("a", 1, time)] {
+                    let (with, without) = (part.decode_with(&mut keys), part.decode());
+                    assert_eq!(format!("{:?}", with.unwrap()), format!("{:?}", without.unwrap()));
+                }
+            }
+            assert_eq!(keys.sections.len(), remembered);
+        }
+    }
+}
