@@ -24,7 +24,7 @@ use quorate_protocol::{
 };
 use quorate_transport::{
     connection::{Dialer, Local},
-    env::Env,
+    env::{BoxFuture, Env},
     pool::Pool,
 };
 use tokio::time::{Instant, sleep};
@@ -110,6 +110,26 @@ impl Node {
     /// # Errors
     /// See [`StartError`]; each says what to do.
     pub async fn start(
+        config: NodeConfig,
+        credentials: Credentials,
+        world: NodeEnv,
+        mode: StartMode,
+    ) -> Result<Self, StartError> {
+        Self::starting(config, credentials, world, mode).await
+    }
+
+    /// The body of an `async fn` is compiled by each crate that awaits it, here with all of Raft. In a box it is compiled once.
+    #[inline(never)]
+    fn starting(
+        config: NodeConfig,
+        credentials: Credentials,
+        world: NodeEnv,
+        mode: StartMode,
+    ) -> BoxFuture<'static, Result<Self, StartError>> {
+        Box::pin(Self::start_parts(config, credentials, world, mode))
+    }
+
+    async fn start_parts(
         config: NodeConfig,
         credentials: Credentials,
         world: NodeEnv,
@@ -333,6 +353,16 @@ impl Node {
     /// Lets another node lead the metadata, stops answering, lets requests under way finish for a moment,
     /// and closes everything: a node can be started on the same files and at the same address at once.
     pub async fn shutdown(self) {
+        self.stopping().await;
+    }
+
+    /// In a box for the reason of [`Self::starting`].
+    #[inline(never)]
+    fn stopping(self) -> BoxFuture<'static, ()> {
+        Box::pin(self.stop_parts())
+    }
+
+    async fn stop_parts(self) {
         self.core.meta.hand_over().await;
         self.server.shutdown().await;
         contact::farewell(&self.core).await;

@@ -43,7 +43,7 @@ mod token;
 mod write;
 pub mod writers;
 
-use std::{future::Future, io::IsTerminal, process::ExitCode};
+use std::{future::Future, io::IsTerminal, pin::Pin, process::ExitCode};
 
 use clap::{Parser, Subcommand};
 use quorate_client::Env;
@@ -165,6 +165,12 @@ fn run(command: Command) -> Result<(), Fail> {
 }
 
 fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail> {
+    run_boxed(Box::pin(command))
+}
+
+/// Not generic: tokio compiles a future of a known type once for each kind of runtime.
+#[inline(never)]
+fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Fail::failed(format!("cannot start threads: {error}")))?;
