@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_client::{Client, Query, WriteOptions, connection::RequestError};
 use quorate_node::disk::Disk;
 use quorate_protocol::{
+    change::Change,
     code::Code,
     consistency::Level,
     hello::MINOR,
@@ -368,10 +369,20 @@ fn f74_two_voters_go_on_although_one_has_an_old_folder() {
         write_some(&client, 2, &ledger).await;
         create_database(&client, "later", 2).await;
         assert!(client.settle(PATIENCE).await);
+        // A leader that starts again goes on without an election. So the first node hands over.
+        for (votes, role) in [(false, RaftRole::Learner), (true, RaftRole::Follower)] {
+            client.change(Change::SetVoting { node: ONE, votes }).await.unwrap();
+            wait_for("its new role", PATIENCE, async || {
+                let now = client.node_status(ONE, PATIENCE).await.unwrap().role;
+                if now == role { Ok(()) } else { Err(format!("{now:?}")) }
+            })
+            .await;
+        }
         // Each hears how far the other's folder reaches.
         sleep(Duration::from_secs(1)).await;
-        cluster.stop(TWO).await;
+        assert_eq!(client.node_status(TWO, PATIENCE).await.unwrap().role, RaftRole::Leader);
         cluster.stop(ONE).await;
+        cluster.stop(TWO).await;
         cluster.put_back(TWO, &old).await;
         cluster.restart(ONE).await;
         cluster.restart(TWO).await;

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use metrics_exporter_prometheus::PrometheusBuilder;
 use quorate_client::{Client, Query, RepairRange, WriteOptions};
 use quorate_protocol::{
     change::{Change, Outcome},
@@ -20,7 +21,7 @@ use quorate_tests::harness::{
     load::{EPOCH, Writer, sample, write},
     loaded::{DATABASE, Loaded, plan},
     net::Link,
-    observe::{PATIENCE, create_database, export, wait_drained, wait_for, wait_healthy},
+    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
     raw::Raw,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -60,6 +61,47 @@ fn a_node_that_lost_its_disk_gets_everything_back_while_writes_go_on() {
             world.finish().await;
         });
     }
+}
+
+#[test]
+fn f101_a_refill_compares_each_copy_once() {
+    simulated(async {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let _recording = metrics::set_default_local_recorder(&recorder);
+        let digested = || -> u64 {
+            let text = recorder.handle().render();
+            let name = "quorate_shard_digested_values_total ";
+            text.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse().unwrap()
+        };
+        let mut world = Loaded::start(Cluster::simulated_with(plan(3), 2_449).await, 3).await;
+        world.fill(0..20, 0..50).await;
+        world.wait_equal().await;
+        let all_copies = digested();
+        world.cluster.crash(THREE, Keep::Synced);
+        let new = world.cluster.replace(THREE).await;
+        world.wait_whole(new).await;
+        assert_eq!(digested(), 2 * all_copies);
+        world.finish().await;
+    });
+}
+
+/// Nobody knows that the two who stay differ.
+#[test]
+fn a_refill_brings_all_owners_what_only_one_of_them_has() {
+    simulated(async {
+        let mut world = Loaded::start(Cluster::simulated_with(plan(3), 2_448).await, 3).await;
+        world.fill(0..5, 0..50).await;
+        for (node, gone) in [(ONE, [0, 10, 30]), (TWO, [20, 40, 49])] {
+            let times = gone.map(|n| sample(0, n).time());
+            assert!(world.take_away(node, |_, time| times.contains(&time)).await >= times.len());
+        }
+        world.cluster.crash(THREE, Keep::Synced);
+        let new = world.cluster.replace(THREE).await;
+        world.wait_whole(new).await;
+        let copies = exports(&world.client, DATABASE, &world.cluster.ids()).await;
+        world.ledger.check(&copies).assert_whole();
+        world.finish().await;
+    });
 }
 
 /// Five nodes, so that metadata goes on; each shard has three owners. The disks of two owners of the first shard are lost

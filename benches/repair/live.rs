@@ -16,7 +16,10 @@ use quorate_benches::{
     report::percentile,
 };
 use quorate_client::{Batch, Client, Layout, Series, WriteOptions};
-use tokio::{task::JoinSet, time::Instant};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, Interval, interval_at},
+};
 use tokio_util::sync::CancellationToken;
 
 use super::{DATABASE, Outcome};
@@ -25,7 +28,7 @@ const HOSTS: usize = 1_000;
 /// Steps of the walks that are made beforehand.
 const STEPS: usize = 200;
 /// Batches under way.
-const TASKS: usize = 4;
+const TASKS: u32 = 4;
 
 /// The fleet, and how much of it has been written.
 pub(crate) struct Source {
@@ -99,10 +102,13 @@ pub(crate) struct Live {
 }
 
 impl Live {
-    pub(crate) fn start(client: &Client, source: &Arc<Source>) -> Self {
+    /// Writes so many rows a second, or as many as it can.
+    pub(crate) fn start(client: &Client, source: &Arc<Source>, rate: Option<f64>) -> Self {
+        let apart = Duration::from_secs_f64(rate.map_or(0.0, |rate| BATCH_ROWS as f64 / rate));
         let (stop, mut tasks) = (CancellationToken::new(), JoinSet::new());
-        for _ in 0..TASKS {
-            tasks.spawn(write(client.clone(), Arc::clone(source), stop.clone()));
+        for task in 0..TASKS {
+            let turns = rate.map(|_| interval_at(Instant::now() + apart * task, apart * TASKS));
+            tasks.spawn(write(client.clone(), Arc::clone(source), turns, stop.clone()));
         }
         Self { stop, tasks }
     }
@@ -120,12 +126,21 @@ impl Live {
     }
 }
 
-async fn write(client: Client, source: Arc<Source>, stop: CancellationToken) -> Outcome<Written> {
+async fn write(
+    client: Client,
+    source: Arc<Source>,
+    mut turns: Option<Interval>,
+    stop: CancellationToken,
+) -> Outcome<Written> {
     let (mut batch, options) = (Batch::new(), WriteOptions::default());
     let mut written = Written::default();
     while !stop.is_cancelled() {
         source.fill(&mut batch)?;
-        let begun = Instant::now();
+        // A batch that is late counts from when it was due.
+        let begun = match &mut turns {
+            Some(turns) => turns.tick().await,
+            None => Instant::now(),
+        };
         match client.write(DATABASE, &batch, &options).await {
             Ok(_) => {
                 let now = Instant::now();

@@ -63,10 +63,10 @@ async fn wait(what: &str, limit: Duration, mut is_so: impl AsyncFnMut() -> bool)
 }
 
 impl World {
-    pub(crate) async fn start(root: TempDir, values: Values) -> Outcome<Self> {
+    pub(crate) async fn start(root: TempDir, values: Values, settings: &str) -> Outcome<Self> {
         let program = std::env::current_exe()?;
         let program = program.to_str().ok_or("the path of this program is no text")?;
-        let nodes = Processes::start_in(root, program, 3, "").await;
+        let nodes = Processes::start_in(root, program, 3, settings).await;
         let client = nodes.client().await;
         let policy = PolicySpec {
             name: "all".to_owned(),

@@ -3,13 +3,14 @@
 //! Nothing is ever taken out of a live shard, and rows carry versions, so the union of two copies is always right: to
 //! repair, nobody has to know who is ahead. Invariants: only the node that may lack something acts, and it pulls;
 //! nothing of it stands on two sides, so whoever is interrupted begins again and fetches what is still missing; at
-//! most [`AT_ONCE`] repairs run at once, each with one run of rows in memory, and they rest while clients write.
+//! most [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
 //! Reading order: [`narrow`] finds out where two copies differ, [`agree`] asks, [`fetch`] gets what is missing, [`marks`]
 //! works repair marks off, [`recheck`] makes them of what readers have missed, [`anew`] begins shards anew whose files are
-//! damaged, [`lost`] tells the cluster of them, [`whole`] makes them whole.
+//! damaged, [`lost`] tells the cluster of them, [`whole`] makes them whole, beginning with [`bulk`].
 
 mod agree;
 pub(crate) mod anew;
+mod bulk;
 mod fetch;
 pub(crate) mod lost;
 pub(crate) mod marks;
@@ -44,8 +45,8 @@ pub(crate) use self::{lost::Told, recheck::Rechecks, refill::Refill};
 
 use self::narrow::Region;
 
-/// Repairs that run at once. Each has a page of rows in memory as it came ([`fetch::PAGE_BYTES`], twice at most), up to
-/// [`fetch::RUN_BYTES`] of them read, and the shard as much again while it takes them in.
+/// Repairs that run at once. Each has two pages of rows in memory as they came ([`fetch::PAGE_BYTES`], twice at most), and up
+/// to [`crate::shard::MAX_INGEST_BYTES`] of rows decoded.
 const AT_ONCE: usize = 2;
 /// How long an owner that repairs its copy may be silent: it tells how far it is four times a second.
 const SILENCE: Duration = Duration::from_secs(60);

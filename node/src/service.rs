@@ -33,8 +33,8 @@ use quorate_protocol::{
         HandOn, HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Join, Mark, MarkList, Marks,
         MetaGet, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
         RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadClock, Recheck, Recover, Repair, Request, Scan, ShardList, Shards, Status, Survey,
-        Surveyed, Tokens, Verify, Write,
+        ReadClock, Recheck, Recover, Repair, Request, Scan, ShardList, Shards, Span, Status,
+        Survey, Surveyed, Tokens, Verify, Write,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -280,6 +280,7 @@ async fn dispatch(
                 |body| async move { Ok((work.fence(body.meta_index).await?, Bytes::new())) }
             )
         }
+        Span::OP => answer!(Span, |body| async move { Ok((work.span(body).await?, Bytes::new())) }),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
             let done = work.tasks.spawn(async move { task.recover(body).await }).await;

@@ -58,11 +58,11 @@ mod error;
 pub mod fault;
 mod filter;
 mod fold;
+mod fold_first;
 mod fresh;
 mod gather;
 mod index;
 mod ingest;
-mod latest;
 mod live;
 mod merge;
 #[cfg(test)]
@@ -75,12 +75,14 @@ mod pieces;
 mod quarantine;
 mod read;
 mod recovery;
+mod repairs;
 pub mod retention;
 mod run;
 mod series;
 mod series_cache;
 mod slot;
 mod source;
+mod span;
 mod splice;
 mod state;
 mod summary;
@@ -89,6 +91,7 @@ mod weave;
 mod work;
 mod writer;
 
+pub(crate) use self::repairs::RepairScan;
 pub use self::{
     aggregate::{AggregateFilter, AggregateItem, Aggregation},
     cardinality::LookupError,
@@ -357,7 +360,11 @@ impl ShardStore {
     /// As [`Self::scan`].
     pub async fn scan_begin(&self, shard: ShardId, filter: ScanFilter) -> Result<Scan, ShardError> {
         let store = self.clone();
-        self.inner.executor.run(move || store.scan(shard, filter)).await?
+        let begin = move || {
+            store.fold_for_page(shard, &filter);
+            store.scan(shard, filter)
+        };
+        self.inner.executor.run(begin).await?
     }
 
     /// The next items of a scan, about a page of them, for tasks. None: the scan is over.

@@ -41,7 +41,10 @@ pub use self::{
         ShardProblem, ShardState, Shards, TagMatch, Verified, Verify,
     },
     recovery::{Recover, RecoverStep, Recovery, Standing},
-    repair::{Compare, Compared, Pull, Pulled, Recheck, Rechecked, Repair, RepairMode, Repaired},
+    repair::{
+        Compare, Compared, Pull, Pulled, Recheck, Rechecked, Repair, RepairMode, Repaired, Span,
+        Spanned,
+    },
     survey::{Lacking, Member, MemberReport, Notice, Survey, Surveyed},
     tokens::{TokenList, Tokens},
 };
@@ -128,6 +131,7 @@ ops! {
     0x0039 Repair => Repaired: Repair, Unused, Queried, Admins, None;
     0x003a Fence => Fenced: Control, Unused, Once, Nodes, None;
     0x003b Recheck => Rechecked: Control, Unused, Once, Readers, Shard;
+    0x003c Span => Spanned: Control, Unused, Once, Nodes, None;
     0x0040 RaftAppend => RaftAppended: Control, Kept, Once, Nodes, None;
     0x0041 RaftVote => RaftVoted: Control, Kept, Once, Nodes, None;
     0x0042 RaftSnapshot => RaftInstalled: Repair, Long, Once, Nodes, None;

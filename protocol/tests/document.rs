@@ -42,6 +42,7 @@ messages! {
     HintFate HintFated HandOn HandedOn MetaGet MetaState Propose Proposed Join Joined MetaWatch
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
+    Span Spanned
     Recheck Rechecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList

@@ -182,6 +182,8 @@ fn cases() -> Vec<Case> {
         case("pong", 2, Pong {}, b""),
         case("read-clock", 2, ReadClock {}, b""),
         case("clock-read", 2, ClockRead { wall_ns: 1000, median_ns: 999 }, b""),
+        case("span", 34, Span { shard: ShardId(7), meta_index: MetaIndex(12) }, b""),
+        case("spanned", 34, Spanned { from: -1, to: 1, rows: 300 }, b""),
         case("fence", 2, Fence { meta_index: MetaIndex(300) }, b""),
         case("fenced", 2, Fenced {}, b""),
         case("cancel", 3, Cancel { id: 300 }, b""),

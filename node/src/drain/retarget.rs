@@ -120,6 +120,8 @@ async fn retarget(
         match core.take_hint(snapshot, batch.clone()).await {
             Ok(()) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
+            // Live writes go first, and the drain comes back.
+            Err(Code::Busy) => return None,
             Err(code) if code.class() == Class::Never => {
                 return Some(Terminal::Quarantined(QuarantineReason::Refused(code.number())));
             }

@@ -1,6 +1,7 @@
 //! Holding this node's copy of a shard against that of one other owner, and fetching what differs.
 //!
-//! Invariants: writes that are on their way do no harm: a few rows too many are fetched, which change nothing.
+//! Invariants: writes that are on their way do no harm: a few rows too many are fetched, which change nothing. Only the times
+//! that the other owner has at the beginning are compared, so writes at later times do not prolong it.
 //! What was fetched is held against the comparison again, and nothing else is. Copies that differ in rows that are ahead
 //! of this node's clock have not agreed yet. [`super::narrow`] decides what is fetched, and [`super::fetch`] does it.
 
@@ -8,22 +9,24 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
-    id::{NodeId, Version},
-    message::{Compare, Compared, Failure, Repaired},
+    id::{NodeId, ShardId, Version},
+    message::{Compare, Compared, Failure, Repaired, Span, Spanned},
     rows::BlockError,
 };
-use quorate_transport::connection::{Connection, RequestError};
+use quorate_transport::connection::RequestError;
 use tokio::{sync::watch, time::Instant};
 
 use super::{
-    Task,
+    SILENCE, Task,
     fetch::{Giver, PAGE_BYTES},
     narrow::{Grid, Region},
 };
-use crate::{core::Core, shard::BucketDigest};
+use crate::{core::Core, executor::Stopped, shard::BucketDigest};
 
 /// How long an owner may take for one comparison: it reads all that it has of a region.
 const COMPARISON: Duration = Duration::from_secs(600);
+/// It gets a second more for so many rows of its copy.
+const ROWS_A_SECOND: u64 = 20_000;
 /// Bytes of a cell in an answer, and of an answer at most.
 const CELL_BYTES: usize = 36;
 const MAX_ANSWER: usize = 1 << 20;
@@ -47,6 +50,8 @@ pub(super) enum AgreeError {
     Block(#[from] BlockError),
     #[error("this node: {} {}", .0.code, .0.detail)]
     Here(Failure),
+    #[error("this node: {0}")]
+    Stopped(#[from] Stopped),
     #[error("this node: merges of the shard are so far behind that it takes nothing more in")]
     Full,
     #[error("some of its values have not come, after {TRIES} tries")]
@@ -65,13 +70,33 @@ pub(super) async fn agree(
     region: Region,
     progress: &watch::Sender<Repaired>,
 ) -> Result<(), AgreeError> {
-    let connection = core.pool.peer(owner).and_then(|peer| peer.connection());
-    let connection = &connection.ok_or(AgreeError::Down)?;
-    if connection.welcome().minor < Compare::MINOR {
-        return Err(AgreeError::Old);
+    let giver = Giver::reach(core, owner, task.shard, progress).await?;
+    match region.within(giver.span) {
+        Some(region) => agree_with(&giver, task, region).await,
+        None => Ok(()),
     }
-    let (shard, page_bytes) = (task.shard, PAGE_BYTES);
-    agree_with(&Giver { core, connection, shard, progress, page_bytes }, task, region).await
+}
+
+impl<'a> Giver<'a> {
+    /// Asks another owner which times it has.
+    pub(super) async fn reach(
+        core: &'a Arc<Core>,
+        owner: NodeId,
+        shard: ShardId,
+        progress: &'a watch::Sender<Repaired>,
+    ) -> Result<Self, AgreeError> {
+        let connection = core.pool.peer(owner).and_then(|peer| peer.connection());
+        let connection = connection.ok_or(AgreeError::Down)?;
+        let span = match connection.welcome().minor {
+            minor if minor < Compare::MINOR => return Err(AgreeError::Old),
+            minor if minor < Span::MINOR => Spanned::UNKNOWN,
+            _ => {
+                let request = Span { shard, meta_index: core.directory.index() };
+                connection.request(&request, Bytes::new(), Instant::now() + SILENCE).await?.0
+            }
+        };
+        Ok(Self { core, connection, shard, span, progress, page_bytes: PAGE_BYTES })
+    }
 }
 
 async fn agree_with(giver: &Giver<'_>, task: Task, region: Region) -> Result<(), AgreeError> {
@@ -80,14 +105,13 @@ async fn agree_with(giver: &Giver<'_>, task: Task, region: Region) -> Result<(),
         let grid = Grid::over(region);
         let request = digests(giver, region, (grid.bucket, grid.parts), task.up_to);
         let here = async { giver.core.compare_of(request).await.map_err(AgreeError::Here) };
-        let (here, there) = tokio::try_join!(here, ask(giver.connection, request))?;
+        let (here, there) = tokio::try_join!(here, ask(giver, request))?;
         let found = grid.compare(&here, &there);
         giver.progress.send_modify(|so_far| {
             if is_whole {
                 so_far.compared += values(&there);
             }
             so_far.lacking += found.lacking;
-            so_far.bytes += (there.len() * CELL_BYTES) as u64;
         });
         is_whole = false;
         open.extend(found.divide);
@@ -115,12 +139,12 @@ async fn fetch(giver: &Giver<'_>, region: Region, had: u64) -> Result<u64, Agree
     Err(AgreeError::Lacking)
 }
 
-fn values(cells: &[BucketDigest]) -> u64 {
+pub(super) fn values(cells: &[BucketDigest]) -> u64 {
     cells.iter().map(|cell| cell.cells).sum()
 }
 
 /// Asks for the digests of a region in cells of this length and so many slices.
-fn digests(
+pub(super) fn digests(
     giver: &Giver<'_>,
     Region { from, to, slice }: Region,
     (bucket, parts): (u64, u32),
@@ -131,16 +155,18 @@ fn digests(
 }
 
 /// What another owner has of a region, cell by cell.
-async fn ask(
-    connection: &Arc<Connection>,
+pub(super) async fn ask(
+    giver: &Giver<'_>,
     request: Compare,
 ) -> Result<Vec<BucketDigest>, AgreeError> {
-    let deadline = Instant::now() + COMPARISON;
-    let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await?;
+    let deadline =
+        Instant::now() + COMPARISON + Duration::from_secs(giver.span.rows / ROWS_A_SECOND);
+    let answer = giver.connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await?;
     let (Compared { cells }, mut payload) = answer;
     if payload.len() != cells as usize * CELL_BYTES {
         return Err(AgreeError::Malformed("digests of another length"));
     }
+    giver.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
     let mut all = Vec::with_capacity(cells as usize);
     while payload.has_remaining() {
         all.push(BucketDigest {

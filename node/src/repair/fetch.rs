@@ -3,15 +3,15 @@
 //! Invariants: a page is read to its end before any of it is taken in. So the other owner never waits for this node's
 //! disk, which would cost the connection and everybody who uses it. Rows become live run by run, each durable, and
 //! what is here need not be fetched again after an interruption. Rows that are ahead of this node's clock hold up no
-//! others. Memory is one page as it came, and one run.
+//! others. The next page comes while one is taken in. Memory is two pages as they came, and one run.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
     hash::{Slice, series_hash},
     id::{ShardId, Version},
-    message::{Pull, Pulled, Repaired},
+    message::{Pull, Pulled, Repaired, Spanned},
     rows::Rows,
 };
 use quorate_transport::connection::Connection;
@@ -26,8 +26,6 @@ use crate::{
     shard::{MAX_INGEST_BYTES, SeriesRows},
 };
 
-/// What the rows of a run count, as the shard counts them: half of what it takes.
-pub(super) const RUN_BYTES: usize = MAX_INGEST_BYTES / 2;
 /// Payload bytes of a page.
 pub(super) const PAGE_BYTES: u32 = 8 << 20;
 /// How long the other owner may be silent while it sends rows.
@@ -40,15 +38,17 @@ const ROOM: Duration = Duration::from_secs(120);
 /// Another owner of a shard, which gives its rows.
 pub(super) struct Giver<'a> {
     pub(super) core: &'a Arc<Core>,
-    pub(super) connection: &'a Arc<Connection>,
+    pub(super) connection: Arc<Connection>,
     pub(super) shard: ShardId,
+    /// What it had when it was first asked.
+    pub(super) span: Spanned,
     pub(super) progress: &'a watch::Sender<Repaired>,
     /// Payload bytes of a page: [`PAGE_BYTES`].
     pub(super) page_bytes: u32,
 }
 
-/// A series, and a time in it.
-type Place = (Bytes, i64);
+/// The payloads of frames, none of them empty.
+type Page = VecDeque<Bytes>;
 
 /// What is still to be fetched: the series of a region, or those behind a key.
 struct Stretch {
@@ -70,18 +70,21 @@ enum End {
 impl Giver<'_> {
     /// Makes all rows live here that it has in a region, but for those that are ahead of this node's clock: so many.
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
-        let (mut open, mut early) = (vec![Stretch { region, after: None }], 0);
+        let mut open = vec![Stretch { region, after: None }];
+        let (mut page, mut run, mut early) = (Page::new(), Run::default(), 0);
         while let Some(stretch) = open.pop() {
-            let (frames, end) = self.page(&stretch).await?;
-            let (left_out, last) = self.take_in(frames).await?;
+            let ((next, end), left_out) =
+                tokio::try_join!(self.page(&stretch), self.take_in(page, &mut run))?;
             early += left_out;
-            open.extend(stretch.rest(end, last)?);
+            open.extend(stretch.rest(end, &next)?);
+            page = next;
         }
-        Ok(early)
+        early += self.take_in(page, &mut run).await?;
+        Ok(early + self.make_live(run.rows).await?)
     }
 
     /// Reads a page, as it comes.
-    async fn page(&self, stretch: &Stretch) -> Result<(Vec<Bytes>, End), AgreeError> {
+    async fn page(&self, stretch: &Stretch) -> Result<(Page, End), AgreeError> {
         let Region { from, to, slice } = stretch.region;
         let request = Pull {
             shard: self.shard,
@@ -94,13 +97,13 @@ impl Giver<'_> {
         };
         let deadline = Instant::now() + SILENCE;
         let mut stream = self.connection.open_stream(&request, Bytes::new(), deadline).await?;
-        let (mut frames, mut bytes, mut end) = (Vec::new(), 0, End::Series);
+        let (mut frames, mut bytes, mut end) = (Page::new(), 0, End::Series);
         while let Some((Pulled { complete, .. }, payload)) =
             timeout(SILENCE, stream.next()).await.map_err(|_| AgreeError::Silent)??
         {
             bytes += payload.len();
             self.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
-            frames.push(payload);
+            frames.extend(Some(payload).filter(|payload| !payload.is_empty()));
             if complete {
                 end = End::Complete;
             } else if bytes > 2 * self.page_bytes as usize {
@@ -111,25 +114,19 @@ impl Giver<'_> {
         Ok((frames, end))
     }
 
-    /// Makes the rows of a page live, run by run; how many were left out, and where the page ends.
-    async fn take_in(&self, frames: Vec<Bytes>) -> Result<(u64, Option<Place>), AgreeError> {
-        let (mut run, mut early, mut last) = (Run::default(), 0, None);
-        for mut frame in frames {
-            while frame.has_remaining() {
-                let one = read(&mut frame)?;
-                if let Some((_, time)) = one.rows.time_range() {
-                    last = Some((one.key.clone(), time));
-                }
-                if let Some(full) = run.add(one) {
-                    early += self.make_live(full).await?;
-                }
-            }
+    /// Adds the rows of a page to a run, and makes that live whenever it is full; how many rows were left out.
+    async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
+        let mut early = 0;
+        while !page.is_empty() {
+            let (mut worker, mut open) = (self.core.shards.repair_worker(), std::mem::take(run));
+            let full;
+            (full, *run, page) = worker.run(move || (open.fill(&mut page), open, page)).await?;
+            early += self.make_live(full?).await?;
         }
-        early += self.make_live(run.rows).await?;
-        Ok((early, last))
+        Ok(early)
     }
 
-    /// Makes rows live that are not ahead of this node's clock, and rests afterwards while clients write; how many are.
+    /// Makes rows live that are not ahead of this node's clock; how many are.
     async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, AgreeError> {
         let (rows, early) = credible(rows, self.core.highest_credible());
         self.progress.send_modify(|so_far| so_far.early += early);
@@ -137,10 +134,8 @@ impl Giver<'_> {
             return Ok(early);
         }
         self.wait_for_room().await?;
-        let begun = Instant::now();
         let taken = self.core.take_in(self.shard, rows).await.map_err(AgreeError::Here)?;
         self.progress.send_modify(|so_far| so_far.rows += taken.rows);
-        sleep(self.core.intake.rest(begun.elapsed())).await;
         Ok(early)
     }
 
@@ -159,13 +154,11 @@ impl Giver<'_> {
 
 impl Stretch {
     /// What is left behind a page that ends so.
-    fn rest(self, end: End, last: Option<Place>) -> Result<Vec<Self>, AgreeError> {
+    fn rest(self, end: End, page: &Page) -> Result<Vec<Self>, AgreeError> {
         if matches!(end, End::Complete) {
             return Ok(Vec::new());
         }
-        let Some((key, time)) = last else {
-            return Err(AgreeError::Malformed("a page without rows"));
-        };
+        let (key, time) = last_row(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
         let (hash, region) = (series_hash(&key), self.region);
         let mut rest = vec![Self { region, after: Some(key) }];
         // Rows of one time come together.
@@ -186,10 +179,24 @@ struct Run {
 }
 
 impl Run {
+    /// Decodes rows of a page until a run is full, and gives that back; nothing if the page ends before.
+    fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
+        while let Some(frame) = page.front_mut() {
+            let (key, block) = entry(frame)?;
+            if frame.is_empty() {
+                page.pop_front();
+            }
+            if let Some(full) = self.add(SeriesRows { key, rows: Rows::decode(&block)? }) {
+                return Ok(full);
+            }
+        }
+        Ok(Vec::new())
+    }
+
     /// Adds rows. If that would be too many, they begin the next run, and what was there is given back.
     fn add(&mut self, one: SeriesRows) -> Option<Vec<SeriesRows>> {
         let bytes = one.ingest_bytes();
-        let is_full = !self.rows.is_empty() && self.bytes + bytes > RUN_BYTES;
+        let is_full = !self.rows.is_empty() && self.bytes + bytes > MAX_INGEST_BYTES;
         let full = is_full.then(|| std::mem::take(self).rows);
         self.bytes += bytes;
         self.rows.push(one);
@@ -197,10 +204,20 @@ impl Run {
     }
 }
 
-/// The next entry of a frame.
-fn read(payload: &mut Bytes) -> Result<SeriesRows, AgreeError> {
-    let key = piece(payload)?;
-    Ok(SeriesRows { key, rows: Rows::decode(&piece(payload)?)? })
+/// The series and the time with which a page ends.
+fn last_row(page: &Page) -> Result<Option<(Bytes, i64)>, AgreeError> {
+    let Some(mut frame) = page.back().cloned() else { return Ok(None) };
+    loop {
+        let (key, block) = entry(&mut frame)?;
+        if frame.is_empty() {
+            return Ok(Rows::decode(&block)?.time_range().map(|(_, time)| (key, time)));
+        }
+    }
+}
+
+/// The next entry of a frame: a series key and a block of rows.
+fn entry(payload: &mut Bytes) -> Result<(Bytes, Bytes), AgreeError> {
+    Ok((piece(payload)?, piece(payload)?))
 }
 
 fn piece(payload: &mut Bytes) -> Result<Bytes, AgreeError> {

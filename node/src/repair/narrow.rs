@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_protocol::{aggregate::Windows, hash::Slice};
+use quorate_protocol::{aggregate::Windows, hash::Slice, message::Spanned};
 
 use crate::shard::BucketDigest;
 
@@ -16,6 +16,11 @@ use crate::shard::BucketDigest;
 const DIVISIONS: u32 = 16;
 /// Values of a region that are fetched without a closer look, which would take about as many bytes.
 const FEW: u64 = 1_024;
+/// Differences are scattered if they are in this many cells at least, and in three of four.
+const SCATTERED: usize = 64;
+/// Scattered differences are fetched with all that lies between them if one of this many values lacks, as after a refill
+/// that was interrupted. Finding each of them would read the region many times over.
+const DENSE: u64 = 32;
 
 /// Times and series of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,7 +35,7 @@ pub(super) struct Region {
 /// A region and how it is divided.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grid {
-    region: Region,
+    pub(super) region: Region,
     /// Length of a cell in time, in ns.
     pub(super) bucket: u64,
     /// Slices.
@@ -56,12 +61,18 @@ impl Grid {
         Self { region, bucket: span.div_ceil(DIVISIONS.into()).max(1), parts }
     }
 
+    /// As many cells as [`Self::over`] makes, each with all series.
+    pub(super) fn over_times(region: Region) -> Self {
+        let span = region.to.abs_diff(region.from);
+        Self { region, bucket: span.div_ceil((DIVISIONS * DIVISIONS).into()).max(1), parts: 1 }
+    }
+
     fn is_one_cell(&self) -> bool {
         self.bucket == 1 && self.parts == 1
     }
 
     /// The part of the region that a cell covers.
-    fn cell(&self, part: u32, start: i64) -> Option<Region> {
+    pub(super) fn cell(&self, part: u32, start: i64) -> Option<Region> {
         let (_, end) = Windows::new(self.bucket).bounds(start);
         let Region { from, to, slice } = self.region;
         let slice = slice.part(part, self.parts)?;
@@ -79,7 +90,7 @@ impl Grid {
                 continue;
             }
             let Some(region) = self.cell(cell.part, cell.start) else { continue };
-            if values == 0 || self.is_one_cell() {
+            if values <= cell.cells / 2 || self.is_one_cell() {
                 missing.push((region, cell.cells));
                 lacking += lacks(values, cell.cells);
             } else {
@@ -90,22 +101,42 @@ impl Grid {
             let within = differing.iter().filter(|(cell, ..)| region.includes(cell));
             within.map(|(.., less)| less).sum()
         };
-        let cells = differing.iter().map(|(region, values, _)| (*region, *values)).collect();
-        let (few, many): (Vec<_>, Vec<_>) =
-            self.fewer(cells).into_iter().partition(|(_, values)| *values <= FEW);
+        let cells: Vec<Cell> =
+            differing.iter().map(|(region, values, _)| (*region, *values)).collect();
+        let is_scattered = cells.len() >= SCATTERED.max(there.len() * 3 / 4);
+        let values: u64 = cells.iter().map(|(_, values)| values).sum();
+        let (few, many): (Vec<_>, Vec<_>) = if is_scattered && less(&self.region) >= values / DENSE
+        {
+            (cells, Vec::new())
+        } else {
+            let joined = self.joined(&cells);
+            // Lost series lack at all times alike, and lost batches in all slices: the uneven direction leads to them.
+            let best = match is_scattered {
+                true => joined.max_by(|a, b| unevenness(a, less).total_cmp(&unevenness(b, less))),
+                false => joined.min_by_key(Vec::len),
+            };
+            best.unwrap_or(cells).into_iter().partition(|(_, values)| *values <= FEW)
+        };
         lacking += few.iter().map(|(region, _)| less(region)).sum::<u64>();
         missing.extend(few);
         let regions = |all: Vec<Cell>| all.into_iter().map(|(region, _)| region).collect();
         Found { fetch: along_times(along_slices(missing)), divide: regions(many), lacking }
     }
 
-    /// Joins neighbours in one direction only, the one that leaves fewer regions: in both, or where there is one
-    /// time or one slice, they could become the region that they came from.
-    fn fewer(&self, cells: Vec<Cell>) -> Vec<Cell> {
-        let joined = [along_slices(cells.clone()), along_times(cells.clone())];
-        let is_new = |all: &Vec<Cell>| all.iter().all(|(region, _)| *region != self.region);
-        joined.into_iter().filter(is_new).min_by_key(Vec::len).unwrap_or(cells)
+    /// The ways to join neighbours in one direction only: in both, or where there is one time or one slice, they could
+    /// become the region that they came from.
+    fn joined(&self, cells: &[Cell]) -> impl Iterator<Item = Vec<Cell>> + use<> {
+        let (whole, ways) =
+            (self.region, [along_slices(cells.to_vec()), along_times(cells.to_vec())]);
+        ways.into_iter().filter(move |all| all.iter().all(|(region, _)| *region != whole))
     }
+}
+
+/// How much the shares differ that this copy lacks of each of the regions.
+fn unevenness(regions: &[Cell], lacking: impl Fn(&Region) -> u64) -> f64 {
+    let shares = regions.iter().map(|(region, values)| lacking(region) as f64 / *values as f64);
+    let (least, most) = shares.fold((1.0, 0.0), |(least, most), it| (it.min(least), it.max(most)));
+    most - least
 }
 
 /// How many values this copy lacks in a cell that differs: one at least, since the content may be another one, unless it
@@ -115,6 +146,12 @@ fn lacks(here: u64, there: u64) -> u64 {
 }
 
 impl Region {
+    /// The part of it in which a copy has rows, if there is one.
+    pub(super) fn within(self, span: Spanned) -> Option<Self> {
+        let (from, to) = (self.from.max(span.from), self.to.min(span.to));
+        (from < to).then_some(Self { from, to, ..self })
+    }
+
     fn includes(&self, other: &Self) -> bool {
         self.from <= other.from
             && other.to <= self.to

@@ -17,6 +17,8 @@ use crate::{core::Core, health::notices::notice};
 
 /// How long owners may be away before somebody is told that they may be lost.
 const LOST: Duration = Duration::from_secs(30);
+/// The share of the work on a shard that is done when its rows have come: they are compared afterwards.
+const FETCHED: f64 = 0.8;
 
 /// Since when this node has been making shards whole, and what has come.
 #[derive(Debug)]
@@ -31,6 +33,8 @@ struct State {
     /// Shards that were to be made whole, and those that are.
     shards: usize,
     done: usize,
+    /// Of the shard that is being fetched: the rows that had come before it, and about how many it needs.
+    fetching: Option<(u64, f64)>,
     /// One that cannot be made whole without somebody who says that something may be missing, and since when.
     stuck: Option<(ShardId, String, Instant)>,
 }
@@ -58,13 +62,19 @@ impl Refill {
             None => {
                 self.progress.send_replace(Repaired::default());
                 let since = Instant::now();
-                *state = Some(State { since, shards: left, done: 0, stuck: None });
+                *state = Some(State { since, shards: left, done: 0, fetching: None, stuck: None });
             }
         }
     }
 
+    /// About so many rows of a shard begin to come.
+    pub(super) fn expect(&self, rows: f64) {
+        let before = self.progress.borrow().rows;
+        self.change(|state| state.fetching = Some((before, rows)).filter(|_| rows >= 1.0));
+    }
+
     pub(super) fn done(&self) {
-        self.change(|state| state.done += 1);
+        self.change(|state| (state.done, state.fetching) = (state.done + 1, None));
     }
 
     /// Why a shard cannot be made whole as things are; none if all can.
@@ -87,7 +97,7 @@ impl Core {
     /// That this node makes shards whole, how far it is, and what keeps it from going on.
     pub(crate) fn refill_notice(&self) -> Option<Notice> {
         let state = self.refill.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        let State { since, shards, done, stuck } = state;
+        let State { since, shards, done, fetching, stuck } = state;
         // Nodes that have just started, or are being started, are no loss.
         if let Some((shard, why, since)) = stuck.filter(|(.., since)| since.elapsed() >= LOST) {
             let minutes = since.elapsed().as_secs().div_ceil(60);
@@ -98,15 +108,19 @@ impl Core {
             return Some(notice("copies_lost", false, detail));
         }
         let took = since.elapsed();
-        let megabytes = self.refill.progress.borrow().bytes as f64 / 1e6;
+        let Repaired { bytes, rows, .. } = *self.refill.progress.borrow();
+        let megabytes = bytes as f64 / 1e6;
         let rate = megabytes / took.as_secs_f64().max(1.0);
-        let left = match took.checked_div(u32::try_from(done).unwrap_or(u32::MAX)) {
-            Some(each) => format!("about {} s left", (each * (shards - done) as u32).as_secs()),
-            None => "the time left is not known yet".to_owned(),
+        let part = fetching.map_or(0.0, |(before, all)| rows.saturating_sub(before) as f64 / all);
+        let back = (done as f64 + FETCHED * part.min(1.0)) / shards as f64;
+        let left = match took.as_secs_f64() * (1.0 - back) / back {
+            left if left.is_finite() => format!("about {:.0} s left", left.max(1.0)),
+            _ => "the time left is not known yet".to_owned(),
         };
         let detail = format!(
-            "this node gets what its shards lack from other owners: {done} of {shards} shards are whole, \
-             {megabytes:.0} MB came at {rate:.0} MB/s, {left}; nothing to do, 'quorate status --wait healthy' waits"
+            "this node gets what its shards lack from other owners: {:.0} % done, {done} of {shards} shards are whole, \
+             {megabytes:.0} MB came at {rate:.0} MB/s, {left}; nothing to do, 'quorate status --wait healthy' waits",
+            100.0 * back
         );
         // Most are over before anybody could read it.
         (took >= Duration::from_secs(2)).then(|| notice("refilling", false, detail))

@@ -9,6 +9,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Arc,
     time::Duration,
 };
@@ -26,7 +27,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Task, ask_for_repair};
+use super::{Task, ask_for_repair, bulk};
 use crate::{
     core::Core,
     handoff::{Mark, MarkReason},
@@ -235,9 +236,11 @@ impl Round<'_> {
             return Err(Unready::Changed);
         }
         let all = std::iter::once(core.node).chain(work.others.iter().copied()).collect();
-        let there = self.fence(all).await?;
-        let gathered = self.gather(there).await?;
-        let agreed = self.give(gathered).await?;
+        let mut agreed = self.fence(all).await?;
+        for times in self.fetch_bulk(&agreed).await {
+            let gathered = self.gather(agreed, &times).await?;
+            agreed = self.give(gathered, &times).await?;
+        }
         // That may have taken hours: whoever has started again meanwhile may have lost what it had.
         let mut agreed = self.fence(agreed).await?;
         agreed.sort_unstable();
@@ -264,11 +267,26 @@ impl Round<'_> {
         self.if_enough(there)
     }
 
+    /// Fetches most of what this copy lacks; the times at which the owners may still differ.
+    async fn fetch_bulk(&self, owners: &[NodeId]) -> Vec<Range<i64>> {
+        let (core, shard) = (self.core, self.work.shard);
+        let others: Vec<NodeId> = owners.iter().copied().filter(|it| *it != core.node).collect();
+        bulk::fetch(core, shard, &others, self.progress).await.unwrap_or_else(|why| {
+            // Agreeing in pairs finds out whose fault it is, and whether the others are enough.
+            tracing::debug!(%shard, %why, "owners could not be compared all at once");
+            std::iter::once(i64::MIN..i64::MAX).collect()
+        })
+    }
+
     /// Takes over what the others have; those who have given it.
-    async fn gather(&mut self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
+    async fn gather(
+        &mut self,
+        owners: Vec<NodeId>,
+        times: &Range<i64>,
+    ) -> Result<Vec<NodeId>, Unready> {
         let mut gathered = vec![self.core.node];
         for other in owners.into_iter().filter(|owner| *owner != self.core.node) {
-            let unheard = self.core.mend(self.task(other), self.progress).await;
+            let unheard = self.core.mend(self.task(other, times), self.progress).await;
             match unheard.map_err(|failure| Unready::Failed(failure.detail))?.pop() {
                 None => gathered.push(other),
                 Some((_, why)) => self.disagrees(other, why)?,
@@ -278,10 +296,14 @@ impl Round<'_> {
     }
 
     /// Has the others get what they lack from here: what one of them has, all have then.
-    async fn give(&mut self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
+    async fn give(
+        &mut self,
+        owners: Vec<NodeId>,
+        times: &Range<i64>,
+    ) -> Result<Vec<NodeId>, Unready> {
         let mut agreed = vec![self.core.node];
         for other in owners.into_iter().filter(|owner| *owner != self.core.node) {
-            let asked = ask_for_repair(self.core, other, self.task(self.core.node)).await;
+            let asked = ask_for_repair(self.core, other, self.task(self.core.node, times)).await;
             match asked.map(|(_, unheard)| unheard.into_iter().next()) {
                 Ok(None) => agreed.push(other),
                 Ok(Some((_, why))) | Err(why) => self.disagrees(other, why)?,
@@ -304,11 +326,11 @@ impl Round<'_> {
         Ok(())
     }
 
-    fn task(&self, with: NodeId) -> Task {
+    fn task(&self, with: NodeId, times: &Range<i64>) -> Task {
         Task {
             shard: self.work.shard,
-            from: i64::MIN,
-            to: i64::MAX,
+            from: times.start,
+            to: times.end,
             // A write that was acknowledged may have a version that is ahead of this node's clock.
             up_to: Version(u64::MAX),
             with: Some(with),

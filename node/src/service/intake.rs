@@ -111,7 +111,7 @@ impl Intake {
     }
 
     /// How long to rest after work of this time that clients' writes go before.
-    pub(crate) fn rest(&self, used: Duration) -> Duration {
+    fn rest(&self, used: Duration) -> Duration {
         if self.at(Duration::ZERO) >= self.live_until.load(Ordering::Relaxed) {
             return Duration::ZERO;
         }

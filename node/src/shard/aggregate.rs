@@ -218,7 +218,11 @@ impl ShardStore {
         filter: AggregateFilter,
     ) -> Result<Aggregation, ShardError> {
         let store = self.clone();
-        self.inner.executor.run(move || store.aggregate(shard, filter)).await?
+        let begin = move || {
+            store.fold_for_page(shard, &filter.scan);
+            store.aggregate(shard, filter)
+        };
+        self.inner.executor.run(begin).await?
     }
 
     /// The next items of an aggregation, about a page of them, for tasks. None: it is over.

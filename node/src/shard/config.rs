@@ -47,7 +47,7 @@ pub struct Config {
     /// Most fresh bytes that one fold takes; default 32 MiB.
     pub fold_limit_bytes: u64,
     /// Cells (rows times fields) that a fold decodes at once; default 8 Mi. Only the last part may exceed it.
-    /// A fold takes up to 16 bytes of memory for each cell, keys and strings included, and twice `txn_bytes`.
+    /// A fold takes up to 17 bytes of memory for each cell, keys and strings included, and twice `txn_bytes`.
     /// More makes larger runs and less merging.
     pub fold_cells: u64,
     /// Age at which a part is due to be folded, in milliseconds; default 10,000. It may take twice as long.
@@ -85,6 +85,9 @@ pub struct Config {
     /// As `fold_nice`, for merges and dense passes; default 19. A smaller number slows folds down, and
     /// acknowledgements wait for folds once the memory for fresh data is full.
     pub merge_nice: u8,
+    /// As `fold_nice`, for repairs: comparing copies, reading rows for another owner and taking them in; default
+    /// 10. On a busy processor, a smaller number refills a lost disk sooner and slows live writes more.
+    pub repair_nice: u8,
     /// How long a background merge pauses after each transaction, in percent of the time that the transaction
     /// took; default 100. Without a pause, merges keep the disk from acknowledgements; with a longer one,
     /// they fall behind sooner. There is no pause while a shard has more than half of `max_runs`.
@@ -162,6 +165,7 @@ impl Default for Config {
             compaction_threads: 2,
             fold_nice: 10,
             merge_nice: 19,
+            repair_nice: 10,
             merge_pause_percent: 100,
             delete_piece_bytes: 8 << 20,
             delete_pause_ms: 5,

@@ -5,13 +5,13 @@
 //! order of arrival. It is a sum modulo 2^128 of a hash of each value, so the digests of parts add up.
 //! `SPEC.md`, section 17, says what is hashed. Acknowledgements never wait for it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, ops::Range};
 
 use quorate_protocol::{
     aggregate::Windows,
+    batch::{Column, Values},
     hash::{Slice, series_hash},
     id::{ShardId, Version},
-    point::ValueRef,
     rows::Rows,
 };
 use xxhash_rust::xxh3::xxh3_128;
@@ -22,6 +22,7 @@ use super::{
     filter::ScanFilter,
     read::Scan,
 };
+use crate::executor::Worker;
 
 /// What to digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,7 +76,8 @@ pub struct Digesting {
     page_bytes: usize,
     /// The last series.
     series: Series,
-    cells: Cells,
+    /// The thread that reads its pages, between two of them.
+    worker: Option<Worker>,
     /// By part and start.
     buckets: BTreeMap<(u32, i64), (u64, u128)>,
 }
@@ -100,41 +102,80 @@ impl Series {
     }
 }
 
-/// Hashes of single values.
-#[derive(Default)]
-struct Cells {
-    buffer: Vec<u8>,
+/// Bytes that are hashed before a value: series, time, version, field and type.
+const HEAD: usize = 37;
+
+/// The values of one column in some rows of a series.
+struct Cells<'a> {
+    series: u128,
+    rows: &'a Rows,
+    column: &'a Column,
+    range: Range<usize>,
+    up_to: Version,
 }
 
-impl Cells {
-    /// Starts with what the values of a row have in common.
-    fn row(&mut self, key: u128, time: i64, version: Version) {
-        self.buffer.clear();
-        self.buffer.extend_from_slice(&key.to_le_bytes());
-        self.buffer.extend_from_slice(&time.to_le_bytes());
-        self.buffer.extend_from_slice(&version.0.to_le_bytes());
-    }
-
-    /// The hash of one of them.
-    fn hash(&mut self, field: u32, value: ValueRef<'_>) -> u128 {
-        let row = self.buffer.len();
-        self.put(field, value);
-        let hash = xxh3_128(&self.buffer);
-        self.buffer.truncate(row);
-        hash
-    }
-
-    /// Appends what a value does not have in common with others.
-    fn put(&mut self, field: u32, value: ValueRef<'_>) {
-        self.buffer.extend_from_slice(&field.to_le_bytes());
-        self.buffer.push(value.field_type() as u8);
-        match value {
-            ValueRef::Float(value) => self.buffer.extend_from_slice(&value.to_le_bytes()),
-            ValueRef::Integer(value) => self.buffer.extend_from_slice(&value.to_le_bytes()),
-            ValueRef::Unsigned(value) => self.buffer.extend_from_slice(&value.to_le_bytes()),
-            ValueRef::Boolean(value) => self.buffer.push(u8::from(value)),
-            ValueRef::String(value) => self.buffer.extend_from_slice(value),
+impl Cells<'_> {
+    /// How many they are, and the sum of their hashes.
+    fn digest(&self) -> (u64, u128) {
+        match &self.column.values {
+            Values::Float(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
+            Values::Integer(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
+            Values::Unsigned(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
+            Values::Boolean(all) => self.sum_of_bytes(|row| if all[row] { &[1] } else { &[0] }),
+            Values::String(all) => self.sum_of_bytes(|row| &all[row]),
         }
+    }
+
+    /// The rows whose values count.
+    fn wanted(&self) -> impl Iterator<Item = usize> {
+        let (present, is_full) = (&self.column.present, self.column.present.is_all());
+        let rows = self.range.clone().filter(|row| self.rows.versions[*row] <= self.up_to);
+        rows.filter(move |row| is_full || present.get(*row))
+    }
+
+    /// The hash reads across the parts of a cell, and a processor stalls if these were written a moment ago. So several cells
+    /// are written before the first is hashed.
+    fn sum_of_numbers(&self, value: impl Fn(usize) -> [u8; 8]) -> (u64, u128) {
+        let (mut cells, mut wanted) = ([self.blank::<{ HEAD + 8 }>(); 16], self.wanted());
+        let (mut count, mut sum) = (0, 0);
+        loop {
+            let mut filled = 0;
+            for (cell, row) in cells.iter_mut().zip(&mut wanted) {
+                self.put_row(cell, row);
+                cell[HEAD..].copy_from_slice(&value(row));
+                filled += 1;
+            }
+            count += filled as u64;
+            sum = cells[..filled].iter().map(|cell| xxh3_128(cell)).fold(sum, u128::wrapping_add);
+            if filled < cells.len() {
+                return (count, sum);
+            }
+        }
+    }
+
+    fn sum_of_bytes<'v>(&self, value: impl Fn(usize) -> &'v [u8]) -> (u64, u128) {
+        let mut cell = self.blank::<HEAD>().to_vec();
+        self.wanted().fold((0, 0), |(count, sum), row| {
+            cell.truncate(HEAD);
+            self.put_row(&mut cell, row);
+            cell.extend_from_slice(value(row));
+            (count + 1, sum.wrapping_add(xxh3_128(&cell)))
+        })
+    }
+
+    /// A cell with what all have in common.
+    fn blank<const LEN: usize>(&self) -> [u8; LEN] {
+        let mut cell = [0; LEN];
+        cell[..16].copy_from_slice(&self.series.to_le_bytes());
+        cell[32..36].copy_from_slice(&self.column.field.0.to_le_bytes());
+        cell[36] = self.column.kind() as u8;
+        cell
+    }
+
+    #[inline]
+    fn put_row(&self, cell: &mut [u8], row: usize) {
+        cell[16..24].copy_from_slice(&self.rows.times[row].to_le_bytes());
+        cell[24..32].copy_from_slice(&self.rows.versions[row].0.to_le_bytes());
     }
 }
 
@@ -143,25 +184,15 @@ impl Digesting {
         if self.series.key != *key {
             self.series = Series::new(key, &self.filter);
         }
-        let mut bounds = (i64::MAX, i64::MIN);
-        let mut bucket = (0_u64, 0_u128);
-        for (row, (time, version)) in rows.times.iter().zip(&rows.versions).enumerate() {
-            if *version > self.filter.up_to {
-                continue;
-            }
-            if !(bounds.0 <= *time && *time < bounds.1) {
-                self.close(bounds.0, bucket);
-                (bounds, bucket) = (self.filter.buckets.bounds(*time), (0, 0));
-            }
-            self.cells.row(self.series.hash, *time, *version);
-            for column in &rows.columns {
-                if let Some(value) = column.get(row) {
-                    bucket.0 += 1;
-                    bucket.1 = bucket.1.wrapping_add(self.cells.hash(column.field.0, value));
-                }
-            }
+        let (series, up_to, mut first) = (self.series.hash, self.filter.up_to, 0);
+        while let Some((time, later)) = rows.times[first..].split_first() {
+            let (start, end) = self.filter.buckets.bounds(*time);
+            let range = first..first + 1 + later.partition_point(|time| *time < end);
+            let cells = |column| Cells { series, rows, column, range: range.clone(), up_to };
+            let digests = rows.columns.iter().map(|column| cells(column).digest());
+            self.close(start, digests.fold((0, 0), |a, b| (a.0 + b.0, a.1.wrapping_add(b.1))));
+            first = range.end;
         }
-        self.close(bounds.0, bucket);
     }
 
     fn close(&mut self, start: i64, (cells, digest): (u64, u128)) {
@@ -176,6 +207,8 @@ impl Digesting {
         let mut bytes = 0;
         while bytes < self.page_bytes {
             let Some(item) = self.scan.next() else {
+                let values = self.buckets.values().map(|(cells, _)| cells).sum();
+                metrics::counter!("quorate_shard_digested_values_total").increment(values);
                 let done = std::mem::take(&mut self.buckets).into_iter();
                 let bucket =
                     |((part, start), (cells, digest))| BucketDigest { part, start, cells, digest };
@@ -221,12 +254,12 @@ impl ShardStore {
             limit: config.digest_buckets,
             page_bytes: config.scan_bytes,
             series: Series::new(&bytes::Bytes::new(), &filter),
-            cells: Cells::default(),
+            worker: None,
             buckets: BTreeMap::new(),
         })
     }
 
-    /// Begins [`Self::digest`] for tasks.
+    /// Begins [`Self::digest`] for tasks, on a thread of low priority.
     ///
     /// # Errors
     /// The shard was dropped.
@@ -235,8 +268,13 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Digesting, ShardError> {
-        let store = self.clone();
-        self.inner.executor.run(move || store.digesting(shard, filter)).await?
+        let (store, mut worker) = (self.clone(), self.repair_worker());
+        let begin = move || {
+            store.fold_within(shard, filter.from, filter.to);
+            store.digesting(shard, filter)
+        };
+        let digesting = worker.run(begin).await??;
+        Ok(Digesting { worker: Some(worker), ..digesting })
     }
 
     /// Goes on for about a page of rows, for tasks; the buckets come with the last call.
@@ -247,12 +285,13 @@ impl ShardStore {
         &self,
         mut digesting: Digesting,
     ) -> Result<(Digesting, Option<Vec<BucketDigest>>), ScanError> {
-        let next = self.inner.executor.run(move || {
+        let mut worker = digesting.worker.take().unwrap_or_else(|| self.repair_worker());
+        let next = worker.run(move || {
             let done = digesting.step();
             (digesting, done)
         });
         let (digesting, done) = next.await.map_err(ShardError::from)?;
-        Ok((digesting, done?))
+        Ok((Digesting { worker: Some(worker), ..digesting }, done?))
     }
 }
 

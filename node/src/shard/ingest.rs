@@ -43,7 +43,7 @@ impl ShardStore {
     /// already, or the disk has failed. All rows are in or none.
     pub async fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let store = self.clone();
-        self.inner.executor.run(move || store.ingest_now(shard, rows)).await?
+        self.repair_worker().run(move || store.ingest_now(shard, rows)).await?
     }
 
     /// [`Self::ingest`] in the calling thread. Blocks.
@@ -87,7 +87,8 @@ impl Inner {
             self.probe.at(Step::IngestBegins)?;
             let open = self.open.pin_or_create(shard)?;
             self.open.note_fold(&open);
-            let work = Work::new(self, &slot, &open);
+            // Folds of the shard wait for it.
+            let work = Work::new(self, &slot, &open).at_once();
             let mut series = begin(work)?;
             let mut gathered = Gathered::default();
             for one in rows {

@@ -15,7 +15,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_protocol::{aggregate::Windows, id::ShardId, rows::Rows};
+use quorate_protocol::{aggregate::Windows, batch::DecodedKeys, id::ShardId, rows::Rows};
 
 use self::{
     cache::{Cache, Damaged},
@@ -151,9 +151,11 @@ impl Scan {
             fresh.within(self.filter.from, self.filter.to)
         };
         let (escaped, mut taken) = (self.filter.escaped_measurement(), Collector::default());
+        // The cache of blocks is still empty.
+        let mut keys = DecodedKeys::new(self.store.config.scan_cache_bytes);
         for entry in entries.iter().filter(|entry| entry.batch.header().part.shard == slot.id) {
             // Folding puts a batch that breaks the rules into quarantine; it is served nowhere.
-            if let Ok(batch) = entry.batch.decode() {
+            if let Ok(batch) = entry.batch.decode_with(&mut keys) {
                 taken.add_wanted(batch, &self.filter, escaped.as_deref());
             }
         }

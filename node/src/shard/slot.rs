@@ -38,6 +38,8 @@ pub(super) struct Slot {
     pub(super) id: ShardId,
     fresh: Mutex<Fresh>,
     folding: Mutex<()>,
+    /// Threads that wait for `folding`, or for a fold.
+    waiting: AtomicUsize,
     poison: Mutex<Option<Arc<str>>>,
     /// It is poisoned because the start has found its files damaged.
     damaged: AtomicBool,
@@ -73,11 +75,21 @@ impl Drop for Merging<'_> {
     }
 }
 
+/// A thread waits until this is dropped.
+pub(super) struct Waiting<'a>(&'a AtomicUsize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
 impl Slot {
     pub(super) fn new(id: ShardId, budget: Arc<Budget>) -> Self {
         Self {
             id,
             fresh: Mutex::new(Fresh::new(budget)),
+            waiting: AtomicUsize::new(0),
             folding: Mutex::default(),
             poison: Mutex::default(),
             damaged: AtomicBool::new(false),
@@ -103,8 +115,19 @@ impl Slot {
     /// # Errors
     /// The shard was dropped or is poisoned.
     pub(super) fn folding(&self) -> Result<MutexGuard<'_, ()>, ShardError> {
+        let _waiting = self.wait();
         let guard = self.folding.lock().unwrap_or_else(PoisonError::into_inner);
         self.usable().map(|()| guard)
+    }
+
+    /// Says that this thread waits for work on the shard, which then does not step aside for others.
+    pub(super) fn wait(&self) -> Waiting<'_> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        Waiting(&self.waiting)
+    }
+
+    pub(super) fn is_waited_for(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
     }
 
     fn usable(&self) -> Result<(), ShardError> {

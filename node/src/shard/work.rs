@@ -109,7 +109,7 @@ impl<'a> Work<'a> {
 
     fn has_time(&self) -> bool {
         let Inner { config, budget, cancel, .. } = self.store;
-        let waited_for = self.urgent || cancel.is_cancelled();
+        let waited_for = self.urgent || self.slot.is_waited_for() || cancel.is_cancelled();
         let behind = budget.used() >= share(budget.limit(), config.slow_fresh_percent) / 2;
         !waited_for && !behind && !self.draft && !hurry(config, self.slot)
     }

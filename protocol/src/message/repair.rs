@@ -47,6 +47,45 @@ pub struct Compared {
     pub cells: u32,
 }
 
+/// Asks an owner between which times its rows of a shard lie. Op `0x003c`, of minor 2.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Span {
+    /// The shard.
+    pub shard: ShardId,
+    /// The metadata index of the asker's map.
+    pub meta_index: MetaIndex,
+}
+
+impl Span {
+    /// The minor version that the op came with.
+    pub const MINOR: u16 = 2;
+}
+
+/// The answer to [`Span`]: no row lies outside these times. They may be wider than the rows need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Spanned {
+    /// First time, in ns.
+    pub from: i64,
+    /// The time behind the last, in ns; not after `from` if there are no rows.
+    pub to: i64,
+    /// About how many rows there are; 0 if the owner cannot tell.
+    pub rows: u64,
+}
+
+impl Spanned {
+    /// The span of no rows.
+    pub const EMPTY: Self = Self { from: i64::MAX, to: i64::MIN, rows: 0 };
+    /// True of any shard.
+    pub const UNKNOWN: Self = Self { from: i64::MIN, to: i64::MAX, rows: 0 };
+
+    /// The span of the rows of both.
+    #[must_use]
+    pub fn join(self, other: Self) -> Self {
+        let rows = self.rows.saturating_add(other.rows);
+        Self { from: self.from.min(other.from), to: self.to.max(other.to), rows }
+    }
+}
+
 /// Reads all rows of a slice of a shard's series, merged, in order of (series key, time). Op `0x0038`, on its
 /// own stream, of minor 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ enum Kind {
 use Kind::{Counter, Gauge, Histogram};
 
 /// Name, kind and meaning, by name.
-const METRICS: [(&str, Kind, &str); 105] = [
+const METRICS: [(&str, Kind, &str); 106] = [
     (
         "quorate_client_breakers_opened_total",
         Counter,
@@ -345,6 +345,7 @@ const METRICS: [(&str, Kind, &str); 105] = [
         Counter,
         "Dense passes: final rewrites of shards whose time range is over.",
     ),
+    ("quorate_shard_digested_values_total", Counter, "Values that were read to compare copies."),
     ("quorate_shard_failed_folds_total", Counter, "Folds that failed; the node tries them again."),
     ("quorate_shard_folds_total", Counter, "Folds of fresh batches into sorted runs."),
     ("quorate_shard_fresh_bytes", Gauge, "Bytes of batches in memory that wait to be folded."),

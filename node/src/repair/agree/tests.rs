@@ -80,8 +80,14 @@ async fn what_was_fetched_is_compared_again() {
 
     let (progress, seen) = watch::channel(Repaired::default());
     let (core, page_bytes) = (&empty.core, PAGE_BYTES);
-    let giver =
-        Giver { core, connection: &connection, shard: OWN, progress: &progress, page_bytes };
+    let giver = Giver {
+        core,
+        connection,
+        shard: OWN,
+        span: Spanned::UNKNOWN,
+        progress: &progress,
+        page_bytes,
+    };
     let region = Region { from: START, to: START + 9, slice: Slice::ALL };
     let (from, to, up_to) = (region.from, region.to, Version(u64::MAX));
     let task = Task { shard: OWN, from, to, up_to, with: None, dry_run: false };
@@ -90,7 +96,7 @@ async fn what_was_fetched_is_compared_again() {
     // From now on it gives what it has.
     agree_with(&giver, task, region).await.unwrap();
     assert_eq!(seen.borrow().rows, 2);
-    drop(connection);
+    drop(giver);
     server.shutdown().await;
     dialer.shutdown().await;
     for node in [full, empty] {

@@ -47,14 +47,20 @@ async fn f65_pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     assert_eq!(core.take_in(OWN, all).await.unwrap().rows, count);
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let giver =
-        Giver { core, connection: &connection, shard: OWN, progress: &progress, page_bytes: 500 };
+    let giver = Giver {
+        core,
+        connection,
+        shard: OWN,
+        span: Spanned::UNKNOWN,
+        progress: &progress,
+        page_bytes: 500,
+    };
     let region = Region { from: START, to: START + MANY, slice: Slice::ALL };
     assert_eq!(giver.fetch(region).await.unwrap(), 0);
     let done = *seen.borrow();
     assert!(done.bytes > 8 * MANY as u64, "the series fits into a frame: {done:?}");
     assert_eq!(done.rows, count);
-    drop(connection);
+    drop(giver);
     dialer.shutdown().await;
     node.shutdown().await;
 }
@@ -87,6 +93,6 @@ fn frames_that_are_cut_off_are_refused() {
     let whole = [1_u32.to_le_bytes().as_slice(), b"k"].concat();
     for cut in 1..whole.len() {
         let mut cut = Bytes::copy_from_slice(&whole[..cut]);
-        assert!(matches!(read(&mut cut), Err(AgreeError::Malformed(_))));
+        assert!(matches!(entry(&mut cut), Err(AgreeError::Malformed(_))));
     }
 }

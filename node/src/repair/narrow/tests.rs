@@ -80,6 +80,27 @@ fn a_lost_series_costs_little_more_than_itself() {
 }
 
 #[test]
+fn f100_differences_in_every_cell_take_few_comparisons() {
+    let there = regular(4_000, 100);
+    let without = |one_in: u128| -> Copy {
+        let is_here =
+            |(hash, _): &(u64, i64)| !xxh3_128(&hash.to_le_bytes()).is_multiple_of(one_in);
+        there.iter().copied().filter(is_here).collect()
+    };
+    // A refill goes by keys, so after an interruption series lack in all slices.
+    let mut here = without(5);
+    assert_eq!(repair(&mut here, &there, ALL).1, 1);
+    assert_eq!(here, there);
+    // Few of them are worth finding, and dividing the times would never find them.
+    let mut here = without(50);
+    let grid = Grid::over(ALL);
+    let divide = grid.compare(&digests(&here, &grid), &digests(&there, &grid)).divide;
+    assert!(divide.iter().all(|region| (region.from, region.to) == (0, WEEK)), "{divide:?}");
+    let (fetched, _) = repair(&mut here, &there, ALL);
+    assert!(here == there && fetched < there.len() / 8, "{fetched}");
+}
+
+#[test]
 fn who_has_more_lacks_nothing() {
     let more = regular(20, 100);
     let mut less = more.clone();

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::{
     aggregate::Windows,
     code::Code,
-    message::{Compare, Compared, Failure},
+    message::{Compare, Compared, Failure, Span, Spanned},
 };
 
 use crate::{
@@ -19,6 +19,12 @@ use crate::{
 const CELL_BYTES: usize = 36;
 
 impl Core {
+    /// The times that are worth comparing. If the shard cannot be read, these are all, and the comparison says why.
+    pub(crate) async fn span(&self, request: Span) -> Result<Spanned, Failure> {
+        self.owned(request.shard, request.meta_index).await?;
+        Ok(self.shards.span(request.shard).await.unwrap_or(Spanned::UNKNOWN))
+    }
+
     /// Sends the digests of all cells.
     pub(crate) async fn compare(&self, request: Compare, reply: ReplySink) {
         match self.compare_of(request).await {

@@ -10,25 +10,38 @@ use super::page::{Page, PageEntry, Reading};
 use crate::{
     core::Core,
     session::ReplySink,
-    shard::{Scan, ScanError, ScanFilter, SeriesRows, ShardError, ShardStore},
+    shard::{RepairScan, ScanError, ScanFilter, SeriesRows, ShardError, ShardStore},
 };
 
-/// An entry of a scan, answered as one of a pull.
-struct Piece(SeriesRows);
+/// Some rows of a series, encoded.
+pub(super) struct Piece {
+    key: Bytes,
+    block: Vec<u8>,
+}
+
+impl Piece {
+    fn of(SeriesRows { key, rows }: SeriesRows) -> Self {
+        let mut block = Vec::new();
+        rows.encode(&mut block);
+        Self { key, block }
+    }
+}
 
 impl PageEntry for Piece {
     type Answer = Pulled;
 
     fn key(&self) -> &Bytes {
-        self.0.key()
+        &self.key
     }
 
     fn put(&self, page: &mut Page) {
-        self.0.put(page);
+        page.piece(&self.key);
+        page.piece(&self.block);
     }
 
-    fn cut(&mut self, most: usize) -> usize {
-        self.0.cut(most)
+    /// A pull has no limit on rows, so it counts none.
+    fn cut(&mut self, _: usize) -> usize {
+        0
     }
 
     fn answer(entries: u32, complete: bool) -> Pulled {
@@ -36,17 +49,14 @@ impl PageEntry for Piece {
     }
 }
 
-struct Pulling(Scan);
-
-impl Reading for Pulling {
+impl Reading for RepairScan {
     type Entry = Piece;
 
     async fn next(
         self,
-        store: &ShardStore,
+        _: &ShardStore,
     ) -> Result<(Self, Vec<Result<Piece, ScanError>>), ShardError> {
-        let (rest, page) = self.0.next(store).await?;
-        Ok((Self(rest), page.into_iter().map(|item| item.map(Piece)).collect()))
+        self.page(|item| item.map(Piece::of)).await
     }
 }
 
@@ -60,11 +70,11 @@ impl Core {
         }
     }
 
-    async fn begin_pull(&self, request: Pull) -> Result<Pulling, Failure> {
+    async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
         self.owned(shard, meta_index).await?;
         let filter = ScanFilter { from, to, slice, after, ..ScanFilter::default() };
-        let scan = self.shards.scan_begin(shard, filter).await;
-        scan.map(Pulling).map_err(|error| self.shard_failure(&error))
+        let scan = self.shards.repair_scan(shard, filter).await;
+        scan.map_err(|error| self.shard_failure(&error))
     }
 }

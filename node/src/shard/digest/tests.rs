@@ -1,7 +1,7 @@
 //! Digests equal those of a naive model, and those of a store that got the same data in another way.
 
 use proptest::prelude::*;
-use quorate_protocol::point::Value;
+use quorate_protocol::{batch::Presence, id::FieldId, point::Value};
 
 use super::*;
 use crate::shard::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
@@ -112,19 +112,36 @@ fn too_many_buckets_are_refused() {
 fn the_specification_s_cells() {
     for vector in crate::spec::vectors("digest-cell") {
         let (kind, text) = vector.one("value").split_once(' ').unwrap();
-        let value: Value = match kind {
-            "float" => text.parse::<f64>().unwrap().into(),
-            "unsigned" => text.parse::<u64>().unwrap().into(),
-            "boolean" => text.parse::<bool>().unwrap().into(),
-            _ => text.to_owned().into(),
+        let values = match kind {
+            "float" => Values::Float(vec![text.parse().unwrap()]),
+            "unsigned" => Values::Unsigned(vec![text.parse().unwrap()]),
+            "boolean" => Values::Boolean(vec![text.parse().unwrap()]),
+            _ => Values::String(vec![text.to_owned().into()]),
         };
-        let mut cells = Cells::default();
-        let key = xxh3_128(vector.one("key").as_bytes());
-        cells.row(key, vector.number("time"), Version(vector.number("version")));
-        cells.put(vector.number("field"), value.as_ref());
-        let hex: String = cells.buffer.iter().map(|byte| format!("{byte:02x}")).collect();
-        let digest = format!("{:032x}", xxh3_128(&cells.buffer));
-        assert_eq!(cells.buffer, vector.bytes, "{}: {hex} {digest}", vector.name);
-        assert_eq!(digest, vector.one("digest"), "{}", vector.name);
+        let (field, up_to) = (FieldId(vector.number("field")), Version(vector.number("version")));
+        let columns = vec![Column { field, name: "v".into(), present: Presence::all(1), values }];
+        let rows = Rows { times: vec![vector.number("time")], versions: vec![up_to], columns };
+        let series = xxh3_128(vector.one("key").as_bytes());
+        let cells = Cells { series, rows: &rows, column: &rows.columns[0], range: 0..1, up_to };
+        let digest = xxh3_128(&vector.bytes);
+        assert_eq!(cells.digest(), (1, digest), "{}", vector.name);
+        assert_eq!(format!("{digest:032x}"), vector.one("digest"), "{}", vector.name);
     }
+}
+
+#[test]
+fn many_numbers_have_the_sum_of_their_single_digests() {
+    let values = Values::Integer((0..50).collect());
+    let column = Column { field: FieldId(1), name: "v".into(), present: Presence::all(50), values };
+    let versions = (0..50).map(|row| Version(row % 7)).collect();
+    let rows = Rows { times: (0..50).collect(), versions, columns: vec![column] };
+    let (column, up_to) = (&rows.columns[0], Version(5));
+    let digest = |range| Cells { series: 9, rows: &rows, column, range, up_to }.digest();
+    let mut all = (0, 0_u128);
+    for row in 0..50 {
+        let one = digest(row..row + 1);
+        all = (all.0 + one.0, all.1.wrapping_add(one.1));
+        assert_eq!(digest(0..row + 1), all);
+    }
+    assert_eq!(all.0, 43);
 }

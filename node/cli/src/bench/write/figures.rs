@@ -67,7 +67,7 @@ impl Figures {
             values.iter().map(|value| round(*value, digits)).collect()
         };
         let rate = self.rows_per_s();
-        json!({
+        let mut figures = json!({
             "rows": self.driven.rows,
             "seconds": round(self.driven.took.as_secs_f64(), 6),
             "rows_per_s": rate.round(),
@@ -88,6 +88,7 @@ impl Figures {
             "verified_rows": self.checked.verified,
             "missing_rows": self.checked.missing,
             "limit_share": self.limit_share().map(|share| round(share, 4)),
+            "read_rows_per_s": self.checked.rows_per_s.round(),
             "client_rss_anon_before_mb": round(self.load.client_rss_anon_before_mb, 1),
             "hosts": self.hosts,
             "distinct": self.plan.distinct,
@@ -103,6 +104,8 @@ impl Figures {
             "shard_duration_s": self.shard_duration.map(|ns| ns as f64 / 1e9),
             "limit_append_bytes_per_s": self.limit.map(|limit| limit.append.round()),
             "limit_quic_bytes_per_s": self.limit.map(|limit| limit.quic.round()),
+        });
+        let mut timeline = json!({
             "timeline_step_s": STEP.as_secs_f64(),
             "timeline_rows": self.driven.line.iter().map(|(rows, _)| *rows).collect::<Value>(),
             "timeline_worst_ms":
@@ -110,7 +113,12 @@ impl Figures {
             "timeline_client_rss_anon_mb": list(&self.grown.client_rss_anon_mb, 1),
             "timeline_nodes_rss_anon_mb": list(&self.grown.nodes_rss_anon_mb, 1),
             "timeline_disk_mb": list(&self.grown.disk_mb, 1),
-        })
+        });
+        if let (Some(figures), Some(timeline)) = (figures.as_object_mut(), timeline.as_object_mut())
+        {
+            figures.append(timeline);
+        }
+        figures
     }
 
     pub(super) fn text(&self) -> String {
@@ -182,10 +190,15 @@ impl Figures {
         if let Some(share) = self.limit_share() {
             lines.push(("of the machine", format!("{:.1} %", share * 100.0)));
         }
-        let Checked { verified, missing } = self.checked;
+        let Checked { verified, missing, rows_per_s } = self.checked;
         lines.push((
             "read back",
-            format!("{} rows as written, {} missing", grouped(verified), grouped(missing)),
+            format!(
+                "{} rows as written, {} missing, {} rows/s",
+                grouped(verified),
+                grouped(missing),
+                grouped(rows_per_s as u64)
+            ),
         ));
         lines.iter().map(|(name, text)| format!("{name:<16} {text}\n")).collect()
     }

@@ -12,6 +12,7 @@ use quorate_protocol::{
     point::{ValueRef, key::series_key},
     rows::Rows,
 };
+use tokio::time::Instant;
 
 use super::{
     drive::{BenchPlan, Driven},
@@ -29,6 +30,8 @@ pub(super) struct Checked {
     pub(super) verified: u64,
     /// Acknowledged rows that are not.
     pub(super) missing: u64,
+    /// How fast they were read and compared.
+    pub(super) rows_per_s: f64,
 }
 
 /// Reads from every owner, or from most of them where one is down.
@@ -49,6 +52,7 @@ pub(super) async fn verify(
     let all = scene.client.up().len() == scene.nodes();
     let mut query = Query::all(&scene.database);
     query.level = if all { Level::All } else { Level::Quorum };
+    let begun = Instant::now();
     let mut stream: query::RowStream = scene.client.query(query).await?;
     let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
     while let Some(next) = stream.next().await {
@@ -59,7 +63,8 @@ pub(super) async fn verify(
         verified += good;
         bar.inc(good);
     }
-    Ok(Checked { verified, missing: driven.distinct(plan).saturating_sub(verified) })
+    let missing = driven.distinct(plan).saturating_sub(verified);
+    Ok(Checked { verified, missing, rows_per_s: verified as f64 / begun.elapsed().as_secs_f64() })
 }
 
 /// Goes on to the last of these times, if all come after what was `seen`.

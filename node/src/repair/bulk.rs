@@ -1,0 +1,126 @@
+//! The first pass over a shard that is made whole: it fetches what this copy lacks in bulk, and finds the times at which
+//! the owners still differ.
+//!
+//! Agreeing in pairs, in both directions, reads eight copies where there are three owners. This pass reads each once.
+//! Invariants: it begins behind the fences of all who take part. Copies only grow, so owners that have had the same digest
+//! since, at whatever moments, each have all that any of them had at its fence. Every other time at which one of them had a
+//! row is in the result.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use futures_util::future::try_join_all;
+use quorate_protocol::{
+    hash::Slice,
+    id::{NodeId, ShardId, Version},
+    message::{Repaired, Span, Spanned},
+};
+use tokio::sync::watch;
+
+use super::{
+    agree::{AgreeError, ask, digests, values},
+    fetch::Giver,
+    narrow::{Grid, Region},
+};
+use crate::{core::Core, shard::BucketDigest};
+
+/// Ranges in the result at most: comparing one looks at every series, however short it is.
+const RANGES: usize = 4;
+
+/// Fetches from the owner that has most; the times that are left to agree on.
+pub(super) async fn fetch(
+    core: &Arc<Core>,
+    shard: ShardId,
+    others: &[NodeId],
+    progress: &watch::Sender<Repaired>,
+) -> Result<Vec<Range<i64>>, AgreeError> {
+    // It is never closed.
+    let _turn = core.repairs.0.acquire().await;
+    let givers = others.iter().map(|owner| Giver::reach(core, *owner, shard, progress));
+    let givers = try_join_all(givers).await?;
+    let own = core.span(Span { shard, meta_index: core.directory.index() }).await;
+    let spans = givers.iter().map(|giver| giver.span);
+    let Spanned { from, to, .. } = spans.fold(own.map_err(AgreeError::Here)?, Spanned::join);
+    let Some(first) = givers.first().filter(|_| from < to) else { return Ok(Vec::new()) };
+
+    let grid = Grid::over_times(Region { from, to, slice: Slice::ALL });
+    let request = digests(first, grid.region, (grid.bucket, grid.parts), Version(u64::MAX));
+    let digest_here = || async { core.compare_of(request).await.map_err(AgreeError::Here) };
+    let theirs = try_join_all(givers.iter().map(|giver| ask(giver, request)));
+    let (mut here, mut copies) = tokio::try_join!(digest_here(), theirs)?;
+
+    if let Some((giver, there)) = givers.iter().zip(&copies).max_by_key(|(_, there)| values(there))
+    {
+        let found = grid.compare(&here, there);
+        progress.send_modify(|so_far| {
+            so_far.compared += values(there);
+            so_far.lacking += found.lacking;
+        });
+        if !found.fetch.is_empty() {
+            let wanted: u64 = found.fetch.iter().map(|(_, values)| values).sum();
+            core.refill.expect(giver.span.rows as f64 * wanted as f64 / values(there) as f64);
+            tracing::info!(%shard, from = %giver.connection.node(), values = wanted, "fetching what this copy lacks");
+            for (region, _) in found.fetch {
+                giver.fetch(region).await?;
+            }
+            tracing::info!(%shard, "fetched; comparing the copies again");
+            here = digest_here().await?;
+        }
+    }
+    copies.push(here);
+    Ok(differing(&grid, &copies))
+}
+
+/// Ranges that cover every cell in which any two of the copies differ, ascending.
+fn differing(grid: &Grid, copies: &[Vec<BucketDigest>]) -> Vec<Range<i64>> {
+    let mut holders: BTreeMap<(i64, u64, u128), usize> = BTreeMap::new();
+    for cell in copies.iter().flatten() {
+        *holders.entry((cell.start, cell.cells, cell.digest)).or_default() += 1;
+    }
+    let starts = holders.iter().filter(|(_, count)| **count < copies.len());
+    let cells = starts.filter_map(|((start, ..), _)| grid.cell(0, *start));
+    let mut ranges: Vec<Range<i64>> = cells.map(|cell| cell.from..cell.to).collect();
+    ranges.dedup();
+    while let Some((gap, at)) =
+        ranges.windows(2).map(|two| two[1].start.abs_diff(two[0].end)).zip(0..).min()
+        && (gap == 0 || ranges.len() > RANGES)
+    {
+        ranges[at].end = ranges.remove(at + 1).end;
+    }
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use quorate_protocol::aggregate::Windows;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn few_ranges_cover_all_that_differs(
+            changes in prop::collection::btree_map(0..256_usize, (0..3_usize, any::<bool>()), 0..12),
+        ) {
+            let from = Windows::new(10).bounds(0).0;
+            let grid = Grid::over_times(Region { from, to: from + 2_560, slice: Slice::ALL });
+            let start = |at: usize| from + 10 * at as i64;
+            let cell = |at| BucketDigest { part: 0, start: start(at), cells: 5, digest: 7 };
+            let mut copies = vec![(0..256).map(cell).collect::<Vec<_>>(); 3];
+            for (at, (copy, is_gone)) in changes.iter().rev() {
+                if *is_gone {
+                    copies[*copy].remove(*at);
+                } else {
+                    copies[*copy][*at].digest += 1;
+                }
+            }
+            let ranges = differing(&grid, &copies);
+            prop_assert!(ranges.len() <= RANGES);
+            for at in changes.keys() {
+                let covers = |it: &Range<i64>| it.start <= start(*at) && start(at + 1) <= it.end;
+                prop_assert!(ranges.iter().any(covers), "{} in {:?}", at, ranges);
+            }
+            let length: i64 = ranges.iter().map(|range| range.end - range.start).sum();
+            prop_assert!(changes.len() > RANGES || length == 10 * changes.len() as i64);
+        }
+    }
+}
