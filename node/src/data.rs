@@ -6,15 +6,15 @@
 //! open it. Before that, any node may use it.
 
 use std::{
-    fs::File,
     io,
     path::{Path, PathBuf},
     sync::{Mutex, PoisonError},
 };
 
 use quorate_protocol::id::{ClusterId, NodeId, Version};
+use quorate_segment::lock::{Lock, LockError};
 use rustix::{
-    fs::{Access, FlockOperation, access, flock},
+    fs::{Access, access},
     io::Errno,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -178,8 +178,7 @@ pub struct DataDir {
     disk: std::sync::Arc<dyn Disk>,
     /// Held while the identity is read and replaced.
     identity_turn: Mutex<()>,
-    /// The lock goes with the file.
-    _lock: File,
+    _lock: Lock,
 }
 
 impl DataDir {
@@ -187,17 +186,11 @@ impl DataDir {
     pub fn open(path: &Path, disk: std::sync::Arc<dyn Disk>) -> Result<Self, DataError> {
         let failed = |source| DataError::Io { path: path.to_owned(), source };
         disk.create_directory(path).map_err(failed)?;
-        // Locks are the operating system's, not the disk's: this one file is outside the seam.
-        let lock = File::create(path.join("LOCK"));
-        let lock = lock.map_err(|source| DataError::Io { path: path.join("LOCK"), source })?;
-        match flock(&lock, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => {
-                let identity_turn = Mutex::default();
-                Ok(Self { path: path.to_owned(), disk, identity_turn, _lock: lock })
-            }
-            Err(Errno::WOULDBLOCK) => Err(DataError::Locked(path.to_owned())),
-            Err(error) => Err(failed(error.into())),
-        }
+        let lock = Lock::take(&path.join("LOCK")).map_err(|error| match error {
+            LockError::Held(_) => DataError::Locked(path.to_owned()),
+            LockError::Io(source) => DataError::Io { path: path.join("LOCK"), source },
+        })?;
+        Ok(Self { path: path.to_owned(), disk, identity_turn: Mutex::default(), _lock: lock })
     }
 
     /// Bytes that may still be written here.

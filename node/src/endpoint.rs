@@ -6,14 +6,19 @@
 mod port;
 mod reset;
 
-use std::{io, net::SocketAddr, sync::Arc};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use quinn::crypto::rustls::QuicServerConfig;
 use quorate_certs::Credentials;
 use quorate_protocol::hello::ALPN;
 use quorate_transport::{config::TransportConfig, env::Env};
+use tokio::time::{Instant, sleep};
 
 pub use self::{port::Port, reset::ResetKey};
+
+/// How long a port that is in use is waited for, and how often it is tried meanwhile.
+const IN_USE: Duration = Duration::from_secs(1);
+const AGAIN: Duration = Duration::from_millis(20);
 
 /// Why the node cannot listen.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +97,18 @@ pub fn bind_with(
     })
 }
 
+/// Binds a port that may be free only in a moment. A node of this process may have had it just now, and a process that
+/// another thread is starting has a copy of every socket until it runs its program.
+pub(crate) async fn once_free<T>(bind: impl Fn() -> Result<T, BindError>) -> Result<T, BindError> {
+    let until = Instant::now() + IN_USE;
+    loop {
+        match bind() {
+            Err(BindError::InUse { .. }) if Instant::now() < until => sleep(AGAIN).await,
+            bound => return bound,
+        }
+    }
+}
+
 /// What the endpoint answers handshakes with; for [`quinn::Endpoint::set_server_config`] too.
 ///
 /// # Errors
@@ -111,4 +128,19 @@ pub fn server_config(
         .incoming_buffer_size(buffer)
         .incoming_buffer_size_total(buffer * u64::from(handshakes));
     Ok(server)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn f105_a_port_is_waited_for_a_moment_and_no_longer() {
+        let addr = SocketAddr::from(([127, 0, 0, 1], 7100));
+        for (held, is_bound) in [(IN_USE / 2, true), (IN_USE * 2, false)] {
+            let free = Instant::now() + held;
+            let bind = || (Instant::now() >= free).then_some(()).ok_or(BindError::InUse { addr });
+            assert_eq!(once_free(bind).await.is_ok(), is_bound);
+        }
+    }
 }

@@ -159,13 +159,10 @@ impl Node {
                 );
             })
             .ok();
-        let (endpoint, port) = endpoint::bind_with(
-            &world.env,
-            config.listen,
-            &credentials,
-            &config.transport,
-            key.as_ref(),
-        )?;
+        let (listen, transport) = (config.listen, &config.transport);
+        let bind =
+            || endpoint::bind_with(&world.env, listen, &credentials, transport, key.as_ref());
+        let (endpoint, port) = endpoint::once_free(bind).await?;
         let addr = endpoint
             .local_addr()
             .map_err(|source| BindError::Io { addr: config.listen, source })?;

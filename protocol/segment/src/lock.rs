@@ -1,7 +1,7 @@
 //! A folder that one process at a time may use.
 //!
-//! Invariant: the lock goes with the open file, so it ends with its process, however that ends. Locks are the
-//! operating system's and not the disk's: this one file is outside the seam of [`crate::disk`].
+//! Invariant: the lock ends when it is dropped, or with its process, however that ends. Locks are the operating
+//! system's and not the disk's: this one file is outside the seam of [`crate::disk`].
 
 use std::{
     fs::{File, OpenOptions},
@@ -12,7 +12,7 @@ use std::{
 /// A file that nobody else can lock while this is there.
 #[derive(Debug)]
 pub struct Lock {
-    _file: File,
+    file: File,
 }
 
 /// Why a file cannot be locked.
@@ -32,12 +32,22 @@ impl Lock {
     /// # Errors
     /// [`LockError`]; nothing is waited for.
     pub fn take(path: &Path) -> Result<Self, LockError> {
-        let Some(mut file) = lock(path)? else {
+        let Some(file) = lock(path)? else {
             return Err(LockError::Held(holder(path)));
         };
-        file.set_len(0)?;
-        writeln!(file, "{}", std::process::id())?;
-        Ok(Self { _file: file })
+        let lock = Self { file };
+        // The id is only for a message, and a full disk must not keep anybody out.
+        let _ = lock.file.set_len(0).and_then(|()| writeln!(&lock.file, "{}", std::process::id()));
+        Ok(lock)
+    }
+}
+
+#[cfg(unix)]
+impl Drop for Lock {
+    /// Closing is not enough: a process that another thread is starting has a copy of every open file until it runs
+    /// its program, and the lock lasts as long as any copy.
+    fn drop(&mut self) {
+        let _ = rustix::fs::flock(&self.file, rustix::fs::FlockOperation::Unlock);
     }
 }
 
@@ -81,6 +91,18 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[cfg(unix)]
+    #[test]
+    fn f105_a_child_process_does_not_keep_a_lock_that_was_dropped() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("LOCK");
+        let held = Lock::take(&path).unwrap();
+        // What a child has between fork and exec.
+        let _inherited = held.file.try_clone().unwrap();
+        drop(held);
+        Lock::take(&path).unwrap();
+    }
 
     #[test]
     fn one_at_a_time_and_the_holder_is_named() {
