@@ -58,15 +58,23 @@ pub(super) fn encode(rows: &Rows, out: &mut Vec<u8>) {
 }
 
 fn encode_versions(out: &mut Vec<u8>, versions: &[Version]) {
-    let mut table: Vec<Version> = versions.to_vec();
+    // The rows of one write are neighbours.
+    let writes = || versions.chunk_by(|a, b| a == b);
+    let mut table: Vec<Version> = writes().map(|same| same[0]).collect();
     table.sort_unstable();
     table.dedup();
     put_varint(out, table.len() as u64);
     let numbers: Vec<i64> = table.iter().map(|version| version.0.cast_signed()).collect();
     packed::encode(out, &numbers);
     if table.len() > 1 {
-        let index = |version: &Version| table.partition_point(|other| other < version) as i64;
-        let indices: Vec<i64> = versions.iter().map(index).collect();
+        let (mut indices, mut index) = (Vec::with_capacity(versions.len()), 0);
+        for same in writes() {
+            index += 1;
+            if table.get(index) != Some(&same[0]) {
+                index = table.partition_point(|other| *other < same[0]);
+            }
+            indices.resize(indices.len() + same.len(), index as i64);
+        }
         packed::encode(out, &indices);
     }
 }

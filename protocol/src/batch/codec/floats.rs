@@ -77,9 +77,10 @@ fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
     for chunk in values.chunks(64) {
         out.extend(chunk.iter().map(|value| {
             let scaled = value * power;
-            let rounded = (scaled + ROUND) - ROUND;
-            fits &= scaled.abs() < LIMIT && (rounded / power).to_bits() == value.to_bits();
-            rounded as i64
+            let sum = scaled + ROUND;
+            // No branch and no conversion, so that several values are divided at once.
+            fits &= (scaled.abs() < LIMIT) & (((sum - ROUND) / power).to_bits() == value.to_bits());
+            sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed()
         }));
         if !fits {
             return false;

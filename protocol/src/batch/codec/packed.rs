@@ -5,6 +5,8 @@
 //! input has an encoding and every encoding that is long enough has a meaning. The number of
 //! numbers is known from elsewhere.
 
+mod short;
+
 use super::{Reader, put_varint, zigzag};
 use crate::batch::DecodeError;
 
@@ -19,37 +21,59 @@ const DELTA: u8 = 0x80;
 pub fn encode(out: &mut Vec<u8>, numbers: &[i64]) {
     let mut last = 0;
     for chunk in numbers.chunks(CHUNK) {
-        last = encode_chunk(out, chunk, last);
+        if !chunk.try_into().is_ok_and(|whole| short::encode(out, whole, last)) {
+            encode_chunk(out, chunk, last);
+        }
+        last = chunk[chunk.len() - 1];
     }
 }
 
-fn encode_chunk(out: &mut Vec<u8>, chunk: &[i64], last: i64) -> i64 {
-    let (first, end) = (chunk[0], chunk[chunk.len() - 1]);
-    let (base, width) = frame(chunk);
-    if width > 0 {
+fn encode_chunk(out: &mut Vec<u8>, chunk: &[i64], last: i64) {
+    let plain = frame(chunk);
+    if plain.width > 0 {
         let mut deltas = [0; CHUNK];
         for (delta, two) in deltas.iter_mut().zip(chunk.windows(2)) {
             *delta = two[1].wrapping_sub(two[0]);
         }
         let deltas = &deltas[..chunk.len() - 1];
-        let (step, narrow) = frame(deltas);
-        // A delta chunk pays a second base, about two bytes.
-        if usize::from(narrow) * deltas.len() + 16 < usize::from(width) * chunk.len() {
-            out.push(DELTA | narrow);
-            put_varint(out, zigzag(first.wrapping_sub(last)));
-            put_varint(out, zigzag(step));
-            pack(out, deltas, step, narrow);
-            return end;
+        let delta = frame(deltas);
+        if delta.is_shorter(plain, chunk.len()) {
+            delta.put_delta(out, chunk[0], last);
+            return pack(out, deltas, delta);
         }
     }
-    out.push(width);
-    put_varint(out, zigzag(base.wrapping_sub(last)));
-    pack(out, chunk, base, width);
-    end
+    plain.put_plain(out, last);
+    pack(out, chunk, plain);
 }
 
-/// The smallest number, and the bits that the largest distance from it takes.
-fn frame(numbers: &[i64]) -> (i64, u8) {
+/// The smallest of some numbers, and the bits that the largest distance from it takes.
+#[derive(Clone, Copy)]
+struct Frame {
+    base: i64,
+    width: u8,
+}
+
+impl Frame {
+    /// Whether so many numbers are shorter as differences in this frame. Those pay a second base, about two bytes.
+    fn is_shorter(self, plain: Self, count: usize) -> bool {
+        usize::from(self.width) * (count - 1) + 16 < usize::from(plain.width) * count
+    }
+
+    /// Begins a plain chunk behind the number `last`.
+    fn put_plain(self, out: &mut Vec<u8>, last: i64) {
+        out.push(self.width);
+        put_varint(out, zigzag(self.base.wrapping_sub(last)));
+    }
+
+    /// Begins a delta chunk behind the number `last`.
+    fn put_delta(self, out: &mut Vec<u8>, first: i64, last: i64) {
+        out.push(DELTA | self.width);
+        put_varint(out, zigzag(first.wrapping_sub(last)));
+        put_varint(out, zigzag(self.base));
+    }
+}
+
+fn frame(numbers: &[i64]) -> Frame {
     // Four at a time: each would have to wait for the one before it.
     let (mut least, mut most) = ([i64::MAX; 4], [i64::MIN; 4]);
     let (fours, rest) = numbers.as_chunks::<4>();
@@ -64,16 +88,16 @@ fn frame(numbers: &[i64]) -> (i64, u8) {
         most[0] = most[0].max(number);
     }
     if numbers.is_empty() {
-        return (0, 0);
+        return Frame { base: 0, width: 0 };
     }
     let least = least[0].min(least[1]).min(least[2]).min(least[3]);
     let most = most[0].max(most[1]).max(most[2]).max(most[3]);
     let width = 64 - most.wrapping_sub(least).cast_unsigned().leading_zeros();
-    (least, width as u8)
+    Frame { base: least, width: width as u8 }
 }
 
 /// Appends `number - base` in `width` bits each, least significant bit first, padded to a byte.
-fn pack(out: &mut Vec<u8>, numbers: &[i64], base: i64, width: u8) {
+fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
     if width == 0 {
         return;
     }
@@ -139,18 +163,21 @@ pub fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, DecodeE
             return Err(TOO_WIDE);
         }
         let first = last.wrapping_add(reader.zigzag()?);
-        if head & DELTA == 0 {
-            unpack(reader, &mut out, len, width, first)?;
-        } else {
-            let step = reader.zigzag()?;
+        let step = if head & DELTA == 0 { None } else { Some(reader.zigzag()?) };
+        let bytes = bits(reader, len - usize::from(step.is_some()), width)?;
+        if let Some(unpack) = short::unpacker(width).filter(|_| len == CHUNK) {
+            unpack(&mut out, bytes, first, step);
+        } else if let Some(step) = step {
             out.push(first);
             let from = out.len();
-            unpack(reader, &mut out, len - 1, width, step)?;
+            unpack(&mut out, bytes, len - 1, Frame { base: step, width });
             let mut number = first;
             for delta in &mut out[from..] {
                 number = number.wrapping_add(*delta);
                 *delta = number;
             }
+        } else {
+            unpack(&mut out, bytes, len, Frame { base: first, width });
         }
         last = out.last().copied().unwrap_or(last);
         left -= len;
@@ -198,17 +225,9 @@ fn bits<'a>(reader: &mut Reader<'a>, count: usize, width: u8) -> Result<&'a [u8]
     Ok(bytes)
 }
 
-fn unpack(
-    reader: &mut Reader<'_>,
-    out: &mut Vec<i64>,
-    count: usize,
-    width: u8,
-    base: i64,
-) -> Result<(), DecodeError> {
-    let bytes = bits(reader, count, width)?;
+fn unpack(out: &mut Vec<i64>, bytes: &[u8], count: usize, Frame { base, width }: Frame) {
     if width == 0 {
-        out.resize(out.len() + count, base);
-        return Ok(());
+        return out.resize(out.len() + count, base);
     }
     // Room beyond the last number, so that every number can be read with a full word.
     let mut buffer = [0_u8; CHUNK * 8 + 16];
@@ -243,7 +262,6 @@ fn unpack(
             base.wrapping_add(((two >> (bit % 8)) as u64 & mask).cast_signed())
         }));
     }
-    Ok(())
 }
 
 #[cfg(test)]
@@ -299,6 +317,25 @@ mod tests {
             round_trip(&numbers);
             let small: Vec<i64> = numbers.iter().map(|number| number >> shift).collect();
             round_trip(&small);
+        }
+
+        #[test]
+        fn short_chunks_have_the_bytes_of_the_general_way(
+            noise in prop::collection::vec(any::<i64>(), CHUNK),
+            start in prop_oneof![Just(0), Just(i64::MIN), Just(i64::MAX), any::<i64>()],
+            slope in prop_oneof![Just(0), -300..300_i64],
+            last: i64,
+        ) {
+            for width in 0..18 {
+                let near = |(at, noise): (i64, &i64)| at * slope + noise % (1 << width);
+                let numbers: Vec<i64> = (0..).zip(&noise).map(|it| start.wrapping_add(near(it))).collect();
+                let (mut general, mut out) = (Vec::new(), Vec::new());
+                encode_chunk(&mut general, &numbers, last);
+                let is_short = short::encode(&mut out, numbers[..].try_into().unwrap(), last);
+                prop_assert!(is_short || (start, slope) != (0, 0) || width > 13);
+                prop_assert_eq!(out, if is_short { general } else { Vec::new() });
+                round_trip(&numbers);
+            }
         }
 
         #[test]

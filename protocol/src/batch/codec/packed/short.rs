@@ -1,0 +1,118 @@
+//! Whole chunks whose numbers lie close together, as most measurements do.
+//!
+//! Every processor compares eight numbers of 16 bits at once, and shifts by a constant faster than by a variable.
+//! Invariant: bytes and numbers are exactly those of the general way in [`super`].
+
+use super::{CHUNK, Frame, packed_len};
+
+/// How far a number may be from the first of its chunk, in bits: differences then fit 16 bits too.
+const REACH: u32 = 14;
+
+/// Appends a chunk; false, and nothing is appended, if its numbers are too far apart.
+pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool {
+    let origin = chunk[0].clamp(i64::MIN + (1 << REACH), i64::MAX - (1 << REACH)) - (1 << REACH);
+    let (mut numbers, mut all) = ([0_i16; CHUNK], 0);
+    for (short, number) in numbers.iter_mut().zip(chunk) {
+        let distance = number.wrapping_sub(origin);
+        all |= distance;
+        *short = distance as i16;
+    }
+    if all >> (REACH + 1) != 0 {
+        return false;
+    }
+    let (least, width) = frame(&numbers);
+    let plain = Frame { base: origin + i64::from(least), width };
+    if width > 0 {
+        // There is one difference less than numbers; the spare place must not widen the frame.
+        let mut deltas = [numbers[1] - numbers[0]; CHUNK];
+        for at in 0..CHUNK - 1 {
+            deltas[at] = numbers[at + 1] - numbers[at];
+        }
+        let (step, width) = frame(&deltas);
+        let delta = Frame { base: step.into(), width };
+        if delta.is_shorter(plain, CHUNK) {
+            delta.put_delta(out, chunk[0], last);
+            // It becomes the padding.
+            deltas[CHUNK - 1] = step;
+            pack(out, &deltas, CHUNK - 1, step, width);
+            return true;
+        }
+    }
+    plain.put_plain(out, last);
+    pack(out, &numbers, CHUNK, least, width);
+    true
+}
+
+/// As [`super::frame`].
+#[inline(never)]
+fn frame(numbers: &[i16; CHUNK]) -> (i16, u8) {
+    let (mut least, mut most) = (i16::MAX, i16::MIN);
+    for &number in numbers {
+        (least, most) = (least.min(number), most.max(number));
+    }
+    (least, (16 - most.abs_diff(least).leading_zeros()) as u8)
+}
+
+/// As [`super::pack`], of the first `count` numbers.
+fn pack(out: &mut Vec<u8>, numbers: &[i16; CHUNK], count: usize, base: i16, width: u8) {
+    if width == 0 {
+        return;
+    }
+    let bits = usize::from(width.min(16));
+    let mut lanes = [0_u8; 2 * CHUNK];
+    for (lane, number) in lanes.as_chunks_mut().0.iter_mut().zip(numbers) {
+        *lane = number.wrapping_sub(base).to_le_bytes();
+    }
+    // The gaps between the four numbers of a word close in two steps.
+    let mut fours = [0_u64; CHUNK / 4];
+    for (four, word) in fours.iter_mut().zip(lanes.as_chunks().0) {
+        let word = u64::from_le_bytes(*word);
+        let twos = (word & 0x0000_ffff_0000_ffff) | (word & 0xffff_0000_ffff_0000) >> (16 - bits);
+        *four = (twos & 0xffff_ffff) | (twos >> 32) << (2 * bits);
+    }
+    let mut buffer = [0_u8; 2 * CHUNK];
+    for (at, [low, high]) in fours.as_chunks().0.iter().enumerate() {
+        let eight = u128::from(*low) | u128::from(*high) << (4 * bits);
+        buffer[at * bits..][..16].copy_from_slice(&eight.to_le_bytes());
+    }
+    out.extend_from_slice(&buffer[..packed_len(count, width)]);
+}
+
+/// Appends the numbers of a chunk with these bits. `step` is the base of the differences in a delta chunk.
+pub(super) type Unpack = fn(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>);
+
+/// How a chunk of this width is read, if it is a short one.
+pub(super) const fn unpacker(width: u8) -> Option<Unpack> {
+    macro_rules! of {
+        ($($width:literal)*) => {
+            match width {
+                $($width => Some(unpack::<$width>),)*
+                _ => None,
+            }
+        };
+    }
+    of!(1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16)
+}
+
+fn unpack<const WIDTH: usize>(out: &mut Vec<i64>, bytes: &[u8], first: i64, step: Option<i64>) {
+    let mut buffer = [0_u8; 2 * CHUNK];
+    buffer[..bytes.len()].copy_from_slice(bytes);
+    let (from, mut next) = (out.len(), first);
+    out.extend_from_slice(&[0; CHUNK]);
+    for (at, eight) in out[from..].as_chunks_mut::<8>().0.iter_mut().enumerate() {
+        let mut word = [0; 16];
+        word.copy_from_slice(&buffer[at * WIDTH..][..16]);
+        let word = u128::from_le_bytes(word);
+        let packed = |index: usize| (word >> (index * WIDTH)) as i64 & ((1 << WIDTH) - 1);
+        if let Some(step) = step {
+            for (index, number) in eight.iter_mut().enumerate() {
+                *number = next;
+                next = next.wrapping_add(step.wrapping_add(packed(index)));
+            }
+        } else {
+            for (index, number) in eight.iter_mut().enumerate() {
+                *number = first.wrapping_add(packed(index));
+            }
+        }
+    }
+}
