@@ -2,7 +2,7 @@
 //!
 //! Invariants: a page is read to its end before any of it is taken in. So the other owner never waits for this node's
 //! disk, which would cost the connection and everybody who uses it. Rows become live run by run, each durable, and
-//! what is here need not be fetched again after an interruption. Rows that are ahead of this node's clock hold up no
+//! all that has come is kept if the connection breaks. Rows that are ahead of this node's clock hold up no
 //! others. The next page comes while one is taken in. Memory is two pages as they came, and one run.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
@@ -72,19 +72,24 @@ impl Giver<'_> {
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
         let mut open = vec![Stretch { region, after: None }];
         let (mut page, mut run, mut early) = (Page::new(), Run::default(), 0);
-        while let Some(stretch) = open.pop() {
-            let ((next, end), left_out) =
-                tokio::try_join!(self.page(&stretch), self.take_in(page, &mut run))?;
+        let mut outcome = Ok(());
+        while outcome.is_ok()
+            && let Some(stretch) = open.pop()
+        {
+            let mut next = Page::new();
+            let coming = async { Ok(self.page(&stretch, &mut next).await) };
+            let (end, left_out) = tokio::try_join!(coming, self.take_in(page, &mut run))?;
             early += left_out;
-            open.extend(stretch.rest(end, &next)?);
+            outcome = end.and_then(|end| stretch.rest(end, &next)).map(|rest| open.extend(rest));
             page = next;
         }
         early += self.take_in(page, &mut run).await?;
-        Ok(early + self.make_live(run.rows).await?)
+        early += self.make_live(run.rows).await?;
+        outcome.map(|()| early)
     }
 
-    /// Reads a page, as it comes.
-    async fn page(&self, stretch: &Stretch) -> Result<(Page, End), AgreeError> {
+    /// Reads a page, as it comes. After a failure, `frames` has those that came whole.
+    async fn page(&self, stretch: &Stretch, frames: &mut Page) -> Result<End, AgreeError> {
         let Region { from, to, slice } = stretch.region;
         let request = Pull {
             shard: self.shard,
@@ -97,7 +102,7 @@ impl Giver<'_> {
         };
         let deadline = Instant::now() + SILENCE;
         let mut stream = self.connection.open_stream(&request, Bytes::new(), deadline).await?;
-        let (mut frames, mut bytes, mut end) = (Page::new(), 0, End::Series);
+        let (mut bytes, mut end) = (0, End::Series);
         while let Some((Pulled { complete, .. }, payload)) =
             timeout(SILENCE, stream.next()).await.map_err(|_| AgreeError::Silent)??
         {
@@ -111,7 +116,7 @@ impl Giver<'_> {
                 break;
             }
         }
-        Ok((frames, end))
+        Ok(end)
     }
 
     /// Adds the rows of a page to a run, and makes that live whenever it is full; how many rows were left out.

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use crate::{core::Core, health::notices::notice};
+use crate::health::notices::notice;
 
 /// How long owners may be away before somebody is told that they may be lost.
 const LOST: Duration = Duration::from_secs(30);
@@ -91,12 +91,10 @@ impl Refill {
             change(state);
         }
     }
-}
 
-impl Core {
     /// That this node makes shards whole, how far it is, and what keeps it from going on.
-    pub(crate) fn refill_notice(&self) -> Option<Notice> {
-        let state = self.refill.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+    pub(crate) fn notice(&self) -> Option<Notice> {
+        let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         let State { since, shards, done, fetching, stuck } = state;
         // Nodes that have just started, or are being started, are no loss.
         if let Some((shard, why, since)) = stuck.filter(|(.., since)| since.elapsed() >= LOST) {
@@ -108,7 +106,7 @@ impl Core {
             return Some(notice("copies_lost", false, detail));
         }
         let took = since.elapsed();
-        let Repaired { bytes, rows, .. } = *self.refill.progress.borrow();
+        let Repaired { bytes, rows, .. } = *self.progress.borrow();
         let megabytes = bytes as f64 / 1e6;
         let rate = megabytes / took.as_secs_f64().max(1.0);
         let part = fetching.map_or(0.0, |(before, all)| rows.saturating_sub(before) as f64 / all);
@@ -124,5 +122,43 @@ impl Core {
         );
         // Most are over before anybody could read it.
         (took >= Duration::from_secs(2)).then(|| notice("refilling", false, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn it_tells_how_much_is_back_the_rate_and_the_time_left() {
+        let refill = Refill::default();
+        let tells = |words: &[&str]| {
+            let detail = refill.notice().unwrap().detail;
+            assert!(words.iter().all(|word| detail.contains(word)), "{detail}");
+        };
+        let come = |rows| {
+            refill.progress().send_modify(|so_far| {
+                so_far.rows += rows;
+                so_far.bytes += 100_000 * rows;
+            });
+        };
+        refill.left(2);
+        assert!(refill.notice().is_none(), "it may be over in a moment");
+        advance(Duration::from_secs(10)).await;
+        tells(&[" 0 % done, 0 of 2 shards", "not known yet"]);
+        refill.expect(1_000.0);
+        come(500);
+        tells(&["20 % done", "50 MB came at 5 MB/s", "about 40 s left"]);
+        // Live writes bring more than was expected.
+        come(1_500);
+        tells(&["40 % done"]);
+        refill.done();
+        refill.expect(100.0);
+        come(50);
+        tells(&["70 % done, 1 of 2 shards"]);
+        refill.left(0);
+        assert!(refill.notice().is_none());
     }
 }

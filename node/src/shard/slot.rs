@@ -38,6 +38,9 @@ pub(super) struct Slot {
     pub(super) id: ShardId,
     fresh: Mutex<Fresh>,
     folding: Mutex<()>,
+    /// Held by whoever gets `folding` next. Without it, folds that follow each other would take that again before a
+    /// waiting ingest or merge, whose priority is low, has woken up.
+    next: Mutex<()>,
     /// Threads that wait for `folding`, or for a fold.
     waiting: AtomicUsize,
     poison: Mutex<Option<Arc<str>>>,
@@ -91,6 +94,7 @@ impl Slot {
             fresh: Mutex::new(Fresh::new(budget)),
             waiting: AtomicUsize::new(0),
             folding: Mutex::default(),
+            next: Mutex::default(),
             poison: Mutex::default(),
             damaged: AtomicBool::new(false),
             lacking: AtomicBool::new(false),
@@ -116,6 +120,7 @@ impl Slot {
     /// The shard was dropped or is poisoned.
     pub(super) fn folding(&self) -> Result<MutexGuard<'_, ()>, ShardError> {
         let _waiting = self.wait();
+        let _next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
         let guard = self.folding.lock().unwrap_or_else(PoisonError::into_inner);
         self.usable().map(|()| guard)
     }
@@ -300,6 +305,26 @@ impl Slot {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn f106_who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
+        let slot = Slot::new(ShardId(1), Budget::new(1));
+        for _ in 0..50 {
+            let (fold, has_ingested) = (slot.folding().unwrap(), AtomicBool::new(false));
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let _ingest = slot.folding().unwrap();
+                    has_ingested.store(true, Ordering::Relaxed);
+                });
+                while slot.next.try_lock().is_ok() {
+                    std::thread::sleep(std::time::Duration::from_millis(1));
+                }
+                drop(fold);
+                let _fold = slot.folding().unwrap();
+                assert!(has_ingested.load(Ordering::Relaxed));
+            });
+        }
+    }
 
     #[test]
     fn who_asks_in_vain_for_the_right_to_merge_takes_it_from_nobody() {

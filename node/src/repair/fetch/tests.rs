@@ -2,6 +2,7 @@
 
 use quorate_protocol::{
     batch::{Column, Presence, Values},
+    code::Close,
     id::{FieldId, PolicyId},
 };
 use xxhash_rust::xxh3::xxh3_64;
@@ -60,6 +61,33 @@ async fn f65_pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     let done = *seen.borrow();
     assert!(done.bytes > 8 * MANY as u64, "the series fits into a frame: {done:?}");
     assert_eq!(done.rows, count);
+    drop(giver);
+    dialer.shutdown().await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f104_what_has_come_is_kept_when_the_connection_breaks() {
+    const SERIES: usize = 400;
+    let dir = tempfile::tempdir().unwrap();
+    let (node, connection, dialer) = started(dir.path()).await;
+    let core = &node.core;
+    core.directory.install(map(node.id(), 1_000, None).into());
+    let keys = (0..).map(|number| Bytes::from(format!("m,t={number}")));
+    let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(SERIES);
+    core.take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect()).await.unwrap();
+
+    let (progress, mut seen) = watch::channel(Repaired::default());
+    let (span, progress) = (Spanned::UNKNOWN, &progress);
+    let giver = Giver { core, connection, shard: OWN, span, progress, page_bytes: 100 };
+    let region = Region { from: START, to: START + 1, slice: Slice::ALL };
+    let (fetched, ()) = tokio::join!(giver.fetch(region), async {
+        drop(seen.wait_for(|so_far| so_far.bytes > 0).await);
+        giver.connection.close(Close::Done, "");
+    });
+    assert!(matches!(fetched, Err(AgreeError::There(_))), "{fetched:?}");
+    let kept = seen.borrow().rows;
+    assert!((1..SERIES as u64).contains(&kept), "{kept}");
     drop(giver);
     dialer.shutdown().await;
     node.shutdown().await;
