@@ -1,12 +1,13 @@
 //! What it takes to bring back what a node lacks: one batch, or everything beside live writes.
 //!
-//! `cargo bench -p quorate-benches --bench repair -- [--full | --quick] [--values KIND] [--runs N] [--dir DIR] [--settings TOML]`
+//! `cargo bench -p quorate-benches --bench repair -- [PART]... [--full | --quick] [--values KIND] [--runs N] [--dir DIR]
+//! [--settings TOML]`
 //!
-//! Three nodes, each a process of its own (this program), get a load into one shard. Then the third one misses a batch,
-//! misses another one that is marked, and loses its disk three times: while nobody writes, beside a steady load,
-//! and while tasks write as fast as they can.
-//! Prints `RES` lines of every run, medians (`MED`), and a table of them beside their goals. `--full` has 1 GB on
-//! each node and runs three times. Without it everything is a tenth of that, once; with `--quick` it shows no more than
+//! Three nodes, each a process of its own (this program), get a load into one shard, and the third one loses its disk:
+//! while nobody writes (part `idle`), beside a `steady` load, and while tasks write as fast as they can (`flood`). In the
+//! first part it misses two batches before that, one of them with a mark.
+//! Prints `RES` lines of every run, medians (`MED`), and a table of them beside their goals. `--full` runs three times,
+//! `idle` with 1 GB on each node. Without it everything is a tenth of that, once; with `--quick` it shows no more than
 //! that the benchmark works.
 
 #[path = "repair/live.rs"]
@@ -38,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const DATABASE: &str = "bench";
-const USAGE: &str = "usage: repair [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML]";
+const USAGE: &str = "usage: repair [idle] [steady] [flood] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML]";
 /// What a lost batch may cost beyond three times its bytes.
 const ALLOWANCE: u64 = 64 << 10;
 /// A steady load, as a share of the most that the nodes take.
@@ -47,6 +48,8 @@ const STEADY: f64 = 0.25;
 /// What was asked for.
 #[derive(Clone, Debug)]
 struct Plan {
+    /// All, if none is named.
+    parts: Vec<String>,
     runs: usize,
     scale: Scale,
     values: Values,
@@ -59,6 +62,7 @@ impl Plan {
     fn read(args: &[String]) -> Option<Self> {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("repair-bench");
         let mut plan = Self {
+            parts: Vec::new(),
             runs: 1,
             scale: Scale::Short,
             values: Values::TwoDecimals,
@@ -70,6 +74,7 @@ impl Plan {
             match arg.as_str() {
                 // What cargo adds.
                 "--bench" => {}
+                "idle" | "steady" | "flood" => plan.parts.push(arg.clone()),
                 "--quick" => plan.scale = Scale::Quick,
                 "--full" => (plan.scale, plan.runs) = (Scale::Full, 3),
                 "--values" => plan.values = Values::named(args.next()?)?,
@@ -82,9 +87,12 @@ impl Plan {
         Some(plan)
     }
 
-    /// Rows before anything is lost: with two decimals 40 million take 1 GB.
-    const fn rows(&self) -> u64 {
-        self.scale.of(40_000_000, 50_000)
+    fn has(&self, part: &str) -> bool {
+        self.parts.is_empty() || self.parts.iter().any(|named| named == part)
+    }
+
+    fn line(&self, part: &str) -> Line {
+        Line::new(part).case("values", self.values.name())
     }
 
     /// How long live writes are measured with all nodes.
@@ -108,10 +116,12 @@ async fn loaded(plan: &Plan, rows: u64) -> Outcome<(World, f64)> {
     Ok((world, written.between(begun, Instant::now()).rows_per_s))
 }
 
-async fn run(plan: &Plan) -> Outcome<Line> {
-    let (mut world, peak) = loaded(plan, plan.rows()).await?;
-    let line = Line::new("repair").case("values", plan.values.name());
-    let line = line.count("rows", world.source.rows()).count("disk_bytes", world.disk());
+/// The third node loses batches and then its disk while nobody writes.
+async fn idle(plan: &Plan) -> Outcome<Line> {
+    // With two decimals they take 1 GB.
+    let (mut world, peak) = loaded(plan, plan.scale.of(75_000_000, 50_000)).await?;
+    let line =
+        plan.line("idle").count("rows", world.source.rows()).count("disk_bytes", world.disk());
 
     let lost = world.lose_batch().await?;
     let pulled = world.repair().await?;
@@ -121,50 +131,33 @@ async fn run(plan: &Plan) -> Outcome<Line> {
     let lost = world.lose_batch().await?;
     let line = line.figure("mark_s", world.work_off(lost).await?.as_secs_f64());
 
-    let lacking = world.source.rows();
+    let (lacking, usual_memory) = (world.source.rows(), world.watch_memory().stop().await?);
     world.lose_disk().await?;
-    let refilling = Instant::now();
+    let (memory, refilling) = (world.watch_memory(), Instant::now());
     world.wait_whole().await?;
-    let alone = lacking as f64 / refilling.elapsed().as_secs_f64();
-    eprintln!("{lacking} rows in {:.1?}, nobody writes", refilling.elapsed());
-    let line = line.figure("live_rows_per_s", peak).figure("refill_alone_over_live", alone / peak);
-
+    let line = refilled(line, lacking, refilling.elapsed(), peak);
+    let line = line.figure("memory_mib", added(&memory.stop().await?, &usual_memory));
     world.client.close().await;
-    drop(world);
-
-    let steady = refill_beside(plan, Some(peak * STEADY)).await?;
-    let full = refill_beside(plan, None).await?;
-    let failures = [steady.failures, full.failures].concat();
-    for failure in failures.iter().take(3) {
-        eprintln!("a write failed: {failure}");
-    }
-    Ok(line
-        .figure("steady_refill_over_live", steady.refill_rows_per_s / peak)
-        .figure("steady_rate", steady.rate)
-        .figure("steady_p99", steady.p99)
-        .figure("steady_memory_mib", steady.memory_mib)
-        .figure("full_refill_over_live", full.refill_rows_per_s / peak)
-        .figure("full_rate", full.rate)
-        .figure("full_p99", full.p99)
-        .figure("full_memory_mib", full.memory_mib)
-        .count("failed_batches", failures.len() as u64))
+    Ok(line)
 }
 
-/// A refill beside live writes.
-struct Beside {
-    refill_rows_per_s: f64,
-    /// Of the live writes, over what they had before the disk was lost.
-    rate: f64,
-    p99: f64,
-    /// The most that any node took beyond what it took before.
-    memory_mib: f64,
-    failures: Vec<String>,
+/// So many rows came back in this time, to a node that takes `peak` of them a second from writers.
+fn refilled(line: Line, rows: u64, took: Duration, peak: f64) -> Line {
+    let line = line.figure("live_rows_per_s", peak).figure("refill_s", took.as_secs_f64());
+    line.figure("refill_over_live", rows as f64 / took.as_secs_f64() / peak)
 }
 
-/// The third node loses its disk while tasks write so many rows a second, or as many as they can.
-async fn refill_beside(plan: &Plan, rate: Option<f64>) -> Outcome<Beside> {
-    // Fewer rows, since a full load writes ten times as many until they are back.
-    let (mut world, _) = loaded(plan, plan.rows() / 4).await?;
+/// The most MiB that any node took beyond what it took before.
+fn added(peaks: &[u64], usual: &[u64]) -> f64 {
+    let added = peaks.iter().zip(usual).map(|(peak, usual)| peak.saturating_sub(*usual));
+    added.max().unwrap_or(0) as f64 / f64::from(1 << 20)
+}
+
+/// The third node loses its disk while tasks write a share of what the nodes take, or as much as they can.
+async fn beside(plan: &Plan, part: &str, share: Option<f64>) -> Outcome<Line> {
+    // Fewer rows, since a flood writes several times as many until they are back.
+    let (mut world, peak) = loaded(plan, plan.scale.of(10_000_000, 10_000)).await?;
+    let rate = share.map(|share| share * peak);
     let (live, memory) = (Live::start(&world.client, &world.source, rate), world.watch_memory());
     let begun = Instant::now();
     sleep(plan.usual()).await;
@@ -177,55 +170,35 @@ async fn refill_beside(plan: &Plan, rate: Option<f64>) -> Outcome<Beside> {
     let written = live.stop().await?;
     world.client.close().await;
     let (usual, meanwhile) = (written.between(begun, ended), written.between(refilling, whole));
-    let added = memory.iter().zip(&usual_memory).map(|(peak, usual)| peak.saturating_sub(*usual));
-    eprintln!(
-        "{lacking} rows in {:.1?}: {usual:.1?}, meanwhile {meanwhile:.1?}",
-        whole - refilling
-    );
-    Ok(Beside {
-        refill_rows_per_s: lacking as f64 / (whole - refilling).as_secs_f64(),
-        rate: meanwhile.rows_per_s / usual.rows_per_s,
-        p99: meanwhile.p99_ms / usual.p99_ms,
-        memory_mib: added.max().unwrap_or(0) as f64 / (1 << 20) as f64,
-        failures: written.failures,
-    })
+    for failure in written.failures.iter().take(3) {
+        eprintln!("a write failed: {failure}");
+    }
+    Ok(refilled(plan.line(part).count("rows", lacking), lacking, whole - refilling, peak)
+        .figure("rate_over_usual", meanwhile.rows_per_s / usual.rows_per_s)
+        .figure("usual_p99_ms", usual.p99_ms)
+        .figure("p99_over_usual", meanwhile.p99_ms / usual.p99_ms)
+        .figure("memory_mib", added(&memory, &usual_memory))
+        .count("failed_batches", written.failures.len() as u64))
 }
 
-/// The medians beside their goals.
-fn goals(summary: &Summary, plan: &Plan) -> String {
-    let case = format!("repair values={}", plan.values.name());
-    let median = |figure| summary.median(&case, figure);
-    let rows = [
+/// The medians of a part beside their goals.
+fn goals(summary: &Summary, plan: &Plan, part: &str) -> String {
+    let case = format!("{part} values={}", plan.values.name());
+    let goals = [
         (
             "a lost batch: bytes pulled over three times its own and 64 KB",
             "pulled_over_allowed",
             Goal::AtMost(1.0),
         ),
-        (
-            "a repair mark, its owner up and idle: seconds until it is over",
-            "mark_s",
-            Goal::AtMost(5.0),
-        ),
-        (
-            "refilling an empty node, nobody writes: rows/s over live writes",
-            "refill_alone_over_live",
-            Goal::AtLeast(0.5),
-        ),
-        (
-            "steady load: refill, rows/s over live writes",
-            "steady_refill_over_live",
-            Goal::AtLeast(0.5),
-        ),
-        ("steady load: its rate over the usual one", "steady_rate", Goal::AtLeast(0.8)),
-        ("steady load: its p99 over the usual one", "steady_p99", Goal::AtMost(2.0)),
-        ("steady load: memory added to a node, MiB", "steady_memory_mib", Goal::AtMost(128.0)),
-        ("full load: refill, rows/s over live writes", "full_refill_over_live", Goal::AtLeast(0.5)),
-        ("full load: its rate over the usual one", "full_rate", Goal::AtLeast(0.8)),
-        ("full load: its p99 over the usual one", "full_p99", Goal::AtMost(2.0)),
-        ("full load: memory added to a node, MiB", "full_memory_mib", Goal::AtMost(128.0)),
-        ("batches that failed", "failed_batches", Goal::AtMost(0.0)),
+        ("a repair mark: seconds until it is over", "mark_s", Goal::AtMost(5.0)),
+        ("refill: rows/s over live writes", "refill_over_live", Goal::AtLeast(0.5)),
+        ("refill: memory added to a node, MiB", "memory_mib", Goal::AtMost(128.0)),
+        ("writes meanwhile: rate over the usual one", "rate_over_usual", Goal::AtLeast(0.8)),
+        ("writes meanwhile: p99 over the usual one", "p99_over_usual", Goal::AtMost(2.0)),
+        ("writes meanwhile: batches that failed", "failed_batches", Goal::AtMost(0.0)),
     ];
-    table(&rows.map(|(what, figure, goal)| (what, median(figure), goal)))
+    let rows = goals.map(|(what, figure, goal)| (what, summary.median(&case, figure), goal));
+    table(&rows.into_iter().filter(|(_, median, _)| median.is_some()).collect::<Vec<_>>())
 }
 
 fn main() -> Outcome<ExitCode> {
@@ -239,13 +212,18 @@ fn main() -> Outcome<ExitCode> {
     };
     std::fs::create_dir_all(&plan.dir)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let mut summary = Summary::default();
-    for _ in 0..plan.runs {
-        let line = runtime.block_on(run(&plan))?;
-        println!("{line}");
-        summary.add(&line);
+    for part in ["idle", "steady", "flood"].into_iter().filter(|part| plan.has(part)) {
+        let mut summary = Summary::default();
+        for _ in 0..plan.runs {
+            let line = match part {
+                "idle" => runtime.block_on(idle(&plan)),
+                _ => runtime.block_on(beside(&plan, part, (part == "steady").then_some(STEADY))),
+            }?;
+            println!("{line}");
+            summary.add(&line);
+        }
+        print!("{}{}", summary.text(), goals(&summary, &plan, part));
     }
-    print!("{}{}", summary.text(), goals(&summary, &plan));
     // Every run has removed its own folder.
     let _ = std::fs::remove_dir(&plan.dir);
     Ok(ExitCode::SUCCESS)

@@ -171,7 +171,9 @@ impl World {
     pub(crate) async fn wait_whole(&self) -> Outcome<()> {
         wait("the node's own copy", LONG, async || {
             let Ok(third) = self.third() else { return false };
-            let first = Query { node: Some(third), limit: Some(1), ..Query::all(DATABASE) };
+            // A read of all times would decode all fresh parts, and that memory would count for the refill.
+            let first =
+                Query { node: Some(third), to: START + 1, limit: Some(1), ..Query::all(DATABASE) };
             match self.client.query(first).await {
                 Ok(mut rows) => rows.next().await.is_some_and(|row| row.is_ok()),
                 Err(_) => false,

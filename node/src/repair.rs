@@ -11,6 +11,7 @@
 mod agree;
 pub(crate) mod anew;
 mod bulk;
+pub(crate) mod compressed;
 mod fetch;
 pub(crate) mod lost;
 pub(crate) mod marks;

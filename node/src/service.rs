@@ -148,7 +148,14 @@ impl Service for NodeService {
                 Aggregate::OP => return stream!(Aggregate, aggregate),
                 Digest::OP => return stream!(Digest, digest),
                 Compare::OP => return stream!(Compare, compare),
-                Pull::OP => return stream!(Pull, pull),
+                Pull::OP => {
+                    return match request.message_with_more::<Pull, bool>() {
+                        Ok((body, compress)) => {
+                            core.pull(body, compress == Some(true), reply).await
+                        }
+                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                    };
+                }
                 Hints::OP => return stream!(Hints, hints),
                 Repair::OP => return stream!(Repair, repair),
                 Follow::OP => return stream!(Follow, follow, &peer),

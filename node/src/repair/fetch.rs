@@ -3,7 +3,7 @@
 //! Invariants: a page is read to its end before any of it is taken in. So the other owner never waits for this node's
 //! disk, which would cost the connection and everybody who uses it. Rows become live run by run, each durable, and
 //! all that has come is kept if the connection breaks. Rows that are ahead of this node's clock hold up no
-//! others. The next page comes while one is taken in. Memory is two pages as they came, and one run.
+//! others. The next page comes while one is taken in. Memory is two encoded pages and one run.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{agree::AgreeError, narrow::Region};
+use super::{agree::AgreeError, compressed, narrow::Region};
 use crate::{
     core::Core,
     shard::{MAX_INGEST_BYTES, SeriesRows},
@@ -101,13 +101,19 @@ impl Giver<'_> {
             limit: self.page_bytes,
         };
         let deadline = Instant::now() + SILENCE;
-        let mut stream = self.connection.open_stream(&request, Bytes::new(), deadline).await?;
+        let mut stream = if self.connection.welcome().minor >= compressed::MINOR {
+            self.connection.open_stream_with(&request, &true, deadline).await?
+        } else {
+            self.connection.open_stream(&request, Bytes::new(), deadline).await?
+        };
         let (mut bytes, mut end) = (0, End::Series);
         while let Some((Pulled { complete, .. }, payload)) =
             timeout(SILENCE, stream.next()).await.map_err(|_| AgreeError::Silent)??
         {
-            bytes += payload.len();
             self.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
+            let payload = compressed::expand(payload)
+                .ok_or(AgreeError::Malformed("it does not decompress"))?;
+            bytes += payload.len();
             frames.extend(Some(payload).filter(|payload| !payload.is_empty()));
             if complete {
                 end = End::Complete;

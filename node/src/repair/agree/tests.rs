@@ -46,7 +46,7 @@ impl Service for Forgetful {
                     let nothing = Pulled { entries: 0, complete: true };
                     reply.send(&nothing, Bytes::new()).await;
                 }
-                Pull::OP => core.pull(request.message().unwrap(), reply).await,
+                Pull::OP => core.pull(request.message().unwrap(), false, reply).await,
                 _ => core.compare(request.message().unwrap(), reply).await,
             }
         })

@@ -93,6 +93,28 @@ async fn f104_what_has_come_is_kept_when_the_connection_breaks() {
     node.shutdown().await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn f107_what_short_series_have_in_common_does_not_come_with_each() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, connection, dialer) = started(dir.path()).await;
+    let core = &node.core;
+    core.directory.install(map(node.id(), 1_000, None).into());
+    let common = "m,arch=x64,datacenter=eu-central-1a,os=Ubuntu16.10,region=eu-central-1";
+    let keys = (0..).map(|number| Bytes::from(format!("{common},t={number}")));
+    let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(400);
+    core.take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect()).await.unwrap();
+
+    let (progress, seen) = watch::channel(Repaired::default());
+    let (span, progress) = (Spanned::UNKNOWN, &progress);
+    let giver = Giver { core, connection, shard: OWN, span, progress, page_bytes: 10_000 };
+    giver.fetch(Region { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
+    let done = *seen.borrow();
+    assert!(done.rows == 400 && done.bytes < 400 * common.len() as u64 / 2, "{done:?}");
+    drop(giver);
+    dialer.shutdown().await;
+    node.shutdown().await;
+}
+
 #[test]
 fn rows_ahead_of_the_clock_are_left_and_hold_up_no_others() {
     let rows = |versions: &[u64]| {

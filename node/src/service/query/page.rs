@@ -9,6 +9,7 @@ use quorate_protocol::frame::Message;
 
 use crate::{
     core::Core,
+    repair::compressed::compress,
     session::ReplySink,
     shard::{ScanError, ShardError, ShardStore},
 };
@@ -59,6 +60,11 @@ pub(super) trait Reading: Sized {
 
     /// The next entries; none at the end.
     fn next(self, store: &ShardStore) -> impl Future<Output = Next<Self>> + Send;
+
+    /// Whether the asker takes compressed frames.
+    fn compresses(&self) -> bool {
+        false
+    }
 }
 
 /// Entries on their way into frames, and how much of the page that was asked for is left.
@@ -70,6 +76,7 @@ pub(super) struct Page {
     /// Rows that are still wanted.
     rows: usize,
     last: Bytes,
+    compresses: bool,
 }
 
 impl Page {
@@ -82,6 +89,7 @@ impl Page {
             left: most(limit),
             rows: most(rows),
             last: Bytes::new(),
+            compresses: false,
         }
     }
 
@@ -116,7 +124,9 @@ impl Page {
 
     fn frame<E: PageEntry>(&mut self, complete: bool) -> (E::Answer, Bytes) {
         let entries = std::mem::take(&mut self.entries);
-        (E::answer(entries, complete), self.payload.split().freeze())
+        let payload = self.payload.split().freeze();
+        let payload = if self.compresses { compress(payload, entries) } else { payload };
+        (E::answer(entries, complete), payload)
     }
 }
 
@@ -128,7 +138,7 @@ impl Core {
         (limit, rows): (u32, u32),
         mut reply: ReplySink,
     ) {
-        let mut page = Page::new(limit, rows);
+        let mut page = Page { compresses: reading.compresses(), ..Page::new(limit, rows) };
         loop {
             if page.rows == 0 {
                 let (last, payload) = page.frame::<R::Entry>(false);

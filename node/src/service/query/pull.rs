@@ -49,23 +49,33 @@ impl PageEntry for Piece {
     }
 }
 
-impl Reading for RepairScan {
+struct Pulling {
+    scan: RepairScan,
+    compresses: bool,
+}
+
+impl Reading for Pulling {
     type Entry = Piece;
 
     async fn next(
         self,
         _: &ShardStore,
     ) -> Result<(Self, Vec<Result<Piece, ScanError>>), ShardError> {
-        self.page(|item| item.map(Piece::of)).await
+        let (scan, pieces) = self.scan.page(|item| item.map(Piece::of)).await?;
+        Ok((Self { scan, ..self }, pieces))
+    }
+
+    fn compresses(&self) -> bool {
+        self.compresses
     }
 }
 
 impl Core {
     /// Streams the answer to a pull.
-    pub(crate) async fn pull(&self, request: Pull, reply: ReplySink) {
+    pub(crate) async fn pull(&self, request: Pull, compresses: bool, reply: ReplySink) {
         let limit = (request.limit, 0);
         match self.begin_pull(request).await {
-            Ok(pulling) => self.stream(pulling, limit, reply).await,
+            Ok(scan) => self.stream(Pulling { scan, compresses }, limit, reply).await,
             Err(failure) => reply.fail(failure).await,
         }
     }
