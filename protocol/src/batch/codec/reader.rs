@@ -34,6 +34,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left.
+    #[inline]
     pub fn take(&mut self, len: usize) -> Result<&'a [u8], DecodeError> {
         let (head, tail) = self.rest.split_at_checked(len).ok_or(DecodeError::Truncated)?;
         self.rest = tail;
@@ -70,7 +71,17 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left, or the number is no valid one.
+    #[inline]
     pub fn varint(&mut self) -> Result<u64, DecodeError> {
+        // Most are lengths of tag values and bases of chunks, in one byte.
+        if let [byte @ ..0x80, rest @ ..] = self.rest {
+            self.rest = rest;
+            return Ok(u64::from(*byte));
+        }
+        self.long_varint()
+    }
+
+    fn long_varint(&mut self) -> Result<u64, DecodeError> {
         let mut value = 0;
         for shift in (0..64).step_by(7) {
             let byte = self.u8()?;
@@ -93,6 +104,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left, or the number is no valid one.
+    #[inline]
     pub fn zigzag(&mut self) -> Result<i64, DecodeError> {
         self.varint().map(unzigzag)
     }
@@ -101,6 +113,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left, or the number is no valid one.
+    #[inline]
     pub fn count(&mut self, per: usize) -> Result<usize, DecodeError> {
         let count = usize::try_from(self.varint()?).map_err(|_| DecodeError::Truncated)?;
         self.count_check(count, per)
@@ -110,6 +123,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left, or the number is no valid one.
+    #[inline]
     pub fn count_check(&self, count: usize, per: usize) -> Result<usize, DecodeError> {
         let least = count.checked_mul(per).ok_or(DecodeError::Truncated)?;
         if least > self.remaining() { Err(DecodeError::Truncated) } else { Ok(count) }
@@ -119,6 +133,7 @@ impl<'a> Reader<'a> {
     ///
     /// # Errors
     /// Fewer bytes are left, or the number is no valid one.
+    #[inline]
     pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
         let len = self.count(1)?;
         self.take(len)
