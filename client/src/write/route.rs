@@ -74,6 +74,9 @@ pub(crate) fn route(
     };
     for (index, measurement) in batch.measurements().iter().enumerate() {
         let fates = fates(database, measurement, index, only, &mut router.out);
+        if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
+            continue;
+        }
         let mut wanted = only.map(|only| only[index].iter().copied().peekable());
         for (row, (_, series, time)) in (0u32..).zip(measurement.rows()) {
             if let Some(wanted) = &mut wanted
@@ -178,11 +181,33 @@ struct Target<'a> {
 }
 
 impl Router<'_> {
+    /// Routes all rows of a measurement at once, if they fall into one group that has one shard.
+    fn all_rows(&mut self, index: usize, measurement: &MeasurementBuilder) -> bool {
+        let widen = |(first, last): (i64, i64), time: i64| (first.min(time), last.max(time));
+        let (first, last) =
+            measurement.rows().map(|(.., time)| time).fold((i64::MAX, i64::MIN), widen);
+        if measurement.is_empty() || self.is_dropped(first) || !self.find(first) {
+            return false;
+        }
+        let group = self.groups[self.last].group;
+        if last >= group.end || group.shards.len() > 1 {
+            return false;
+        }
+        let at = self.shard(0);
+        // Rows are counted in u32.
+        self.out.shards[at].selection[index].extend(0..measurement.len() as u32);
+        true
+    }
+
+    fn is_dropped(&self, time: i64) -> bool {
+        self.policy.duration > 0 && i128::from(time) < self.horizon
+    }
+
     fn row(&mut self, measurement: usize, row: u32, hash: u64, time: i64, fate: Fate) {
         if fate == Fate::Refused {
             return;
         }
-        if self.policy.duration > 0 && i128::from(time) < self.horizon {
+        if self.is_dropped(time) {
             return Dropped::add(&mut self.out.dropped, time);
         }
         let known = self.find(time);
@@ -289,6 +314,24 @@ mod tests {
 
     fn run(database: &Database, batch: &Batch, version: u64) -> Routed {
         route(database, &database.policies[0], batch, Version(version), None)
+    }
+
+    #[test]
+    fn rows_that_are_routed_at_once_go_where_each_would_go() {
+        let mut database = database(HOUR as u64);
+        let groups = &mut Arc::make_mut(&mut database.policies[0]).groups;
+        Arc::make_mut(&mut groups[0]).shards.truncate(1);
+        let times = [-1, 0, 9, 10, HOUR - 1, HOUR, 2 * HOUR, 2 * HOUR + 1];
+        for (first, second) in times.iter().flat_map(|first| times.map(|second| (*first, second))) {
+            let value = || Value::Float(1.0);
+            let batch = batch(&[("a", "f", value(), first), ("b", "f", value(), second)]);
+            let routed = |only: Option<&Selection>| {
+                let version = Version(HOUR as u64 + 10);
+                format!("{:?}", route(&database, &database.policies[0], &batch, version, only))
+            };
+            let each = vec![vec![0, 1]];
+            assert_eq!(routed(None), routed(Some(&each)));
+        }
     }
 
     #[test]

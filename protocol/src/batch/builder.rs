@@ -107,6 +107,7 @@ impl Batch {
     ///
     /// # Panics
     /// If there is no such position.
+    #[inline]
     pub fn measurement_mut(&mut self, index: usize) -> &mut MeasurementBuilder {
         &mut self.measurements[index]
     }

@@ -35,6 +35,7 @@ impl Column {
 
     /// The value of a row, if it has one.
     #[must_use]
+    #[inline]
     pub fn get(&self, row: usize) -> Option<ValueRef<'_>> {
         if self.present.get(row) { self.values.get(row) } else { None }
     }

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 
+pub(super) use self::tags::EncodedTags;
 use self::{plan::Plan, write::Scratch};
 use super::{
     Batch, BatchHeader, FieldColumn, HEADER_LEN, MAX_CELLS, MAX_KEY_BYTES, MAX_ROWS,
@@ -13,6 +14,7 @@ use super::{
 use crate::{id::FieldId, schema::FieldType};
 
 mod plan;
+mod tags;
 mod write;
 
 /// Which rows of a batch go into a part.

@@ -6,7 +6,9 @@
 
 use bytes::Bytes;
 
-use super::{fill::Bound, intern::Interner, series::SeriesTable, store::Store};
+use super::{
+    encode::EncodedTags, fill::Bound, intern::Interner, series::SeriesTable, store::Store,
+};
 use crate::{
     point::{Point, PointError, Value, ValueRef, check_key_len, check_time, check_value, key},
     schema::FieldType,
@@ -45,6 +47,8 @@ pub struct MeasurementBuilder {
     string_bytes: usize,
     /// The layouts that rows were added by.
     pub(super) bound: Vec<Bound>,
+    /// None until its rows have been cleared: a batch that is written once has no use for them.
+    pub(super) encoded: Option<EncodedTags>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -118,6 +122,7 @@ impl MeasurementBuilder {
             field_columns: Vec::new(),
             string_bytes: 0,
             bound: Vec::new(),
+            encoded: None,
         }
     }
 
@@ -225,12 +230,14 @@ impl MeasurementBuilder {
     ///
     /// # Errors
     /// A time out of range.
+    #[inline]
     pub fn row(&mut self, series: SeriesRef, time: i64) -> Result<RowRef, PointError> {
         check_time(time)?;
         Ok(self.add_row(series, time))
     }
 
     /// Adds a row whose time has been checked.
+    #[inline]
     pub(crate) fn add_row(&mut self, series: SeriesRef, time: i64) -> RowRef {
         self.rows.push(Row { series: series.0, time });
         RowRef(u32::try_from(self.rows.len() - 1).unwrap_or(u32::MAX))
@@ -309,12 +316,14 @@ impl MeasurementBuilder {
 
     /// The canonical key of a series.
     #[must_use]
+    #[inline]
     pub fn series_key(&self, series: SeriesRef) -> &[u8] {
         self.table.key(series.0)
     }
 
     /// The hash of a series' key.
     #[must_use]
+    #[inline]
     pub fn series_hash(&self, series: SeriesRef) -> u64 {
         self.table.hash(series.0)
     }
@@ -347,6 +356,7 @@ impl MeasurementBuilder {
 
     pub(super) fn clear_rows(&mut self) {
         self.rows.clear();
+        self.encoded.get_or_insert_default();
         self.string_bytes = 0;
         self.columns.iter_mut().for_each(|column| column.store.clear());
     }
@@ -357,7 +367,8 @@ impl MeasurementBuilder {
         let values: usize = self.columns.iter().map(room).sum();
         let bound: usize = self.bound.iter().map(Bound::approximate_bytes).sum();
         let rows = 16 * self.rows.capacity();
-        self.table.approximate_bytes() + values + bound + rows + self.string_bytes
+        let encoded = self.encoded.as_ref().map_or(0, EncodedTags::approximate_bytes);
+        self.table.approximate_bytes() + values + bound + rows + encoded + self.string_bytes
     }
 }
 

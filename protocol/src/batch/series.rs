@@ -102,11 +102,13 @@ impl SeriesTable {
     }
 
     /// The canonical key of a series.
+    #[inline]
     pub(super) fn key(&self, series: u32) -> &[u8] {
         self.keys.get(self.series[series as usize])
     }
 
     /// The hash of a series' key.
+    #[inline]
     pub(super) fn hash(&self, series: u32) -> u64 {
         let known = self.hashes.get(series as usize);
         known.copied().unwrap_or_else(|| series_hash(self.key(series)))

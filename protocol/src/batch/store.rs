@@ -46,37 +46,28 @@ impl Store {
         each!(&mut self.values, slots => slots.clear());
         self.rows = None;
     }
-
-    /// Where to put the value of a row: over an old one, or before the later ones.
-    fn place(&mut self, row: u32) -> Place {
-        let len = self.values.len();
-        match &mut self.rows {
-            None if row as usize == len => Place::End,
-            None if (row as usize) < len => Place::Over(row as usize),
-            None => {
-                self.rows =
-                    Some((0..u32::try_from(len).unwrap_or(u32::MAX)).chain([row]).collect());
-                Place::End
-            }
-            Some(rows) if rows.last().is_none_or(|last| *last < row) => {
-                rows.push(row);
-                Place::End
-            }
-            Some(rows) => match rows.binary_search(&row) {
-                Ok(at) => Place::Over(at),
-                Err(at) => {
-                    rows.insert(at, row);
-                    Place::Before(at)
-                }
-            },
-        }
-    }
 }
 
-enum Place {
-    End,
-    Over(usize),
-    Before(usize),
+/// Puts the value of a row over an old one, or before the later ones. Out of line, so that setters are short enough to be
+/// inlined.
+#[inline(never)]
+fn put<T>(slots: &mut Vec<T>, rows: &mut Option<Vec<u32>>, row: u32, value: T) {
+    if rows.is_none()
+        && let Some(slot) = slots.get_mut(row as usize)
+    {
+        *slot = value;
+        return;
+    }
+    // Rows are counted in u32.
+    let rows = rows.get_or_insert_with(|| (0..slots.len() as u32).collect());
+    let is_last = rows.last().is_none_or(|last| *last < row);
+    match if is_last { Err(rows.len()) } else { rows.binary_search(&row) } {
+        Ok(at) => slots[at] = value,
+        Err(at) => {
+            rows.insert(at, row);
+            slots.insert(at, value);
+        }
+    }
 }
 
 macro_rules! extenders {
@@ -100,16 +91,13 @@ macro_rules! setters {
         /// Sets a row's value; the type of the value, if the store has another one.
         #[inline]
         pub(super) fn $name(&mut self, row: u32, value: $type) -> Result<(), FieldType> {
-            if !matches!(self.values, Values::$variant(_)) {
+            let Values::$variant(slots) = &mut self.values else {
                 return Err(FieldType::$variant);
-            }
-            let place = self.place(row);
-            if let Values::$variant(slots) = &mut self.values {
-                match place {
-                    Place::End => slots.push(value),
-                    Place::Over(at) => slots[at] = value,
-                    Place::Before(at) => slots.insert(at, value),
-                }
+            };
+            if self.rows.is_none() && row as usize == slots.len() {
+                slots.push(value);
+            } else {
+                put(slots, &mut self.rows, row, value);
             }
             Ok(())
         }

@@ -51,6 +51,10 @@ impl Plan {
     /// Sorts each series by time; false if a time occurs twice.
     fn sort(&mut self, rows: &[Row]) -> bool {
         let time = |row: &u32| rows[*row as usize].time;
+        if self.counts.len() == self.order.len() {
+            self.times = self.order.iter().map(time).collect();
+            return true;
+        }
         let (mut start, mut once) = (0, true);
         self.times.reserve(self.order.len());
         for &count in &self.counts {
@@ -120,6 +124,19 @@ fn kept(
 /// Sorts rows by series, keeping their order otherwise.
 fn group(measurement: &MeasurementBuilder, rows: &[u32]) -> Plan {
     const NONE: u32 = u32::MAX;
+    let series_of = |row: &u32| measurement.rows[*row as usize].series;
+    // One row of each series, as scrapes have them.
+    if rows.is_sorted_by(|a, b| series_of(a) < series_of(b)) {
+        let (series, counts) = (rows.iter().map(series_of).collect(), vec![1; rows.len()]);
+        return Plan {
+            series,
+            counts,
+            times: Vec::new(),
+            order: rows.to_vec(),
+            starts: None,
+            key_bytes: 0,
+        };
+    }
     let mut ordinal = vec![NONE; measurement.table.len()];
     let (mut series, mut counts): (Vec<u32>, Vec<i64>) = (Vec::new(), Vec::new());
     for &row in rows {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only what the part's rows use is written: tags, dictionary entries, series, fields.
 
-use super::plan::Plan;
+use super::{plan::Plan, tags};
 use crate::{
     batch::{
         FieldColumn, MeasurementBuilder, Presence, Values,
@@ -10,7 +10,6 @@ use crate::{
             column::{self, Head},
             packed, put_bytes, put_varint, times,
         },
-        series::TagColumn,
     },
     id::FieldId,
 };
@@ -33,43 +32,10 @@ pub(super) fn block(
     scratch: &mut Scratch,
 ) {
     put_bytes(out, measurement.escaped_name());
-    tags(out, measurement, plan, &mut scratch.integers);
+    tags::write(out, measurement, &plan.series, &mut scratch.integers);
     packed::encode(out, &plan.counts);
     times::encode(out, &plan.times, &plan.counts);
     fields(out, measurement, plan, columns, scratch);
-}
-
-/// Tag columns with their dictionaries, then the number of series, then their indices.
-fn tags(out: &mut Vec<u8>, measurement: &MeasurementBuilder, plan: &Plan, indices: &mut Vec<i64>) {
-    let has = |tag: &&TagColumn| plan.series.iter().any(|series| tag.of(*series).is_some());
-    let mut tags: Vec<&TagColumn> = measurement.table.tags().iter().filter(has).collect();
-    tags.sort_by(|a, b| a.key.cmp(&b.key));
-    put_varint(out, plan.series.len() as u64);
-    put_varint(out, tags.len() as u64);
-    // Per value of the batch: its index in the part's dictionary, plus one.
-    let mut places: Vec<u32> = Vec::new();
-    let mut dictionary = Vec::with_capacity(plan.series.len());
-    for tag in tags {
-        indices.clear();
-        dictionary.clear();
-        places.clear();
-        places.resize(tag.values.len(), 0);
-        indices.extend(plan.series.iter().map(|&series| {
-            let index = tag.of(series).map_or(0, |value| {
-                let place = &mut places[value as usize];
-                if *place == 0 {
-                    dictionary.push(value);
-                    *place = dictionary.len() as u32;
-                }
-                *place
-            });
-            i64::from(index)
-        }));
-        put_bytes(out, &tag.key);
-        put_varint(out, dictionary.len() as u64);
-        dictionary.iter().for_each(|value| put_bytes(out, tag.values.get(*value)));
-        packed::encode(out, indices);
-    }
 }
 
 fn fields(

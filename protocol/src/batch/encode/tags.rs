@@ -1,0 +1,157 @@
+//! The tags of the series of one measurement of a part.
+//!
+//! Invariant: their bytes depend only on the list of series, because the tags of a series never change. So a batch that is
+//! filled again and again keeps them for the lists that come back. With one row in each series, they are most of the work of
+//! encoding.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use crate::batch::{
+    MeasurementBuilder,
+    codec::{packed, put_bytes, put_varint},
+    series::TagColumn,
+};
+
+/// Shorter lists are encoded as soon as they are found.
+const LEAST_SERIES: usize = 16;
+/// The lists that are kept name each series of the batch so often at most, on average.
+const OVERLAP: usize = 2;
+
+/// Encoded tags of lists of series.
+#[derive(Debug, Default)]
+pub(in crate::batch) struct EncodedTags(Mutex<Kept>);
+
+#[derive(Debug, Default)]
+struct Kept {
+    lists: BTreeMap<Box<[u32]>, Box<[u8]>>,
+    /// The length of all lists together.
+    series: usize,
+    bytes: usize,
+}
+
+impl Clone for EncodedTags {
+    /// A copy begins without any.
+    fn clone(&self) -> Self {
+        Self::default()
+    }
+}
+
+impl EncodedTags {
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        // Never left half changed: nothing that holds it panics.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(in crate::batch) fn approximate_bytes(&self) -> usize {
+        self.kept().bytes
+    }
+
+    /// Forgets all others if the lists would have more than `most` series.
+    fn keep(&self, list: &[u32], bytes: &[u8], most: usize) {
+        let mut kept = self.kept();
+        if kept.series + list.len() > most {
+            *kept = Kept::default();
+        }
+        kept.series += list.len();
+        kept.bytes += size_of_val(list) + bytes.len();
+        kept.lists.insert(list.into(), bytes.into());
+    }
+}
+
+/// Appends the tags of these series.
+pub(super) fn write(
+    out: &mut Vec<u8>,
+    measurement: &MeasurementBuilder,
+    list: &[u32],
+    indices: &mut Vec<i64>,
+) {
+    let Some(encoded) = measurement.encoded.as_ref().filter(|_| list.len() >= LEAST_SERIES) else {
+        return encode(out, measurement, list, indices);
+    };
+    if let Some(bytes) = encoded.kept().lists.get(list) {
+        return out.extend_from_slice(bytes);
+    }
+    let start = out.len();
+    encode(out, measurement, list, indices);
+    encoded.keep(list, &out[start..], OVERLAP * measurement.table.len());
+}
+
+/// The number of series, then the tag columns, each with its dictionary and its indices.
+fn encode(
+    out: &mut Vec<u8>,
+    measurement: &MeasurementBuilder,
+    list: &[u32],
+    indices: &mut Vec<i64>,
+) {
+    let has = |tag: &&TagColumn| list.iter().any(|series| tag.of(*series).is_some());
+    let mut tags: Vec<&TagColumn> = measurement.table.tags().iter().filter(has).collect();
+    tags.sort_by(|a, b| a.key.cmp(&b.key));
+    put_varint(out, list.len() as u64);
+    put_varint(out, tags.len() as u64);
+    // Per value of the batch: its index in the part's dictionary, plus one.
+    let mut places: Vec<u32> = Vec::new();
+    let mut dictionary = Vec::with_capacity(list.len());
+    for tag in tags {
+        indices.clear();
+        dictionary.clear();
+        places.clear();
+        places.resize(tag.values.len(), 0);
+        indices.extend(list.iter().map(|&series| {
+            let index = tag.of(series).map_or(0, |value| {
+                let place = &mut places[value as usize];
+                if *place == 0 {
+                    dictionary.push(value);
+                    *place = dictionary.len() as u32;
+                }
+                *place
+            });
+            i64::from(index)
+        }));
+        put_bytes(out, &tag.key);
+        put_varint(out, dictionary.len() as u64);
+        dictionary.iter().for_each(|value| put_bytes(out, tag.values.get(*value)));
+        packed::encode(out, indices);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{
+        batch::{Batch, PartHeader, Selection, encode_part},
+        id::FieldId,
+        point::Point,
+    };
+
+    proptest! {
+        #[test]
+        fn a_used_batch_encodes_as_a_new_one_and_keeps_a_bounded_amount(
+            lists in prop::collection::vec((0..4_usize, 15..19_usize, 1..3_usize), 1..30),
+        ) {
+            let id = |_: &[u8], _: &[u8], _| Some(FieldId(1));
+            let encode = |batch: &Batch| encode_part(batch, &PartHeader::default(), Selection::All, &id);
+            let mut used = Batch::new();
+            for (time, (first, count, step)) in (0..).zip(lists) {
+                let mut new = Batch::new();
+                for host in (10 * first..).step_by(step).take(count) {
+                    // Later series bring tags that earlier ones lack.
+                    let point = Point::builder("m").tag("host", format!("h{host}"));
+                    let point = point.tag(format!("t{}", host / 20), "x").field("v", time).at(time)?;
+                    used.push(&point);
+                    new.push(&point);
+                }
+                prop_assert_eq!(encode(&used), encode(&new));
+                let measurement = &used.measurements()[0];
+                let kept = measurement.encoded.as_ref().map_or(0, |encoded| encoded.kept().series);
+                prop_assert!(kept <= OVERLAP * measurement.table.len());
+                prop_assert!(kept >= count || time == 0 || count < LEAST_SERIES);
+                used.clear_rows();
+            }
+        }
+    }
+}
