@@ -75,7 +75,7 @@ pub struct GatewayConfig {
     /// ones are batches of their own.
     pub shared_writers: u32,
     /// Bytes for series that Prometheus has sent before: the gateway need not read their labels again. Default 64 MiB,
-    /// enough for 25,000 series or more. More helps a Prometheus with more series; 0 keeps none. This memory comes on top
+    /// enough for 20,000 series or more. More helps a Prometheus with more series; 0 keeps none. This memory comes on top
     /// of what `buffer_bytes` says.
     pub known_series_bytes: u32,
 }

@@ -98,6 +98,7 @@ impl<'a> Fields<'a> {
         }
     }
 
+    #[inline]
     fn long_varint(&mut self) -> Result<u64, Malformed> {
         let mut value = 0;
         for (at, byte) in self.0.iter().take(10).enumerate() {
@@ -124,6 +125,13 @@ impl<'a> Fields<'a> {
         self.0 = rest;
         Ok(chunk)
     }
+}
+
+/// The number that these bytes are, if they are one number and nothing else.
+#[inline]
+pub(crate) fn only_varint(bytes: &[u8]) -> Option<u64> {
+    let mut fields = Fields::of(bytes);
+    fields.long_varint().ok().filter(|_| fields.left() == 0)
 }
 
 impl<'a> Iterator for Fields<'a> {

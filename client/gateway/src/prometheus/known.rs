@@ -43,9 +43,12 @@ impl Known {
         self.take_expected()
     }
 
-    /// The labels that probably come next: each scrape of a target has its series in the same order.
-    pub(super) fn expected(&self) -> Option<&[u8]> {
-        self.labels.string(self.next)
+    /// The place of the series that probably comes next, and the length of its labels, if this series begins with them: each
+    /// scrape of a target has its series in the same order.
+    #[inline]
+    pub(super) fn expected(&self, series: &[u8]) -> Option<(Place, usize)> {
+        let labels = self.labels.string(self.next).filter(|labels| series.starts_with(labels))?;
+        Some((*self.places.get(self.next as usize)?, labels.len()))
     }
 
     /// The place of the series that was expected, which has come.

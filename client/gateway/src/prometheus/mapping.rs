@@ -62,10 +62,28 @@ impl<'a> Mapping<'a> {
         Learnt { batch: self.intake.batch, known: self.known }
     }
 
+    /// Adds series for as long as they are the usual kind: the expected one, with one sample that can be stored. Returns the
+    /// first other one, which may be missing because the batch is full or the request has ended.
+    fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
+        let Self { message, known, intake, .. } = self;
+        while !intake.is_full()
+            && let Some(series) = message.next_series()?
+        {
+            let Some((place, labels)) = known.expected(series) else { return Ok(Some(series)) };
+            let sample = Sample::lone(&series[labels..]).filter(|sample| sample.value.is_finite());
+            if sample.is_none_or(|sample| add(&mut intake.batch, place, sample).is_err()) {
+                return Ok(Some(series));
+            }
+            known.take_expected();
+            intake.spend(intake::SERIES + labels);
+            intake.count(1);
+        }
+        Ok(None)
+    }
+
     /// Begins with a series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
-        let expected = self.known.expected().filter(|labels| message.starts_with(labels));
-        let expected = expected.map(<[u8]>::len);
+        let expected = self.known.expected(message).map(|(_, labels)| labels);
         let split = self.message.split(message, expected.unwrap_or(0));
         (self.spelling, self.unread, self.place) = (split.map(|(labels, _)| labels), None, None);
         if let Some((labels, samples)) = split
@@ -150,12 +168,9 @@ impl Batches for Mapping<'_> {
     fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
         loop {
             self.add_samples()?;
-            if self.intake.is_full() {
-                return self.lend().map(Some);
-            }
-            match self.message.next_series()? {
+            match self.add_usual()? {
                 Some(series) => self.begin(series)?,
-                None if self.intake.batch.is_empty() => return Ok(None),
+                None if !self.intake.is_full() && self.intake.batch.is_empty() => return Ok(None),
                 None => return self.lend().map(Some),
             }
         }

@@ -175,6 +175,18 @@ pub(super) struct Sample {
     pub(super) time: i64,
 }
 
+impl Sample {
+    /// The sample that these fields of a series are, if they are one sample with a value and a time, and nothing else.
+    #[inline]
+    pub(super) fn lone(fields: &[u8]) -> Option<Self> {
+        // The keys of a sample and of its value, with the length of the sample between them.
+        let [0x12, length @ 0..0x80, 0x09, rest @ ..] = fields else { return None };
+        let (value, [0x10, time @ ..]) = rest.split_first_chunk()? else { return None };
+        let time = wire::only_varint(time).filter(|_| usize::from(*length) == 1 + rest.len())?;
+        Some(Self { value: f64::from_le_bytes(*value), time: time.cast_signed() })
+    }
+}
+
 /// The samples of a series that are still to come.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Samples<'a>(Fields<'a>);

@@ -429,6 +429,29 @@ proptest! {
         }
     }
 
+    /// A known series with one sample is read in a shorter way.
+    #[test]
+    fn any_bytes_behind_known_labels_mean_the_same(
+        value in prop_oneof![Just(0.0), Just(STALE), any::<f64>()],
+        time in prop_oneof![Just(0), 0..1_i64 << 42, any::<i64>()],
+        change in prop::option::of((1..16_usize, prop_oneof![0..0x20_u8, any::<u8>()])),
+    ) {
+        let body = |sample| {
+            let timeseries = vec![series(&[("a", "1")], &[(1.0, 1)]), series(&[("a", "2")], &[sample])];
+            Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
+        };
+        let (first, mut second) = (body((1.0, 1)), body((value, time)));
+        let learnt = KnownSeries::new(1 << 24).take(usize::MAX);
+        let mut mapping = Mapping::new(Message::read(Version::V1, &first), learnt);
+        read(&mut mapping).unwrap();
+        if let Some((back, byte)) = change {
+            let at = second.len() - back;
+            second[at] = byte;
+        }
+        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.into_learnt());
+        prop_assert_eq!(read(&mut mapping), map(Version::V1, &second));
+    }
+
     /// A damaged body is an error or another request, and nothing else.
     #[test]
     fn a_damaged_body_does_no_harm(
