@@ -84,6 +84,7 @@ mod slot;
 mod source;
 mod span;
 mod splice;
+mod stack;
 mod state;
 mod summary;
 mod verify;
@@ -348,23 +349,30 @@ impl ShardStore {
         filter: ScanFilter,
         windows: Option<Windows>,
     ) -> Result<Scan, ShardError> {
+        let mut scan = self.new_scan(shard, filter, windows)?;
+        scan.add_fresh(Sequence(u64::MAX), usize::MAX)?;
+        Ok(scan)
+    }
+
+    /// The same without its fresh rows.
+    fn new_scan(
+        &self,
+        shard: ShardId,
+        filter: ScanFilter,
+        windows: Option<Windows>,
+    ) -> Result<Scan, ShardError> {
         if self.inner.is_dropped(shard) {
             return Err(ShardError::Gone(shard));
         }
-        Scan::begin(Arc::clone(&self.inner), self.inner.slot(shard), filter, windows)
+        Ok(Scan::new(Arc::clone(&self.inner), self.inner.slot(shard), filter, windows))
     }
 
-    /// [`Self::scan`] for tasks.
+    /// [`Self::scan`] for tasks. It folds first if the wanted fresh rows exceed [`Config::scan_fresh_bytes`].
     ///
     /// # Errors
     /// As [`Self::scan`].
     pub async fn scan_begin(&self, shard: ShardId, filter: ScanFilter) -> Result<Scan, ShardError> {
-        let store = self.clone();
-        let begin = move || {
-            store.fold_for_page(shard, &filter);
-            store.scan(shard, filter)
-        };
-        self.inner.executor.run(begin).await?
+        self.begin_folded(shard, filter, None, None).await
     }
 
     /// The next items of a scan, about a page of them, for tasks. None: the scan is over.

@@ -26,7 +26,7 @@ pub use builder::Batch;
 pub use column::Column;
 pub use decode::{
     DecodedBatch, DecodedKeys, DecodedMeasurement, DecodedSeries, EncodedBatch, Home, KnownSeries,
-    PartError,
+    ListedMeasurement, PartError, SeriesList,
 };
 pub use encode::{EncodeError, FieldIds, Selection, encode_part};
 pub use fill::{Cell, CellSlice, Cells, FillError, Filler};

@@ -217,12 +217,8 @@ impl ShardStore {
         shard: ShardId,
         filter: AggregateFilter,
     ) -> Result<Aggregation, ShardError> {
-        let store = self.clone();
-        let begin = move || {
-            store.fold_for_page(shard, &filter.scan);
-            store.aggregate(shard, filter)
-        };
-        self.inner.executor.run(begin).await?
+        let scan = self.begin_folded(shard, filter.scan, Some(filter.windows), None).await?;
+        Ok(Aggregation::begin(scan, filter.windows, self.inner.config.aggregate_partials))
     }
 
     /// The next items of an aggregation, about a page of them, for tasks. None: it is over.

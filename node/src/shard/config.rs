@@ -5,7 +5,7 @@
 //! - `fresh_bytes`, `series_cache_bytes` and `checked_series_bytes`;
 //! - a fold (see `fold_cells`), and for each further one of `compaction_threads` the largest of a fold, a merge and a dense pass;
 //! - half a mebibyte for each run, and 2.3 MB for each open shard;
-//! - `scan_bytes` and `scan_cache_bytes` for each scan, and twice [`super::MAX_INGEST_BYTES`] for each ingest.
+//! - `scan_bytes`, `scan_cache_bytes` and `scan_fresh_bytes` for each scan, and twice [`super::MAX_INGEST_BYTES`] for each ingest.
 //!
 //! With the defaults and a few open shards of a million series this is some 600 MB, without scans and the page
 //! cache.
@@ -129,6 +129,9 @@ pub struct Config {
     /// Memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. With less, a
     /// scan may decode blocks repeatedly if the series did not arrive in the order of their keys.
     pub scan_cache_bytes: usize,
+    /// Memory of a scan for fresh rows, decoded, in bytes; default 32 MiB. A scan that wants more of them has
+    /// them folded first. With less, reads of recent data wait for folds more often and make smaller runs.
+    pub scan_fresh_bytes: usize,
     /// Series whose keys a scan reads one by one, if the index selects no more; default 16,384, some hundred
     /// bytes each. If the index selects more, the scan walks over all keys of the measurement.
     pub scan_series: usize,
@@ -178,6 +181,7 @@ impl Default for Config {
             series_cache_bytes: 64 << 20,
             checked_series_bytes: 8 << 20,
             scan_cache_bytes: 32 << 20,
+            scan_fresh_bytes: 32 << 20,
             scan_series: 16_384,
             aggregate_partials: 16_384,
             digest_buckets: 100_000,

@@ -55,6 +55,13 @@ impl Default for DigestFilter {
     }
 }
 
+impl DigestFilter {
+    /// The rows that have to be read.
+    fn rows(&self) -> ScanFilter {
+        ScanFilter { from: self.from, to: self.to, slice: self.slice, ..ScanFilter::default() }
+    }
+}
+
 /// The content of a bucket that has some.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketDigest {
@@ -236,7 +243,7 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Vec<BucketDigest>, ScanError> {
-        let mut digesting = self.digesting(shard, filter)?;
+        let mut digesting = self.digesting(self.scan(shard, filter.rows())?, filter);
         loop {
             if let Some(done) = digesting.step()? {
                 return Ok(done);
@@ -244,19 +251,17 @@ impl ShardStore {
         }
     }
 
-    fn digesting(&self, shard: ShardId, filter: DigestFilter) -> Result<Digesting, ShardError> {
-        let DigestFilter { from, to, slice, .. } = filter;
-        let scan = ScanFilter { from, to, slice, ..ScanFilter::default() };
+    fn digesting(&self, scan: Scan, filter: DigestFilter) -> Digesting {
         let config = &self.inner.config;
-        Ok(Digesting {
-            scan: self.scan(shard, scan)?,
+        Digesting {
+            scan,
             filter,
             limit: config.digest_buckets,
             page_bytes: config.scan_bytes,
             series: Series::new(&bytes::Bytes::new(), &filter),
             worker: None,
             buckets: BTreeMap::new(),
-        })
+        }
     }
 
     /// Begins [`Self::digest`] for tasks, on a thread of low priority.
@@ -268,13 +273,9 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Digesting, ShardError> {
-        let (store, mut worker) = (self.clone(), self.repair_worker());
-        let begin = move || {
-            store.fold_within(shard, filter.from, filter.to);
-            store.digesting(shard, filter)
-        };
-        let digesting = worker.run(begin).await??;
-        Ok(Digesting { worker: Some(worker), ..digesting })
+        let mut worker = self.repair_worker();
+        let scan = self.begin_folded(shard, filter.rows(), None, Some(&mut worker)).await?;
+        Ok(Digesting { worker: Some(worker), ..self.digesting(scan, filter) })
     }
 
     /// Goes on for about a page of rows, for tasks; the buckets come with the last call.

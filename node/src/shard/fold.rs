@@ -71,12 +71,12 @@ fn take(
         work.step_aside();
         let part = entry.batch.header().part;
         let decoded = if part.shard == work.slot.id {
-            entry.batch.decode_with(&mut keys).map_err(|error| error.to_string())
+            entry.batch.decode_listed(&mut keys).map_err(|error| error.to_string())
         } else {
             Err(format!("it is addressed to shard {}", part.shard))
         };
         match decoded {
-            Ok(batch) => taken.add(batch, series),
+            Ok(measurements) => taken.add(part.version, measurements, series),
             Err(reason) => quarantine(work.store, work.shard, work.slot, entry, &reason)?,
         }
         last = entry.sequence;

@@ -132,8 +132,7 @@ impl Fresh {
         if self.gone {
             return false;
         }
-        let last = self.entries.back().map_or(self.applied, |last| last.sequence);
-        if sequence > last.max(self.applied) {
+        if sequence > self.last().max(self.applied) {
             let entry = Arc::new(Entry { sequence, batch });
             self.bytes += entry.bytes();
             self.budget.add(entry.bytes());
@@ -153,6 +152,11 @@ impl Fresh {
         self.entries.iter().take_while(fits).map(Arc::clone).collect()
     }
 
+    /// The newest record that is here or folded.
+    pub(super) fn last(&self) -> Sequence {
+        self.entries.back().map_or(self.applied, |last| last.sequence)
+    }
+
     /// Records up to here are folded.
     pub(super) const fn applied(&self) -> Sequence {
         self.applied
@@ -163,13 +167,14 @@ impl Fresh {
         self.entries.iter().filter(|entry| entry.sequence > through).map(Arc::clone).collect()
     }
 
-    /// Entries with rows in `from <= time < to`.
-    pub(super) fn within(&self, from: i64, to: i64) -> Vec<Arc<Entry>> {
+    /// Entries up to `last` with rows in `from <= time < to`.
+    pub(super) fn within(&self, from: i64, to: i64, last: Sequence) -> Vec<Arc<Entry>> {
         let overlaps = |entry: &&Arc<Entry>| {
             let header = entry.batch.header();
             header.min_time < to && header.max_time >= from
         };
-        self.entries.iter().filter(overlaps).map(Arc::clone).collect()
+        let early = self.entries.iter().take_while(|entry| entry.sequence <= last);
+        early.filter(overlaps).map(Arc::clone).collect()
     }
 
     /// Forgets what a committed state record covers.

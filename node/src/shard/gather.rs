@@ -1,19 +1,20 @@
-//! Collects the rows of a new run by series, from fresh batches or from another owner, without copying them.
+//! Collects the rows of a new run by series, from fresh batches or from another owner.
 //!
 //! Invariant: a piece names its series by its id, or by a temporary number if the series has none yet. Each
 //! distinct key without an id is copied once and numbered in the order of arrival. Pieces refer to the columns
-//! of the decoded batches. If a batch has the same series as the one before it, in the same order, each costs
-//! one comparison of keys.
+//! of the decoded batches, or of stacks of them ([`super::stack`]). A list of series that comes back is looked up
+//! once. A series that stands where it stood in the batch before costs one comparison of keys.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     hash::{BuildHasherDefault, Hasher},
     ops::Range,
+    sync::Arc,
 };
 
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{DecodedBatch, DecodedSeries},
+    batch::{ListedMeasurement, SeriesList},
     hash::series_hash,
     id::Version,
     rows::Rows,
@@ -25,6 +26,7 @@ use super::{
     series::SeriesId,
     series_cache::{Fingerprint, SeriesCache},
     source::{Source, Sources, one_behind_the_other},
+    stack::{DEPTH, Spans, Stack, spans},
 };
 
 /// No further series of the same hash.
@@ -40,10 +42,11 @@ const UNNAMED: u64 = 1 << 63;
 pub(super) struct Gathered {
     sources: Sources,
     pieces: Vec<Piece>,
-    /// The series of the last batch, in its order.
-    previous: Vec<(Bytes, u64)>,
+    /// By the number of their list of series.
+    stacks: BTreeMap<usize, Stack>,
+    /// The series of each measurement of the last batch, and what stands for them in a piece.
+    previous: Vec<(SeriesList, Arc<[u64]>)>,
     /// Buffers of [`Self::find`].
-    found: Vec<u64>,
     wanted: Vec<usize>,
     prints: Vec<Fingerprint>,
     unknown: Vec<Named>,
@@ -113,32 +116,45 @@ impl Gathered {
         self.versions.iter().max().copied()
     }
 
-    /// Adds all rows of a batch.
-    pub(super) fn add(&mut self, batch: DecodedBatch, ids: &SeriesCache) {
-        let version = batch.header.part.version;
+    /// Adds all rows of a batch. All batches were decoded with the same [`quorate_protocol::batch::DecodedKeys`].
+    pub(super) fn add(
+        &mut self,
+        version: Version,
+        batch: Vec<ListedMeasurement>,
+        ids: &SeriesCache,
+    ) {
         if self.versions.last() != Some(&version) {
             self.versions.push(version);
         }
-        let mut latest = Vec::new();
-        for mut measurement in batch.measurements {
-            let series = std::mem::take(&mut measurement.series);
-            let source = Source::of_batch(measurement, version);
-            self.weigh(&source, series.len());
-            self.find(&series, latest.len(), ids);
-            let mut rows: Vec<(u64, Range<u32>)> = Vec::with_capacity(series.len());
-            for (at, one) in series.into_iter().enumerate() {
-                let series = match self.found[at] {
-                    0 => UNNAMED | u64::from(self.number(one.hash, &one.key)),
-                    found => found,
-                };
-                rows.push((series, one.rows));
-                latest.push((one.key, series));
+        self.previous.resize_with(batch.len(), Default::default);
+        for (at, measurement) in batch.into_iter().enumerate() {
+            let ListedMeasurement { series: list, counts, times, columns, .. } = measurement;
+            let source = Source::of_batch(times, columns, version);
+            self.weigh(&source, counts.len());
+            let known = list.number.and_then(|number| self.stacks.get(&number));
+            let series = match known {
+                Some(stack) => Arc::clone(stack.series()),
+                None => self.find(&list.keys, at, ids),
+            };
+            let new = || Stack::new(Arc::clone(&series));
+            match list.number.map(|number| self.stacks.entry(number).or_insert_with(new)) {
+                Some(stack) if source.times.len() == counts.len() => {
+                    for (source, rows) in stack.push(source) {
+                        self.add_pieces(source, rows);
+                    }
+                }
+                _ => {
+                    let mut rows = spans(series.iter().copied().zip(counts));
+                    self.add_pieces(in_order(source, &mut rows), rows);
+                }
             }
-            let source = self.sources.add(in_order(source, &mut rows));
-            let piece = |(series, rows)| Piece { series, source, rows };
-            self.pieces.extend(rows.into_iter().map(piece));
+            self.previous[at] = (list, series);
         }
-        self.previous = latest;
+    }
+
+    fn add_pieces(&mut self, source: Source, rows: Spans) {
+        let source = self.sources.add(source);
+        self.pieces.extend(rows.into_iter().map(|(series, rows)| Piece { series, source, rows }));
     }
 
     /// Adds rows of one series, which may be some of those that are here already.
@@ -172,26 +188,28 @@ impl Gathered {
         self.bytes += (rows * source.row_bytes + PIECE_BYTES * series) as u64;
     }
 
-    /// Fills `found` with what stands for each series in a piece, or 0 for those that are not known
-    /// yet. `first`: how many series of the batch came before them.
-    fn find(&mut self, series: &[DecodedSeries], first: usize, ids: &SeriesCache) {
-        let Self { found, wanted, prints, .. } = self;
-        found.clear();
+    /// What stands for each series in a piece. `position`: of their measurement in its batch.
+    fn find(&mut self, keys: &[(Bytes, u64)], position: usize, ids: &SeriesCache) -> Arc<[u64]> {
+        let Self { previous, wanted, prints, .. } = self;
+        let (list, before) = &previous[position];
+        let mut found = vec![0; keys.len()];
         wanted.clear();
         prints.clear();
-        for (at, one) in series.iter().enumerate() {
-            match self.previous.get(first + at) {
-                Some((key, series)) if *key == one.key => found.push(*series),
-                _ => {
-                    found.push(0);
-                    wanted.push(at);
-                    prints.push(ids.print(&one.key));
-                }
+        for (at, (key, _)) in keys.iter().enumerate() {
+            if list.keys.get(at).is_some_and(|(other, _)| other == key) {
+                found[at] = before[at];
+            } else {
+                wanted.push(at);
+                prints.push(ids.print(key));
             }
         }
         for (at, print) in wanted.iter().zip(prints) {
             found[*at] = ids.get(*print);
         }
+        for (series, (key, hash)) in found.iter_mut().zip(keys).filter(|(it, _)| **it == 0) {
+            *series = UNNAMED | u64::from(self.number(*hash, key));
+        }
+        found.into()
     }
 
     /// The number of a series without an id.
@@ -235,6 +253,11 @@ impl Gathered {
         mut assembler: Assembler<S>,
     ) -> Result<S, ShardError> {
         self.previous.clear();
+        for mut stack in std::mem::take(&mut self.stacks).into_values() {
+            for (source, rows) in stack.join() {
+                self.add_pieces(source, rows);
+            }
+        }
         let mut pieces = std::mem::take(&mut self.pieces);
         for piece in &mut pieces {
             if piece.series >= UNNAMED {
@@ -296,6 +319,10 @@ fn add<S: Sink>(
         }
         if let [piece] = &pieces[at..end] {
             assembler.add(sources, piece.source, piece.rows.clone())?;
+        } else if let Some(rows) = interleaved(sources, &pieces[at..end]) {
+            for (_, source, row) in rows {
+                assembler.add(sources, source, row..row + 1)?;
+            }
         } else {
             let rows = |piece: &Piece| sources.get(piece.source).rows(piece.rows.clone());
             let merged = Rows::merge(pieces[at..end].iter().map(rows).collect());
@@ -304,6 +331,21 @@ fn add<S: Sink>(
         at = end;
     }
     Ok(())
+}
+
+/// Time, source and position of all rows of short pieces, in order of time; none if a time occurs twice. The piece of a stack
+/// reaches over the rows that other batches have in between.
+fn interleaved(sources: &Sources, pieces: &[Piece]) -> Option<Vec<(i64, u32, u32)>> {
+    let mut rows = Vec::new();
+    for Piece { source, rows: range, .. } in pieces {
+        if range.len() > DEPTH {
+            return None;
+        }
+        let times = &sources.get(*source).times;
+        rows.extend(range.clone().map(|row| (times[row as usize], *source, row)));
+    }
+    rows.sort_unstable();
+    rows.is_sorted_by(|a, b| a.0 < b.0).then_some(rows)
 }
 
 /// Adds merged rows of the series under way.

@@ -37,6 +37,7 @@ pub(super) struct Collector {
     sources: Vec<Source>,
     pieces: Vec<Piece>,
     series: BTreeMap<(u64, Bytes), u32>,
+    bytes: usize,
 }
 
 /// Decoded batches, by series.
@@ -47,6 +48,11 @@ pub(super) struct Pieces {
 }
 
 impl Collector {
+    /// Memory taken, roughly.
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Adds the wanted rows of a batch; `escaped` is the filter's measurement.
     pub(super) fn add_wanted(
         &mut self,
@@ -76,7 +82,10 @@ impl Collector {
                 measurement.columns.retain(|column| filter.fields.contains(&column.name));
             }
             let number = u32::try_from(self.sources.len()).unwrap_or(u32::MAX);
-            self.sources.push(shrink(Source::of_batch(measurement, version), &mut ranges));
+            let source = Source::of_batch(measurement.times, measurement.columns, version);
+            let source = shrink(source, &mut ranges);
+            self.bytes += source.times.len() * source.row_bytes + ranges.len() * size_of::<Piece>();
+            self.sources.push(source);
             let piece = |(series, rows)| Piece { series, source: number, rows };
             self.pieces.extend(wanted.into_iter().zip(ranges).map(piece));
         }
@@ -89,6 +98,7 @@ impl Collector {
         let number = u32::try_from(self.series.len()).unwrap_or(u32::MAX);
         // A copy, because the key holds on to all keys of its batch.
         self.series.insert((hash, Bytes::copy_from_slice(key)), number);
+        self.bytes += key.len() + size_of::<FreshSeries>();
         number
     }
 

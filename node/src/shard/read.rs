@@ -2,8 +2,8 @@
 //!
 //! Invariants: the fresh batches are copied first, and the stored state is read after that, again for every
 //! page. Folds move rows the other way, so nothing is missed, and what is found twice is merged into one. A read
-//! transaction lives for one page, which takes some milliseconds. Memory: the fresh batches with wanted rows,
-//! decoded; one page; and the cache of packed blocks.
+//! transaction lives for one page, which takes some milliseconds. Memory: the wanted fresh rows, decoded
+//! ([`super::fold_first`] bounds them); one page; and the cache of packed blocks.
 //!
 //! [`walk`] decides which series comes next, [`slicing`] which are in a slice. [`stored`] reads a series window
 //! by window. [`cache`] keeps blocks that many series share.
@@ -15,7 +15,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_protocol::{aggregate::Windows, batch::DecodedKeys, id::ShardId, rows::Rows};
+use quorate_protocol::{
+    aggregate::Windows,
+    batch::DecodedKeys,
+    id::{Sequence, ShardId},
+    rows::Rows,
+};
 
 use self::{
     cache::{Cache, Damaged},
@@ -106,16 +111,15 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// Copies the wanted fresh rows, so that the scan sees what has been accepted until now. With
-    /// `windows`, rows of which enough is known come as that.
-    pub(super) fn begin(
+    /// A scan that [`Self::add_fresh`] has to begin. With `windows`, rows of which enough is known come as that.
+    pub(super) fn new(
         store: Arc<Inner>,
         slot: Option<Arc<Slot>>,
         filter: ScanFilter,
         windows: Option<Windows>,
-    ) -> Result<Self, ShardError> {
+    ) -> Self {
         let config = store.config;
-        let mut scan = Self {
+        Self {
             walk: Walk::new(&filter, config.scan_series),
             cache: Cache::new(config.scan_cache_bytes),
             kept: Kept::new(),
@@ -132,23 +136,30 @@ impl Scan {
             cut: VecDeque::new(),
             read_bytes: config.scan_bytes,
             awaited: None,
-        };
-        scan.copy_fresh()?;
-        scan.store.probe.at(Step::ScanBegins)?;
-        Ok(scan)
+        }
     }
 
-    fn copy_fresh(&mut self) -> Result<(), ShardError> {
+    /// Copies the wanted fresh rows, so that the scan sees all records up to `last`. If they take more than `most` bytes,
+    /// it copies none and returns false.
+    pub(super) fn add_fresh(&mut self, last: Sequence, most: usize) -> Result<bool, ShardError> {
+        let fits = self.copy_fresh(last, most)?;
+        if fits {
+            self.store.probe.at(Step::ScanBegins)?;
+        }
+        Ok(fits)
+    }
+
+    fn copy_fresh(&mut self, last: Sequence, most: usize) -> Result<bool, ShardError> {
         let Some(slot) = &self.slot else {
             self.walk.at = At::End;
-            return Ok(());
+            return Ok(true);
         };
         let entries = {
             let fresh = slot.fresh();
             if fresh.is_gone() {
                 return Err(ShardError::Gone(slot.id));
             }
-            fresh.within(self.filter.from, self.filter.to)
+            fresh.within(self.filter.from, self.filter.to, last)
         };
         let (escaped, mut taken) = (self.filter.escaped_measurement(), Collector::default());
         // The cache of blocks is still empty.
@@ -157,6 +168,9 @@ impl Scan {
             // Folding puts a batch that breaks the rules into quarantine; it is served nowhere.
             if let Ok(batch) = entry.batch.decode_with(&mut keys) {
                 taken.add_wanted(batch, &self.filter, escaped.as_deref());
+            }
+            if taken.bytes() > most {
+                return Ok(false);
             }
         }
         let (series, pieces) = taken.finish();
@@ -168,7 +182,7 @@ impl Scan {
             .map(|one| (one.key.clone(), (one, from)))
             .collect();
         self.pieces = pieces;
-        Ok(())
+        Ok(true)
     }
 
     /// Reads until something is ready or the scan is over.

@@ -27,12 +27,9 @@ impl ShardStore {
         shard: ShardId,
         filter: ScanFilter,
     ) -> Result<RepairScan, ShardError> {
-        let (store, mut worker) = (self.clone(), self.repair_worker());
-        let begin = move || {
-            store.fold_within(shard, filter.from, filter.to);
-            store.scan(shard, filter)
-        };
-        Ok(RepairScan { scan: worker.run(begin).await??, worker })
+        let mut worker = self.repair_worker();
+        let scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
+        Ok(RepairScan { scan, worker })
     }
 }
 

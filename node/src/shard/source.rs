@@ -6,7 +6,7 @@
 use std::{collections::VecDeque, ops::Range};
 
 use quorate_protocol::{
-    batch::{Column, DecodedMeasurement, Values},
+    batch::{Column, Values},
     id::Version,
     rows::Rows,
 };
@@ -66,8 +66,8 @@ impl Source {
         }
     }
 
-    pub(super) fn of_batch(measurement: DecodedMeasurement, version: Version) -> Self {
-        Self::new(measurement.times, Versions::One(version), measurement.columns)
+    pub(super) fn of_batch(times: Vec<i64>, columns: Vec<Column>, version: Version) -> Self {
+        Self::new(times, Versions::One(version), columns)
     }
 
     pub(super) fn of_block(group: RowGroup) -> Self {

@@ -6,7 +6,10 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::{id::ShardId, message::Spanned};
+use quorate_protocol::{
+    id::{Sequence, ShardId},
+    message::Spanned,
+};
 
 use super::{Inner, ShardStore, error::ShardError};
 
@@ -39,7 +42,7 @@ impl Inner {
             return Err(error);
         }
         let of = |from, last: i64, rows| Spanned { from, to: last.saturating_add(1), rows };
-        let fresh = slot.fresh().within(i64::MIN, i64::MAX);
+        let fresh = slot.fresh().within(i64::MIN, i64::MAX, Sequence(u64::MAX));
         let fresh = fresh.iter().map(|entry| entry.batch.header());
         let fresh = fresh.map(|header| of(header.min_time, header.max_time, header.rows.into()));
         let runs = match self.open.pin(shard)? {

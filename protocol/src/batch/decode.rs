@@ -5,13 +5,13 @@
 //! Nodes parse and check on the ack path ([`EncodedBatch::check`]), which builds no rows, and decode when
 //! they read or compact.
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
 use self::measurement::{Budget, Extent};
 use super::{BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader};
-use crate::rows::Rows;
+use crate::{point::key, rows::Rows};
 
 mod check;
 mod keys;
@@ -19,7 +19,7 @@ mod known;
 mod measurement;
 
 pub use check::{Home, PartError};
-pub use keys::DecodedKeys;
+pub use keys::{DecodedKeys, SeriesList};
 pub use known::KnownSeries;
 
 /// The bytes of one part, their checksum verified.
@@ -96,13 +96,25 @@ impl EncodedBatch {
     /// # Errors
     /// The part breaks a rule of the format.
     pub fn decode_with(&self, keys: &mut DecodedKeys) -> Result<DecodedBatch, DecodeError> {
+        let measurements = self.decode_listed(keys)?.into_iter().map(Into::into).collect();
+        Ok(DecodedBatch { header: self.header, measurements })
+    }
+
+    /// As [`Self::decode_with`], without any work for each series of a list that is remembered.
+    ///
+    /// # Errors
+    /// The part breaks a rule of the format.
+    pub fn decode_listed(
+        &self,
+        keys: &mut DecodedKeys,
+    ) -> Result<Vec<ListedMeasurement>, DecodeError> {
         let mut measurements = Vec::new();
         self.walk(|block, budget| {
             let (measurement, extent) = measurement::decode(&self.bytes, block, budget, keys)?;
             measurements.push(measurement);
             Ok::<_, DecodeError>(extent)
         })?;
-        Ok(DecodedBatch { header: self.header, measurements })
+        Ok(measurements)
     }
 
     /// Has `read` read every measurement, and holds what they amount to against the header.
@@ -158,6 +170,37 @@ pub struct DecodedMeasurement {
     pub times: Vec<i64>,
     /// The fields, by id; every row has at least one.
     pub columns: Vec<Column>,
+}
+
+/// One measurement of a verified part, whose series other parts may share.
+#[derive(Clone, Debug)]
+pub struct ListedMeasurement {
+    /// The name as it stands in keys.
+    pub escaped_name: Bytes,
+    /// The series, each once, in row order.
+    pub series: SeriesList,
+    /// How many rows each series has.
+    pub counts: Vec<usize>,
+    /// The time of every row; strictly ascending within a series.
+    pub times: Vec<i64>,
+    /// The fields, by id; every row has at least one.
+    pub columns: Vec<Column>,
+}
+
+impl From<ListedMeasurement> for DecodedMeasurement {
+    fn from(listed: ListedMeasurement) -> Self {
+        let ListedMeasurement { escaped_name, series, counts, times, columns } = listed;
+        let mut end = 0_u32;
+        let one = |((key, hash), count): ((Bytes, u64), usize)| {
+            // A part has fewer rows than u32 counts.
+            let rows = end..end + count as u32;
+            end = rows.end;
+            DecodedSeries { key, hash, rows }
+        };
+        let series = Arc::unwrap_or_clone(series.keys).into_iter().zip(counts).map(one).collect();
+        let name = key::unescape_measurement(&escaped_name).into();
+        Self { name, escaped_name, series, times, columns }
+    }
 }
 
 /// One series of a verified part.

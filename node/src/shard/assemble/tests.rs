@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use quorate_protocol::rows::Rows;
+use quorate_protocol::{batch::DecodedKeys, id::Version, rows::Rows};
 
 use super::*;
 use crate::shard::{
@@ -41,7 +41,8 @@ fn assemble(batches: &[(u64, Vec<Cell>)], limits: Limits) -> (Vec<RowGroup>, Vec
     for (version, cells) in batches {
         let batch = batch(SHARD, *version, cells);
         add_batch(&mut model, &batch);
-        gathered.add(batch.decode().unwrap(), &cache);
+        let measurements = batch.decode_listed(&mut DecodedKeys::default()).unwrap();
+        gathered.add(Version(*version), measurements, &cache);
     }
     let names = gathered.take_unknown();
     // Ids that do not follow the order of arrival.

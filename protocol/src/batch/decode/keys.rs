@@ -3,7 +3,7 @@
 //! Invariant: a part decodes to the same with and without it, because only the very same bytes are recognised. With one row
 //! in each series, building and hashing keys is most of the work of decoding. Bounded in bytes.
 
-use std::collections::HashMap;
+use std::{collections::HashMap, sync::Arc};
 
 use bytes::Bytes;
 
@@ -13,16 +13,30 @@ use super::{
 };
 use crate::batch::{DecodeError, codec::Reader};
 
-/// Series keys with their hashes.
-type Keys = Vec<(Bytes, u64)>;
+/// The series of one measurement of a part.
+#[derive(Clone, Debug, Default)]
+pub struct SeriesList {
+    /// Canonical keys with their hashes. They share their memory: copy what is kept.
+    pub keys: Arc<Vec<(Bytes, u64)>>,
+    /// Lists of one [`DecodedKeys`] that have the same number are equal. None if it is not remembered.
+    pub number: Option<usize>,
+}
+
+#[derive(Debug)]
+struct Remembered {
+    section: Box<[u8]>,
+    list: SeriesList,
+    /// What its keys take together.
+    key_bytes: usize,
+}
 
 /// The keys of parts that are decoded one after the other; see [`super::EncodedBatch::decode_with`].
 #[derive(Debug, Default)]
 pub struct DecodedKeys {
     /// Bytes that may still be added.
     room: usize,
-    /// The bytes of a section and its keys, by its checksum.
-    sections: HashMap<u32, (Box<[u8]>, Keys)>,
+    /// By the checksum of the section. Nothing is taken out or replaced.
+    sections: HashMap<u32, Remembered>,
 }
 
 impl DecodedKeys {
@@ -38,27 +52,31 @@ impl DecodedKeys {
         (block, reader): (&'a [u8], &mut Reader<'a>),
         (name, series): (&[u8], usize),
         budget: &mut Budget,
-    ) -> Result<Keys, DecodeError> {
+    ) -> Result<SeriesList, DecodeError> {
         let is_used = self.room > 0 || !self.sections.is_empty();
-        let Some(section) = is_used.then(|| Section::find(block, reader, series)).flatten() else {
-            return measurement::keys(reader, name, series, budget);
-        };
-        let key_bytes = |keys: &Keys| keys.iter().map(|(key, _)| key.len()).sum::<usize>();
-        if let Some((bytes, keys)) = self.sections.get(&section.sum)
-            && **bytes == *section.bytes
+        let section = is_used.then(|| Section::find(block, reader, series)).flatten();
+        if let Some(section) = &section
+            && let Some(known) = self.sections.get(&section.sum)
+            && *known.section == *section.bytes
         {
             measurement::tag_count(reader, series, budget)?;
-            budget.spend_keys(key_bytes(keys))?;
+            budget.spend_keys(known.key_bytes)?;
             *reader = Reader::new(section.behind(block));
-            return Ok(keys.clone());
+            return Ok(known.list.clone());
         }
-        let keys = measurement::keys(reader, name, series, budget)?;
-        let bytes = section.bytes.len() + key_bytes(&keys) + size_of_val(&keys[..]);
-        if let Some(room) = self.room.checked_sub(bytes) {
-            self.room = room;
-            self.sections.insert(section.sum, (section.bytes.into(), keys.clone()));
+        let keys = Arc::new(measurement::keys(reader, name, series, budget)?);
+        let mut list = SeriesList { keys, number: None };
+        if let Some(section) = section.filter(|it| !self.sections.contains_key(&it.sum)) {
+            let key_bytes = list.keys.iter().map(|(key, _)| key.len()).sum();
+            let bytes = section.bytes.len() + key_bytes + size_of_val(&list.keys[..]);
+            if let Some(room) = self.room.checked_sub(bytes) {
+                (self.room, list.number) = (room, Some(self.sections.len()));
+                let known =
+                    Remembered { section: section.bytes.into(), list: list.clone(), key_bytes };
+                self.sections.insert(section.sum, known);
+            }
         }
-        Ok(keys)
+        Ok(list)
     }
 }
 

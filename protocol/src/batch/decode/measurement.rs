@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::{DecodedKeys, DecodedMeasurement, DecodedSeries};
+use super::{DecodedKeys, ListedMeasurement};
 use crate::{
     batch::{
         Column, DecodeError, MAX_CELLS, MAX_KEY_BYTES,
@@ -55,30 +55,16 @@ pub(super) fn decode<'a>(
     block: &'a [u8],
     budget: &mut Budget,
     known: &mut DecodedKeys,
-) -> Result<(DecodedMeasurement, Extent<'a>), DecodeError> {
+) -> Result<(ListedMeasurement, Extent<'a>), DecodeError> {
     let mut reader = Reader::new(block);
     let (escaped, series) = begin(&mut reader, budget)?;
     let keys = known.read((block, &mut reader), (escaped, series), budget)?;
     let Times { counts, times, range } = Times::decode(&mut reader, series, budget)?;
-    let mut start = 0_u32;
-    let mut out = Vec::with_capacity(series);
-    for ((key, hash), count) in keys.into_iter().zip(counts) {
-        // The budget keeps the sum of all counts within u32.
-        let end = start + count as u32;
-        out.push(DecodedSeries { key, hash, rows: start..end });
-        start = end;
-    }
     let columns = columns(part, &mut reader, times.len(), budget)?;
     reader.finish()?;
     let extent = Extent { name: escaped, rows: times.len(), range };
-    let measurement = DecodedMeasurement {
-        name: key::unescape_measurement(escaped).into(),
-        escaped_name: part.slice_ref(escaped),
-        series: out,
-        times,
-        columns,
-    };
-    Ok((measurement, extent))
+    let escaped_name = part.slice_ref(escaped);
+    Ok((ListedMeasurement { escaped_name, series: keys, counts, times, columns }, extent))
 }
 
 /// The escaped name and the number of series.
