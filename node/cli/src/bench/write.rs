@@ -29,7 +29,6 @@ use fault::Fault;
 use feed::Input;
 use figures::Figures;
 use scene::{Scene, Spread};
-use verify::Checked;
 use watch::Watch;
 
 /// Values that are made beforehand at most; behind them the walk goes back and forth.
@@ -135,6 +134,13 @@ pub(crate) struct Write {
     /// How long a batch may take to reach its level
     #[arg(long, value_name = "D", default_value = "30s", value_parser = parse_positive)]
     timeout: u64,
+    /// How long the nodes rest before the rows are read back, such as 3m: they fold, merge and compress meanwhile
+    #[arg(long, value_name = "D", value_parser = parse_positive)]
+    read_after: Option<u64>,
+    /// Copies to read back: one, quorum or all. With several, such as one,all, the rows are read once for each
+    /// [default: all, or quorum while a node is down]
+    #[arg(long, value_name = "L", value_delimiter = ',')]
+    read_consistency: Vec<Level>,
     /// Seed of the tags and values
     #[arg(long, value_name = "N", default_value_t = 1)]
     seed: u64,
@@ -287,8 +293,13 @@ async fn measure(
     let grown = watch.line();
     bar.set_message("waiting for every copy");
     let drained = fault::after(args.fault, scene, &driven, &watch, back).await?;
+    if let Some(rest) = args.read_after {
+        bar.set_message("resting");
+        tokio::time::sleep(Duration::from_nanos(rest)).await;
+    }
     bar.set_message("reading back");
-    let checked: Checked = verify::verify(scene, &table, &plan, &driven, bar).await?;
+    let checked =
+        verify::verify(scene, &table, &plan, &driven, &args.read_consistency, bar).await?;
     let disk_bytes = scene.disk_bytes();
     Ok(Figures {
         plan,

@@ -2,6 +2,7 @@
 //!
 //! Invariants: the keys of the JSON object never change their meaning. What was not measured is null.
 
+use quorate_protocol::consistency::Level;
 use serde_json::{Value, json};
 
 use super::{
@@ -88,7 +89,8 @@ impl Figures {
             "verified_rows": self.checked.verified,
             "missing_rows": self.checked.missing,
             "limit_share": self.limit_share().map(|share| round(share, 4)),
-            "read_rows_per_s": self.checked.rows_per_s.round(),
+            "read_rows_per_s": self.checked.rates.first().map(|(_, rate)| rate.round()),
+            "read_rows_per_s_at": self.read_rates(),
             "client_rss_anon_before_mb": round(self.load.client_rss_anon_before_mb, 1),
             "hosts": self.hosts,
             "distinct": self.plan.distinct,
@@ -190,17 +192,26 @@ impl Figures {
         if let Some(share) = self.limit_share() {
             lines.push(("of the machine", format!("{:.1} %", share * 100.0)));
         }
-        let Checked { verified, missing, rows_per_s } = self.checked;
+        let Checked { verified, missing, ref rates } = self.checked;
+        let rate =
+            |(level, rate): &(Level, f64)| format!("{} rows/s at {level}", grouped(*rate as u64));
+        let rates: Vec<String> = rates.iter().map(rate).collect();
         lines.push((
             "read back",
             format!(
-                "{} rows as written, {} missing, {} rows/s",
+                "{} rows as written, {} missing, {}",
                 grouped(verified),
                 grouped(missing),
-                grouped(rows_per_s as u64)
+                rates.join(", ")
             ),
         ));
         lines.iter().map(|(name, text)| format!("{name:<16} {text}\n")).collect()
+    }
+
+    /// Rows a second by the level of the read.
+    fn read_rates(&self) -> serde_json::Map<String, Value> {
+        let rates = self.checked.rates.iter();
+        rates.map(|(level, rate)| (level.to_string(), rate.round().into())).collect()
     }
 
     /// Whether everything was written, and is there.

@@ -6,11 +6,11 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use indicatif::ProgressBar;
-use quorate_client::{Query, query};
+use quorate_client::Query;
 use quorate_protocol::{
     consistency::Level,
-    point::{ValueRef, key::series_key},
-    rows::Rows,
+    point::key::series_key,
+    rows::{Rows, Values},
 };
 use tokio::time::Instant;
 
@@ -24,25 +24,25 @@ use crate::{
 };
 
 /// What was found.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Checked {
-    /// Acknowledged rows that are as they were written.
+    /// Acknowledged rows that are as they were written, in the worst of the reads.
     pub(super) verified: u64,
     /// Acknowledged rows that are not.
     pub(super) missing: u64,
-    /// How fast they were read and compared.
-    pub(super) rows_per_s: f64,
+    /// How fast they were read and compared, in rows a second at each level.
+    pub(super) rates: Vec<(Level, f64)>,
 }
 
-/// Reads from every owner, or from most of them where one is down.
+/// Reads once for each level. Without levels it reads from every owner, or from most of them where one is down.
 pub(super) async fn verify(
     scene: &Scene,
     table: &Table,
     plan: &BenchPlan,
     driven: &Driven,
+    levels: &[Level],
     bar: &ProgressBar,
 ) -> Result<Checked, Fail> {
-    bar.reset();
     let shape = table.shape();
     let mut hosts = HashMap::new();
     for host in 0..shape.hosts {
@@ -50,21 +50,27 @@ pub(super) async fn verify(
         hosts.insert(Bytes::from(key.map_err(Fail::failed)?), host);
     }
     let all = scene.client.up().len() == scene.nodes();
-    let mut query = Query::all(&scene.database);
-    query.level = if all { Level::All } else { Level::Quorum };
-    let begun = Instant::now();
-    let mut stream: query::RowStream = scene.client.query(query).await?;
-    let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
-    while let Some(next) = stream.next().await {
-        let (key, rows) = next?;
-        let Some(host) = hosts.get(&key) else { continue };
-        advance(&mut seen[*host], &rows.times)?;
-        let good = good(table, plan.distinct, &|row| driven.acked(plan, row), *host, &rows);
-        verified += good;
-        bar.inc(good);
+    let most = [if all { Level::All } else { Level::Quorum }];
+    let wanted = driven.distinct(plan);
+    let is_acked = |row| wanted == plan.distinct || driven.acked(plan, row);
+    let mut checked = Checked { verified: u64::MAX, ..Checked::default() };
+    for &level in if levels.is_empty() { &most } else { levels } {
+        bar.reset();
+        let begun = Instant::now();
+        let mut stream = scene.client.query(Query { level, ..Query::all(&scene.database) }).await?;
+        let (mut verified, mut seen) = (0, vec![i64::MIN; shape.hosts]);
+        while let Some(next) = stream.next().await {
+            let (key, rows) = next?;
+            let Some(host) = hosts.get(&key) else { continue };
+            advance(&mut seen[*host], &rows.times)?;
+            let good = good(table, plan.distinct, &is_acked, *host, &rows);
+            verified += good;
+            bar.inc(good);
+        }
+        checked.verified = checked.verified.min(verified);
+        checked.rates.push((level, verified as f64 / begun.elapsed().as_secs_f64()));
     }
-    let missing = driven.distinct(plan).saturating_sub(verified);
-    Ok(Checked { verified, missing, rows_per_s: verified as f64 / begun.elapsed().as_secs_f64() })
+    Ok(Checked { missing: wanted.saturating_sub(checked.verified), ..checked })
 }
 
 /// Goes on to the last of these times, if all come after what was `seen`.
@@ -82,8 +88,14 @@ fn advance(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
 
 /// Acknowledged rows that are as they were written, of a host; `written` were to be, of all hosts.
 fn good(table: &Table, written: u64, acked: &dyn Fn(u64) -> bool, host: usize, rows: &Rows) -> u64 {
-    let columns = FIELDS
-        .map(|field| rows.columns.iter().find(|column| column.name.as_ref() == field.as_bytes()));
+    let floats = |field| {
+        let column = rows.column_named(field)?;
+        let Values::Float(values) = &column.values else { return None };
+        Some((Some(&column.present).filter(|present| !present.is_all()), &values[..]))
+    };
+    let Some(columns) = FIELDS.into_iter().map(floats).collect::<Option<Vec<_>>>() else {
+        return 0;
+    };
     let shape = table.shape();
     let mut good = 0;
     for (at, time) in rows.times.iter().enumerate() {
@@ -93,8 +105,8 @@ fn good(table: &Table, written: u64, acked: &dyn Fn(u64) -> bool, host: usize, r
         if since % INTERVAL != 0 || row >= written || !acked(row) {
             continue;
         }
-        let same = columns.iter().zip(table.values(step, host)).all(|(column, value)| {
-            column.and_then(|column| column.get(at)) == Some(ValueRef::Float(value))
+        let same = columns.iter().zip(table.values(step, host)).all(|((some, read), value)| {
+            read[at].to_bits() == value.to_bits() && some.is_none_or(|some| some.get(at))
         });
         good += u64::from(same);
     }
@@ -105,7 +117,7 @@ fn good(table: &Table, written: u64, acked: &dyn Fn(u64) -> bool, host: usize, r
 mod tests {
     use quorate_protocol::{
         id::{FieldId, Version},
-        rows::{Column, Values},
+        rows::Column,
         schema::FieldType,
     };
 
