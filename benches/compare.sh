@@ -13,7 +13,7 @@
 #            a request, 4 under way: the very same requests to each system
 #   own      the same rows by Quorate's own protocol, as columns and as text, into one node and three. They go on to ten
 #            times as many by columns and twice as many as text, since they would be done before anything could be measured
-#   remote   ROWS samples by Prometheus remote write, 2,000 a request, 4 under way, to VictoriaMetrics and Quorate
+#   remote   five times ROWS samples by Prometheus remote write, 2,000 a request, 4 under way, to VictoriaMetrics and Quorate
 #   senders  2,000 senders with a request of 10 lines a second each, for 30 s, to a gateway in a process of its own
 #
 # Prints a RES line per run, which WORKDIR/compare.txt keeps, and then the table of ratios, of medians.
@@ -112,8 +112,10 @@ done
 ! has lines || for set in 1k:1000 100k:100000; do
   "$bin/fleet" "$rows" --hosts "${set#*:}" --framed 5000 > "$work/${set%:*}.requests"
 done
-! has remote || "$bin/fleet" $((rows / 10)) --framed 200 --remote-write > "$work/remote.requests"
+! has remote || "$bin/fleet" $((rows / 2)) --framed 200 --remote-write > "$work/remote.requests"
 ! has senders || "$bin/fleet" 600000 --hosts 20000 --framed 10 > "$work/senders.requests"
+# Or the system would write these files out during a measurement.
+sync
 remote=(--header 'Content-Encoding: snappy' --header 'Content-Type: application/x-protobuf' --header 'X-Prometheus-Remote-Write-Version: 0.1.0')
 for run in $(seq "$repetitions"); do
   for set in 1k:1000 100k:100000; do

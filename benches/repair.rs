@@ -1,9 +1,9 @@
 //! What it takes to bring back what a node lacks: one batch, or everything beside live writes.
 //!
 //! `cargo bench -p quorate-benches --bench repair -- [PART]... [--full | --quick] [--values KIND] [--runs N] [--dir DIR]
-//! [--settings TOML]`
+//! [--settings TOML] [--program PATH]`
 //!
-//! Three nodes, each a process of its own (this program), get a load into one shard, and the third one loses its disk:
+//! Three nodes, each a process of its own, get a load into one shard, and the third one loses its disk:
 //! while nobody writes (part `idle`), beside a `steady` load, and while tasks write as fast as they can (`flood`). In the
 //! first part it misses two batches before that, one of them with a mark.
 //! Prints `RES` lines of every run, medians (`MED`), and a table of them beside their goals. `--full` runs three times,
@@ -39,7 +39,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 const DATABASE: &str = "bench";
-const USAGE: &str = "usage: repair [idle] [steady] [flood] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML]";
+const USAGE: &str = "usage: repair [idle] [steady] [flood] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML] [--program PATH]";
 /// What a lost batch may cost beyond three times its bytes.
 const ALLOWANCE: u64 = 64 << 10;
 /// A steady load, as a share of the most that the nodes take.
@@ -56,6 +56,8 @@ struct Plan {
     dir: PathBuf,
     /// Of the nodes, as in `node.toml`.
     settings: String,
+    /// What runs the nodes: this program, or the command of another build.
+    program: String,
 }
 
 impl Plan {
@@ -68,6 +70,7 @@ impl Plan {
             values: Values::TwoDecimals,
             dir,
             settings: String::new(),
+            program: std::env::current_exe().ok()?.to_str()?.to_owned(),
         };
         let mut args = args.iter();
         while let Some(arg) = args.next() {
@@ -81,6 +84,7 @@ impl Plan {
                 "--runs" => plan.runs = args.next()?.parse().ok()?,
                 "--dir" => plan.dir = args.next()?.into(),
                 "--settings" => plan.settings.clone_from(args.next()?),
+                "--program" => plan.program.clone_from(args.next()?),
                 _ => return None,
             }
         }
@@ -104,7 +108,7 @@ impl Plan {
 /// Three nodes with so many rows, and the rate at which they took them.
 async fn loaded(plan: &Plan, rows: u64) -> Outcome<(World, f64)> {
     let root = tempfile::tempdir_in(&plan.dir)?;
-    let world = World::start(root, plan.values, &plan.settings).await?;
+    let world = World::start(root, plan).await?;
     let (live, begun) = (Live::start(&world.client, &world.source, None), Instant::now());
     while world.source.rows() < rows {
         sleep(Duration::from_millis(5)).await;

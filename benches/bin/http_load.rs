@@ -1,8 +1,9 @@
 //! `http_load`: batches over HTTP, as fast as a server takes them or at a fixed pace, at as little cost as possible.
 //!
-//! For comparing systems with the very same requests (`compare.sh`). Invariants: all bodies are in memory before
-//! the clock starts; a batch counts only if its answer is 2xx; each connection has one batch under way. At a fixed pace
-//! a latency runs from when the batch was due, so that waiting for a slow answer before it counts too.
+//! For comparing systems with the very same requests (`compare.sh`). Invariants: all bodies are in memory and all
+//! connections are open before the clock starts; a batch counts only if its answer is 2xx; each connection has one batch
+//! under way. At a fixed pace a latency runs from when the batch was due, so that waiting for a slow answer before it
+//! counts too.
 
 use std::{
     io::{self, Read, Write},
@@ -116,9 +117,9 @@ fn connect(addr: &str) -> io::Result<TcpStream> {
 }
 
 /// Sends batches over the connection with this number until the time or the batches end.
-fn post(shared: &Shared<'_>, number: usize) -> io::Result<()> {
+fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result<()> {
     let Plan { addr, path, limit, every, headers, connections, .. } = shared.plan;
-    let (mut stream, mut buffer, mut own) = (connect(addr)?, Vec::new(), Vec::new());
+    let (mut buffer, mut own) = (Vec::new(), Vec::new());
     // Evenly over the first interval, as senders that know nothing of each other.
     let mut due = every.map(|every| every.mul_f64(number as f64 / *connections as f64));
     while due.unwrap_or_else(|| shared.began.elapsed()) < *limit
@@ -152,6 +153,8 @@ fn post(shared: &Shared<'_>, number: usize) -> io::Result<()> {
 
 fn load(plan: &Plan) -> io::Result<()> {
     let data = std::fs::read(&plan.file)?;
+    let streams =
+        (0..plan.connections).map(|_| connect(&plan.addr)).collect::<io::Result<Vec<_>>>()?;
     let shared = Shared {
         plan,
         batches: batches(&data)?,
@@ -163,9 +166,9 @@ fn load(plan: &Plan) -> io::Result<()> {
     };
     std::thread::scope(|scope| {
         let shared = &shared;
-        let threads = (0..plan.connections).map(|number| {
+        let threads = streams.into_iter().enumerate().map(|(number, stream)| {
             let thread = std::thread::Builder::new().stack_size(STACK);
-            thread.spawn_scoped(scope, move || post(shared, number))
+            thread.spawn_scoped(scope, move || post(shared, number, stream))
         });
         let threads = threads.collect::<io::Result<Vec<_>>>()?;
         threads.into_iter().try_for_each(|thread| {

@@ -5,7 +5,7 @@
 use std::{fs, sync::Arc, time::Duration};
 
 use quorate_benches::{
-    fleet::{START, Values, field_id},
+    fleet::{START, field_id},
     probe::{disk_usage, memory_of},
 };
 use quorate_client::{Batch, Client, Query, RepairRange, WriteOptions};
@@ -23,7 +23,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{DATABASE, Outcome, live::Source};
+use super::{DATABASE, Outcome, Plan, live::Source};
 
 /// The node that loses something, by the order in which the processes were started.
 const THIRD: NodeId = NodeId(3);
@@ -63,10 +63,8 @@ async fn wait(what: &str, limit: Duration, mut is_so: impl AsyncFnMut() -> bool)
 }
 
 impl World {
-    pub(crate) async fn start(root: TempDir, values: Values, settings: &str) -> Outcome<Self> {
-        let program = std::env::current_exe()?;
-        let program = program.to_str().ok_or("the path of this program is no text")?;
-        let nodes = Processes::start_in(root, program, 3, settings).await;
+    pub(crate) async fn start(root: TempDir, plan: &Plan) -> Outcome<Self> {
+        let nodes = Processes::start_in(root, &plan.program, 3, &plan.settings).await;
         let client = nodes.client().await;
         let policy = PolicySpec {
             name: "all".to_owned(),
@@ -75,7 +73,7 @@ impl World {
             replication: 3,
         };
         client.change(Change::CreateDatabase { name: DATABASE.to_owned(), policy }).await?;
-        let world = Self { nodes, client, source: Arc::new(Source::new(values)?) };
+        let world = Self { nodes, client, source: Arc::new(Source::new(plan.values)?) };
         world.wait_up(3).await?;
         Ok(world)
     }
