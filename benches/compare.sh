@@ -13,7 +13,7 @@
 #            a request, 4 under way: the very same requests to each system
 #   own      the same rows by Quorate's own protocol, as columns and as text, into one node and three. They go on to ten
 #            times as many by columns and twice as many as text, since they would be done before anything could be measured
-#   remote   five times ROWS samples by Prometheus remote write, 2,000 a request, 4 under way, to VictoriaMetrics and Quorate
+#   remote   five times ROWS samples by Prometheus remote write, 2,000 a request, 4 and 16 under way, to VictoriaMetrics and Quorate
 #   senders  2,000 senders with a request of 10 lines a second each, for 30 s, to a gateway in a process of its own
 #
 # Prints a RES line per run, which WORKDIR/compare.txt keeps, and then the table of ratios, of medians.
@@ -113,6 +113,7 @@ done
   "$bin/fleet" "$rows" --hosts "${set#*:}" --framed 5000 > "$work/${set%:*}.requests"
 done
 ! has remote || "$bin/fleet" $((rows / 2)) --framed 200 --remote-write > "$work/remote.requests"
+! has remote || ln -sf remote.requests "$work/remote16.requests"
 ! has senders || "$bin/fleet" 600000 --hosts 20000 --framed 10 > "$work/senders.requests"
 # Or the system would write these files out during a measurement.
 sync
@@ -128,7 +129,9 @@ for run in $(seq "$repetitions"); do
     }
   done
   ! has remote || for system in "${systems[@]}"; do
-    [ "$system" = influx ] || post "$system" remote "$run" '/api/v1/write?db=bench' "${remote[@]}"
+    [ "$system" = influx ] || for set in remote:4 remote16:16; do
+      post "$system" "${set%:*}" "$run" '/api/v1/write?db=bench' --connections "${set#*:}" "${remote[@]}"
+    done
   done
   ! has senders || post gateway senders "$run" '/write?db=bench&precision=ns' --connections 2000 --every 1000 --seconds 30
 done
@@ -144,11 +147,11 @@ awk '
     values[field["set"] "/" field["system"]] = values[field["set"] "/" field["system"]] " " field["rows_per_s"]
   }
   END {
-    printf "%-7s %-15s %14s %9s %9s\n", "load", "system", "rows/s", "/ influx", "/ vm"
-    split("1k 100k remote senders", sets, " "); split("influx vm http gateway one-node one-node-lines three-nodes", systems, " ")
-    for (s = 1; s <= 4; s++) for (y = 1; y <= 7; y++) {
+    printf "%-8s %-15s %14s %9s %9s\n", "load", "system", "rows/s", "/ influx", "/ vm"
+    split("1k 100k remote remote16 senders", sets, " "); split("influx vm http gateway one-node one-node-lines three-nodes", systems, " ")
+    for (s = 1; s <= 5; s++) for (y = 1; y <= 7; y++) {
       rate = median(sets[s] "/" systems[y]); if (!rate) continue
       influx = median(sets[s] "/influx"); vm = median(sets[s] "/vm")
-      printf "%-7s %-15s %14.0f %9s %9s\n", sets[s], systems[y], rate, influx ? sprintf("%.1f", rate / influx) : "-", vm ? sprintf("%.1f", rate / vm) : "-"
+      printf "%-8s %-15s %14.0f %9s %9s\n", sets[s], systems[y], rate, influx ? sprintf("%.1f", rate / influx) : "-", vm ? sprintf("%.1f", rate / vm) : "-"
     }
   }' "$results"

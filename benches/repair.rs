@@ -128,9 +128,12 @@ async fn idle(plan: &Plan) -> Outcome<Line> {
         plan.line("idle").count("rows", world.source.rows()).count("disk_bytes", world.disk());
 
     let lost = world.lose_batch().await?;
-    let pulled = world.repair().await?;
+    let (rows, pulled) = world.repair().await?;
     let allowed = 3 * lost.bytes + ALLOWANCE;
-    let line = line.count("lost_bytes", lost.bytes).count("pulled_bytes", pulled);
+    let line = line
+        .count("lost_bytes", lost.bytes)
+        .count("pulled_rows", rows)
+        .count("pulled_bytes", pulled);
     let line = line.figure("pulled_over_allowed", pulled as f64 / allowed as f64);
     let lost = world.lose_batch().await?;
     let line = line.figure("mark_s", world.work_off(lost).await?.as_secs_f64());

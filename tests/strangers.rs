@@ -125,6 +125,25 @@ fn nodes_that_do_not_belong_here_are_told_why_and_change_nothing() {
 }
 
 #[test]
+fn a_refused_join_leaves_nothing_that_must_be_deleted() {
+    real(async {
+        let mut cluster = Processes::start(BINARY, 1).await;
+        let (pki, data) = (cluster.root().join("other"), cluster.data(NodeId(2)));
+        other_pki(&pki, "elsewhere");
+        let join = ["--join", cluster.addr(ONE)];
+        let ended = cluster.run(&node(&data, &pki.join("n9"), "127.0.0.1:0", &join)).await;
+        reason(&ended, &["could not join"]);
+
+        // The same directory, with another name and of another cluster.
+        let second = cluster.join();
+        assert_eq!(cluster.data(second), data);
+        cluster.wait_ready(second).await;
+        let ended = cluster.quorate(&["status", "--wait", "healthy", "--members", "2"]).await;
+        assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+    });
+}
+
+#[test]
 fn clients_of_another_ca_or_cluster_are_refused_with_a_reason() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 81).await;

@@ -96,9 +96,28 @@ impl World {
         disk_usage(&self.nodes.data(THIRD).join("shards"))
     }
 
+    /// Waits for the copies that are behind their quorum, and for the repair of those that were given up.
+    async fn wait_equal(&self) -> Outcome<()> {
+        if !self.client.settle(PATIENCE).await {
+            return Err("a write does not end".into());
+        }
+        for node in self.client.up() {
+            self.wait_unmarked(node).await?;
+        }
+        Ok(())
+    }
+
+    async fn wait_unmarked(&self, node: NodeId) -> Outcome<()> {
+        wait("the end of a mark", LONG, async || {
+            self.client.marks(node, PATIENCE).await.is_ok_and(|marks| marks.is_empty())
+        })
+        .await
+    }
+
     /// Writes a batch while the third node is down, drops what is kept for it, and starts it again.
     pub(crate) async fn lose_batch(&mut self) -> Outcome<Lost> {
         let third = self.third()?;
+        self.wait_equal().await?;
         self.nodes.terminate(THIRD).await;
         self.wait_up(2).await?;
         let mut batch = Batch::new();
@@ -126,14 +145,14 @@ impl World {
         Ok(Lost { bytes: part.len() as u64, from, to })
     }
 
-    /// Has the third node get what it lacks of all that there is; the bytes that it has got.
-    pub(crate) async fn repair(&self) -> Outcome<u64> {
+    /// Has the third node get what it lacks of all that there is; the rows and bytes that it has got.
+    pub(crate) async fn repair(&self) -> Outcome<(u64, u64)> {
         let (shard, range) = (self.shard()?, RepairRange::default());
         let report = self.client.repair(shard, self.third()?, range, |_| {}).await?;
         if !report.unheard.is_empty() || report.done.rows == 0 {
             return Err(format!("nothing was repaired: {report:?}").into());
         }
-        Ok(report.done.bytes)
+        Ok((report.done.rows, report.done.bytes))
     }
 
     /// Marks what the third node lacks, and waits until the mark is over.
@@ -143,11 +162,7 @@ impl World {
         let range = RepairRange { from, to, mode: RepairMode::Later, ..RepairRange::default() };
         let begun = Instant::now();
         self.client.repair(shard, third, range, |_| {}).await?;
-        wait("the end of a mark", LONG, async || {
-            let marks = self.client.marks(third, PATIENCE).await;
-            marks.is_ok_and(|marks| marks.is_empty())
-        })
-        .await?;
+        self.wait_unmarked(third).await?;
         let took = begun.elapsed();
         let look = RepairRange { mode: RepairMode::Look, ..range };
         let left = self.client.repair(shard, third, look, |_| {}).await?;
