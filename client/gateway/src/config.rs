@@ -78,6 +78,9 @@ pub struct GatewayConfig {
     /// enough for 20,000 series or more. More helps a Prometheus with more series; 0 keeps none. This memory comes on top
     /// of what `buffer_bytes` says.
     pub known_series_bytes: u32,
+    /// How long a request of Prometheus waits for these series while four others use them, in milliseconds. Default 50.
+    /// After that it reads all of its labels, which takes three times the processor time.
+    pub known_series_wait_ms: u64,
 }
 
 impl Default for GatewayConfig {
@@ -105,6 +108,7 @@ impl Default for GatewayConfig {
             shared_points: 200,
             shared_writers: 64,
             known_series_bytes: 64 << 20,
+            known_series_wait_ms: 50,
         }
     }
 }

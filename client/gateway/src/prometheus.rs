@@ -6,10 +6,13 @@
 //!
 //! Reading order: `message` reads both versions, `labels` judges the labels of one series, `mapping` makes rows.
 
+use std::time::Duration;
+
 use hyper::{
     HeaderMap,
     header::{CONTENT_ENCODING, CONTENT_TYPE, HeaderName, HeaderValue},
 };
+use tokio::time::Instant;
 
 pub(crate) use self::known::KnownSeries;
 use crate::{
@@ -49,11 +52,14 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
     body.hold(&shared.room, Message::memory(version, &bytes))?;
-    let learnt = match version {
-        Version::V1 => shared.known_series.take(bytes.len()),
+    let wait = Duration::from_millis(shared.config.known_series_wait_ms);
+    let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
+    let turn = match version {
+        Version::V1 => shared.known_series.turn(bytes.len(), wait).await,
         // The bytes of its labels mean something else in each request.
-        Version::V2 => Learnt::default(),
+        Version::V2 => None,
     };
+    let learnt = if turn.is_some() { shared.known_series.take() } else { Learnt::default() };
     let mut mapping = Mapping::new(Message::read(version, &bytes), learnt);
     intake::write(&shared.store, &to, &mut mapping, deadline).await?;
     let answer = answer(&mapping, version);

@@ -2,14 +2,23 @@
 //! than half of the work of a request: reading, checking and sorting the labels.
 //!
 //! Invariants: a place is good only in the batch that it was made in, so both are kept together. What is kept for all
-//! requests is bounded: a batch that has grown beyond its share is dropped, and another one begins to learn.
+//! requests is bounded: a batch that has grown beyond its share is dropped, and another one begins to learn. A request
+//! keeps its batch until the cluster has answered. Further requests wait for one for a moment: each would otherwise learn
+//! everything again, for nobody.
 
-use std::sync::{Mutex, PoisonError};
+use std::{
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
 
 use quorate_client::Batch;
 use quorate_protocol::batch::{ColumnRef, Interner, SeriesRef};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::timeout,
+};
 
-/// Batches that are kept: as many requests as a gateway reads at the same time on most machines.
+/// Batches that are kept, and requests that use one at the same time.
 const BATCHES: usize = 4;
 /// Bytes of a request from which on its series are learnt. What smaller ones save is less than what they would lose:
 /// they share batches with others.
@@ -94,18 +103,28 @@ pub(crate) struct KnownSeries {
     /// Bytes of all together.
     limit: usize,
     kept: Mutex<Vec<Learnt>>,
+    turns: Semaphore,
 }
 
 impl KnownSeries {
     pub(crate) const fn new(limit: u32) -> Self {
-        Self { limit: limit as usize, kept: Mutex::new(Vec::new()) }
+        Self {
+            limit: limit as usize,
+            kept: Mutex::new(Vec::new()),
+            turns: Semaphore::const_new(BATCHES),
+        }
     }
 
-    /// For a request of so many bytes.
-    pub(super) fn take(&self, bytes: usize) -> Learnt {
+    /// The right to [`Self::take`] a batch, for a request of so many bytes. None if it has to do without.
+    pub(super) async fn turn(&self, bytes: usize, wait: Duration) -> Option<SemaphorePermit<'_>> {
         if bytes < LEAST || self.limit == 0 {
-            return Learnt::default();
+            return None;
         }
+        timeout(wait, self.turns.acquire()).await.ok()?.ok()
+    }
+
+    /// A batch that was kept, or one that begins to learn.
+    pub(super) fn take(&self) -> Learnt {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
         kept.unwrap_or_else(|| Learnt {
             known: Known { most: self.limit / BATCHES, ..Known::default() },

@@ -261,7 +261,7 @@ fn series_that_were_learnt_become_the_same_points() {
         timeseries.reverse();
         let request = Request1 { timeseries: timeseries.clone(), metadata: Vec::new() };
         let body = request.encode_to_vec();
-        let learnt = kept.take(body.len());
+        let learnt = kept.take();
         assert_eq!(learnt.known.is_empty(), round == 0);
         let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
         assert_eq!(read(&mut mapping).unwrap(), map(Version::V1, &body).unwrap());
@@ -280,7 +280,7 @@ fn what_is_learnt_is_bounded() {
     let mut forgotten = 0;
     for from in 0..30 {
         let body = request(2_000 * from, 2_000);
-        let learnt = kept.take(body.len());
+        let learnt = kept.take();
         forgotten += usize::from(learnt.known.is_empty());
         assert!(learnt.batch.approximate_bytes() < 1 << 20);
         let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
@@ -290,13 +290,30 @@ fn what_is_learnt_is_bounded() {
     assert!((2..30).contains(&forgotten), "{forgotten}");
     // Nor does a long request keep all that it has brought.
     let body = request(0, 60_000);
-    let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take(body.len()));
+    let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());
     while let Some(batch) = mapping.next_batch().unwrap() {
         assert!(batch.approximate_bytes() < 3 << 20, "{}", batch.approximate_bytes());
         mapping.give_back(batch);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn f109_further_requests_wait_a_moment_for_what_is_learnt() {
+    let (kept, wait) = (KnownSeries::new(4 << 20), Duration::from_millis(50));
     // Small requests share batches with others, so they must not come with all that is known.
-    assert!(kept.take(1_000).known.is_empty());
+    assert!(kept.turn(1_000, wait).await.is_none());
+    let (begun, mut turns) = (Instant::now(), Vec::new());
+    while turns.len() < 10
+        && let Some(turn) = kept.turn(1 << 20, wait).await
+    {
+        turns.push(turn);
+    }
+    assert_eq!((turns.len(), begun.elapsed()), (4, wait));
+    let answered = async {
+        tokio::time::sleep(wait / 2).await;
+        drop(turns.pop());
+    };
+    assert!(tokio::join!(kept.turn(1 << 20, wait), answered).0.is_some());
 }
 
 #[test]
@@ -416,7 +433,7 @@ proptest! {
         requests in prop::collection::vec(prop::collection::vec((0..5_usize, any::<bool>()), 0..9), 1..4),
     ) {
         let labels = [("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
-        let mut learnt = KnownSeries::new(1 << 24).take(usize::MAX);
+        let mut learnt = KnownSeries::new(1 << 24).take();
         for request in requests {
             let one = |(time, (count, is_late))| {
                 series(&labels[..count], &[(1.0, if is_late { i64::MAX } else { time })])
@@ -441,7 +458,7 @@ proptest! {
             Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
         };
         let (first, mut second) = (body((1.0, 1)), body((value, time)));
-        let learnt = KnownSeries::new(1 << 24).take(usize::MAX);
+        let learnt = KnownSeries::new(1 << 24).take();
         let mut mapping = Mapping::new(Message::read(Version::V1, &first), learnt);
         read(&mut mapping).unwrap();
         if let Some((back, byte)) = change {
