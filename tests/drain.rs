@@ -71,31 +71,41 @@ fn hints_of_a_shard_that_cannot_take_them_do_not_hold_up_others() {
         wait_until("the client has noticed", async || client.up() == [ONE, TWO]).await;
         // More than what a window of messages takes, before the one that must pass them.
         hint(&client, "broken", 1_100, &broken).await;
+        let held = async |holder| total(&queues(&client, &[holder]).await.unwrap()).pending;
+        let stuck = [held(ONE).await, held(TWO).await];
         hint(&client, "sound", 5, &sound).await;
+        let (holder, other, stuck) = match held(ONE).await > stuck[0] {
+            true => (ONE, TWO, stuck[0]),
+            false => (TWO, ONE, stuck[1]),
+        };
+        let behind = held(holder).await - stuck;
+        assert!(stuck > 0 && behind > 0, "{stuck} hints, and {behind} behind them");
+        // With all other owners there, the damaged shard would begin anew within a second.
+        cluster.terminate(other).await;
         let length = fs::metadata(&file).unwrap().len() as usize;
         let whole = fs::read(&file).unwrap();
         fs::write(&file, vec![0xa5; length]).unwrap();
 
         cluster.restart(THREE).await;
-        wait_healthy(&client, &cluster.ids()).await;
         wait_for("hints of the sound shard", PATIENCE, async || {
-            let sum = total(&queues(&client, &[ONE, TWO]).await?);
-            if (sum.delivered, sum.pending) == (5, 1_100) {
+            let sum = total(&queues(&client, &[holder]).await?);
+            if (sum.delivered, sum.pending) == (behind, stuck) {
                 Ok(())
             } else {
                 Err(format!("{sum:?}"))
             }
         })
         .await;
-        sound.check(&exports(&client, "sound", &cluster.ids()).await).assert_whole();
 
         // Once the shard is mended they go as well.
         cluster.kill(THREE).await;
         fs::write(&file, whole).unwrap();
+        cluster.restart(other).await;
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
         let sum = wait_drained(&client, &cluster.ids()).await;
         assert_eq!((sum.delivered, sum.quarantined, sum.discarded), (1_105, 0, 0), "{sum:?}");
+        sound.check(&exports(&client, "sound", &cluster.ids()).await).assert_whole();
         broken.check(&exports(&client, "broken", &cluster.ids()).await).assert_whole();
         client.close().await;
     });

@@ -374,7 +374,7 @@ fn f99_a_long_series_of_refused_samples_is_read_once() {
         let request = Request1 { timeseries, metadata: Vec::new() };
         let _ = done.send(map(Version::V1, &request.encode_to_vec()).unwrap());
     });
-    let outcome = outcome.recv_timeout(std::time::Duration::from_secs(60)).expect("it hangs");
+    let outcome = outcome.recv_timeout(Duration::from_secs(60)).expect("it hangs");
     assert_eq!((outcome.refused, outcome.lines.len()), (MANY, 0));
     assert_eq!(outcome.reasons.matches("up: ").count(), 1, "{}", outcome.reasons);
 }
