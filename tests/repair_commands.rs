@@ -160,9 +160,18 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
         succeeds(&cluster, &["status", "--wait", "healthy", "--timeout", "30s"]).await;
         let nodes = wait_for("the map", PATIENCE, async || {
             let nodes: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
-            if nodes.len() == 3 { Ok(nodes) } else { Err(format!("{nodes:?}")) }
+            // The map from before n4 joined has three nodes, too, and the client may have followed n2's.
+            let is_new = nodes.len() == 3 && !nodes.contains(&TWO);
+            if is_new { Ok(nodes) } else { Err(format!("{nodes:?}")) }
         })
         .await;
+        // F110
+        for gone in [TWO, NodeId(99)] {
+            let refused = export(&client, "db", Some(gone)).await.unwrap_err();
+            assert!(refused.to_string().contains("is no member"), "{refused}");
+        }
+        let by_name = cluster.quorate(&["export", "db", "--node", "n2"]).await;
+        assert_eq!(by_name.code, Some(1), "{}", by_name.stderr);
         ledger.check(&exports(&client, "db", &nodes).await).assert_whole();
         client.close().await;
     });

@@ -17,7 +17,7 @@ use quorate_protocol::{
     code::Code,
     consistency::Level,
     id::{Epoch, MetaIndex, NodeId, ShardId},
-    map::ClusterMap,
+    map::{ClusterMap, Node},
     message::{Scan, TagMatch},
     rows::Rows,
 };
@@ -53,7 +53,7 @@ pub struct Query {
     pub to: i64,
     /// How many owners of each shard must answer; `any` means `one`.
     pub level: Level,
-    /// Read from this node's disk alone, and only the shards it owns.
+    /// Read from this node's disk alone, and only the shards it owns. It must be a member of the cluster.
     pub node: Option<NodeId>,
     /// Most rows to read, in order of (series key, time), or most windows if the query is aggregated. None for all.
     pub limit: Option<usize>,
@@ -152,6 +152,13 @@ pub(crate) fn plan(map: &ClusterMap, query: &Query) -> Result<Vec<Plan>, Error> 
         let detail = format!("{:?} in database {:?}", query.policy, query.database);
         Error::refused(Code::PolicyNotFound, detail)
     })?;
+    // It owns nothing, and an empty answer would look like a whole one.
+    if let Some(node) = query.node
+        && !map.node(node).is_some_and(Node::is_member)
+    {
+        let detail = format!("node {node} is no member; 'quorate node-ctl ls' lists the nodes");
+        return Err(Error::refused(Code::NodeNotFound, detail));
+    }
     let groups = policy.groups.iter().filter(|g| g.start < query.to && query.from < g.end);
     let shards = groups.flat_map(|group| &group.shards);
     let plans = shards.filter_map(|shard| {
