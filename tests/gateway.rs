@@ -13,5 +13,6 @@ mod http;
 mod losses;
 mod process;
 mod refused;
+mod remote;
 mod senders;
 mod strangers;

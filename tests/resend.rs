@@ -1,6 +1,6 @@
 //! What failed is sent again, and nothing else: batches, and texts with lines that are none.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use quorate_client::{
     Batch, Client, LineOptions, WriteOptions,
@@ -20,6 +20,7 @@ use quorate_tests::harness::{
     load::EPOCH,
     observe::{create_database, export},
 };
+use tokio::time::Instant;
 
 const THREE: NodeId = NodeId(3);
 const WEEK: i64 = 7 * 24 * 3_600_000_000_000;
@@ -152,6 +153,55 @@ fn lines_that_are_none_cost_nothing_but_themselves() {
         // Nothing to write is no error.
         let none = client.write_lines("db", "# nothing\n", &options).await.unwrap();
         assert_eq!((none.lines, none.receipt.parts.len()), (0, 0));
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_batch_that_was_sent_is_filled_again_before_the_cluster_has_answered() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 713).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let points = |time: i64| -> Vec<Point> {
+            let point = |host: i64| Point::builder("m").tag("host", format!("h{host}"));
+            (0..30).map(|host| point(host).field("v", time).at(EPOCH + time).unwrap()).collect()
+        };
+        let (options, mut used, mut sent) =
+            (WriteOptions::at(Level::All), Batch::new(), Vec::new());
+        // The first one waits for its group and its field.
+        client.send("db", &batch(&points(0)), &options).await.outcome().await.unwrap();
+        let begun = Instant::now();
+        for time in 1..4 {
+            used.clear_rows();
+            points(time).iter().for_each(|point| used.push(point));
+            sent.push(client.send("db", &used, &options).await);
+        }
+        assert_eq!(begun.elapsed(), Duration::ZERO, "nobody was waited for");
+        let mut versions = Vec::new();
+        for sent in sent {
+            let receipt = sent.outcome().await.unwrap();
+            assert_eq!((receipt.rows(), receipt.parts.len()), (30, 3));
+            versions.push(receipt.version);
+        }
+        assert!(versions.is_sorted_by(|earlier, later| earlier < later), "{versions:?}");
+        let missing = client.send("none", &used, &options).await.outcome().await.unwrap_err();
+        assert_eq!((missing.code(), missing.rows().count()), (Code::DatabaseNotFound, 30));
+
+        // What fails is named, and a batch with the same rows brings it.
+        cluster.stop(THREE).await;
+        cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
+        let last = points(4);
+        let error = client.send("db", &batch(&last), &options).await.outcome().await.unwrap_err();
+        let lost = last.iter().filter(|point| place(&client, point).1 == THREE).count();
+        assert_eq!((error.kind(), error.rows().count()), (WriteErrorKind::Partial, lost));
+        cluster.restart(THREE).await;
+        cluster.wait_up(&client, &cluster.ids()).await;
+        client.resend("db", &batch(&last), &error, &options).await.unwrap();
+        let found = export(&client, "db", None).await.unwrap();
+        let line = |point: Point| String::from_utf8(point.to_line().to_vec()).unwrap();
+        let all: BTreeSet<String> = (0..5).flat_map(points).map(line).collect();
+        assert_eq!(found.lines().map(str::to_owned).collect::<BTreeSet<_>>(), all);
         cluster.finish().await;
     });
 }

@@ -34,8 +34,8 @@
 //!
 //! Reading order: [`Client`] here, how it is made in `builder` and `variables`; [`config`]; `topology` follows the map;
 //! `write` brings a batch to its owners: in its folder, `route` splits it, `part` and `copy` send it, `copy_progress`
-//! and `converged` follow it afterwards, `resend` sends the rest. [`receipt`] and [`error`] say what came of it,
-//! [`history`] how it went; `lines`, [`writer`] and [`spool`] are other ways in. `databases` makes what is written to,
+//! and `converged` follow it afterwards, `resend` sends the rest, `sent` frees the batch early. [`receipt`] and [`error`]
+//! say what came of it, [`history`] how it went; `lines`, [`writer`] and [`spool`] are other ways in. `databases` makes what is written to,
 //! `tokens` what senders without a certificate show to a gateway. `query` and `scan` read back, `aggregate` sums up,
 //! [`subscribe`] follows what is written. `nodes` asks single ones: `shard` compares replicas, `survey` asks how all
 //! nodes are, `hints` looks at what is on its way. Clients and nodes make all calls through [`pool`], [`connection`]
@@ -173,7 +173,10 @@ pub use crate::{
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
     traffic::NodeTraffic,
     usage::{ConnectionUsage, PeerUsage, Usage},
-    write::converged::{Lacking, NotConverged},
+    write::{
+        converged::{Lacking, NotConverged},
+        sent::Sent,
+    },
     writer::{Pending, PushError, Pushed, Writer, WriterConfig, WriterStats},
 };
 use crate::{core::Core, write::Full};
@@ -288,7 +291,7 @@ impl Client {
     /// Reads rows. [`Query::builder`] creates a query.
     ///
     /// # Errors
-    /// [`Error::Query`] if it makes no sense, before anything is sent. If the database or policy is not
+    /// [`Error::Query`] if it makes no sense, before anything is sent. If the database, policy or node is not
     /// there. Failures to read come through the stream.
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
         query.check()?;

@@ -14,13 +14,16 @@ pub(crate) mod copy_progress;
 mod gate;
 mod metadata;
 pub(crate) mod metadata_requests;
+mod outcomes;
 mod part;
 mod renew;
+mod report;
 mod resend;
 mod retry;
 mod room;
 pub(crate) mod route;
 mod rows;
+pub(crate) mod sent;
 
 use std::sync::Arc;
 
@@ -29,15 +32,17 @@ use quorate_protocol::{
     batch::{self, Batch, EncodeError, EncodedBatch, PartHeader, encode_part},
     code::Code,
     frame::MAX_PAYLOAD,
-    id::{DatabaseId, MetaIndex, PolicyId, ShardId, Version},
+    id::{DatabaseId, MetaIndex, PolicyId, Version},
     map::{ClusterMap, Database, Policy},
 };
-use tokio::{sync::oneshot, time::Instant};
-use tracing::{Instrument, field::Empty};
+use tokio::time::Instant;
+use tracing::Instrument;
 
 pub(crate) use self::rows::selection;
 use self::{
     metadata::Rest,
+    outcomes::{Outcomes, Started},
+    report::Report,
     rows::{all_rows, row_ids, split},
 };
 use crate::{
@@ -45,12 +50,12 @@ use crate::{
     core::Core,
     error::{Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
-    receipt::{Dropped, PartReceipt, Receipt},
+    receipt::{Dropped, Receipt},
     topology,
     versions::Turn,
     write::{
         gate::Gate,
-        part::{Goal, Part, PartResult},
+        part::{Goal, Part},
         retry::Retries,
         route::{Routed, Selection, ShardRows, route},
     },
@@ -79,65 +84,16 @@ pub(crate) async fn write(
     options: &WriteOptions,
     full: Full,
 ) -> Result<Receipt, WriteError> {
-    let rows = || only.map_or_else(|| batch.rows(), |only| only.iter().map(Vec::len).sum());
-    let level = options.consistency.name();
-    let span = tracing::info_span!(
-        "write",
-        db = database,
-        rows = rows(),
-        level,
-        parts = Empty,
-        outcome = Empty,
-        duration_us = Empty,
-    );
-    let started = Instant::now();
-    let retries = Retries::new(options, started);
-    let call = Call {
-        core,
-        batch,
-        goal: Goal {
-            level: options.consistency,
-            hint_copies: options.hint_copies(),
-            deadline: retries.deadline(started),
-        },
-        retries,
-        full,
-        version: options.version.unwrap_or(Version(0)),
-        stamped: options.version.is_some(),
-        turn: options.version.is_none().then(|| core.versions.begin()),
-        notes: Notes::new(options.history_bytes, database, options.consistency, rows),
-        started: Vec::new(),
-        parts: Vec::new(),
-        failed: Vec::new(),
-        dropped: None,
-    };
+    let report = Report::begin(database, count_rows(batch, only), options.consistency);
+    let call = Call::new(core, database, batch, only, options, full);
     let run = call.run(database, options.retention_policy.as_deref(), only);
-    let result = run.instrument(span.clone()).await;
-    let outcome = match &result {
-        Ok(_) => "ok",
-        Err(error) => error.kind().name(),
-    };
-    let parts = result.as_ref().map_or_else(|error| &error.receipt.parts, |receipt| &receipt.parts);
-    span.record("parts", parts.len()).record("outcome", outcome);
-    span.record("duration_us", u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX));
-    count(level, &result);
-    metrics::histogram!("quorate_client_write_seconds", "level" => level).record(started.elapsed());
+    let result = run.instrument(report.span.clone()).await;
+    report.end(&result);
     result
 }
 
-fn count(level: &'static str, result: &Result<Receipt, WriteError>) {
-    let outcome = if result.is_ok() { "ok" } else { "error" };
-    metrics::counter!("quorate_client_writes_total", "level" => level, "outcome" => outcome)
-        .increment(1);
-    let Err(error) = result else { return };
-    for FailedRows { rows, code, certainty, .. } in &error.failed {
-        let certainty = match certainty {
-            Certainty::Definite => "definite",
-            Certainty::Indefinite => "indefinite",
-        };
-        let labels = [("code", code.name()), ("certainty", certainty)];
-        metrics::counter!("quorate_client_failed_rows_total", &labels).increment(rows.len() as u64);
-    }
+fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
+    only.map_or_else(|| batch.rows(), |only| only.iter().map(Vec::len).sum())
 }
 
 struct Call<'a> {
@@ -153,22 +109,35 @@ struct Call<'a> {
     /// Its place among writes that have no version yet.
     turn: Option<Turn>,
     notes: Notes,
-    started: Vec<Started>,
-    /// Parts that have ended, and why those failed that did not reach their level.
-    parts: Vec<(PartReceipt, Option<FailedRows>)>,
-    /// Rows that failed without a part.
-    failed: Vec<FailedRows>,
-    dropped: Option<Dropped>,
+    outcomes: Outcomes,
 }
 
-/// A part under way. Its rows stay with the write, which alone can name them; the part may outlive it.
-struct Started {
-    shard: ShardId,
-    rows: Selection,
-    result: oneshot::Receiver<PartResult>,
-}
+impl<'a> Call<'a> {
+    fn new(
+        core: &'a Arc<Core>,
+        database: &str,
+        batch: &'a Batch,
+        only: Option<&Selection>,
+        options: &WriteOptions,
+        full: Full,
+    ) -> Self {
+        let (started, level) = (Instant::now(), options.consistency);
+        let retries = Retries::new(options, started);
+        let deadline = retries.deadline(started);
+        Self {
+            core,
+            batch,
+            goal: Goal { level, hint_copies: options.hint_copies(), deadline },
+            retries,
+            full,
+            version: options.version.unwrap_or(Version(0)),
+            stamped: options.version.is_some(),
+            turn: options.version.is_none().then(|| core.versions.begin()),
+            notes: Notes::new(options.history_bytes, database, level, || count_rows(batch, only)),
+            outcomes: Outcomes::default(),
+        }
+    }
 
-impl Call<'_> {
     async fn run(
         mut self,
         database: &str,
@@ -179,7 +148,11 @@ impl Call<'_> {
         while let Some(rows) = self.once_more().await {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
-        self.finish(index)
+        let mut result = self.outcomes.finish(self.version, index, self.goal.level, &self.notes);
+        if let Err(error) = &mut result {
+            self.retries.doubt(&mut error.failed);
+        }
+        result
     }
 
     /// Sends all rows, or these, and waits for what comes of them. The index of the map that the last of them
@@ -190,20 +163,32 @@ impl Call<'_> {
         policy: Option<&str>,
         only: Option<&Selection>,
     ) -> MetaIndex {
-        let map = match self.resolve(database, policy).await {
+        match self.start(database, policy, only).await {
+            Some((map, database, policy)) => self.collect_all(map, database, policy).await.index,
+            None => self.core.topology.map().index,
+        }
+    }
+
+    /// Sends all rows, or these. Where they go, and by which map; none if all of them have failed for want of that.
+    async fn start(
+        &mut self,
+        database: &str,
+        policy: Option<&str>,
+        only: Option<&Selection>,
+    ) -> Option<(Arc<ClusterMap>, DatabaseId, PolicyId)> {
+        match self.resolve(database, policy).await {
             Ok((map, database, policy)) => {
                 self.send_all(&map, database, policy, only).await;
-                self.collect_all(map, database, policy).await
+                Some((map, database, policy))
             }
             Err(error) => {
                 self.take_version();
                 let rows = only.map_or_else(|| all_rows(self.batch), row_ids);
                 let (code, detail) = error.into_reason();
                 self.fail(rows, code, detail);
-                self.core.topology.map()
+                None
             }
-        };
-        map.index
+        }
     }
 
     /// The newest map that has the database and the policy; asks once if the cached one has not. A client that has
@@ -265,7 +250,7 @@ impl Call<'_> {
         self.refuse(refused);
         // Even those that waited: the policy may have been shortened meanwhile.
         if let Some(dropped) = dropped {
-            Dropped::join(&mut self.dropped, dropped);
+            Dropped::join(&mut self.outcomes.dropped, dropped);
         }
         self.send(map, database, policy, shards).await;
         Rest::new(waiting, (database, policy), new_fields, new_times)
@@ -406,7 +391,7 @@ impl Call<'_> {
                     notes: self.notes.part(),
                 };
                 let result = part::start(self.core, part, self.goal, share);
-                self.started.push(Started { shard: shard.shard, rows: selection, result });
+                self.outcomes.started.push(Started { shard: shard.shard, rows: selection, result });
             }
         }
     }
@@ -415,7 +400,7 @@ impl Call<'_> {
         for FailedRows { rows, code, .. } in &refused {
             self.notes.add(|| Step::RowsRefused { rows: rows.len(), code: *code });
         }
-        self.failed.extend(refused);
+        self.outcomes.failed.extend(refused);
     }
 
     fn fail(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
@@ -434,14 +419,14 @@ impl Call<'_> {
         policy: PolicyId,
     ) -> Arc<ClusterMap> {
         loop {
-            let (moved, Some(index)) = self.collect().await else { return map };
+            let (moved, Some(index)) = self.outcomes.collect().await else { return map };
             let newer = self.core.topology.reach(index, self.goal.deadline).await;
             let exists = |map: &Arc<ClusterMap>| {
                 map.database(database).is_some_and(|database| database.policy(policy).is_some())
             };
             let in_time = Instant::now() < self.goal.deadline;
             let Some(newer) = newer.filter(|newer| in_time && exists(newer)) else {
-                self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
+                self.outcomes.give_up(moved);
                 return map;
             };
             metrics::counter!("quorate_client_rerouted_total").increment(1);
@@ -449,66 +434,6 @@ impl Call<'_> {
             let rows = selection(self.batch, moved.iter().flat_map(|(_, failed)| &failed.rows));
             self.send_all(&newer, database, policy, Some(&rows)).await;
             map = newer;
-        }
-    }
-
-    /// Waits for every part that was started. Gives those back that may be routed again, and by the map
-    /// of which index.
-    async fn collect(&mut self) -> (Vec<(PartReceipt, FailedRows)>, Option<MetaIndex>) {
-        let (mut moved, mut newest) = (Vec::new(), None);
-        for Started { shard, rows, result } in std::mem::take(&mut self.started) {
-            // A collector that vanished without an answer was stopped by `close`.
-            let Ok(PartResult { receipt, failure }) = result.await else {
-                self.failed.push(FailedRows {
-                    rows: row_ids(&rows),
-                    shard: Some(shard),
-                    code: Code::ShuttingDown,
-                    certainty: Certainty::Indefinite,
-                    detail: "the client was closed".to_owned(),
-                });
-                continue;
-            };
-            let Some(failure) = failure else {
-                self.parts.push((receipt, None));
-                continue;
-            };
-            let failed = FailedRows {
-                rows: row_ids(&rows),
-                shard: Some(shard),
-                code: failure.code,
-                certainty: failure.certainty,
-                detail: failure.detail,
-            };
-            if failure.moved.is_some() {
-                newest = newest.max(failure.moved);
-                moved.push((receipt, failed));
-            } else {
-                self.parts.push((receipt, Some(failed)));
-            }
-        }
-        (moved, newest)
-    }
-
-    fn finish(mut self, meta_index: MetaIndex) -> Result<Receipt, WriteError> {
-        let mut parts = Vec::with_capacity(self.parts.len());
-        for (part, failed) in std::mem::take(&mut self.parts) {
-            parts.push(part);
-            self.failed.extend(failed);
-        }
-        self.retries.doubt(&mut self.failed);
-        self.notes.add(|| Step::Returned { reached: self.failed.is_empty() });
-        let receipt = Receipt {
-            version: self.version,
-            meta_index,
-            level: self.goal.level,
-            parts,
-            dropped: self.dropped,
-            history: self.notes.history(),
-        };
-        if self.failed.is_empty() {
-            Ok(receipt)
-        } else {
-            Err(WriteError { receipt: Box::new(receipt), failed: self.failed })
         }
     }
 }

@@ -18,7 +18,7 @@ use super::{
 };
 
 /// What Prometheus sends as the last value of a series: a NaN of its own.
-const STALE: u64 = 0x7ff0_0000_0000_0002;
+pub const STALE: u64 = 0x7ff0_0000_0000_0002;
 const TIME: u64 = 1_700_000_000_123;
 
 fn varint(mut value: u64) -> Vec<u8> {
@@ -43,7 +43,7 @@ fn fixed(number: u8, bits: u64) -> Vec<u8> {
 }
 
 /// Snappy's form, without making it any shorter.
-fn snappy(bytes: &[u8]) -> Vec<u8> {
+pub fn snappy(bytes: &[u8]) -> Vec<u8> {
     let mut packed = varint(bytes.len() as u64);
     for piece in bytes.chunks(1 << 16) {
         // A literal whose length less one follows in two bytes.
@@ -54,13 +54,13 @@ fn snappy(bytes: &[u8]) -> Vec<u8> {
     packed
 }
 
-/// A `WriteRequest` of one series with one value.
-fn remote_write(labels: &[(&str, &str)], bits: u64) -> Vec<u8> {
+/// A `WriteRequest` of one series with one value at a time in ms. Several of them in a row are one with all of their series.
+pub fn sample(labels: &[(&str, &str)], bits: u64, time: u64) -> Vec<u8> {
     let label = |(name, value): &(&str, &str)| field(1, [field(1, name), field(2, value)].concat());
     let mut series: Vec<u8> = labels.iter().flat_map(label).collect();
-    let time = [vec![2 << 3], varint(TIME)].concat();
+    let time = [vec![2 << 3], varint(time)].concat();
     series.extend(field(2, [fixed(1, bits), time].concat()));
-    snappy(&field(1, series))
+    field(1, series)
 }
 
 /// An `ExportMetricsServiceRequest` with one gauge.
@@ -86,7 +86,7 @@ pub async fn check(cluster: &Processes, client: &Client, gateway: SocketAddr) {
             .header("Content-Type", "application/x-protobuf")
             .header("Content-Encoding", "snappy")
             .header("X-Prometheus-Remote-Write-Version", "0.1.0")
-            .body(remote_write(labels, bits))
+            .body(snappy(&sample(labels, bits, TIME)))
     };
     let otlp = |kind: &str, body: Vec<u8>| {
         let request = Request::new("POST /v1/metrics?db=others");

@@ -52,7 +52,7 @@ fn check_refusal(answer: &Answer, reason: &str, points: usize) {
 }
 
 /// Fails unless a read finds these lines and no others.
-async fn check_stored(cluster: &Processes, lines: &BTreeSet<String>) {
+pub async fn check_stored(cluster: &Processes, lines: &BTreeSet<String>) {
     let client = cluster.client().await;
     let found = export(&client, "metrics", None).await.unwrap();
     let found: BTreeSet<String> = found.lines().map(str::to_owned).collect();

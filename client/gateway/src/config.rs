@@ -75,10 +75,13 @@ pub struct GatewayConfig {
     /// ones are batches of their own.
     pub shared_writers: u32,
     /// Bytes for series that Prometheus has sent before: the gateway need not read their labels again. Default 64 MiB,
-    /// enough for 20,000 series or more. More helps a Prometheus with more series; 0 keeps none. This memory comes on top
-    /// of what `buffer_bytes` says.
+    /// enough for 80,000 series in one copy. More helps a Prometheus with more series; 0 keeps none. This memory comes on
+    /// top of what `buffer_bytes` says.
     pub known_series_bytes: u32,
-    /// How long a request of Prometheus waits for these series while four others use them, in milliseconds. Default 50.
+    /// Copies of these series, which share those bytes. One request at a time uses each, while its samples are encoded.
+    /// Default 0: one for every two processor cores, at least one and at most four.
+    pub known_series_copies: u16,
+    /// How long a request of Prometheus waits for a copy while others use them, in milliseconds. Default 50.
     /// After that it reads all of its labels, which takes three times the processor time.
     pub known_series_wait_ms: u64,
 }
@@ -108,6 +111,7 @@ impl Default for GatewayConfig {
             shared_points: 200,
             shared_writers: 64,
             known_series_bytes: 64 << 20,
+            known_series_copies: 0,
             known_series_wait_ms: 50,
         }
     }

@@ -3,12 +3,12 @@
 //! Invariants: a batch has at most a few thousand rows and a few MiB, even if a request refers to a long name in one byte,
 //! a million times. Other requests get to run between two batches. The deadline also ends a request that stores nothing.
 
-use quorate_client::Batch;
+use quorate_client::{Batch, Sent};
 use tokio::{task::yield_now, time::Instant};
 
 use crate::{
     refusal::Refusal,
-    store::{Destination, Rejected, Store},
+    store::{Destination, Rejected, Store, passing},
     wire::Malformed,
 };
 
@@ -28,6 +28,8 @@ pub(crate) struct Intake {
     points: usize,
     /// What this batch cost, in bytes of memory or of work, roughly.
     cost: usize,
+    /// Whether the last batch ended because it was full, so that another one may follow.
+    was_full: bool,
     /// Points that have reached the level.
     pub(crate) stored: usize,
     /// Points without a number that could be stored.
@@ -63,6 +65,7 @@ impl Intake {
 
     /// The batch as it is; the next one is empty.
     pub(crate) fn take(&mut self) -> Batch {
+        self.was_full = self.is_full();
         (self.points, self.cost) = (0, 0);
         std::mem::take(&mut self.batch)
     }
@@ -70,6 +73,11 @@ impl Intake {
     /// The last batch, if there is something in it.
     pub(crate) fn rest(&mut self) -> Option<Batch> {
         Some(self.take()).filter(|batch| !batch.is_empty())
+    }
+
+    /// The request is done.
+    fn end(&self) {
+        metrics::counter!("quorate_gateway_left_out_total").increment(self.left_out as u64);
     }
 }
 
@@ -113,7 +121,56 @@ pub(crate) async fn write(
         request.give_back(batch);
         yield_now().await;
     }
-    let left_out = request.intake().left_out as u64;
-    metrics::counter!("quorate_gateway_left_out_total").increment(left_out);
+    request.intake().end();
     Ok(())
+}
+
+/// The batches of a request that are on their way, and how many rows each has.
+#[derive(Debug)]
+pub(crate) struct UnderWay(Vec<(Sent, usize)>);
+
+/// Sends everything that a request becomes, without waiting for the cluster. None if the request is malformed or late:
+/// [`write`] tells its sender.
+pub(crate) async fn send(
+    store: &Store,
+    to: &Destination,
+    request: &mut impl Batches,
+    deadline: Instant,
+) -> Option<UnderWay> {
+    let mut sent = Vec::new();
+    while let Some(batch) = request.next_batch().ok()? {
+        if Instant::now() >= deadline {
+            return None;
+        }
+        if !batch.is_empty() {
+            sent.push((store.send(to, &batch, deadline).await, batch.rows()));
+        }
+        request.give_back(batch);
+        if request.intake().was_full {
+            yield_now().await;
+        }
+    }
+    Some(UnderWay(sent))
+}
+
+impl UnderWay {
+    /// Waits for the cluster. False if rows have failed and there is time to [`write`] the request, which finds out which of
+    /// them can be stored.
+    pub(crate) async fn arrive(
+        self,
+        intake: &mut Intake,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        for (sent, rows) in self.0 {
+            let dropped = match sent.outcome().await {
+                Ok(receipt) => receipt.dropped,
+                Err(error) if Instant::now() >= deadline => return passing(&error).map(|()| false),
+                Err(_) => return Ok(false),
+            };
+            intake.stored += rows.saturating_sub(dropped.map_or(0, |dropped| dropped.points));
+            intake.rejected.add_dropped(dropped);
+        }
+        intake.end();
+        Ok(true)
+    }
 }

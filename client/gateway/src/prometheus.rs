@@ -21,6 +21,7 @@ use crate::{
     exchange::{Request, Shared},
     intake,
     refusal::Refusal,
+    store::Destination,
 };
 
 mod known;
@@ -52,19 +53,37 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
     body.hold(&shared.room, Message::memory(version, &bytes))?;
+    // The bytes of labels of version 2 mean something else in each request.
+    if version == Version::V1
+        && let Some(answer) = write_known(shared, &to, &bytes, deadline).await?
+    {
+        return Ok(answer);
+    }
+    let mut mapping = Mapping::new(Message::read(version, &bytes), Learnt::default());
+    intake::write(&shared.store, &to, &mut mapping, deadline).await?;
+    Ok(answer(&mapping, version))
+}
+
+/// Writes a request with the series that earlier ones have brought. None if it has to be written without them: they are
+/// not to be had in time, or some of its rows have failed. Storing the others a second time changes nothing.
+async fn write_known(
+    shared: &Shared,
+    to: &Destination,
+    bytes: &[u8],
+    deadline: Instant,
+) -> Result<Option<Answer>, Refusal> {
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
-    let turn = match version {
-        Version::V1 => shared.known_series.turn(bytes.len(), wait).await,
-        // The bytes of its labels mean something else in each request.
-        Version::V2 => None,
+    let known = &shared.known_series;
+    let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
+    let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
+    let Some(sent) = intake::send(&shared.store, to, &mut mapping, deadline).await else {
+        return Ok(None);
     };
-    let learnt = if turn.is_some() { shared.known_series.take() } else { Learnt::default() };
-    let mut mapping = Mapping::new(Message::read(version, &bytes), learnt);
-    intake::write(&shared.store, &to, &mut mapping, deadline).await?;
-    let answer = answer(&mapping, version);
-    shared.known_series.keep(mapping.into_learnt());
-    Ok(answer)
+    known.keep(mapping.take_learnt());
+    drop(turn);
+    let arrived = sent.arrive(&mut mapping.intake, deadline).await?;
+    Ok(arrived.then(|| answer(&mapping, Version::V1)))
 }
 
 /// The message that the headers announce. 415 makes some senders try another one.

@@ -98,7 +98,7 @@ impl Gateway {
         let shared = Arc::new(Shared {
             access: Access::start(&client, config.open).await,
             store: Store::new(client, config.clone()),
-            known_series: KnownSeries::new(config.known_series_bytes),
+            known_series: KnownSeries::new(config.known_series_bytes, config.known_series_copies),
             room: Room::new(config.buffer_bytes),
             started: (SystemTime::now(), Instant::now()),
             config,

@@ -8,11 +8,12 @@ use std::{
     borrow::Cow,
     collections::HashMap,
     sync::{Mutex, PoisonError},
+    time::Duration,
 };
 
 use quorate_client::{
-    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, WriteError, WriteOptions, Writer,
-    WriterConfig, error::RowId,
+    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Sent, WriteError, WriteOptions,
+    Writer, WriterConfig, error::RowId,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -39,6 +40,18 @@ pub(crate) struct Destination {
     /// None for the default one.
     pub(crate) policy: Option<String>,
     pub(crate) level: Level,
+}
+
+impl Destination {
+    /// For a write that may take so long.
+    fn options(&self, time: Duration) -> WriteOptions {
+        WriteOptions {
+            timeout: time,
+            retry_for: time,
+            retention_policy: self.policy.clone(),
+            ..WriteOptions::at(self.level)
+        }
+    }
 }
 
 /// The cluster, as endpoints write into it.
@@ -103,6 +116,12 @@ impl Store {
         self.alone(to, batch, deadline).await
     }
 
+    /// Begins to write a batch, which is free again at once. Nothing is tried twice.
+    pub(crate) async fn send(&self, to: &Destination, batch: &Batch, deadline: Instant) -> Sent {
+        let options = to.options(deadline.saturating_duration_since(Instant::now()));
+        self.client.send(&to.database, batch, &options).await
+    }
+
     /// Writes a batch that is nobody else's. Where one row costs its neighbours the place, the rows are divided until only
     /// those are left out that cannot be stored.
     async fn alone(
@@ -149,13 +168,7 @@ impl Store {
         deadline: Instant,
         rejected: &mut Rejected,
     ) -> Result<(), WriteError> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let options = WriteOptions {
-            timeout: left,
-            retry_for: left,
-            retention_policy: to.policy.clone(),
-            ..WriteOptions::at(to.level)
-        };
+        let options = to.options(deadline.saturating_duration_since(Instant::now()));
         let written = self.client.write(&to.database, batch, &options).await;
         let dropped = match &written {
             Ok(receipt) => receipt.dropped,
@@ -220,12 +233,7 @@ impl Store {
             let oldest = idle.min_by_key(|(_, (_, used))| *used).map(|(to, _)| to.clone())?;
             writers.remove(&oldest);
         }
-        let options = WriteOptions {
-            timeout: self.config.timeout(),
-            retry_for: self.config.timeout(),
-            retention_policy: to.policy.clone(),
-            ..WriteOptions::at(to.level)
-        };
+        let options = to.options(self.config.timeout());
         let config = WriterConfig { options, budget_bytes: WRITER_BYTES, ..Default::default() };
         let writer = self.client.writer(&to.database, config);
         writers.insert(to.clone(), (writer.clone(), Instant::now()));
@@ -269,7 +277,7 @@ fn refused(error: &Error) -> Refusal {
 }
 
 /// An error if any of the rows that failed may still succeed.
-fn passing(error: &WriteError) -> Result<(), Refusal> {
+pub(crate) fn passing(error: &WriteError) -> Result<(), Refusal> {
     match error.failed.iter().find(|failed| !crate::refusal::stays(failed.code)) {
         Some(failed) if failed.detail.is_empty() => Err(Refusal::passing(failed.code.to_string())),
         Some(failed) => Err(Refusal::passing(format!("{}: {}", failed.code, failed.detail))),

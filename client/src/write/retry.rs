@@ -63,8 +63,7 @@ impl Call<'_> {
     /// Rows that have failed and may still succeed, after a pause; none if there are none, or no time.
     pub(super) async fn once_more(&mut self) -> Option<Selection> {
         let until = self.retries.until?;
-        let any_failed = !self.failed.is_empty() || self.parts.iter().any(|(_, why)| why.is_some());
-        if !any_failed || self.core.cancel.is_cancelled() {
+        if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
             return None;
         }
         let next = Instant::now() + self.retries.backoff.failed(&*self.core.env.entropy);
@@ -92,13 +91,13 @@ impl Call<'_> {
         };
         let may_succeed =
             |failed: &FailedRows| failed.code.class() != Class::Never && !no_room(failed);
-        let failed = mem::take(&mut self.failed);
+        let failed = mem::take(&mut self.outcomes.failed);
         let (mut again, failed): (Vec<_>, Vec<_>) = failed.into_iter().partition(may_succeed);
-        self.failed = failed;
-        for (part, failed) in mem::take(&mut self.parts) {
+        self.outcomes.failed = failed;
+        for (part, failed) in mem::take(&mut self.outcomes.parts) {
             match failed {
                 Some(failed) if may_succeed(&failed) => again.push(failed),
-                failed => self.parts.push((part, failed)),
+                failed => self.outcomes.parts.push((part, failed)),
             }
         }
         let doubtful = again.iter().filter(|failed| failed.certainty == Certainty::Indefinite);

@@ -3,11 +3,12 @@
 //!
 //! Invariants: a place is good only in the batch that it was made in, so both are kept together. What is kept for all
 //! requests is bounded: a batch that has grown beyond its share is dropped, and another one begins to learn. A request
-//! keeps its batch until the cluster has answered. Further requests wait for one for a moment: each would otherwise learn
-//! everything again, for nobody.
+//! has its batch only until its rows are encoded, so few batches serve many requests. Those wait for one for a moment: each
+//! would otherwise learn everything again, for nobody.
 
 use std::{
     sync::{Mutex, PoisonError},
+    thread::available_parallelism,
     time::Duration,
 };
 
@@ -18,8 +19,6 @@ use tokio::{
     time::timeout,
 };
 
-/// Batches that are kept, and requests that use one at the same time.
-const BATCHES: usize = 4;
 /// Bytes of a request from which on its series are learnt. What smaller ones save is less than what they would lose:
 /// they share batches with others.
 const LEAST: usize = 64 << 10;
@@ -100,24 +99,29 @@ pub(super) struct Learnt {
 /// What is kept between requests.
 #[derive(Debug)]
 pub(crate) struct KnownSeries {
-    /// Bytes of all together.
-    limit: usize,
+    /// Bytes of each batch.
+    share: usize,
     kept: Mutex<Vec<Learnt>>,
     turns: Semaphore,
 }
 
 impl KnownSeries {
-    pub(crate) const fn new(limit: u32) -> Self {
+    /// So many batches, with so many bytes together. 0 batches: as many as keep the processors busy.
+    pub(crate) fn new(bytes: u32, batches: u16) -> Self {
+        let batches = match batches {
+            0 => available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 4),
+            batches => usize::from(batches),
+        };
         Self {
-            limit: limit as usize,
-            kept: Mutex::new(Vec::new()),
-            turns: Semaphore::const_new(BATCHES),
+            share: bytes as usize / batches,
+            kept: Mutex::default(),
+            turns: Semaphore::new(batches),
         }
     }
 
     /// The right to [`Self::take`] a batch, for a request of so many bytes. None if it has to do without.
     pub(super) async fn turn(&self, bytes: usize, wait: Duration) -> Option<SemaphorePermit<'_>> {
-        if bytes < LEAST || self.limit == 0 {
+        if bytes < LEAST || self.share == 0 {
             return None;
         }
         timeout(wait, self.turns.acquire()).await.ok()?.ok()
@@ -127,19 +131,15 @@ impl KnownSeries {
     pub(super) fn take(&self) -> Learnt {
         let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
         kept.unwrap_or_else(|| Learnt {
-            known: Known { most: self.limit / BATCHES, ..Known::default() },
+            known: Known { most: self.share, ..Known::default() },
             ..Learnt::default()
         })
     }
 
-    /// Keeps what a request has learnt, if there is room.
+    /// Keeps what a request has learnt in its turn, if there is room.
     pub(super) fn keep(&self, learnt: Learnt) {
-        if !learnt.known.fits(&learnt.batch) {
-            return;
-        }
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() < BATCHES {
-            kept.push(learnt);
+        if learnt.known.fits(&learnt.batch) {
+            self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(learnt);
         }
     }
 }

@@ -58,8 +58,8 @@ impl<'a> Mapping<'a> {
     }
 
     /// What the next request need not read again.
-    pub(super) fn into_learnt(self) -> Learnt {
-        Learnt { batch: self.intake.batch, known: self.known }
+    pub(super) fn take_learnt(&mut self) -> Learnt {
+        Learnt { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
     }
 
     /// Adds series for as long as they are the usual kind: the expected one, with one sample that can be stored. Returns the

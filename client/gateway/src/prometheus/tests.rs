@@ -256,7 +256,7 @@ fn series_that_were_learnt_become_the_same_points() {
     timeseries.insert(700, of(9_000, 12_000));
     timeseries.insert(800, series(&[("a", "1"), ("a", "2")], &[(1.0, 0)]));
     timeseries.insert(900, series(&[("a", "1")], &[(f64::NAN, 0), (1.0, i64::MAX), (2.0, 1)]));
-    let kept = KnownSeries::new(64 << 20);
+    let kept = KnownSeries::new(64 << 20, 4);
     for round in 0..3 {
         timeseries.reverse();
         let request = Request1 { timeseries: timeseries.clone(), metadata: Vec::new() };
@@ -265,7 +265,7 @@ fn series_that_were_learnt_become_the_same_points() {
         assert_eq!(learnt.known.is_empty(), round == 0);
         let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
         assert_eq!(read(&mut mapping).unwrap(), map(Version::V1, &body).unwrap());
-        kept.keep(mapping.into_learnt());
+        kept.keep(mapping.take_learnt());
     }
 }
 
@@ -276,7 +276,7 @@ fn what_is_learnt_is_bounded() {
         let timeseries = (0..count).map(|at| series(&[("a", &name(at))], &[(1.0, 0)])).collect();
         Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
     };
-    let kept = KnownSeries::new(4 << 20);
+    let kept = KnownSeries::new(4 << 20, 4);
     let mut forgotten = 0;
     for from in 0..30 {
         let body = request(2_000 * from, 2_000);
@@ -285,7 +285,7 @@ fn what_is_learnt_is_bounded() {
         assert!(learnt.batch.approximate_bytes() < 1 << 20);
         let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
-        kept.keep(mapping.into_learnt());
+        kept.keep(mapping.take_learnt());
     }
     assert!((2..30).contains(&forgotten), "{forgotten}");
     // Nor does a long request keep all that it has brought.
@@ -299,7 +299,7 @@ fn what_is_learnt_is_bounded() {
 
 #[tokio::test(start_paused = true)]
 async fn f109_further_requests_wait_a_moment_for_what_is_learnt() {
-    let (kept, wait) = (KnownSeries::new(4 << 20), Duration::from_millis(50));
+    let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
     // Small requests share batches with others, so they must not come with all that is known.
     assert!(kept.turn(1_000, wait).await.is_none());
     let (begun, mut turns) = (Instant::now(), Vec::new());
@@ -433,7 +433,7 @@ proptest! {
         requests in prop::collection::vec(prop::collection::vec((0..5_usize, any::<bool>()), 0..9), 1..4),
     ) {
         let labels = [("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
-        let mut learnt = KnownSeries::new(1 << 24).take();
+        let mut learnt = KnownSeries::new(1 << 24, 4).take();
         for request in requests {
             let one = |(time, (count, is_late))| {
                 series(&labels[..count], &[(1.0, if is_late { i64::MAX } else { time })])
@@ -442,7 +442,7 @@ proptest! {
             let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
             let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
             prop_assert_eq!(read(&mut mapping), map(Version::V1, &body));
-            learnt = mapping.into_learnt();
+            learnt = mapping.take_learnt();
         }
     }
 
@@ -458,14 +458,14 @@ proptest! {
             Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
         };
         let (first, mut second) = (body((1.0, 1)), body((value, time)));
-        let learnt = KnownSeries::new(1 << 24).take();
+        let learnt = KnownSeries::new(1 << 24, 4).take();
         let mut mapping = Mapping::new(Message::read(Version::V1, &first), learnt);
         read(&mut mapping).unwrap();
         if let Some((back, byte)) = change {
             let at = second.len() - back;
             second[at] = byte;
         }
-        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.into_learnt());
+        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.take_learnt());
         prop_assert_eq!(read(&mut mapping), map(Version::V1, &second));
     }
 

@@ -1,0 +1,109 @@
+//! What has become of the parts and rows of one write.
+//!
+//! Invariant: nothing here needs the batch, so a write can be waited for when its batch has other rows
+//! ([`super::sent`]).
+
+use quorate_protocol::{
+    code::Code,
+    consistency::Level,
+    id::{MetaIndex, ShardId, Version},
+};
+use tokio::sync::oneshot;
+
+use super::{part::PartResult, route::Selection, rows::row_ids};
+use crate::{
+    error::{Certainty, FailedRows, WriteError},
+    history::{Notes, Step},
+    receipt::{Dropped, PartReceipt, Receipt},
+};
+
+/// A part under way. Its rows stay with the write, which alone can name them; the part may outlive it.
+pub(super) struct Started {
+    pub(super) shard: ShardId,
+    pub(super) rows: Selection,
+    pub(super) result: oneshot::Receiver<PartResult>,
+}
+
+/// Parts that are nowhere because their group has changed.
+type Moved = Vec<(PartReceipt, FailedRows)>;
+
+#[derive(Default)]
+pub(super) struct Outcomes {
+    pub(super) started: Vec<Started>,
+    /// Parts that have ended, and why those failed that did not reach their level.
+    pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
+    /// Rows that failed without a part.
+    pub(super) failed: Vec<FailedRows>,
+    pub(super) dropped: Option<Dropped>,
+}
+
+impl Outcomes {
+    pub(super) fn has_failures(&self) -> bool {
+        !self.failed.is_empty() || self.parts.iter().any(|(_, why)| why.is_some())
+    }
+
+    /// Waits for every part that was started. Gives those back that may be routed again, and by the map
+    /// of which index.
+    pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
+        let (mut moved, mut newest) = (Vec::new(), None);
+        for Started { shard, rows, result } in std::mem::take(&mut self.started) {
+            // A collector that vanished without an answer was stopped by `close`.
+            let Ok(PartResult { receipt, failure }) = result.await else {
+                self.failed.push(FailedRows {
+                    rows: row_ids(&rows),
+                    shard: Some(shard),
+                    code: Code::ShuttingDown,
+                    certainty: Certainty::Indefinite,
+                    detail: "the client was closed".to_owned(),
+                });
+                continue;
+            };
+            let Some(failure) = failure else {
+                self.parts.push((receipt, None));
+                continue;
+            };
+            let failed = FailedRows {
+                rows: row_ids(&rows),
+                shard: Some(shard),
+                code: failure.code,
+                certainty: failure.certainty,
+                detail: failure.detail,
+            };
+            if failure.moved.is_some() {
+                newest = newest.max(failure.moved);
+                moved.push((receipt, failed));
+            } else {
+                self.parts.push((receipt, Some(failed)));
+            }
+        }
+        (moved, newest)
+    }
+
+    /// Counts parts as failed that are not routed again.
+    pub(super) fn give_up(&mut self, moved: Moved) {
+        self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
+    }
+
+    pub(super) fn finish(
+        self,
+        version: Version,
+        meta_index: MetaIndex,
+        level: Level,
+        notes: &Notes,
+    ) -> Result<Receipt, WriteError> {
+        let Self { parts: ended, mut failed, dropped, .. } = self;
+        let mut parts = Vec::with_capacity(ended.len());
+        for (part, why) in ended {
+            parts.push(part);
+            failed.extend(why);
+        }
+        notes.add(|| Step::Returned { reached: failed.is_empty() });
+        let history = notes.history();
+        let receipt = Receipt { version, meta_index, level, parts, dropped, history };
+        if failed.is_empty() {
+            Ok(receipt)
+        } else {
+            Err(WriteError { receipt: Box::new(receipt), failed })
+        }
+    }
+}
