@@ -9,7 +9,7 @@ pub(crate) mod leaving;
 pub(crate) mod lifecycle;
 pub(crate) mod truncate;
 
-use std::{sync::Arc, time::Duration};
+use std::{pin::Pin, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -62,7 +62,13 @@ pub(crate) fn start(core: &Arc<Core>) {
     core.shards.start();
 }
 
+/// Runs work until it ends or the node stops.
 pub(crate) fn spawn(core: &Arc<Core>, work: impl Future<Output = ()> + Send + 'static) {
+    spawn_boxed(core, Box::pin(work));
+}
+
+/// Not generic: tokio's code for a task is compiled four times for each type of future.
+fn spawn_boxed(core: &Core, work: Pin<Box<dyn Future<Output = ()> + Send>>) {
     let cancel = core.cancel.clone();
     core.tasks.spawn(async move {
         tokio::select! {

@@ -49,7 +49,12 @@ impl Executor {
     ) -> Result<T, Stopped> {
         match self {
             Self::Inline => Ok(work()),
-            Self::Thread => tokio::task::spawn_blocking(work).await.map_err(|_| Stopped),
+            Self::Thread => {
+                // As a job, so that tokio's code for a task is compiled once and not for each caller.
+                let (job, result) = job(work);
+                start(job);
+                result.await.map_err(|_| Stopped)
+            }
         }
     }
 
@@ -83,6 +88,19 @@ fn lower_priority(nice: u8) {
 
 type Job = Box<dyn FnOnce() + Send>;
 
+/// Work without its type, and where its result arrives. None does if the job panics or is dropped.
+fn job<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> (Job, oneshot::Receiver<T>) {
+    let (done, result) = oneshot::channel();
+    // Nobody may be waiting any more.
+    (Box::new(move || drop(done.send(work()))), result)
+}
+
+fn start(job: Job) {
+    tokio::task::spawn_blocking(job);
+}
+
 /// Does one piece of work at a time. Its thread ends with it, or when the work panics.
 #[derive(Debug)]
 pub struct Worker {
@@ -102,9 +120,7 @@ impl Worker {
         let Some((jobs, _)) = &self.thread else {
             return self.executor.run(work).await;
         };
-        let (done, result) = oneshot::channel();
-        // Nobody may be waiting any more.
-        let job = Box::new(move || drop(done.send(work())));
+        let (job, result) = job(work);
         jobs.try_send(job).map_err(|_| Stopped)?;
         result.await.map_err(|_| Stopped)
     }
