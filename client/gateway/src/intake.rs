@@ -130,7 +130,7 @@ pub(crate) async fn write(
 pub(crate) struct UnderWay(Vec<(Sent, usize)>);
 
 /// Sends everything that a request becomes, without waiting for the cluster. None if the request is malformed or late:
-/// [`write`] tells its sender.
+/// [`write()`] tells its sender.
 pub(crate) async fn send(
     store: &Store,
     to: &Destination,
@@ -154,7 +154,7 @@ pub(crate) async fn send(
 }
 
 impl UnderWay {
-    /// Waits for the cluster. False if rows have failed and there is time to [`write`] the request, which finds out which of
+    /// Waits for the cluster. False if rows have failed and there is time to [`write()`] the request, which finds out which of
     /// them can be stored.
     pub(crate) async fn arrive(
         self,
