@@ -2,7 +2,7 @@
 //!
 //! `cargo bench -p quorate-benches --bench shard -- [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]`
 //!
-//! Parts: `ingest`, `rest` (with scans and aggregates), `space`, `sustained`; all of them unless some are named.
+//! Parts: `ingest`, `rest` (with scans, aggregates and digests), `space`, `sustained`; all of them unless some are named.
 //! Every run of a part is a process of its own, so that memory and CPU time are that run's alone; its
 //! load is made beforehand and read from a file. Prints `RES` lines of every run, then medians
 //! (`MED`) and goals (`GOAL`). `--full` does what the goals are measured by, five times: an hour and a half. Without it

@@ -4,7 +4,12 @@
 //! gives to other systems. Once written, the shard is settled and made dense, and measured while
 //! the node would still run; then other processes scan it.
 
-use std::{path::Path, sync::Arc, time::Instant};
+use std::{
+    fs,
+    path::Path,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use quorate_benches::{
     fleet::{BATCH_ROWS, FIELDS, Shape, Values},
@@ -13,7 +18,7 @@ use quorate_benches::{
 };
 use quorate_node::{
     executor::Executor,
-    shard::{AggregateFilter, Config, ScanFilter, ShardStore},
+    shard::{AggregateFilter, Config, DigestFilter, ScanFilter, ShardStore},
 };
 use quorate_protocol::aggregate::Windows;
 
@@ -47,6 +52,16 @@ pub(crate) fn parent(plan: &Plan, summary: &mut Summary) -> String {
         let case = format!("rest values={name}");
         let bytes = summary.median(&case, "bytes_per_value");
         goals.push_str(&Summary::goal(&format!("{case} bytes/value"), bytes, None, Some(most)));
+        let added = summary.median(&case, "dense_cpu_over_without_digests");
+        goals.push_str(&Summary::goal(
+            &format!("{case} dense pass over one without digests"),
+            added,
+            None,
+            Some(1.15),
+        ));
+        let case = format!("compare values={name}");
+        let share = summary.median(&case, "stored_percent_of_read");
+        goals.push_str(&Summary::goal(&format!("{case} % of reading"), share, None, Some(0.1)));
         let case = format!("scan values={name} what=all");
         let rate = summary.median(&case, "values_s_core");
         goals.push_str(&Summary::goal(&format!("{case} values/s/core"), rate, Some(20e6), None));
@@ -80,6 +95,7 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
     engine.settle(SHARD).await;
     let settled = (began.elapsed() - wrote.0, cpu() - cpu_began - wrote.1);
     let tiers = disk_usage(&dir.join("shards"));
+    let without = dense_without_digests(dir).await;
     let dense = (Instant::now(), cpu());
     engine.densify(SHARD).await;
     let dense = (dense.0.elapsed(), cpu() - dense.1);
@@ -104,7 +120,59 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
         .figure("settle_cpu_ns_value", settled.1.as_nanos() as f64 / cells)
         .figure("dense_s", dense.0.as_secs_f64())
         .figure("dense_cpu_ns_value", dense.1.as_nanos() as f64 / cells)
+        .figure("dense_without_digests_cpu_ns_value", without.as_nanos() as f64 / cells)
+        .figure("dense_cpu_over_without_digests", dense.1.as_secs_f64() / without.as_secs_f64())
         .count("peak_anon_mb", peak.stop() >> 20);
+    println!("{line}");
+}
+
+/// The processor time of a dense pass that stores no digests, on a copy of the idle shard.
+async fn dense_without_digests(dir: &Path) -> Duration {
+    let (root, shard) = (dir.with_extension("copy"), SHARD.to_string());
+    fs::create_dir_all(root.join(&shard)).expect("the folder can be made");
+    for name in ["format", "data.mdb"] {
+        let from = dir.join("shards").join(&shard).join(name);
+        fs::copy(from, root.join(&shard).join(name)).expect("the shard can be copied");
+    }
+    let store = ShardStore::open(Config::default(), &root, Executor::Thread);
+    let store = store.expect("the store can be opened");
+    let began = cpu();
+    store.densify_without_digests(SHARD).await.expect("the shard can be made dense");
+    let used = cpu() - began;
+    store.close().await;
+    fs::remove_dir_all(root).expect("the copy was made here");
+    used
+}
+
+/// Times a replica's part in a comparison, by its stored digests and by its values. The shard is closed at first, as
+/// finished shards are.
+async fn compare(store: &ShardStore, values: &str) {
+    let digest = async |every| {
+        let filter = DigestFilter { buckets: Windows::new(every), ..DigestFilter::default() };
+        let began = Instant::now();
+        let mut digesting = store.digest_begin(SHARD, filter).await.expect("the shard is there");
+        loop {
+            match store.digest_page(digesting).await.expect("nothing is damaged") {
+                (_, Some(buckets)) => {
+                    let sum = buckets.iter().map(|it| it.digest).fold(0, u128::wrapping_add);
+                    return (sum, began.elapsed().as_secs_f64());
+                }
+                (rest, None) => digesting = rest,
+            }
+        }
+    };
+    let (stored, stored_s) = digest(0).await;
+    let (computed, computed_s) = digest(u64::MAX).await;
+    assert_eq!(stored, computed);
+    let began = Instant::now();
+    read(store, ScanFilter::default());
+    let read_s = began.elapsed().as_secs_f64();
+    let line = Line::new("compare")
+        .case("values", values)
+        .figure("stored_ms", stored_s * 1e3)
+        .figure("computed_ms", computed_s * 1e3)
+        .figure("read_ms", read_s * 1e3)
+        .figure("stored_percent_of_read", 100.0 * stored_s / read_s);
     println!("{line}");
 }
 
@@ -112,10 +180,9 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
 pub(crate) async fn scan(dir: &Path, values: &str) {
     let store = ShardStore::open(Config::default(), &dir.join("shards"), Executor::Thread);
     let store = store.expect("the store can be opened");
+    compare(&store, values).await;
     let all = ScanFilter::default();
     let one = ScanFilter { fields: vec![FIELDS[0].into()], ..ScanFilter::default() };
-    // Once before, so that the file is in memory for all of them.
-    read(&store, all.clone());
     // A window of a day takes blocks apart; one over all times takes them whole.
     let day = Windows::new(86_400_000_000_000);
     let works: [(&str, &dyn Fn() -> u64); 4] = [

@@ -49,16 +49,35 @@ struct Noted {
     /// By who lacks it and the shard; without a shard, any that this owner has.
     waiting: Mutex<BTreeMap<(Owner, Option<ShardId>), Range>>,
     wanted: Notify,
+    /// Shards whose files on this node may be damaged, and how often that was reported.
+    suspects: Mutex<BTreeMap<ShardId, u64>>,
 }
 
 impl Losses {
     /// Notes that an owner may lack points of these times. Returns at once.
     pub(crate) fn note(&self, who: Owner, shard: Option<ShardId>, range: Range) {
+        if let (Owner::Here, Some(shard)) = (who, shard) {
+            self.suspect(shard);
+        }
         let mut waiting = self.waiting();
         let known = waiting.entry((who, shard)).or_insert(range);
         *known = known.zip(range).map(|(a, b)| (a.0.min(b.0), a.1.max(b.1)));
         drop(waiting);
         self.0.wanted.notify_one();
+    }
+
+    /// Notes that the files of a shard may be damaged. The shard uses no stored digests until it is verified.
+    pub(crate) fn suspect(&self, shard: ShardId) {
+        *self.suspects().entry(shard).or_default() += 1;
+    }
+
+    /// How often a shard was suspected since it was last verified; `None` if it was not.
+    pub(crate) fn suspicion(&self, shard: ShardId) -> Option<u64> {
+        self.suspects().get(&shard).copied()
+    }
+
+    fn suspects(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
+        self.0.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn waiting(&self) -> MutexGuard<'_, BTreeMap<(Owner, Option<ShardId>), Range>> {

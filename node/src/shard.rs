@@ -23,6 +23,7 @@
 //! the journal may forget everything below it. An acknowledgement waits for nothing here except one push.
 
 use std::{
+    collections::BTreeSet,
     hash::{BuildHasherDefault, DefaultHasher},
     path::PathBuf,
     sync::{
@@ -132,6 +133,8 @@ struct Inner {
     losses: Losses,
     /// Damaged folders that were moved away.
     aside: Mutex<Vec<(ShardId, PathBuf)>>,
+    /// Shards whose dense pass has ended, until [`ShardStore::take_finished`] takes them.
+    finished: Mutex<BTreeSet<ShardId>>,
     /// The last record of the journal that was offered to a shard.
     accepted: AtomicU64,
     highest_version: AtomicU64,

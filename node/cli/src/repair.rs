@@ -34,7 +34,8 @@ const NOTE: Duration = Duration::from_secs(5);
 const ABOUT: &str = "\
 Each owner of a shard compares its copy with those of the other owners and fetches the points that it
 lacks. Nothing is deleted, so you can run this at any time, during writes, and repeatedly. Nodes also
-repair by themselves what they know to be missing ('quorate hints ls --marks').
+repair by themselves what they know to be missing ('quorate hints ls --marks'). The owners read every
+value for this command, so a copy with a damaged block is reported and never counts as equal.
 
   quorate repair                      everything
   quorate repair metrics --from now-1d

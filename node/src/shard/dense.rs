@@ -4,13 +4,14 @@
 //! shard's, with series numbered in the order of their keys and blocks as small as possible. Then it syncs the
 //! draft. If there was no fold meanwhile, the new file replaces the old one in a single rename. So a shard has
 //! its old file or its new one, and all space of the old one is free. Leftovers are removed when the shard is
-//! opened. The ids of series change, so nobody may keep an id from one pin to the next.
+//! opened. The ids of series change, so nobody may keep an id from one pin to the next. The new file also has
+//! the digests of its rows ([`super::digest::stored`]).
 
 use std::{
     fs::{self, File},
     ops::Bound,
     path::Path,
-    sync::Arc,
+    sync::{Arc, PoisonError},
     thread,
 };
 
@@ -22,6 +23,7 @@ use super::{
     block::Density,
     config::Config,
     cursor::{Cursor, Trouble},
+    digest::stored::{self, Digester},
     directory,
     enrol::KEY_BYTES,
     error::ShardError,
@@ -69,33 +71,54 @@ impl ShardStore {
     /// # Errors
     /// The pass failed; the shard is as it was.
     pub async fn densify(&self, shard: ShardId) -> Result<(), ShardError> {
+        self.densify_now(shard, true).await
+    }
+
+    /// As [`Self::densify`], but stores no digests. Benchmarks compare the two.
+    ///
+    /// # Errors
+    /// As [`Self::densify`].
+    #[doc(hidden)]
+    pub async fn densify_without_digests(&self, shard: ShardId) -> Result<(), ShardError> {
+        self.densify_now(shard, false).await
+    }
+
+    async fn densify_now(&self, shard: ShardId, digests: bool) -> Result<(), ShardError> {
         self.flush(shard).await?;
         let inner = Arc::clone(&self.inner);
         let Some(slot) = inner.slot(shard) else { return Ok(()) };
-        self.inner.executor.run(move || inner.densify_now(&slot)).await?
+        let pass = Pass { percent: 0, digests };
+        let work = move || inner.densify_by(&slot, pass, slot.merging()?).map(drop);
+        self.inner.executor.run(work).await?
     }
+
+    /// The shards whose dense pass has ended since the last call, ascending.
+    #[allow(dead_code, reason = "the scheduler of comparisons calls it")]
+    pub(crate) fn take_finished(&self) -> Vec<ShardId> {
+        let mut finished = self.inner.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        std::mem::take(&mut *finished).into_iter().collect()
+    }
+}
+
+/// The options of one pass.
+#[derive(Clone, Copy)]
+struct Pass {
+    /// The gain below which the shard stays as it is; see [`is_worth`].
+    percent: u64,
+    digests: bool,
 }
 
 impl Inner {
     /// Does nothing while somebody else rewrites the shard.
     pub(super) fn densify(&self, slot: &Slot, percent: u64) -> Result<bool, ShardError> {
-        let right = slot.try_merging()?;
-        right.map_or(Ok(false), |right| self.densify_by(slot, percent, right))
+        let (right, pass) = (slot.try_merging()?, Pass { percent, digests: true });
+        right.map_or(Ok(false), |right| self.densify_by(slot, pass, right))
     }
 
-    /// [`Self::densify`] whatever it gains, once nobody else rewrites the shard.
-    fn densify_now(&self, slot: &Slot) -> Result<(), ShardError> {
-        self.densify_by(slot, 0, slot.merging()?).map(drop)
-    }
-
-    fn densify_by(
-        &self,
-        slot: &Slot,
-        percent: u64,
-        right: Merging<'_>,
-    ) -> Result<bool, ShardError> {
-        let dense = densify(self, slot, percent, right)?;
+    fn densify_by(&self, slot: &Slot, pass: Pass, right: Merging<'_>) -> Result<bool, ShardError> {
+        let dense = densify(self, slot, pass, right)?;
         if dense {
+            self.finished.lock().unwrap_or_else(PoisonError::into_inner).insert(slot.id);
             self.note_changed(slot)?;
         }
         Ok(dense)
@@ -122,18 +145,18 @@ pub(super) fn remove_draft(shard: &Path) -> Result<(), ShardError> {
     if draft.exists() { directory::delete(&draft) } else { Ok(()) }
 }
 
-/// Rewrites the shard if that is worth it by `percent`; whether it did.
+/// Rewrites the shard if that is worth it; whether it did.
 fn densify(
     store: &Inner,
     slot: &Slot,
-    percent: u64,
+    pass: Pass,
     _right: Merging<'_>,
 ) -> Result<bool, ShardError> {
     let Some(shard) = store.open.pin(slot.id)? else {
         return Ok(false);
     };
     let state = shard.state()?;
-    if !is_worth(&state, percent) {
+    if !is_worth(&state, pass.percent) {
         return Ok(false);
     }
     store.probe.at(Step::DenseBegins)?;
@@ -141,7 +164,7 @@ fn densify(
     remove_draft(&path)?;
     let draft = path.join(DRAFT);
     fs::create_dir(&draft).map_err(directory::io_error("create", &draft))?;
-    match write(store, slot, &shard, &state, &draft) {
+    match write(store, slot, &shard, &state, &draft, pass) {
         Ok(true) => {}
         Ok(false) => {
             remove_draft(&path)?;
@@ -206,6 +229,7 @@ fn write(
     shard: &OpenShard,
     state: &State,
     path: &Path,
+    pass: Pass,
 ) -> Result<bool, Trouble> {
     let config = &store.config;
     let large = Config { txn_bytes: config.txn_bytes.saturating_mul(DRAFT_TXN), ..*config };
@@ -219,7 +243,8 @@ fn write(
     }
     let limits = Limits::new(config.dense_block_rows, 4 * config.block_bytes);
     let writer = Writer::new(work, Density::Dense, all_versions(&cursors));
-    let mut assembler = Assembler::new(writer, limits);
+    let mut assembler =
+        Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits);
     let mut sources = Sources::default();
     let mut roll = Roll {
         work,
@@ -244,6 +269,7 @@ fn write(
                 has_rows |= cursor.times(&mut sources, *old)?.is_some();
             }
             if has_rows {
+                assembler.sink.begin(roll.next(), key);
                 assembler.begin(&mut sources, roll.next())?;
                 weave(*old, &mut cursors, &mut sources, &mut assembler)?;
                 roll.add(key)?;
@@ -254,13 +280,18 @@ fn write(
             None => break,
         }
     }
-    let finished = assembler.finish(&mut sources)?.finish();
+    let Digester { sink: writer, buckets, .. } = assembler.finish(&mut sources)?;
+    let finished = writer.finish();
+    let digests = buckets.zip(finished.run).map(|(buckets, run)| buckets.encode(&run));
     roll.finish()?;
     let mut dense = State { runs: Vec::new(), ..state.clone() };
     dense.add(finished.run);
     let record = dense.encode();
     work.commit(Step::Commit, |txn, [runs, .., states]| {
         writer::store(&work, txn, runs, &finished.blocks)?;
+        if let Some(digests) = &digests {
+            states.put(txn, stored::KEY, digests)?;
+        }
         states.put(txn, state::KEY, &record)
     })?;
     work.at(Step::Committed)?;

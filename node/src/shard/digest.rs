@@ -3,19 +3,23 @@
 //!
 //! Invariants: a digest depends only on the winning values (see [`Rows`]), not on batches, runs, blocks or the
 //! order of arrival. It is a sum modulo 2^128 of a hash of each value, so the digests of parts add up.
-//! `SPEC.md`, section 17, says what is hashed. Acknowledgements never wait for it.
+//! `SPEC.md`, section 17, says what is hashed. Acknowledgements never wait for it. [`cells`] hashes values, and
+//! [`stored`] spares the reading of finished shards.
 
-use std::{collections::BTreeMap, ops::Range};
+mod cells;
+pub(super) mod stored;
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use quorate_protocol::{
     aggregate::Windows,
-    batch::{Column, Values},
     hash::{Slice, series_hash},
     id::{ShardId, Version},
     rows::Rows,
 };
 use xxhash_rust::xxh3::xxh3_128;
 
+use self::cells::{Cells, Hasher, Sum};
 use super::{
     ShardStore,
     error::{ScanError, ShardError},
@@ -56,9 +60,9 @@ impl Default for DigestFilter {
 }
 
 impl DigestFilter {
-    /// The rows that have to be read.
-    fn rows(&self) -> ScanFilter {
-        ScanFilter { from: self.from, to: self.to, slice: self.slice, ..ScanFilter::default() }
+    /// The rows that have to be read for a range of time.
+    fn rows(&self, times: Range<i64>) -> ScanFilter {
+        ScanFilter { from: times.start, to: times.end, slice: self.slice, ..ScanFilter::default() }
     }
 }
 
@@ -77,7 +81,11 @@ pub struct BucketDigest {
 
 /// A digest being computed; see [`ShardStore::digest_begin`].
 pub struct Digesting {
-    scan: Scan,
+    /// One scan for each range of time that no stored digest covers.
+    scans: Vec<Scan>,
+    /// The sum of the stored digests.
+    stored: Sum,
+    hasher: Hasher,
     filter: DigestFilter,
     limit: usize,
     page_bytes: usize,
@@ -86,7 +94,7 @@ pub struct Digesting {
     /// The thread that reads its pages, between two of them.
     worker: Option<Worker>,
     /// By part and start.
-    buckets: BTreeMap<(u32, i64), (u64, u128)>,
+    buckets: BTreeMap<(u32, i64), Sum>,
 }
 
 /// What the values of a series have in common.
@@ -109,103 +117,28 @@ impl Series {
     }
 }
 
-/// Bytes that are hashed before a value: series, time, version, field and type.
-const HEAD: usize = 37;
-
-/// The values of one column in some rows of a series.
-struct Cells<'a> {
-    series: u128,
-    rows: &'a Rows,
-    column: &'a Column,
-    range: Range<usize>,
-    up_to: Version,
-}
-
-impl Cells<'_> {
-    /// How many they are, and the sum of their hashes.
-    fn digest(&self) -> (u64, u128) {
-        match &self.column.values {
-            Values::Float(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
-            Values::Integer(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
-            Values::Unsigned(all) => self.sum_of_numbers(|row| all[row].to_le_bytes()),
-            Values::Boolean(all) => self.sum_of_bytes(|row| if all[row] { &[1] } else { &[0] }),
-            Values::String(all) => self.sum_of_bytes(|row| &all[row]),
-        }
-    }
-
-    /// The rows whose values count.
-    fn wanted(&self) -> impl Iterator<Item = usize> {
-        let (present, is_full) = (&self.column.present, self.column.present.is_all());
-        let rows = self.range.clone().filter(|row| self.rows.versions[*row] <= self.up_to);
-        rows.filter(move |row| is_full || present.get(*row))
-    }
-
-    /// The hash reads across the parts of a cell, and a processor stalls if these were written a moment ago. So several cells
-    /// are written before the first is hashed.
-    fn sum_of_numbers(&self, value: impl Fn(usize) -> [u8; 8]) -> (u64, u128) {
-        let (mut cells, mut wanted) = ([self.blank::<{ HEAD + 8 }>(); 16], self.wanted());
-        let (mut count, mut sum) = (0, 0);
-        loop {
-            let mut filled = 0;
-            for (cell, row) in cells.iter_mut().zip(&mut wanted) {
-                self.put_row(cell, row);
-                cell[HEAD..].copy_from_slice(&value(row));
-                filled += 1;
-            }
-            count += filled as u64;
-            sum = cells[..filled].iter().map(|cell| xxh3_128(cell)).fold(sum, u128::wrapping_add);
-            if filled < cells.len() {
-                return (count, sum);
-            }
-        }
-    }
-
-    fn sum_of_bytes<'v>(&self, value: impl Fn(usize) -> &'v [u8]) -> (u64, u128) {
-        let mut cell = self.blank::<HEAD>().to_vec();
-        self.wanted().fold((0, 0), |(count, sum), row| {
-            cell.truncate(HEAD);
-            self.put_row(&mut cell, row);
-            cell.extend_from_slice(value(row));
-            (count + 1, sum.wrapping_add(xxh3_128(&cell)))
-        })
-    }
-
-    /// A cell with what all have in common.
-    fn blank<const LEN: usize>(&self) -> [u8; LEN] {
-        let mut cell = [0; LEN];
-        cell[..16].copy_from_slice(&self.series.to_le_bytes());
-        cell[32..36].copy_from_slice(&self.column.field.0.to_le_bytes());
-        cell[36] = self.column.kind() as u8;
-        cell
-    }
-
-    #[inline]
-    fn put_row(&self, cell: &mut [u8], row: usize) {
-        cell[16..24].copy_from_slice(&self.rows.times[row].to_le_bytes());
-        cell[24..32].copy_from_slice(&self.rows.versions[row].0.to_le_bytes());
-    }
-}
-
 impl Digesting {
     fn add(&mut self, key: &bytes::Bytes, rows: &Rows) {
         if self.series.key != *key {
             self.series = Series::new(key, &self.filter);
         }
+        let Some(part) = self.series.part else { return };
+        let Rows { times, versions, columns } = rows;
         let (series, up_to, mut first) = (self.series.hash, self.filter.up_to, 0);
-        while let Some((time, later)) = rows.times[first..].split_first() {
+        let cells = Cells { series, times, versions, columns, up_to };
+        while let Some((time, later)) = times[first..].split_first() {
             let (start, end) = self.filter.buckets.bounds(*time);
-            let range = first..first + 1 + later.partition_point(|time| *time < end);
-            let cells = |column| Cells { series, rows, column, range: range.clone(), up_to };
-            let digests = rows.columns.iter().map(|column| cells(column).digest());
-            self.close(start, digests.fold((0, 0), |a, b| (a.0 + b.0, a.1.wrapping_add(b.1))));
-            first = range.end;
+            let next = first + 1 + later.partition_point(|time| *time < end);
+            let sum = self.hasher.sum(cells, first..next);
+            self.add_sum(part, start, sum);
+            first = next;
         }
     }
 
-    fn close(&mut self, start: i64, (cells, digest): (u64, u128)) {
-        if let (1.., Some(part)) = (cells, self.series.part) {
+    fn add_sum(&mut self, part: u32, start: i64, sum: Sum) {
+        if sum.values > 0 {
             let known = self.buckets.entry((part, start)).or_default();
-            *known = (known.0 + cells, known.1.wrapping_add(digest));
+            *known = known.plus(sum);
         }
     }
 
@@ -213,15 +146,11 @@ impl Digesting {
     fn step(&mut self) -> Result<Option<Vec<BucketDigest>>, ScanError> {
         let mut bytes = 0;
         while bytes < self.page_bytes {
-            let Some(item) = self.scan.next() else {
-                let values = self.buckets.values().map(|(cells, _)| cells).sum();
-                metrics::counter!("quorate_shard_digested_values_total").increment(values);
-                let done = std::mem::take(&mut self.buckets).into_iter();
-                let bucket =
-                    |((part, start), (cells, digest))| BucketDigest { part, start, cells, digest };
-                return Ok(Some(done.map(bucket).collect()));
+            let Some(scan) = self.scans.last_mut() else { return Ok(Some(self.finish())) };
+            let Some(item) = scan.next().transpose()? else {
+                self.scans.pop();
+                continue;
             };
-            let item = item?;
             bytes += item.rows.approximate_bytes();
             self.add(&item.key, &item.rows);
             if self.buckets.len() > self.limit {
@@ -230,10 +159,28 @@ impl Digesting {
         }
         Ok(None)
     }
+
+    fn finish(&mut self) -> Vec<BucketDigest> {
+        let read = self.buckets.values().map(|sum| sum.values).sum();
+        metrics::counter!("quorate_shard_digested_values_total").increment(read);
+        // Only a digest with one bucket has a stored part.
+        let stored = std::mem::take(&mut self.stored);
+        self.add_sum(0, i64::MIN, stored);
+        let bucket = |((part, start), Sum { values, digest })| BucketDigest {
+            part,
+            start,
+            cells: values,
+            digest,
+        };
+        std::mem::take(&mut self.buckets).into_iter().map(bucket).collect()
+    }
 }
 
 impl ShardStore {
     /// The digests of all buckets that have content, ascending by part and start. Blocks.
+    ///
+    /// A digest of all series in one bucket uses the digests that the dense pass has stored, and so does not notice
+    /// damage in the blocks that they cover. Every other digest reads all values.
     ///
     /// # Errors
     /// The shard was dropped, a block of it is damaged, or there are more buckets than
@@ -243,7 +190,9 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Vec<BucketDigest>, ScanError> {
-        let mut digesting = self.digesting(self.scan(shard, filter.rows())?, filter);
+        let plan = self.inner.plan_digest(shard, &filter);
+        let scans = plan.unread.into_iter().map(|times| self.scan(shard, filter.rows(times)));
+        let mut digesting = self.digesting(scans.collect::<Result<_, _>>()?, plan.known, filter);
         loop {
             if let Some(done) = digesting.step()? {
                 return Ok(done);
@@ -251,10 +200,12 @@ impl ShardStore {
         }
     }
 
-    fn digesting(&self, scan: Scan, filter: DigestFilter) -> Digesting {
+    fn digesting(&self, scans: Vec<Scan>, stored: Sum, filter: DigestFilter) -> Digesting {
         let config = &self.inner.config;
         Digesting {
-            scan,
+            scans,
+            stored,
+            hasher: Hasher::default(),
             filter,
             limit: config.digest_buckets,
             page_bytes: config.scan_bytes,
@@ -273,9 +224,14 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Digesting, ShardError> {
-        let mut worker = self.repair_worker();
-        let scan = self.begin_folded(shard, filter.rows(), None, Some(&mut worker)).await?;
-        Ok(Digesting { worker: Some(worker), ..self.digesting(scan, filter) })
+        let (mut worker, inner) = (self.repair_worker(), Arc::clone(&self.inner));
+        let plan = worker.run(move || inner.plan_digest(shard, &filter)).await?;
+        let mut scans = Vec::new();
+        for times in plan.unread {
+            scans
+                .push(self.begin_folded(shard, filter.rows(times), None, Some(&mut worker)).await?);
+        }
+        Ok(Digesting { worker: Some(worker), ..self.digesting(scans, plan.known, filter) })
     }
 
     /// Goes on for about a page of rows, for tasks; the buckets come with the last call.

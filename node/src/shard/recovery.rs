@@ -185,6 +185,7 @@ impl ShardStore {
             counters: Counters::default(),
             losses,
             aside: Mutex::new(aside),
+            finished: Mutex::default(),
             accepted: AtomicU64::new(0),
             highest_version: AtomicU64::new(highest.0),
             found_applied,

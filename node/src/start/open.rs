@@ -107,6 +107,11 @@ pub(super) async fn open(
     let salt = world.env.entropy.next_u64();
     let disk = Arc::clone(&world.disk);
     let losses = shards.losses().clone();
+    for mark in marks.list() {
+        if mark.owner == identity.node && mark.reason == handoff::MarkReason::Damaged {
+            losses.suspect(mark.shard);
+        }
+    }
     let (handoff, report) = Handoff::open_noting(
         config.handoff.clone(),
         directory,

@@ -37,6 +37,9 @@ same values have the same digest, however the values arrived and are stored. Eve
 the values written until --up-to, so that writes in progress make no difference. If owners differ, the
 command asks them again for two seconds before it reports them.
 
+The owners read every value, so the command also fails for a copy with a damaged block. It does not use
+the digests that finished shards store for the comparisons that nodes make by themselves.
+
   quorate shard digest metrics                       one line per shard
   quorate shard digest metrics --bucket 1h --from now-1d
   quorate shard digest 7 --bucket 10m --json
@@ -121,9 +124,30 @@ async fn ask(client: &Client, shard: &Wanted, range: DigestRange) -> Answers {
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
         let (client, id) = (client.clone(), shard.id);
-        asked.spawn(async move { (owner, client.shard_digest(id, owner, range, PATIENCE).await) });
+        asked.spawn(async move { (owner, read(&client, id, owner, range).await) });
     }
     asked.join_all().await.into_iter().collect()
+}
+
+/// Has an owner compute its digests from its values. An owner may answer a request for a single bucket from stored
+/// digests, which do not show damage. So this asks for the longest buckets there are, and adds them up.
+async fn read(
+    client: &Client,
+    shard: ShardId,
+    owner: NodeId,
+    range: DigestRange,
+) -> Result<Vec<BucketDigest>, Error> {
+    if range.bucket > 0 {
+        return client.shard_digest(shard, owner, range, PATIENCE).await;
+    }
+    let range = DigestRange { bucket: u64::MAX, ..range };
+    let buckets = client.shard_digest(shard, owner, range, PATIENCE).await?;
+    let sum = buckets.into_iter().reduce(|a, b| BucketDigest {
+        values: a.values.saturating_add(b.values),
+        digest: a.digest.wrapping_add(b.digest),
+        ..a
+    });
+    Ok(sum.map(|sum| BucketDigest { start: i64::MIN, ..sum }).into_iter().collect())
 }
 
 /// Whether all owners that answered hold the same.

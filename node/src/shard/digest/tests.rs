@@ -1,7 +1,11 @@
 //! Digests equal those of a naive model, and those of a store that got the same data in another way.
 
 use proptest::prelude::*;
-use quorate_protocol::{batch::Presence, id::FieldId, point::Value};
+use quorate_protocol::{
+    batch::{Column, Presence, Values},
+    id::FieldId,
+    point::Value,
+};
 
 use super::*;
 use crate::shard::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
@@ -122,26 +126,36 @@ fn the_specification_s_cells() {
         let columns = vec![Column { field, name: "v".into(), present: Presence::all(1), values }];
         let rows = Rows { times: vec![vector.number("time")], versions: vec![up_to], columns };
         let series = xxh3_128(vector.one("key").as_bytes());
-        let cells = Cells { series, rows: &rows, column: &rows.columns[0], range: 0..1, up_to };
         let digest = xxh3_128(&vector.bytes);
-        assert_eq!(cells.digest(), (1, digest), "{}", vector.name);
+        assert_eq!(sum(series, &rows, 0..1, up_to), Sum { values: 1, digest }, "{}", vector.name);
         assert_eq!(format!("{digest:032x}"), vector.one("digest"), "{}", vector.name);
     }
 }
 
-#[test]
-fn many_numbers_have_the_sum_of_their_single_digests() {
-    let values = Values::Integer((0..50).collect());
-    let column = Column { field: FieldId(1), name: "v".into(), present: Presence::all(50), values };
-    let versions = (0..50).map(|row| Version(row % 7)).collect();
-    let rows = Rows { times: (0..50).collect(), versions, columns: vec![column] };
-    let (column, up_to) = (&rows.columns[0], Version(5));
-    let digest = |range| Cells { series: 9, rows: &rows, column, range, up_to }.digest();
-    let mut all = (0, 0_u128);
-    for row in 0..50 {
-        let one = digest(row..row + 1);
-        all = (all.0 + one.0, all.1.wrapping_add(one.1));
-        assert_eq!(digest(0..row + 1), all);
+fn sum(series: u128, rows: &Rows, range: Range<usize>, up_to: Version) -> Sum {
+    let Rows { times, versions, columns } = rows;
+    Hasher::default().sum(Cells { series, times, versions, columns, up_to }, range)
+}
+
+proptest! {
+    #![proptest_config(naive::cases(32))]
+    #[test]
+    fn numbers_are_hashed_as_the_library_hashes_their_cells(
+        series: u128, field: u32, up_to: u64, rows in prop::collection::vec(any::<(i64, u64, u64)>(), 1..1200),
+    ) {
+        let mut expected = Sum::default();
+        for (time, version, value) in rows.iter().skip(1).filter(|row| row.1 <= up_to) {
+            let (time, version, value) = (time.to_le_bytes(), version.to_le_bytes(), value.to_le_bytes());
+            let cell = [&series.to_le_bytes()[..], &time, &version, &field.to_le_bytes(), &[2], &value];
+            expected = expected.plus(Sum { values: 1, digest: xxh3_128(&cell.concat()) });
+        }
+        let values = Values::Unsigned(rows.iter().map(|row| row.2).collect());
+        let present = Presence::all(rows.len());
+        let rows = Rows {
+            times: rows.iter().map(|row| row.0).collect(),
+            versions: rows.iter().map(|row| Version(row.1)).collect(),
+            columns: vec![Column { field: FieldId(field), name: "v".into(), present, values }],
+        };
+        prop_assert_eq!(sum(series, &rows, 1..rows.len(), Version(up_to)), expected);
     }
-    assert_eq!(all.0, 43);
 }
