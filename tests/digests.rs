@@ -178,7 +178,9 @@ fn the_commands_compare_and_verify() {
         let marked: Vec<&str> =
             ended.stdout.lines().filter(|line| line.ends_with("differ")).collect();
         assert_eq!(marked.len(), 1, "{}", ended.stdout);
-        assert!(ended.stderr.contains("quorate hints ls"), "{}", ended.stderr);
+        let advice = &ended.stderr;
+        assert!(advice.contains(&format!("'quorate repair {shard}'")), "{advice}");
+        assert!(!advice.contains("hints"), "none is pending: {advice}");
         let before = receipt.version.to_string();
         let ended =
             cluster.quorate(&["shard", "digest", &shard, "--up-to", &before, "--json"]).await;

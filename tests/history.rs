@@ -104,9 +104,9 @@ fn a_history_has_every_step_and_goes_on_behind_the_receipt() {
         assert!(text.starts_with(head), "{text}");
         for line in [
             "└─ part 1, shard 1: 1 row, ",
-            "   ├─ node 1\n   │  ",
-            "   └─ node 3\n",
-            &format!("ms  asked node {} to keep a hint with its own copy: ", hinted.unwrap()),
+            "   ├─ node n1\n   │  ",
+            "   └─ node n3\n",
+            &format!("ms  asked node n{} to keep a hint with its own copy: ", hinted.unwrap()),
             " ms  told the caller: reached\n",
         ] {
             assert!(text.contains(line), "{line:?} is not in\n{text}");

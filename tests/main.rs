@@ -17,6 +17,7 @@ mod cold;
 mod converged;
 mod copies;
 mod crash;
+mod cut_off;
 mod deploy;
 mod determinism;
 mod digests;

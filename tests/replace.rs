@@ -357,7 +357,7 @@ fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
         let newcomer = cluster.client_as(node.clone(), Default::default()).await.unwrap();
 
         let refused = newcomer.change(replace(instance)).await.unwrap_err().to_string();
-        assert!(refused.contains("node 3 still answers at "), "{refused}");
+        assert!(refused.contains("node n3 still answers at "), "{refused}");
         assert!(client.change(replace(instance)).await.is_err(), "no client may ask for it");
         cluster.stop(THREE).await;
 

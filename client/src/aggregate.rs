@@ -82,6 +82,7 @@ pub(crate) fn start(
     core: &Arc<Core>,
     query: &Query,
     windows: Windows,
+    doubt: Option<Error>,
 ) -> Result<WindowStream, Error> {
     metrics::counter!("quorate_client_queries_total", "kind" => "windows").increment(1);
     let wanted = query.limit;
@@ -91,7 +92,7 @@ pub(crate) fn start(
     let source = if pushed {
         Source::Pushed(pushed::start(core, query, windows, wanted)?)
     } else {
-        Source::Rows(query::start(core, query, wanted)?, windows)
+        Source::Rows(query::start(core, query, wanted, doubt)?, windows)
     };
     let (open, ready, left) =
         (OpenSeries::default(), VecDeque::new(), wanted.unwrap_or(usize::MAX));

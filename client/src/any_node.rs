@@ -35,7 +35,8 @@ impl Core {
         let mut failed = None;
         for connection in self.pool.up() {
             if connection.welcome().minor < minor {
-                let old = format!("node {} runs an earlier version", connection.node());
+                let old =
+                    format!("node {} runs an earlier version", self.name_of(connection.node()));
                 failed.get_or_insert_with(|| Error::refused(Code::Unsupported, old));
                 continue;
             }

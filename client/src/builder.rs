@@ -27,6 +27,7 @@ use crate::{
     pool::Pool,
     topology::{self, Topology},
     versions::Versions,
+    writable::Refusals,
     write::{backlog::Backlog, metadata_requests::Asking},
 };
 
@@ -275,6 +276,7 @@ fn open(
         seeds,
         foreign_seeds: OnceLock::new(),
         asking: Asking::default(),
+        refusals: Refusals::default(),
         versions,
         certificates: Notify::new(),
         tasks: TaskTracker::new(),

@@ -5,7 +5,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use quorate_protocol::id::{BatchId, MetaIndex, Version};
+use quorate_protocol::id::{BatchId, MetaIndex, NodeId, Version};
 use tokio::{
     sync::{Notify, Semaphore},
     time::{Instant, timeout_at},
@@ -19,6 +19,7 @@ use crate::{
     pool::Pool,
     topology::Topology,
     versions::Versions,
+    writable::Refusals,
     write::{backlog::Backlog, metadata_requests::Asking},
 };
 
@@ -38,6 +39,8 @@ pub(crate) struct Core {
     pub(crate) budget: Arc<Semaphore>,
     /// Which of these only slow owners hold.
     pub(crate) backlog: Arc<Backlog>,
+    /// Nodes that have said lately that they cannot store anything.
+    pub(crate) refusals: Refusals,
     /// Somebody says that there are new certificates.
     pub(crate) certificates: Notify,
     pub(crate) tasks: TaskTracker,
@@ -70,6 +73,11 @@ impl Core {
             "no answer; is a node running there, and may its UDP port be reached from here?";
         let reason = self.last_failure().unwrap_or_else(|| silent.to_owned());
         Error::Unreachable { seeds: self.seeds.join(","), reason }
+    }
+
+    /// The name of a node, for messages.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.topology.map().name_of(node)
     }
 
     /// The version of a write that starts now.

@@ -148,7 +148,7 @@ impl Core {
             connection = peer.connection();
         }
         connection.ok_or_else(|| Error::Unreachable {
-            seeds: format!("node {node}"),
+            seeds: format!("node {}", self.name_of(node)),
             reason: "down".to_owned(),
         })
     }

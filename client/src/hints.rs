@@ -31,7 +31,8 @@ const MAX_ENTRY: usize = 1 << 30;
 /// Hints of one node, as they come.
 #[derive(Debug)]
 pub struct HintStream {
-    node: NodeId,
+    /// The name of the node.
+    node: String,
     reply: ReplyStream<Hints>,
     buffer: BytesMut,
     done: bool,
@@ -64,7 +65,7 @@ impl HintStream {
                 Ok(None) => return Some(Err(self.unreadable())),
                 Err(error) => {
                     self.done = true;
-                    return Some(Err(failed(self.node, error)));
+                    return Some(Err(failed(&self.node, error)));
                 }
             }
         }
@@ -107,7 +108,8 @@ pub(crate) async fn list(
     let deadline = Instant::now() + timeout;
     let connection = core.dialled_connection(node, deadline).await?;
     let reply = connection.open_stream(&request, Bytes::new(), deadline).await;
-    let reply = reply.map_err(|error| failed(node, error))?;
+    let node = core.name_of(node);
+    let reply = reply.map_err(|error| failed(&node, error))?;
     Ok(HintStream { node, reply, buffer: BytesMut::new(), done: false })
 }
 
@@ -126,7 +128,7 @@ pub(crate) async fn marks(
     timeout: Duration,
 ) -> Result<Vec<MarkInfo>, Error> {
     let (MarkList {}, payload) = ask(core, node, &Marks {}, timeout).await?;
-    decode(node, &payload)
+    decode(&core.name_of(node), &payload)
 }
 
 pub(crate) async fn verify(
@@ -135,17 +137,17 @@ pub(crate) async fn verify(
     timeout: Duration,
 ) -> Result<Vec<QueueVerified>, Error> {
     let (HintsVerified {}, payload) = ask(core, node, &HintsVerify {}, timeout).await?;
-    decode(node, &payload)
+    decode(&core.name_of(node), &payload)
 }
 
-fn decode<T: DeserializeOwned>(node: NodeId, payload: &[u8]) -> Result<T, Error> {
+fn decode<T: DeserializeOwned>(node: &str, payload: &[u8]) -> Result<T, Error> {
     postcard::from_bytes(payload).map_err(|error| {
         let detail = format!("node {node} sent a list that cannot be read: {error}");
         Error::refused(Code::Malformed, detail)
     })
 }
 
-fn failed(node: NodeId, error: RequestError) -> Error {
+fn failed(node: &str, error: RequestError) -> Error {
     match error {
         RequestError::Failure(failure) => {
             Error::refused(failure.code, format!("node {node}: {}", failure.detail))
@@ -154,7 +156,7 @@ fn failed(node: NodeId, error: RequestError) -> Error {
     }
 }
 
-fn down(node: NodeId, reason: &str) -> Error {
+fn down(node: &str, reason: &str) -> Error {
     Error::Unreachable { seeds: format!("node {node}"), reason: reason.to_owned() }
 }
 

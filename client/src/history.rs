@@ -15,6 +15,7 @@ use quorate_protocol::{
     code::Code,
     consistency::Level,
     id::{MetaIndex, NodeId, Sequence, ShardId},
+    map::ClusterMap,
 };
 use tokio::time::Instant;
 
@@ -210,6 +211,8 @@ struct Recorder {
     database: String,
     level: Level,
     rows: usize,
+    /// A map that has only the nodes, for their names.
+    names: ClusterMap,
     started: Instant,
     most_bytes: usize,
     kept: Mutex<Kept>,
@@ -271,13 +274,15 @@ impl Notes {
         most_bytes: usize,
         database: &str,
         level: Level,
-        rows: impl FnOnce() -> usize,
+        rows_and_map: impl FnOnce() -> (usize, Arc<ClusterMap>),
     ) -> Self {
         let recorder = (most_bytes > 0).then(|| {
+            let (rows, map) = rows_and_map();
             Arc::new(Recorder {
                 database: database.to_owned(),
                 level,
-                rows: rows(),
+                rows,
+                names: ClusterMap { nodes: map.nodes.clone(), ..ClusterMap::default() },
                 started: Instant::now(),
                 most_bytes,
                 kept: Mutex::default(),
@@ -341,7 +346,7 @@ mod tests {
     #[test]
     fn what_does_not_fit_is_counted() {
         let most = 10 * size_of::<HistoryEntry>();
-        let notes = Notes::new(most, "db", Level::One, || 1);
+        let notes = Notes::new(most, "db", Level::One, || (1, Arc::default()));
         for _ in 0..8 {
             notes.add(|| Step::MapAsked);
         }

@@ -32,7 +32,8 @@
 //! [`Client::query`] reads. [`trait@ToPoint`] turns an application's own types into points. The programs in
 //! `client/examples` show each of these. What applications rarely need is in [`protocol`] and [`certs`].
 //!
-//! Reading order: [`Client`] here, how it is made in `builder` and `variables`; [`config`]; `topology` follows the map;
+//! Reading order: [`Client`] here, how it is made in `builder` and `variables`; [`config`]; `topology` follows the map,
+//! and `current` proves it up to date;
 //! `write` brings a batch to its owners: in its folder, `route` splits it, `part` and `copy` send it, `copy_progress`
 //! and `converged` follow it afterwards, `resend` sends the rest, `sent` frees the batch early. [`receipt`] and [`error`]
 //! say what came of it, [`history`] how it went; `lines`, [`writer`] and [`spool`] are other ways in. `databases` makes what is written to,
@@ -84,6 +85,7 @@ pub mod certificates;
 mod cluster;
 pub mod config;
 mod core;
+mod current;
 mod databases;
 pub mod error;
 mod grants;
@@ -111,6 +113,7 @@ pub mod traffic;
 mod usage;
 mod variables;
 mod versions;
+mod writable;
 mod write;
 pub mod writer;
 
@@ -288,18 +291,16 @@ impl Client {
         topology::propose(&self.core, change, deadline).await.map(|proposed| proposed.outcome)
     }
 
-    /// Reads rows. [`Query::builder`] creates a query.
+    /// Reads rows. [`Query::builder`] creates a query. At quorum and all, the rows include every write that was
+    /// acknowledged at quorum before this call. Without a majority of the voting nodes, such a read fails unless all of
+    /// its times lie in shard groups that the client knows.
     ///
     /// # Errors
     /// [`Error::Query`] if it makes no sense, before anything is sent. If the database, policy or node is not
     /// there. Failures to read come through the stream.
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
-        query.check()?;
-        let deadline = Instant::now() + self.core.config.connect_timeout;
-        self.core.reached(deadline).await?;
-        topology::refresh(&self.core, deadline).await;
-        self.core.first_dials(deadline).await;
-        query::start(&self.core, &query, None)
+        let doubt = current::prepare(&self.core, &query).await?;
+        query::start(&self.core, &query, None, doubt)
     }
 
     /// Follows what is written to a policy; `None` is the database's default policy. From now on every batch
@@ -342,12 +343,8 @@ impl Client {
     /// # Errors
     /// As [`Self::query`].
     pub async fn aggregate(&self, query: Query, every: u64) -> Result<WindowStream, Error> {
-        query.check()?;
-        let deadline = Instant::now() + self.core.config.connect_timeout;
-        self.core.reached(deadline).await?;
-        topology::refresh(&self.core, deadline).await;
-        self.core.first_dials(deadline).await;
-        aggregate::start(&self.core, &query, Windows::new(every))
+        let doubt = current::prepare(&self.core, &query).await?;
+        aggregate::start(&self.core, &query, Windows::new(every), doubt)
     }
 
     /// As [`Self::aggregate`], with the length of a window as a [`Duration`]; zero for one window over all times.

@@ -182,7 +182,10 @@ impl Client {
         timeout: Duration,
     ) -> Result<R::Reply, Error> {
         let deadline = Instant::now() + timeout;
-        let down = |reason: String| Error::Unreachable { seeds: format!("node {node}"), reason };
+        let down = |reason: String| Error::Unreachable {
+            seeds: format!("node {}", self.core.name_of(node)),
+            reason,
+        };
         let connection = self.core.dialled_connection(node, deadline).await?;
         let reply = connection.request(request, Bytes::new(), deadline).await;
         reply.map(|(body, _)| body).map_err(|error| match error {

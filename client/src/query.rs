@@ -97,11 +97,13 @@ impl RowStream {
     }
 }
 
-/// Starts a query. `windows`: the rows are wanted for so many windows, if that is known.
+/// Starts a query. `windows`: the rows are wanted for so many windows, if that is known. `doubt`: why the map
+/// may lack shards of the query, which then fails.
 pub(crate) fn start(
     core: &Arc<Core>,
     query: &Query,
     windows: Option<usize>,
+    doubt: Option<Error>,
 ) -> Result<RowStream, Error> {
     metrics::counter!("quorate_client_queries_total", "kind" => "rows").increment(1);
     let map = core.topology.map();
@@ -128,7 +130,7 @@ pub(crate) fn start(
         missed: Missed::new(core),
         again: Again::default(),
     });
-    Ok(RowStream { items: merged(core, readers.collect(), query.limit, windows) })
+    Ok(RowStream { items: merged(core, readers.collect(), query.limit, windows, doubt) })
 }
 
 /// A shard that can hold something of a query, and who can be asked for it.
@@ -156,6 +158,7 @@ pub(crate) fn plan(map: &ClusterMap, query: &Query) -> Result<Vec<Plan>, Error> 
     if let Some(node) = query.node
         && !map.node(node).is_some_and(Node::is_member)
     {
+        let node = map.name_of(node);
         let detail = format!("node {node} is no member; 'quorate node-ctl ls' lists the nodes");
         return Err(Error::refused(Code::NodeNotFound, detail));
     }

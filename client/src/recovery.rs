@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::{
     Client,
     connection::{Connection, RequestError},
+    core::Core,
     error::Error,
 };
 
@@ -36,7 +37,7 @@ impl Client {
         self.core.reached(Instant::now() + timeout).await?;
         let mut failed = None;
         for connection in self.core.pool.up() {
-            match ask(&connection, RecoverStep::Look, timeout).await {
+            match ask(&self.core, &connection, RecoverStep::Look, timeout).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => failed = Some(error),
             }
@@ -54,17 +55,19 @@ impl Client {
         self.core.reached(Instant::now() + timeout).await?;
         let up = self.core.pool.up();
         let connection = up.iter().find(|connection| connection.node() == node);
-        let connection = connection.ok_or_else(|| down(format!("node {node} is down")))?;
-        ask(connection, RecoverStep::Begin, timeout).await.map(|(recovery, _)| recovery)
+        let connection =
+            connection.ok_or_else(|| down(format!("node {} is down", self.core.name_of(node))))?;
+        ask(&self.core, connection, RecoverStep::Begin, timeout).await.map(|(recovery, _)| recovery)
     }
 }
 
 async fn ask(
+    core: &Core,
     connection: &Arc<Connection>,
     step: RecoverStep,
     timeout: Duration,
 ) -> Result<(Recovery, Vec<Standing>), Error> {
-    let node = connection.node();
+    let node = core.name_of(connection.node());
     if connection.welcome().minor < SINCE {
         let detail = format!("node {node} runs an earlier version: upgrade it first");
         return Err(Error::refused(Code::Unsupported, detail));

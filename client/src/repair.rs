@@ -70,17 +70,18 @@ pub(crate) async fn repair(
     range: RepairRange,
     mut told: impl FnMut(&Repaired),
 ) -> Result<RepairReport, Error> {
-    let down = |reason: String| Error::Unreachable { seeds: format!("node {node}"), reason };
+    let name = core.name_of(node);
+    let down = |reason: String| Error::Unreachable { seeds: format!("node {name}"), reason };
     let failed = |error: RequestError| match error {
         RequestError::Failure(failure) => {
-            Error::refused(failure.code, format!("node {node}: {}", failure.detail))
+            Error::refused(failure.code, format!("node {name}: {}", failure.detail))
         }
         other => down(other.to_string()),
     };
     let deadline = Instant::now() + SILENCE;
     let connection = core.dialled_connection(node, deadline).await?;
     if connection.welcome().minor < Repair::MINOR {
-        let detail = format!("node {node} runs a version that cannot repair; upgrade it");
+        let detail = format!("node {name} runs a version that cannot repair; upgrade it");
         return Err(Error::refused(Code::Unsupported, detail));
     }
     let RepairRange { from, to, up_to, mode, with } = range;
@@ -98,7 +99,7 @@ pub(crate) async fn repair(
     }
     let (done, payload) = last;
     let unheard = postcard::from_bytes(&payload).map_err(|error| {
-        let detail = format!("node {node} sent a report that cannot be read: {error}");
+        let detail = format!("node {name} sent a report that cannot be read: {error}");
         Error::refused(Code::Malformed, detail)
     })?;
     Ok(RepairReport { done, unheard })

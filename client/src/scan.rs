@@ -95,10 +95,11 @@ impl GivenUp {
     }
 
     pub(crate) fn down(core: &Core, node: NodeId) -> Self {
+        let name = core.name_of(node);
         let reason = match core.refusal(&[node]) {
             // Up it may well be, for others.
-            Some(why) => format!("node {node}: {why}"),
-            None => format!("node {node} is down"),
+            Some(why) => format!("node {name}: {why}"),
+            None => format!("node {name} is down"),
         };
         let lost = core.may_come(node).then_some(node);
         Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost }
@@ -110,7 +111,7 @@ impl GivenUp {
             .increment(1);
     }
 
-    pub(crate) fn failed(node: NodeId, error: &RequestError) -> Self {
+    pub(crate) fn failed(core: &Core, node: NodeId, error: &RequestError) -> Self {
         let index = match error {
             RequestError::Failure(failure) => failure.meta_index,
             _ => MetaIndex(0),
@@ -120,13 +121,14 @@ impl GivenUp {
                 error,
                 RequestError::Lost(_) | RequestError::NotSent(NotSent::Disconnected(_))
             );
-        let (reason, lost) = (format!("node {node}: {error}"), lost.then_some(node));
+        let (reason, lost) =
+            (format!("node {}: {error}", core.name_of(node)), lost.then_some(node));
         Self { code: error.code(), index, reason, lost }
     }
 
     /// It answered something that is no answer.
-    pub(crate) fn unreadable(node: NodeId, what: impl fmt::Display) -> Self {
-        let reason = format!("node {node} sent {what}");
+    pub(crate) fn unreadable(core: &Core, node: NodeId, what: impl fmt::Display) -> Self {
+        let reason = format!("node {} sent {what}", core.name_of(node));
         Self { code: Code::Internal, index: MetaIndex(0), reason, lost: None }
     }
 }
@@ -185,8 +187,7 @@ impl Source {
     pub(crate) fn rows(&self, key: &Bytes) -> Result<Option<Rows>, GivenUp> {
         let Some(blocks) = self.blocks(key) else { return Ok(None) };
         let parts = blocks.iter().map(|block| Rows::decode(block)).collect::<Result<_, _>>();
-        let unreadable =
-            |error| GivenUp::unreadable(self.pages.node(), format_args!("rows: {error}"));
+        let unreadable = |error| self.pages.unreadable(format_args!("rows: {error}"));
         Ok(Some(Rows::merge(parts.map_err(unreadable)?)))
     }
 

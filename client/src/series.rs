@@ -115,12 +115,14 @@ impl<T> Outlet<T> {
 }
 
 /// Reads the shards, which are in order of time, as one, up to so many rows. `windows`: so many are made of them, if
-/// that is known; what may wait for a reader who soon has enough is read for nobody.
+/// that is known; what may wait for a reader who soon has enough is read for nobody. With a `doubt` about the map,
+/// the stream has no rows and fails: for a shard that cannot be read, which says more, or else with the doubt.
 pub(crate) fn merged<R: Reader>(
     core: &Arc<Core>,
     readers: Vec<R>,
     limit: Option<usize>,
     windows: Option<usize>,
+    doubt: Option<Error>,
 ) -> Items<R::Item> {
     let waiting = windows.map_or(READ_AHEAD, |most| (most / READ_AHEAD).clamp(1, READ_AHEAD));
     let (sender, receiver) = mpsc::channel(waiting);
@@ -134,7 +136,8 @@ pub(crate) fn merged<R: Reader>(
             // The reader has gone: nobody is left to be told of anything.
             () = sender.closed() => {}
             () = async {
-                let result = merge(readers, &outlet, limit.unwrap_or(usize::MAX)).await;
+                let limit = if doubt.is_some() { 0 } else { limit.unwrap_or(usize::MAX) };
+                let result = merge(readers, &outlet, limit).await.and(doubt.map_or(Ok(()), Err));
                 let _ = sender.send(result.map(|()| None)).await;
             } => {}
         }

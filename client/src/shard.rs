@@ -67,6 +67,7 @@ pub(crate) async fn digest(
     let request = Digest { shard, meta_index, from, to, bucket, up_to };
     let (Digested { buckets }, payload) = ask(core, node, &request, timeout).await?;
     split(payload, buckets as usize).ok_or_else(|| {
+        let node = core.name_of(node);
         Error::refused(Code::Malformed, format!("node {node} sent a digest that cannot be read"))
     })
 }
@@ -105,7 +106,7 @@ pub(crate) async fn states(
     postcard::from_bytes(&payload).map_err(|error| {
         Error::refused(
             Code::Malformed,
-            format!("node {node} sent a list that cannot be read: {error}"),
+            format!("node {} sent a list that cannot be read: {error}", core.name_of(node)),
         )
     })
 }
@@ -118,12 +119,15 @@ pub(crate) async fn ask<R: Request>(
     timeout: Duration,
 ) -> Result<Reply<R>, Error> {
     let deadline = Instant::now() + timeout;
-    let down = |reason: String| Error::Unreachable { seeds: format!("node {node}"), reason };
+    let down = |reason: String| Error::Unreachable {
+        seeds: format!("node {}", core.name_of(node)),
+        reason,
+    };
     let connection = core.dialled_connection(node, deadline).await?;
     let reply = connection.exchange(request, Bytes::new(), deadline, MAX_ANSWER).await;
     reply.map_err(|error| match error {
         RequestError::Failure(failure) => {
-            Error::refused(failure.code, format!("node {node}: {}", failure.detail))
+            Error::refused(failure.code, format!("node {}: {}", core.name_of(node), failure.detail))
         }
         other => down(other.to_string()),
     })

@@ -243,16 +243,27 @@ enum Unheard {
 
 /// Asks one node once whether there is something newer.
 pub(crate) async fn refresh(core: &Core, deadline: Instant) {
-    let Some(connection) = core.any(0) else { return };
-    let request = MetaGet { after: core.topology.map().index };
-    let most = core.config.transport.max_message as usize;
-    if let Ok((_, updates)) = connection.exchange(&request, Bytes::new(), deadline, most).await {
-        take(core, &connection, &updates);
+    if let Some(connection) = core.any(0) {
+        fetch(core, &connection, deadline).await;
     }
 }
 
+/// Takes the map of this node if it is newer. Returns its index if the node has answered.
+pub(crate) async fn fetch(
+    core: &Core,
+    connection: &Arc<Connection>,
+    deadline: Instant,
+) -> Option<MetaIndex> {
+    let request = MetaGet { after: core.topology.map().index };
+    let most = core.config.transport.max_message as usize;
+    let (state, updates) =
+        connection.exchange(&request, Bytes::new(), deadline, most).await.ok()?;
+    take(core, connection, &updates);
+    Some(state.index)
+}
+
 /// Takes the updates of an answer. Those that cannot be used are no loss: the watched node has them.
-fn take(core: &Core, connection: &Connection, updates: &[u8]) {
+pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
     if !core.topology.is_own(connection.own_identity()) {
         return;
     }

@@ -133,7 +133,9 @@ impl<'a> Call<'a> {
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
             turn: options.version.is_none().then(|| core.versions.begin()),
-            notes: Notes::new(options.history_bytes, database, level, || count_rows(batch, only)),
+            notes: Notes::new(options.history_bytes, database, level, || {
+                (count_rows(batch, only), core.topology.map())
+            }),
             outcomes: Outcomes::default(),
         }
     }

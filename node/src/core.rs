@@ -126,6 +126,11 @@ impl Core {
         map.nodes.iter().any(|node| node.name == name) && map.member_named(name).is_none()
     }
 
+    /// The name of a node, for messages.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.directory.current().map.name_of(node)
+    }
+
     /// A failure reply that carries this node's metadata index.
     pub(crate) fn failure(&self, code: Code, detail: impl Into<String>) -> Failure {
         let meta_index = self.directory.index();

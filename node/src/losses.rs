@@ -185,6 +185,7 @@ impl Core {
             "they come back by themselves once all owners are up".to_owned()
         };
         let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let owner = self.name_of(owner);
         let detail = format!(
             "something on this node's disk was damaged or gone: node {owner} may lack points of shard {shard}\
              {others}; 'quorate hints ls --marks' lists what; {remedy}"

@@ -5,7 +5,8 @@
 //! and `machine` keep both on disk; `feed` is what watchers of the map are told; `network`, `append` and `serve` carry Raft's messages; `membership` makes
 //! joined nodes members, `helm` asks who is up and `quorum` says what may be done with them, `election`
 //! replaces silent leaders, `handover` those that stop, `stall` waits for a full disk, `gate` holds back
-//! what not every member knows, `succeed` goes on without a majority; `start` begins and ends a node's part, this file is the handle it uses.
+//! what not every member knows, `succeed` goes on without a majority,
+//! `position` says when the map is current; `start` begins and ends a node's part, this file is the handle it uses.
 //!
 //! Invariants: whatever a node has shown in its map is committed and never taken back; one node
 //! bootstraps a cluster, once; a directory belongs to one node id for ever. Elections need no
@@ -25,6 +26,7 @@ mod log;
 mod machine;
 mod membership;
 mod network;
+mod position;
 mod quorum;
 pub(crate) mod raft;
 mod rows;
@@ -220,6 +222,10 @@ impl Meta {
             // Raft would only answer when there is room.
             let other = self.leader().filter(|leader| Some(leader.id) != self.node());
             return Err(other.map_or(MetaError::NoLeader, |leader| MetaError::Forward { leader }));
+        }
+        if self.leads_in_vain() {
+            // Raft would keep the change until the deadline, while another node could commit it.
+            return Err(MetaError::NoLeader);
         }
         if let Some(detail) = self.refusal(&command.change, deadline).await {
             let outcome = Outcome::Refused { code: Code::Invalid, detail };

@@ -6,6 +6,7 @@
 pub(crate) mod accepted;
 pub(crate) mod change;
 pub(crate) mod check;
+pub(crate) mod current;
 pub(crate) mod fence;
 pub(crate) mod grants;
 pub(crate) mod hints;
@@ -31,10 +32,10 @@ use quorate_protocol::{
     message::{
         Aggregate, ClockRead, Compare, Contact, Deliver, Digest, Failure, Fence, Follow, Grants,
         HandOn, HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Join, Mark, MarkList, Marks,
-        MetaGet, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
-        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadClock, Recheck, Recover, Repair, Request, Scan, ShardList, Shards, Span, Status,
-        Survey, Surveyed, Tokens, Verify, Write,
+        MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadClock, Recheck, Recover, Repair, Request, Scan, ShardList, Shards, Span,
+        Status, Survey, Surveyed, Tokens, Verify, Write,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -227,7 +228,11 @@ async fn dispatch(
         HandOn::OP => {
             answer!(HandOn, |body| async move { Ok((work.hand_on(body).await, Bytes::new())) })
         }
-        MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body)) }),
+        MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body).await) }),
+        MetaSync::OP => answer!(MetaSync, |body| async move { work.meta_sync(peer, body).await }),
+        MetaLog::OP => {
+            answer!(MetaLog, |_body| async move { Ok((work.meta_log().await?, Bytes::new())) })
+        }
         Propose::OP => answer!(Propose, |body| async move {
             let change = Change::decode(&payload);
             let change = change.map_err(|why| work.failure(Code::Malformed, why.to_string()))?;

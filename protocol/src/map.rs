@@ -283,6 +283,13 @@ impl ClusterMap {
         self.active_nodes().find(|node| node.name == name)
     }
 
+    /// What messages call a node after the word "node": its name, or "with id 3" if this map does not have it. A bare
+    /// id would mislead, because node 3 may well be named n2.
+    #[must_use]
+    pub fn name_of(&self, id: NodeId) -> String {
+        self.node(id).map_or_else(|| format!("with id {id}"), |node| node.name.clone())
+    }
+
     /// The node a person means by a number or a name: the member of that name, if there is one.
     #[must_use]
     pub fn node_named(&self, text: &str) -> Option<&Node> {

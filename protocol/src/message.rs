@@ -15,6 +15,7 @@ use crate::{
 };
 
 mod contact;
+mod current;
 mod fence;
 mod follow;
 mod grants;
@@ -28,6 +29,7 @@ mod tokens;
 
 pub use self::{
     contact::{Contact, Contacted, Extent, Place},
+    current::{MetaLog, MetaLogEnd, MetaSync, MetaSynced},
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
     grants::{GrantList, Grants},
@@ -120,6 +122,8 @@ ops! {
     0x0023 MetaWatch => MetaChanged: Control, Unused, Endless, Everybody, None;
     0x0024 Grants => GrantList: Control, Unused, Once, Everybody, None;
     0x0025 Tokens => TokenList: Control, Unused, Once, Users, None;
+    0x0026 MetaSync => MetaSynced: Control, Unused, Once, Everybody, None;
+    0x0027 MetaLog => MetaLogEnd: Control, Unused, Once, Nodes, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
     0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;

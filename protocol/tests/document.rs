@@ -40,6 +40,7 @@ macro_rules! messages {
 messages! {
     Hello Welcome Ping Pong Cancel ReadClock ClockRead Write Written Deliver Delivered Mark Marked
     HintFate HintFated HandOn HandedOn MetaGet MetaState Propose Proposed Join Joined MetaWatch
+    MetaSync MetaSynced MetaLog MetaLogEnd
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned

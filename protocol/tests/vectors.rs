@@ -370,6 +370,10 @@ fn cases() -> Vec<Case> {
             GrantList { index: MetaIndex(12) },
             b"\x01\x03app\0\0\x01\x03\x01\0",
         ),
+        case("meta-sync", 7, MetaSync { after: MetaIndex(11), deadline_ms: 2_000 }, b""),
+        case("meta-synced", 7, MetaSynced { index: MetaIndex(12) }, b"<updates>"),
+        case("meta-log", 7, MetaLog {}, b""),
+        case("meta-log-end", 7, MetaLogEnd { last: 13, applied: 12 }, b""),
         case("tokens", 33, Tokens { meta_index: MetaIndex(12), edition: 300 }, b""),
         case("token-list", 33, TokenList { index: MetaIndex(12), edition: 301, any: true }, TOKENS),
         case(

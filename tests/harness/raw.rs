@@ -49,6 +49,11 @@ impl Raw {
         Self { dialer: Dialer::new(env, endpoint, credentials, transport).unwrap() }
     }
 
+    /// Makes later connections say that they speak this minor version.
+    pub fn set_minor(&self, minor: u16) {
+        self.dialer.set_local(quorate_client::connection::Local { minor, ..self.dialer.local() });
+    }
+
     /// A connection to one node.
     pub async fn connect(&self, map: &ClusterMap, node: NodeId) -> Arc<Connection> {
         self.dialer.dial(&map.node(node).unwrap().addr, node).await.unwrap()

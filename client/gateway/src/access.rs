@@ -62,6 +62,11 @@ impl Access {
         Self { open, known, map: client.watch(), _following: following.map(AbortOnDropHandle::new) }
     }
 
+    /// Whether senders can be judged yet.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.open || self.known.borrow().is_some()
+    }
+
     /// Who sends this, if they may send anything.
     pub(crate) fn admit(
         &self,

@@ -11,8 +11,8 @@ use crate::{
     parameters::Parameters,
 };
 
-/// Why no write can succeed.
-pub(crate) const DOWN: &str = "no node of the cluster is reachable";
+/// Why no write can succeed yet.
+pub(crate) const STARTING: &str = "no node has said yet which tokens there are";
 
 /// That somebody is there; which version if that is asked.
 pub(crate) fn ping(parameters: &Parameters) -> Answer {
@@ -22,13 +22,13 @@ pub(crate) fn ping(parameters: &Parameters) -> Answer {
     }
 }
 
-/// Good while a node can be reached.
+/// Good while writes at the gateway's own level can succeed.
 pub(crate) fn health(shared: &Shared) -> Answer {
-    let up = !shared.store.client().up().is_empty();
-    let (status, name, message) = if up {
-        (StatusCode::OK, "pass", "ready for queries and writes")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "fail", DOWN)
+    let trouble = shared.store.client().cannot_write(shared.config.consistency);
+    let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
+    let (status, name, message) = match trouble {
+        None => (StatusCode::OK, "pass", "ready for queries and writes"),
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, "fail", why),
     };
     let value = json!({
         "name": "influxdb", "message": message, "status": name, "checks": [], "version": INFLUXDB,

@@ -22,8 +22,8 @@
 //! answers those that are not served; `exchange` brings a request from its head to its answer, with `access` for who may,
 //! `body` for what it sent, and `route` for which endpoint answers. `lines`, `prometheus`, `otlp` and `statements` are the
 //! endpoints, and `health` those that only say how the gateway is. `destination` finds where points go, `wire` reads
-//! protobuf, `intake` cuts a request into batches, and `store` brings those into the cluster. `leader` tells an old map
-//! from the present one. `refusal` is every answer that is no success.
+//! protobuf, `intake` cuts a request into batches, and `store` brings those into the cluster. `refusal` is every
+//! answer that is no success.
 //!
 //! Invariants: success is told only when the level is reached. What may succeed later is 503, what never will is 4xx.
 //! Nothing that a sender keeps secret reaches a log, a span or a metric.
@@ -37,7 +37,6 @@ mod dismissal;
 mod exchange;
 mod health;
 mod intake;
-mod leader;
 mod lines;
 mod otlp;
 mod pace;

@@ -160,7 +160,7 @@ mod tests {
             assert!(!is_harmful(&refusal.text), "{refusal}");
         }
         // These stand in answers as they are.
-        for text in [dismissal::PLAIN, dismissal::FULL, health::DOWN] {
+        for text in [dismissal::PLAIN, dismissal::FULL, health::STARTING] {
             assert!(!is_harmful(text), "{text}");
         }
     }

@@ -17,7 +17,7 @@ use quorate_client::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use crate::{config::GatewayConfig, leader, refusal::Refusal};
+use crate::{config::GatewayConfig, refusal::Refusal};
 
 mod reasons;
 
@@ -86,8 +86,10 @@ impl Store {
         }
         if found.is_err() {
             // An old map lacks it, too, and Telegraf throws a batch away if its database is missing and cannot be created.
-            let map = leader::map(&self.client, deadline).await;
-            let map = map.ok_or_else(|| Refusal::passing(Code::NoLeader.text()))?;
+            let patience = deadline.saturating_duration_since(Instant::now()) / 2;
+            let map = timeout_at(deadline, self.client.current_map(patience)).await.ok();
+            let map =
+                map.and_then(Result::ok).ok_or_else(|| Refusal::passing(Code::NoLeader.text()))?;
             found = find(&map, &to);
             if self.config.create_databases && map.database_named(&to.database).is_none() {
                 let made = timeout_at(deadline, self.client.create_database(&to.database)).await;

@@ -61,7 +61,7 @@ pub(super) fn start(
         last_key: None,
         again: Again::default(),
     });
-    Ok(merged(core, readers.collect(), None, wanted))
+    Ok(merged(core, readers.collect(), None, wanted, None))
 }
 
 /// One shard, from one owner at a time.

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use quorate_protocol::{code::Code, id::NodeId};
+use quorate_protocol::{code::Code, id::NodeId, map::ClusterMap};
 
 use super::{HistoryEntry, Step, WriteHistory};
 use crate::error::Certainty;
@@ -17,7 +17,7 @@ impl fmt::Display for WriteHistory {
         write!(f, "write to {:?}: ", recorder.database)?;
         write!(f, "{}, consistency {}", count(recorder.rows, "row"), recorder.level)?;
         for entry in entries.iter().filter(|entry| entry.part.is_none()) {
-            line(f, "", entry)?;
+            line(f, "", entry, &recorder.names)?;
         }
         let parts = distinct(entries.iter().filter_map(|entry| entry.part));
         for (at, part) in parts.iter().enumerate() {
@@ -26,7 +26,7 @@ impl fmt::Display for WriteHistory {
             let of_part: Vec<&HistoryEntry> =
                 entries.iter().filter(|entry| entry.part == Some(*part)).collect();
             write!(f, "\n{knot} part {}", part + 1)?;
-            branch(f, trunk, &of_part)?;
+            branch(f, trunk, &of_part, &recorder.names)?;
         }
         if left_out > 0 {
             write!(f, "\n└─ and {}, for which history_bytes has no room", count(left_out, "step"))?;
@@ -36,7 +36,12 @@ impl fmt::Display for WriteHistory {
 }
 
 /// One part and its owners.
-fn branch(f: &mut fmt::Formatter<'_>, trunk: &str, entries: &[&HistoryEntry]) -> fmt::Result {
+fn branch(
+    f: &mut fmt::Formatter<'_>,
+    trunk: &str,
+    entries: &[&HistoryEntry],
+    names: &ClusterMap,
+) -> fmt::Result {
     let started = entries.iter().find_map(|entry| match &entry.step {
         Step::Started { shard, rows, bytes } => Some((shard, rows, bytes)),
         _ => None,
@@ -46,24 +51,30 @@ fn branch(f: &mut fmt::Formatter<'_>, trunk: &str, entries: &[&HistoryEntry]) ->
     }
     let own = entries.iter().filter(|entry| entry.owner.is_none());
     for entry in own.filter(|entry| !matches!(entry.step, Step::Started { .. })) {
-        line(f, trunk, entry)?;
+        line(f, trunk, entry, names)?;
     }
     let mut owners: Vec<NodeId> = distinct(entries.iter().filter_map(|entry| entry.owner));
     owners.sort_unstable();
     for (at, owner) in owners.iter().enumerate() {
         let last = at + 1 == owners.len();
         let (knot, inner) = if last { ("└─", "   ") } else { ("├─", "│  ") };
-        write!(f, "\n{trunk}{knot} node {owner}")?;
+        write!(f, "\n{trunk}{knot} node {}", names.name_of(*owner))?;
         for entry in entries.iter().filter(|entry| entry.owner == Some(*owner)) {
-            line(f, &format!("{trunk}{inner}"), entry)?;
+            line(f, &format!("{trunk}{inner}"), entry, names)?;
         }
     }
     Ok(())
 }
 
-fn line(f: &mut fmt::Formatter<'_>, trunk: &str, entry: &HistoryEntry) -> fmt::Result {
+fn line(
+    f: &mut fmt::Formatter<'_>,
+    trunk: &str,
+    entry: &HistoryEntry,
+    names: &ClusterMap,
+) -> fmt::Result {
     let ms = entry.at.as_secs_f64() * 1e3;
-    write!(f, "\n{trunk}{ms:>9.1} ms  {}", entry.step)
+    write!(f, "\n{trunk}{ms:>9.1} ms  ")?;
+    entry.step.tell(f, names)
 }
 
 fn distinct<T: PartialEq + Copy>(all: impl Iterator<Item = T>) -> Vec<T> {
@@ -82,6 +93,12 @@ fn count(number: usize, what: &str) -> String {
 
 impl fmt::Display for Step {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.tell(f, &ClusterMap::default())
+    }
+}
+
+impl Step {
+    fn tell(&self, f: &mut fmt::Formatter<'_>, names: &ClusterMap) -> fmt::Result {
         match self {
             Self::MapAsked => f.write_str("asked for a newer map"),
             Self::NodesAwaited { took } => write!(f, "waited {took:.1?} for the first dials"),
@@ -141,22 +158,24 @@ impl fmt::Display for Step {
             }
             Self::HintAsked { holder, why, with_copy } => {
                 let how = if *with_copy { " with its own copy" } else { "" };
-                write!(f, "asked node {holder} to keep a hint{how}: ")?;
+                write!(f, "asked node {} to keep a hint{how}: ", names.name_of(*holder))?;
                 match why {
                     Code::Unavailable => f.write_str("this one is down"),
                     other => write!(f, "this one said {other}"),
                 }
             }
             Self::Hinted { holder, sequence } => {
-                write!(f, "node {holder} keeps a hint as {sequence}")
+                write!(f, "node {} keeps a hint as {sequence}", names.name_of(*holder))
             }
             Self::HintRefused { holder, code } => {
-                write!(f, "node {holder} keeps no hint: {code}")
+                write!(f, "node {} keeps no hint: {code}", names.name_of(*holder))
             }
             Self::NoHolder => f.write_str("no live node keeps a hint"),
             Self::LetGo => f.write_str("let go: others need its room"),
             Self::MarkAsked => f.write_str("too slow: asked for a repair mark"),
-            Self::Marked { holder } => write!(f, "node {holder} has marked it for repair"),
+            Self::Marked { holder } => {
+                write!(f, "node {} has marked it for repair", names.name_of(*holder))
+            }
             Self::Abandoned => f.write_str("given up"),
         }
     }

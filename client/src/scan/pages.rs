@@ -157,14 +157,18 @@ impl<R: Paged> Pages<R> {
         if self.entries.front().is_some_and(wanted) { self.entries.pop_front() } else { None }
     }
 
+    /// Gives the owner up because of something that it has sent.
+    pub(crate) fn unreadable(&self, what: impl std::fmt::Display) -> GivenUp {
+        GivenUp::unreadable(&self.core, self.node, what)
+    }
+
     /// Turns to the page that is coming.
     async fn turn(&mut self) -> Result<(), GivenUp> {
         let Some(coming) = &mut self.coming else { return Ok(()) };
         let came = (&mut coming.page).await;
         // Its room is free for another one.
         self.coming = None;
-        let lost =
-            |error| GivenUp::unreadable(self.node, format_args!("a page that is lost: {error}"));
+        let lost = |error| self.unreadable(format_args!("a page that is lost: {error}"));
         let page = came.map_err(lost)??;
         self.ended = page.complete;
         self.entries = page.entries;
@@ -177,7 +181,7 @@ impl<R: Paged> Pages<R> {
                 Ok(())
             }
             None if self.ended => Ok(()),
-            None => Err(GivenUp::unreadable(self.node, "an empty page")),
+            None => Err(self.unreadable("an empty page")),
         }
     }
 }
@@ -198,19 +202,19 @@ async fn fetch<R: Paged>(
         Some(epoch) => connection.open_stream_with(&request, epoch, deadline).await,
         None => connection.open_stream(&request, Bytes::new(), deadline).await,
     };
-    let mut stream = stream.map_err(|error| GivenUp::failed(node, &error))?;
+    let mut stream = stream.map_err(|error| GivenUp::failed(&core, node, &error))?;
     let mut page = Page { entries: VecDeque::new(), bytes: 0, complete: false };
     loop {
         let (reply, mut payload) = match stream.next().await {
             Ok(Some(frame)) => frame,
             Ok(None) => return Ok(page),
-            Err(error) => return Err(GivenUp::failed(node, &error)),
+            Err(error) => return Err(GivenUp::failed(&core, node, &error)),
         };
         page.complete = R::is_complete(&reply);
         page.bytes += payload.len();
         while payload.has_remaining() {
             let entry = R::entry(&mut payload);
-            page.entries.push_back(entry.map_err(|what| GivenUp::unreadable(node, what))?);
+            page.entries.push_back(entry.map_err(|what| GivenUp::unreadable(&core, node, what))?);
         }
     }
 }

@@ -31,7 +31,8 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             }
             let Err(why) = hear(&shared, node, &now).await else { return };
             tracing::debug!(%node, %why, "its shards are followed elsewhere");
-            shared.shards().failed(node, why.code(), why.of(node), Instant::now());
+            let reason = why.of(&shared.core.name_of(node));
+            shared.shards().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
             // It is wanted of somebody else next.
@@ -60,7 +61,7 @@ enum Unheard {
 
 impl Unheard {
     /// What people are told.
-    fn of(&self, node: NodeId) -> String {
+    fn of(&self, node: &str) -> String {
         match self.code() {
             Code::Unsupported => format!("node {node} knows no subscriptions yet; upgrade it"),
             _ => format!("node {node}: {self}"),
@@ -169,7 +170,7 @@ mod tests {
         };
         let why = |code| Unheard::from(RequestError::Failure(failure(code)));
         assert_eq!(why(Code::Unsupported).code(), Code::Unsupported);
-        assert!(why(Code::Unsupported).of(NodeId(3)).contains("node 3 knows no subscriptions"));
-        assert!(why(Code::Busy).of(NodeId(3)).contains("op 0x0036"));
+        assert!(why(Code::Unsupported).of("n3").contains("node n3 knows no subscriptions"));
+        assert!(why(Code::Busy).of("n3").contains("op 0x0036"));
     }
 }

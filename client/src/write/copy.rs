@@ -112,7 +112,7 @@ impl CopyTask {
                 Attempt::Down(code) => why = code,
             }
         } else {
-            let detail = format!("node {} is down", self.owner);
+            let detail = format!("node {} is down", self.core.name_of(self.owner));
             self.send(Event::Failed {
                 owner: self.index,
                 sent: false,
@@ -191,9 +191,15 @@ impl CopyTask {
                             Some(Code::Io | Code::Internal | Code::Unknown(_))
                         ),
                         index: meta_index,
-                        detail: format!("node {}{}", self.owner, advice(answer.error)),
+                        detail: format!(
+                            "node {}{}",
+                            self.core.name_of(self.owner),
+                            advice(answer.error)
+                        ),
                     },
-                    Ok(Written { copy: None, .. }) => Refusal::internal(self.owner),
+                    Ok(Written { copy: None, .. }) => {
+                        Refusal::internal(&self.core.name_of(self.owner))
+                    }
                     Err(refusal) => refusal,
                 };
             let is_over = match error.code {
@@ -226,6 +232,7 @@ impl CopyTask {
                 continue;
             }
             carry.clear();
+            self.core.refusals.note(self.owner, error.code);
             if cannot_store(error.code)
                 && let Some(pass) = pass
             {

@@ -12,7 +12,10 @@ use std::{
 use clap::Args;
 use quorate_certs::{Credentials, UnixTime};
 use quorate_client::{Client, ClientConfig, Env};
-use quorate_protocol::map::{ClusterMap, Database};
+use quorate_protocol::{
+    consistency::Level,
+    map::{ClusterMap, Database},
+};
 use tokio::time::{Instant, timeout_at};
 
 use super::fail::Fail;
@@ -148,10 +151,43 @@ pub(crate) async fn map_with(client: &Client, database: &str) -> Result<Arc<Clus
     if let Ok(Ok(map)) = timeout_at(Instant::now() + CATCH_UP, there).await {
         return Ok(Arc::clone(&map));
     }
-    Err(Fail::failed(format!(
+    Err(not_found(database))
+}
+
+/// The failure for a database that the map lacks.
+fn not_found(database: &str) -> Fail {
+    Fail::failed(format!(
         "database {database:?} not found; 'quorate db ls' lists databases, 'quorate db create' \
          makes one"
-    )))
+    ))
+}
+
+/// Looks up the names of a read in the map. At quorum and all, a name counts as missing only in a current map.
+pub(crate) async fn resolve<T>(
+    client: &Client,
+    database: &str,
+    level: Level,
+    look_up: impl Fn(&ClusterMap) -> Result<T, Fail>,
+) -> Result<T, Fail> {
+    if matches!(level, Level::Any | Level::One) {
+        return look_up(&*map_with(client, database).await?);
+    }
+    let look = || {
+        let map = client.map();
+        map.database_named(database).ok_or_else(|| not_found(database))?;
+        look_up(&map)
+    };
+    match look() {
+        Err(Fail::Failed(_)) => {}
+        found => return found,
+    }
+    let current = client.current_map(ClientConfig::default().connect_timeout).await;
+    match (look(), current) {
+        (Err(Fail::Failed(_)), Err(doubt)) => Err(Fail::failed(format!(
+            "{doubt}, and it lacks a name of this read; --consistency one reads what is known; see 'quorate status'"
+        ))),
+        (found, _) => found,
+    }
 }
 
 /// The database in a map that was made sure to have it.

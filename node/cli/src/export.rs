@@ -8,7 +8,7 @@ use quorate_client::{Client, Env, Query};
 use quorate_protocol::{consistency::Level, id::NodeId, map::ClusterMap};
 
 use super::{
-    connect::{Connect, map_with},
+    connect::{Connect, resolve},
     fail::Fail,
     fields::FieldNames,
     output::Output,
@@ -37,6 +37,9 @@ pub(crate) struct Export {
     /// The retention policy [default: the database's default one]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
+    /// How many owners of each shard must be read: one, quorum or all
+    #[arg(long, value_name = "L", default_value = "quorum", conflicts_with = "node")]
+    consistency: Level,
     /// Read only the copy of this node
     #[arg(long, value_name = "ID|NAME")]
     node: Option<String>,
@@ -63,13 +66,14 @@ pub(crate) async fn run(args: Export, env: Env) -> Result<(), Fail> {
 }
 
 async fn export(client: &Client, args: &Export, now: u64) -> Result<(), Fail> {
-    let map = map_with(client, &args.database).await?;
-    let node = args.node.as_deref().map(|text| node_id(&map, text)).transpose()?;
+    let level = if args.node.is_some() { Level::One } else { args.consistency };
+    let node = |map: &ClusterMap| args.node.as_deref().map(|text| node_id(map, text)).transpose();
+    let node = resolve(client, &args.database, level, node).await?;
     let query = Query {
         policy: args.rp.clone(),
         from: args.from.map_or(i64::MIN, |time| time.resolve(now)),
         to: args.to.map_or(i64::MAX, |time| time.resolve(now)),
-        level: if node.is_some() { Level::One } else { Level::Quorum },
+        level,
         node,
         ..Query::all(args.database.as_str())
     };

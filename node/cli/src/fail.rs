@@ -48,7 +48,15 @@ impl From<Error> for Fail {
             // The connection knows what it met, and says what to do.
             Error::Unreachable { .. } => None,
             Error::ReadLevel { code: Code::Busy, .. } => Some("try again in a moment"),
+            Error::ReadLevel { required: 2.., .. } => Some(
+                "see 'quorate status'; --consistency one reads a single copy, which may lack points",
+            ),
             Error::ReadLevel { .. } => Some("see 'quorate status'"),
+            Error::Refused { code: Code::Unavailable, detail }
+                if detail.contains("--consistency") =>
+            {
+                Some("see 'quorate status'")
+            }
             other => advice(other.code()),
         };
         Self::Failed(with_advice(&error.to_string(), advice))

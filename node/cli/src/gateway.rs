@@ -139,7 +139,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     };
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     if let Some(http) = &http {
-        http.watch(Subject::Gateway(client.clone()));
+        http.watch(Subject::Gateway(client.clone(), config.consistency));
     }
     let is_tls = config.tls_cert.is_some();
     let gateway = Gateway::start(client.clone(), args.listen, config).await.map_err(refused)?;

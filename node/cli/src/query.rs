@@ -9,11 +9,15 @@ mod tags;
 
 use bytes::Bytes;
 use clap::Args;
-use quorate_client::{Client, Env, Query};
-use quorate_protocol::{consistency::Level, map::Measurement, message::TagMatch};
+use quorate_client::{Client, Env, Query, RowStream, WindowStream};
+use quorate_protocol::{
+    consistency::Level,
+    map::{ClusterMap, Measurement},
+    message::TagMatch,
+};
 
 use super::{
-    connect::{Connect, database, map_with},
+    connect::{Connect, database, resolve},
     export::node_id,
     fail::Fail,
     fields::FieldNames,
@@ -87,8 +91,27 @@ pub(crate) async fn run(args: QueryArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> {
-    let map = map_with(client, &args.database).await?;
-    let measurement = database(&map, &args.database)?.measurement(args.measurement.as_bytes());
+    // Nobody must take some of the rows for all of them.
+    let incomplete = |fail| match fail {
+        Fail::Failed(text) => Fail::Failed(format!("not all rows could be read: {text}")),
+        other => other,
+    };
+    let level = if args.node.is_some() { Level::One } else { args.consistency };
+    let (query, known) = resolve(client, &args.database, level, |map| plan(map, args, now)).await?;
+    let mut answer = start(client, query, args).await.map_err(incomplete)?;
+    // Starting the read has brought the map up to date, and it may have more fields now.
+    let (query, fields) = plan(&client.map(), args, now)?;
+    if fields != known {
+        answer = start(client, query, args).await.map_err(incomplete)?;
+    }
+    let default = if args.connect.json { Format::Json } else { Format::Table };
+    let formatter = Formatter::new(args.format.unwrap_or(default), fields)?;
+    show(client, answer, args, formatter).await.map_err(incomplete)
+}
+
+/// The query that the arguments mean by this map, and the fields that its rows can have.
+fn plan(map: &ClusterMap, args: &QueryArgs, now: u64) -> Result<(Query, Vec<Bytes>), Fail> {
+    let measurement = database(map, &args.database)?.measurement(args.measurement.as_bytes());
     let measurement = measurement.ok_or_else(|| {
         Fail::failed(format!(
             "nothing was ever written to measurement {:?}; 'quorate schema {}' lists what there is",
@@ -96,7 +119,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
         ))
     })?;
     let fields = wanted_fields(args, measurement)?;
-    let node = args.node.as_deref().map(|text| node_id(&map, text)).transpose()?;
+    let node = args.node.as_deref().map(|text| node_id(map, text)).transpose()?;
     // Windows of fields without the aggregate are not shown, and must not count.
     let is_chosen = !args.field.is_empty() || fields.len() < measurement.fields.len();
     let mut query = Query {
@@ -115,13 +138,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
         // Their names do not fit into a request, so windows without the aggregate come too.
         (query.fields, query.limit) = (Vec::new(), args.limit.filter(|_| args.agg.is_none()));
     }
-    let default = if args.connect.json { Format::Json } else { Format::Table };
-    let formatter = Formatter::new(args.format.unwrap_or(default), fields)?;
-    // Nobody must take some of the rows for all of them.
-    show(client, query, args, formatter).await.map_err(|fail| match fail {
-        Fail::Failed(text) => Fail::Failed(format!("not all rows could be read: {text}")),
-        other => other,
-    })
+    Ok((query, fields))
 }
 
 fn parse_limit(text: &str) -> Result<usize, String> {
@@ -161,27 +178,33 @@ fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Byte
     Ok(fields)
 }
 
+/// A read that has begun.
+enum Answer {
+    Rows(RowStream),
+    Windows(Box<WindowStream>, Aggregate),
+}
+
+async fn start(client: &Client, query: Query, args: &QueryArgs) -> Result<Answer, Fail> {
+    Ok(match args.every.zip(args.agg) {
+        Some((every, agg)) => Answer::Windows(Box::new(client.aggregate(query, every).await?), agg),
+        None => Answer::Rows(client.query(query).await?),
+    })
+}
+
 async fn show(
     client: &Client,
-    query: Query,
+    mut answer: Answer,
     args: &QueryArgs,
     mut formatter: Formatter,
 ) -> Result<(), Fail> {
-    let mut names = FieldNames::new(client, &query.database);
+    let mut names = FieldNames::new(client, &args.database);
     let mut left = args.limit.unwrap_or(usize::MAX);
-    if let Some((every, aggregate)) = args.every.zip(args.agg) {
-        let mut windows = client.aggregate(query, every).await?;
-        while left > 0
-            && let Some(rows) = aggregate::next(&mut windows, aggregate, &mut names).await?
-        {
-            show_some(&mut formatter, rows, &mut left)?;
-        }
-        return formatter.finish();
-    }
-    let mut stream = client.query(query).await?;
-    while left > 0
-        && let Some(piece) = series::next(&mut stream, &mut names).await?
-    {
+    while left > 0 {
+        let piece = match &mut answer {
+            Answer::Rows(rows) => series::next(rows, &mut names).await?,
+            Answer::Windows(windows, agg) => aggregate::next(windows, *agg, &mut names).await?,
+        };
+        let Some(piece) = piece else { break };
         show_some(&mut formatter, piece, &mut left)?;
     }
     formatter.finish()

@@ -25,8 +25,9 @@ Examples:
   quorate status --watch --every 500ms
   quorate status --json | jq .hints.pending
 
-One node in --connect is enough: it asks all others. LAG is the number of entries of the
-metadata log that a node is behind the leader. REPLICAS are those that the policies want.
+One node in --connect is enough: it asks all others, and if it is cut off from them,
+another node is asked too. LAG is the number of entries of the metadata log that a node
+is behind the leader. REPLICAS are those that the policies want.
 A replica is behind while hints for it are pending, or while repair marks say that it
 lacks something. It is SOUND if it is there, can be read, and is not behind.
 

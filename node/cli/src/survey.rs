@@ -94,7 +94,7 @@ impl Survey {
         }
         for (node, answer) in &survey.nodes {
             if answer.is_none() {
-                let unknown = || format!("node {asked} does not know it yet");
+                let unknown = || format!("node {} does not know it yet", map.name_of(asked));
                 survey.reasons.entry(*node).or_insert_with(unknown);
             }
         }

@@ -124,6 +124,7 @@ fn verdict(answer: Answer) -> Verdict {
 pub(super) async fn finish(core: &Core, target: NodeId, ends: Vec<(Sequence, Terminal)>) -> bool {
     let refused = ends.iter().filter(|(_, end)| matches!(end, Terminal::Quarantined(_))).count();
     if refused > 0 {
+        let target = core.name_of(target);
         tracing::warn!(%target, refused, "hints refused for good; see 'quorate hints ls'");
     }
     match core.handoff.complete_all(target, ends).await {

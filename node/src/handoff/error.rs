@@ -10,7 +10,7 @@ use quorate_protocol::id::{NodeId, Sequence};
 #[non_exhaustive]
 pub enum HandoffError {
     /// The target's queue is at its limit; nothing was stored.
-    #[error("the hint queue for node {target} is full ({bytes} of {limit} bytes)")]
+    #[error("the hint queue for node id {target} is full ({bytes} of {limit} bytes)")]
     QueueFull {
         /// The node the hint is for.
         target: NodeId,
@@ -42,10 +42,10 @@ pub enum HandoffError {
         limit: usize,
     },
     /// There is no queue for this node.
-    #[error("there is no hint queue for node {0}")]
+    #[error("there is no hint queue for node id {0}")]
     NoQueue(NodeId),
     /// The record has reached its terminal state already, or was never given out.
-    #[error("hint {sequence} for node {target} is not pending")]
+    #[error("hint {sequence} for node id {target} is not pending")]
     NotPending {
         /// The node the hint is for.
         target: NodeId,

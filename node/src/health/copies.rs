@@ -24,14 +24,19 @@ impl Core {
         let mut thin = map.shards().filter(|place| self.is_thin(place));
         let first = thin.next().filter(|_| map.nodes.len() > 1)?;
         let (shards, policy) = (1 + thin.count(), first.policy);
+        let wanted = policy.replication;
+        let new_groups = if map.active_nodes().count() < wanted as usize {
+            format!(
+                "new groups have all copies once there are {wanted} nodes ('quorate node --join')"
+            )
+        } else {
+            "new groups have all copies".to_owned()
+        };
         let detail = format!(
             "shards of this node with fewer copies than their policy wants: {shards}, such as shard {} with {} of \
-             {}; keep their other owners ('quorate shard ls'), new groups have all copies once there are {} \
-             nodes ('quorate node --join')",
+             {wanted}; keep their other owners ('quorate shard ls'), {new_groups}",
             first.shard.id,
             first.shard.owners.len(),
-            policy.replication,
-            policy.replication,
         );
         Some(notice("copies", false, detail))
     }

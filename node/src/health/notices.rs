@@ -32,7 +32,7 @@ impl Core {
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());
         all.extend(self.copies_notice());
-        all.extend(self.refill.notice());
+        all.extend(self.refill_notice());
         all.extend(self.rival_notice());
         all.extend(self.past_notice());
         all.extend(self.address_notice());

@@ -65,7 +65,7 @@ pub enum JournalOpenError {
         source: io::Error,
     },
     /// The files belong to another node.
-    #[error("{path} belongs to node {found}, not to node {expected}; give this node its own data")]
+    #[error("{path} belongs to node id {found}, not {expected}; give this node its own data")]
     OtherNode {
         /// The segment file.
         path: PathBuf,

@@ -34,7 +34,7 @@ pub(crate) async fn ask(core: Arc<Core>) {
         match take_place(&core, &mut instance).await {
             Ok(node) => {
                 tracing::warn!(
-                    "the folder of this node is an old copy: it goes on as node {node}, and gets back what it lacks"
+                    "the folder of this node is an old copy: it goes on under the new id {node}, and gets back what it lacks"
                 );
                 return;
             }

@@ -335,7 +335,7 @@ impl Core {
         let is_replaced = self.past.replaced && !self.meta.has_been_led();
         is_replaced.then(|| {
             format!(
-                "the data folder of this node is that of node {}, in whose place it got a new id later: stop it, and \
+                "the data folder of this node is from when it had id {}, and it got a new id later: stop it, and \
                  start it with its newest folder, or with an empty one",
                 self.node
             )

@@ -22,7 +22,7 @@ pub enum MetaError {
     #[error("metadata has not started: bootstrap or join first")]
     NotStarted,
     /// Another node leads: ask that one.
-    #[error("node {} at {} leads the metadata: ask it", leader.id, leader.addr)]
+    #[error("the node at {} leads the metadata: ask it", leader.addr)]
     Forward {
         /// The leader.
         leader: Peer,
@@ -65,7 +65,7 @@ pub enum MetaError {
         what: &'static str,
     },
     /// The directory belongs to another node.
-    #[error("metadata directory belongs to node {stored}, not to {asked}: use its own directory")]
+    #[error("metadata directory belongs to node id {stored}, not {asked}: use its own directory")]
     WrongNode {
         /// Whose it is.
         stored: NodeId,

@@ -1,6 +1,7 @@
 //! How far a node is with the shards that it makes whole, for whoever asks how it is.
 //!
-//! Invariant: told is what this node lacks by the map, so it ends when the map says so, whoever did the work.
+//! Invariant: told is what this node lacks by the map, so it ends when the map says so, whoever did the work. Giving
+//! up data is advised only by what the map and the connections say at that moment, never by an earlier attempt.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -8,12 +9,14 @@ use std::{
 };
 
 use quorate_protocol::{
-    id::ShardId,
+    id::{NodeId, ShardId},
+    map::ClusterMap,
     message::{Notice, Repaired},
 };
 use tokio::{sync::watch, time::Instant};
 
-use crate::health::notices::notice;
+use super::whole::is_up;
+use crate::{core::Core, health::notices::notice};
 
 /// How long owners may be away before somebody is told that they may be lost.
 const LOST: Duration = Duration::from_secs(30);
@@ -35,8 +38,60 @@ struct State {
     done: usize,
     /// Of the shard that is being fetched: the rows that had come before it, and about how many it needs.
     fetching: Option<(u64, f64)>,
-    /// One that cannot be made whole without somebody who says that something may be missing, and since when.
-    stuck: Option<(ShardId, String, Instant)>,
+    stuck: Option<Stuck>,
+}
+
+/// A shard for which too few sound owners took part in the last attempt.
+#[derive(Clone, Debug)]
+struct Stuck {
+    shard: ShardId,
+    /// Why an owner that was up could not be compared, if that was the cause.
+    why: Option<String>,
+    /// When the first and the latest of the attempts in a row failed.
+    since: Instant,
+    until: Instant,
+}
+
+impl Stuck {
+    /// What an operator must do; none if the cause has passed, so that the next attempt will succeed.
+    fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
+        let (shard, minutes) = (self.shard, self.since.elapsed().as_secs().div_ceil(60));
+        map.not_whole_of(shard)?;
+        let place = map.shard(shard)?.shard;
+        let (sound, needed) = (map.trusted(place).count(), map.may_lack(place) + 1);
+        let down = map.trusted(place).filter(|owner| !is_up(*owner));
+        let down: Vec<String> = down.map(|owner| map.name_of(owner)).collect();
+        let (there, down) = (sound - down.len(), down.join(" and "));
+        if sound < needed {
+            let first =
+                if down.is_empty() { String::new() } else { format!("start {down}, then ") };
+            let detail = format!(
+                "shard {shard} has lost copies: {sound} of the {needed} sound ones that it takes are left; {first}\
+                 'quorate repair {shard} --accept-loss' goes on with what is left"
+            );
+            return Some(notice("copies_lost", false, detail));
+        }
+        if there < needed {
+            let detail = format!(
+                "shard {shard} cannot be refilled, and has waited {minutes} min for {down}: start {down}; start a node \
+                 whose disk is lost with an empty data directory, or use 'quorate node-ctl replace NAME --with NEW'"
+            );
+            return Some(notice("refill_waiting", false, detail));
+        }
+        let detail = format!(
+            "shard {shard} cannot be refilled, and for {minutes} min {}: see the log of that node, and stop it if its \
+             copy is beyond repair",
+            self.why.as_ref()?
+        );
+        Some(notice("refill_failing", false, detail))
+    }
+}
+
+impl Core {
+    /// That this node makes shards whole, how far it is, and what keeps it from going on.
+    pub(crate) fn refill_notice(&self) -> Option<Notice> {
+        self.refill.notice(&self.directory.current().map, |node| is_up(self, node))
+    }
 }
 
 impl Default for Refill {
@@ -78,10 +133,11 @@ impl Refill {
     }
 
     /// Why a shard cannot be made whole as things are; none if all can.
-    pub(super) fn stuck(&self, why: Option<(ShardId, String)>) {
+    pub(super) fn stuck(&self, why: Option<(ShardId, Option<String>)>) {
         self.change(|state| {
-            let since = state.stuck.take().map_or_else(Instant::now, |(.., since)| since);
-            state.stuck = why.map(|(shard, why)| (shard, why, since));
+            let until = Instant::now();
+            let since = state.stuck.take().map_or(until, |stuck| stuck.since);
+            state.stuck = why.map(|(shard, why)| Stuck { shard, why, since, until });
         });
     }
 
@@ -92,18 +148,13 @@ impl Refill {
         }
     }
 
-    /// That this node makes shards whole, how far it is, and what keeps it from going on.
-    pub(crate) fn notice(&self) -> Option<Notice> {
+    fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
         let State { since, shards, done, fetching, stuck } = state;
         // Nodes that have just started, or are being started, are no loss.
-        if let Some((shard, why, since)) = stuck.filter(|(.., since)| since.elapsed() >= LOST) {
-            let minutes = since.elapsed().as_secs().div_ceil(60);
-            let detail = format!(
-                "shard {shard} has lost copies, and for {minutes} min {why}: start the nodes that are down; if they are lost too, \
-                 'quorate repair {shard} --accept-loss' goes on with what is left"
-            );
-            return Some(notice("copies_lost", false, detail));
+        let stuck = stuck.filter(|stuck| stuck.until - stuck.since >= LOST);
+        if let Some(notice) = stuck.and_then(|stuck| stuck.notice(map, is_up)) {
+            return Some(notice);
         }
         let took = since.elapsed();
         let Repaired { bytes, rows, .. } = *self.progress.borrow();
@@ -127,15 +178,79 @@ impl Refill {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
+    use quorate_protocol::{
+        id::{DatabaseId, Epoch, GroupId, PolicyId},
+        map::{Database, Group, Node, NodeState, NotWhole, Policy, Shard},
+    };
     use tokio::time::advance;
 
     use super::*;
+
+    /// A map whose shard 7 is on the nodes a, b and c, of which these ids lack their data.
+    fn map(lacking: &[u64]) -> ClusterMap {
+        let node = |(id, name): (u64, &str)| Node {
+            id: NodeId(id),
+            name: name.to_owned(),
+            addr: String::new(),
+            zone: None,
+            state: NodeState::Active,
+            instance: 0,
+        };
+        let shard = Shard { id: ShardId(7), epoch: Epoch(1), owners: [1, 2, 3].map(NodeId).into() };
+        let group =
+            Group { id: GroupId(1), start: 0, end: 1, shards: vec![shard], truncation: None };
+        let policy = Policy {
+            id: PolicyId(1),
+            name: "default".to_owned(),
+            duration: 0,
+            group_duration: 1,
+            replication: 3,
+            groups: vec![Arc::new(group)],
+            deleted: Vec::new(),
+        };
+        let database = Database {
+            id: DatabaseId(1),
+            name: "db".to_owned(),
+            default_policy: PolicyId(1),
+            policies: vec![Arc::new(policy)],
+            measurements: Vec::new(),
+        };
+        let lacking = lacking.iter().copied().map(NodeId).collect();
+        ClusterMap {
+            nodes: (1..).zip(["a", "b", "c"]).map(node).collect(),
+            databases: vec![Arc::new(database)],
+            not_whole: vec![Arc::new(NotWhole { shard: ShardId(7), lacking, gone: 0 })],
+            ..ClusterMap::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn accepting_a_loss_is_advised_only_if_too_few_copies_are_left() {
+        let refill = Refill::default();
+        let told =
+            |lacking, down| refill.notice(&map(lacking), |node| node != NodeId(down)).unwrap();
+        refill.left(1);
+        refill.stuck(Some((ShardId(7), None)));
+        advance(2 * LOST).await;
+        assert_eq!(told(&[3], 2).kind, "refilling", "one attempt long ago proves nothing");
+        refill.stuck(Some((ShardId(7), None)));
+        assert_eq!(told(&[3], 0).kind, "refilling", "the owner is back");
+        let waits = told(&[3], 2).detail;
+        assert!(waits.contains("start b") && !waits.contains("--accept-loss"), "{waits}");
+        let lost = told(&[2, 3], 0).detail;
+        assert!(lost.contains("'quorate repair 7 --accept-loss'"), "{lost}");
+        refill.stuck(Some((ShardId(7), Some("b is damaged".to_owned()))));
+        let fails = told(&[3], 0).detail;
+        assert!(fails.contains("b is damaged") && !fails.contains("--accept-loss"), "{fails}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn it_tells_how_much_is_back_the_rate_and_the_time_left() {
         let refill = Refill::default();
         let tells = |words: &[&str]| {
-            let detail = refill.notice().unwrap().detail;
+            let detail = refill.notice(&ClusterMap::default(), |_| true).unwrap().detail;
             assert!(words.iter().all(|word| detail.contains(word)), "{detail}");
         };
         let come = |rows| {
@@ -145,7 +260,10 @@ mod tests {
             });
         };
         refill.left(2);
-        assert!(refill.notice().is_none(), "it may be over in a moment");
+        assert!(
+            refill.notice(&ClusterMap::default(), |_| true).is_none(),
+            "it may be over in a moment"
+        );
         advance(Duration::from_secs(10)).await;
         tells(&[" 0 % done, 0 of 2 shards", "not known yet"]);
         refill.expect(1_000.0);
@@ -159,6 +277,6 @@ mod tests {
         come(50);
         tells(&["70 % done, 1 of 2 shards"]);
         refill.left(0);
-        assert!(refill.notice().is_none());
+        assert!(refill.notice(&ClusterMap::default(), |_| true).is_none());
     }
 }

@@ -95,7 +95,7 @@ enum Unready {
         "node {owner} is up, and what only it has would be given up, since its copy cannot be compared ({why}): see to \
          that, or stop the node if its copy is lost"
     )]
-    Unheard { owner: NodeId, why: String },
+    Unheard { owner: String, why: String },
     #[error("{0}")]
     Failed(String),
 }
@@ -119,7 +119,7 @@ pub(crate) async fn restore(core: Arc<Core>) {
             let rest = rests.get(&one.key());
             if let Some(rest) = rest.filter(|rest| Instant::now() < rest.until) {
                 if let Some(why) = &rest.why {
-                    stuck.get_or_insert((one.shard, why.clone()));
+                    stuck.get_or_insert((one.shard, Some(why.clone())));
                 }
                 continue;
             }
@@ -130,14 +130,13 @@ pub(crate) async fn restore(core: Arc<Core>) {
                     left -= 1;
                     core.refill.done();
                 }
-                Err(Unready::TooFew { there, needed, why: None }) => {
-                    let why = format!("{there} of the {needed} sound ones that it takes are there");
-                    stuck.get_or_insert((one.shard, why));
+                Err(Unready::TooFew { why: None, .. }) => {
+                    stuck.get_or_insert((one.shard, None));
                 }
                 Err(why @ Unready::TooFew { .. }) => {
                     let pause = rest.map_or(AGAIN, |rest| (rest.pause * 2).min(SELDOM));
                     let (until, why) = (Instant::now() + pause, why.to_string());
-                    stuck.get_or_insert((one.shard, why.clone()));
+                    stuck.get_or_insert((one.shard, Some(why.clone())));
                     rests.insert(one.key(), Rest { until, pause, why: Some(why) });
                 }
                 Err(Unready::Changed) => {}
@@ -205,7 +204,7 @@ fn work(core: &Core, map: &ClusterMap) -> Vec<Work> {
     all.into_iter().map(|(_, work)| work).collect()
 }
 
-fn is_up(core: &Core, node: NodeId) -> bool {
+pub(super) fn is_up(core: &Core, node: NodeId) -> bool {
     node == core.node || core.pool.peer(node).is_some_and(|peer| peer.connection().is_some())
 }
 
@@ -258,7 +257,7 @@ impl Round<'_> {
             match fence(self.core, owner, self.map.index).await {
                 Ok(()) => there.push(owner),
                 Err(why) if self.accepts && is_up(self.core, owner) => {
-                    return Err(Unready::Unheard { owner, why });
+                    return Err(Unready::Unheard { owner: self.map.name_of(owner), why });
                 }
                 Err(why) if owner == self.core.node => return Err(Unready::Failed(why)),
                 Err(why) => tracing::debug!(%owner, why, "an owner cannot vouch for anything"),
@@ -352,9 +351,9 @@ impl Round<'_> {
     fn disagrees(&mut self, owner: NodeId, why: String) -> Result<(), Unready> {
         tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
         if self.accepts {
-            return Err(Unready::Unheard { owner, why });
+            return Err(Unready::Unheard { owner: self.map.name_of(owner), why });
         }
-        self.why.get_or_insert_with(|| format!(" (node {owner}: {why})"));
+        self.why.get_or_insert_with(|| format!(" (node {}: {why})", self.map.name_of(owner)));
         Ok(())
     }
 }

@@ -106,7 +106,7 @@ impl Core {
         deadline: Instant,
     ) -> Result<(Proposed, Bytes), Failure> {
         if self.speaks(leader).is_some_and(|minor| minor < change.minor()) {
-            let nodes = leader.to_string();
+            let nodes = self.name_of(leader);
             return Err(self.meta_failure(&MetaError::Earlier { nodes }));
         }
         let left = deadline.saturating_duration_since(Instant::now()).as_millis();
@@ -174,7 +174,10 @@ impl Core {
         if map.node(node).is_none_or(|known| known.name == asker.identity.name()) {
             return Ok(());
         }
-        Err(self.failure(Code::Unauthorised, format!("only node {node} says this of itself")))
+        Err(self.failure(
+            Code::Unauthorised,
+            format!("only node {} says this of itself", map.name_of(node)),
+        ))
     }
 
     /// Only a node itself says that its disk is lost, an operator that a member takes the place of another one; and only if nobody answers as the old one: two that take
@@ -191,7 +194,10 @@ impl Core {
         if let Some(asker) = asker.filter(|_| !request.forwarded && !is_member)
             && asker.identity.name() != name
         {
-            let detail = format!("only {name} itself says that it takes the place of node {old}");
+            let detail = format!(
+                "only {name} itself says that it takes the place of node {}",
+                map.name_of(old)
+            );
             return Err(self.failure(Code::Unauthorised, detail));
         }
         // One whose folder is an old copy asks for a new id while it runs.
@@ -216,6 +222,7 @@ impl Core {
             }
             _ => return Ok(()),
         };
+        let old = self.name_of(old);
         let detail = format!(
             "node {old} still answers at {at}: stop it first, and start it with its own data directory if that is not lost"
         );
@@ -264,6 +271,7 @@ impl Core {
     ) -> Result<(R::Reply, Bytes), Failure> {
         use quorate_transport::connection::RequestError;
         let connection = self.pool.peer(leader).and_then(|peer| peer.connection());
+        let leader = self.name_of(leader);
         let Some(connection) = connection else {
             return Err(self.failure(Code::NoLeader, format!("leader {leader} is unreachable")));
         };

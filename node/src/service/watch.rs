@@ -2,7 +2,7 @@
 //!
 //! Invariants: a watcher hears of every index in turn, or gets the whole map if it was away for too long.
 //! Nothing waits for a watcher, and nothing is queued for it except what it has not read of the last update. Any
-//! node answers.
+//! node answers; one that may be behind tries to catch up first ([`super::current`]).
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -22,7 +22,8 @@ const SENT: &str = "quorate_meta_news_bytes_total";
 
 impl Core {
     /// What is newer than the asker's map.
-    pub(crate) fn meta_get(&self, peer: &Peer, request: MetaGet) -> (MetaState, Bytes) {
+    pub(crate) async fn meta_get(&self, peer: &Peer, request: MetaGet) -> (MetaState, Bytes) {
+        self.catch_up_for(peer).await;
         let news = self.news(Some(peer), request.after);
         (MetaState { index: news.index }, news.joined())
     }
@@ -46,6 +47,10 @@ impl Core {
         mut have: MetaIndex,
         reply: &mut ReplySink,
     ) -> Result<(), Gone> {
+        if have == MetaIndex(0) {
+            // A command acts on the first map that it gets.
+            self.catch_up_for(peer).await;
+        }
         let mut watch = self.meta.watch();
         loop {
             for (index, update) in self.news(Some(peer), have).updates {

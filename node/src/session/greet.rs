@@ -56,7 +56,7 @@ pub(crate) enum Refused {
     )]
     Newer { who: String, theirs: u128, ours: u128 },
     #[error(
-        "{who} expects node {expected}, but this is node {ours}; its addresses are out of date"
+        "{who} expects node id {expected}, but this node has id {ours}; its addresses are out of date"
     )]
     Node { who: String, expected: NodeId, ours: NodeId },
     #[error("{0}")]

@@ -108,6 +108,7 @@ macro_rules! messages {
 
 messages! {
     Ping Pong ReadClock ClockRead Write Written Deliver Delivered Mark Marked HintFate HintFated HandOn HandedOn
+    MetaSync MetaSynced MetaLog MetaLogEnd
     MetaGet MetaState Propose Proposed Join Joined MetaWatch MetaChanged Grants GrantList Tokens TokenList Scan
     message::Rows Aggregate Aggregated Digest Digested Verify Verified Shards ShardList Follow Followed
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding

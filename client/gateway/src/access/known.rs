@@ -15,16 +15,14 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use crate::leader;
-
 /// The least time between two questions.
 const PAUSE: Duration = Duration::from_millis(200);
 /// Time between two questions while nothing changes: the gateway itself may have come to have other rights.
 const REFRESH: Duration = Duration::from_secs(60);
 /// How long a node may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How long the first tokens wait for a leader to confirm them. An election takes a few seconds. A cluster that has no
-/// majority has no leader, and goes on with the tokens that its nodes know.
+/// How long the first tokens wait for a majority to confirm them. A cluster that has no majority for so long
+/// goes on with the tokens that its nodes know.
 const LEADERLESS: Duration = Duration::from_secs(30);
 /// Between two questions meanwhile.
 const SHORT: Duration = Duration::from_millis(50);
@@ -53,14 +51,14 @@ impl Known {
     }
 }
 
-/// Returns once the client has the map of a leader, or when it has found none for long. No node is asked for tokens that
+/// Returns once the client has a current map, or when it has got none for long. No node is asked for tokens that
 /// are older than the client's map.
 async fn settle(client: &Client) {
     while client.connected(PATIENCE).await.is_err() {
         sleep(PAUSE).await;
     }
     let end = Instant::now() + LEADERLESS;
-    while leader::map(client, Instant::now() + PATIENCE).await.is_none() && Instant::now() < end {
+    while client.current_map(PATIENCE).await.is_err() && Instant::now() < end {
         sleep(SHORT).await;
     }
 }

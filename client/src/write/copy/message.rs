@@ -80,13 +80,13 @@ pub(super) struct Refusal {
 }
 
 impl Refusal {
-    pub(super) fn internal(node: NodeId) -> Self {
+    pub(super) fn internal(node: &str) -> Self {
         let detail = format!("node {node} answered without saying what became of the copy");
         let (code, index) = (Code::Internal, MetaIndex(0));
         Self { code, retry_after: Duration::ZERO, sent: true, index, detail }
     }
 
-    fn from_request(node: NodeId, error: RequestError) -> Self {
+    fn from_request(node: &str, error: RequestError) -> Self {
         let detail = format!("node {node}: {error}");
         let (code, retry_after_ms) = match &error {
             RequestError::Failure(failure) => (failure.code, failure.retry_after_ms),
@@ -113,7 +113,7 @@ pub(super) async fn write(
 ) -> Result<Written, Refusal> {
     let peer = core.pool.peer(node);
     let Some(connection) = peer.as_ref().and_then(PeerHandle::connection) else {
-        let detail = format!("node {node} is down");
+        let detail = format!("node {} is down", core.name_of(node));
         let retry_after = Duration::ZERO;
         let (code, index) = (Code::Unavailable, MetaIndex(0));
         carry.iter().for_each(|carry| hint_refused(part, carry.target, node, code));
@@ -141,7 +141,7 @@ pub(super) async fn write(
             // Whoever answers what cannot be read is not what was dialled, or not any more.
             peer.evict(&connection);
         }
-        let refusal = Refusal::from_request(node, error);
+        let refusal = Refusal::from_request(&core.name_of(node), error);
         for carry in carry.iter() {
             hint_refused(part, carry.target, node, refusal.code);
             if refusal.sent {

@@ -88,7 +88,7 @@ async fn offline(args: &ExportArgs) -> Result<(), Fail> {
             continue;
         }
         let failed = |error: io::Error| {
-            Fail::failed(format!("the queue for node {target} cannot be read: {error}"))
+            Fail::failed(format!("the queue for the node with id {target} cannot be read: {error}"))
         };
         let Some(mut look) = found.look(target, args.quarantined).map_err(failed)? else {
             continue;

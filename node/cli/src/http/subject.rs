@@ -2,15 +2,15 @@
 //!
 //! Invariant: the answer comes from memory at once. Both have the same form, so that a monitor can read either.
 
-use quorate_client::Client;
+use quorate_client::{Client, Level};
 use quorate_node::tools::{Health, View};
 use serde_json::{Value, json};
 
 /// What is watched.
 pub(crate) enum Subject {
     Node(View),
-    /// A gateway is as well as its client.
-    Gateway(Client),
+    /// A gateway is healthy while its client can write at the gateway's level.
+    Gateway(Client, Level),
 }
 
 impl Subject {
@@ -18,8 +18,8 @@ impl Subject {
     pub(super) fn health(&self) -> (bool, String) {
         match self {
             Self::Node(node) => told(&node.health()),
-            Self::Gateway(client) => {
-                let health = of_client(client);
+            Self::Gateway(client, level) => {
+                let health = of_client(client, *level);
                 (health["status"] == "ok", health.to_string())
             }
         }
@@ -42,8 +42,7 @@ fn told(health: &Health) -> (bool, String) {
     (health.is_ok(), health.to_json())
 }
 
-/// Good while a node answers: the others get their copies from it.
-fn of_client(client: &Client) -> Value {
+fn of_client(client: &Client, level: Level) -> Value {
     let (up, map) = (client.up(), client.map());
     let trouble = |reason: &str, detail: String| json!([{ "reason": reason, "detail": detail }]);
     let down: Vec<&str> =
@@ -51,6 +50,8 @@ fn of_client(client: &Client) -> Value {
     let (status, reasons, warnings) = if up.is_empty() {
         let detail = "no node of the cluster answers; senders are told to come again";
         ("unavailable", trouble("no_node", detail.to_owned()), json!([]))
+    } else if let Some(why) = client.cannot_write(level) {
+        ("unavailable", trouble("cannot_write", why), json!([]))
     } else if down.is_empty() {
         ("ok", json!([]), json!([]))
     } else {

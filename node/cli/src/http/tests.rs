@@ -69,7 +69,7 @@ async fn a_gateway_without_a_node_is_as_well_as_its_client() {
     let credentials = ca.issue_client_in_memory("gateway", Role::Write.into(), now).unwrap();
     let client = Client::builder().seed(silent.local_addr().unwrap().to_string());
     let client = client.credentials(credentials).connect_lazy().unwrap();
-    http.watch(Subject::Gateway(client.clone()));
+    http.watch(Subject::Gateway(client.clone(), quorate_client::Level::Quorum));
     let answer = send(http.addr(), b"GET /health HTTP/1.0\r\n\r\n").await;
     assert!(answer.contains(" 503 ") && answer.contains("\"reason\":\"no_node\""), "{answer}");
     client.close().await;

@@ -98,7 +98,8 @@ async fn wait_led(client: &Client, node: NodeId) -> Result<(), Fail> {
         }
         if Instant::now() >= end {
             return Err(Fail::failed(format!(
-                "node {node} was told to take over, but does not lead yet; see its log and 'quorate status'"
+                "node {} was told to take over, but does not lead yet; see its log and 'quorate status'",
+                client.map().name_of(node)
             )));
         }
         sleep(LOOK).await;

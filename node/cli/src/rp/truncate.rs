@@ -158,7 +158,7 @@ fn names(nodes: &[NodeId], map: &ClusterMap) -> String {
     }
     let name = |id: &NodeId| match map.node(*id) {
         Some(node) => format!("node {} ({id})", node.name),
-        None => format!("node {id}"),
+        None => format!("node with id {id}"),
     };
     nodes.iter().map(name).collect::<Vec<_>>().join(", ")
 }

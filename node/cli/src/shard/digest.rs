@@ -10,6 +10,7 @@ use quorate_client::{BucketDigest, Client, DigestRange, Env, Error};
 use quorate_protocol::{
     id::{NodeId, PolicyId, ShardId, Version},
     map::ClusterMap,
+    message::Lacking,
 };
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};
@@ -19,6 +20,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
+    survey,
     table::{Table, count},
     time::{Time, format_time, parse_positive, parse_time},
 };
@@ -44,8 +46,8 @@ the digests that finished shards store for the comparisons that nodes make by th
   quorate shard digest metrics --bucket 1h --from now-1d
   quorate shard digest 7 --bucket 10m --json
 
-Exit code 1: owners differ, or one did not answer. One cause is pending hints: 'quorate status --wait
-drained' waits for them. 'quorate repair' makes the owners equal.";
+Exit code 1: owners differ, or one did not answer. The error says whether hints are pending, which
+make the owners equal by themselves, or 'quorate repair' is needed.";
 
 /// Compare the copies of shards by digests
 #[derive(Args, Debug)]
@@ -92,6 +94,7 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
     let policy = policy(&map, args)?;
     let shards = wanted(&map, Some(&args.target), policy, (range.from, range.to))?;
     let mut report = Report::new(&map, &shards, args.connect.json);
+    let mut unequal = Vec::new();
     for shard in &shards {
         let mut answers = ask(client, shard, range).await;
         for _ in 0..AGAIN {
@@ -102,8 +105,36 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
             answers = ask(client, shard, range).await;
         }
         report.add(shard, &answers)?;
+        if !agree(&answers) {
+            unequal.push(shard);
+        }
     }
-    report.finish()
+    match report.finish()? {
+        0 => Ok(()),
+        buckets => {
+            let (buckets, advice) =
+                (count(buckets, "bucket", "buckets"), advice(client, &unequal, args).await);
+            Err(Fail::failed(format!("owners differ in {buckets}; {advice}")))
+        }
+    }
+}
+
+/// What makes these shards equal. Waiting helps only if hints for their owners are pending.
+async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> String {
+    let members = client.survey(survey::PATIENCE).await.map(|report| report.members);
+    let reports = members.into_iter().flatten().filter_map(|(_, said)| said.ok());
+    let is_awaited = |lacking: Lacking| {
+        // Hints whose shard has not been looked up are listed under shard 0.
+        let is_for = |shard: &&Wanted| {
+            [shard.id, ShardId(0)].contains(&lacking.shard) && shard.owners.contains(&lacking.owner)
+        };
+        lacking.hints > 0 && unequal.iter().any(is_for)
+    };
+    if reports.flat_map(|report| report.lacking).any(is_awaited) {
+        return "hints are pending: 'quorate status --wait drained' waits for them, 'quorate hints ls' shows them"
+            .to_owned();
+    }
+    format!("'quorate repair {}' makes them equal", args.target)
 }
 
 /// The policy that is meant: of a database the default one, if none is named.
@@ -264,7 +295,8 @@ impl<'a> Report<'a> {
         self.table.row(cells);
     }
 
-    fn finish(mut self) -> Result<(), Fail> {
+    /// Prints the table. Returns the number of buckets in which owners differ.
+    fn finish(mut self) -> Result<usize, Fail> {
         if !self.json {
             self.out.bytes(self.table.render().as_bytes())?;
         }
@@ -275,13 +307,6 @@ impl<'a> Report<'a> {
                 name_of(self.map, *node)
             )));
         }
-        match self.differing {
-            0 => Ok(()),
-            differing => Err(Fail::failed(format!(
-                "owners differ in {}; 'quorate status --wait drained' waits for hints, \
-                 'quorate hints ls' shows them",
-                count(differing, "bucket", "buckets")
-            ))),
-        }
+        Ok(self.differing)
     }
 }

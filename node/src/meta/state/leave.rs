@@ -45,7 +45,7 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, Refusal
     }
     let only: Vec<String> = map.sole_shards(id).map(|place| whole::name(&place)).collect();
     if !only.is_empty() {
-        return Err(refuse(Code::Invalid, sole_owner(id, &only)));
+        return Err(refuse(Code::Invalid, sole_owner(&map.name_of(id), &only)));
     }
     if counts {
         spare(map, id)?;
@@ -110,12 +110,12 @@ fn spare(map: &ClusterMap, id: NodeId) -> Result<(), Refusal> {
     ))
 }
 
-fn sole_owner(id: NodeId, only: &[String]) -> String {
+fn sole_owner(name: &str, only: &[String]) -> String {
     let more = only.len().saturating_sub(NAMED);
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {id} is the only owner of {} shards: {}{more}; move or drop them first",
+        "node {name} is the only owner of {} shards: {}{more}; move or drop them first",
         only.len(),
         named.join(", ")
     )

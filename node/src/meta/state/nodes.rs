@@ -38,8 +38,8 @@ pub(super) fn add(
             return Err(refuse(
                 Code::AlreadyExists,
                 format!(
-                    "this data directory is that of node {replaced}, in whose place node {} is {name} \
-                     now: stop one of the two",
+                    "this data directory is an earlier one of node {name}, which had id {replaced} then and \
+                     has id {} now: stop one of the two",
                     known.id
                 ),
             ));
@@ -89,7 +89,7 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusa
     if map.shards().any(|place| place.shard.owners.contains(&id)) {
         return Err(refuse(
             Code::Invalid,
-            format!("node {id} owns shards: move or drop them first"),
+            format!("node {} owns shards: move or drop them first", map.name_of(id)),
         ));
     }
     if map.active_nodes().count() == 1 {

@@ -44,9 +44,14 @@ pub(super) fn replace(
     if !lost.is_member() {
         let detail = match map.member_named(&lost.name) {
             Some(now) => {
-                format!("node {old} was replaced already: {} is node {} now", now.name, now.id)
+                format!(
+                    "node {} was replaced already: its id is {} now, not {old}",
+                    now.name, now.id
+                )
             }
-            None => format!("node {old} has left: join with a new name and an empty directory"),
+            None => {
+                format!("node {} has left: join with a new name and an empty directory", lost.name)
+            }
         };
         return Err(refuse(Code::AlreadyExists, detail));
     }
@@ -57,7 +62,8 @@ pub(super) fn replace(
     }
     if lost.name != name && map.nodes.iter().any(|node| node.name == name) {
         let detail = format!(
-            "another node has or had the name {name}: take that of node {old}, or a new one"
+            "another node has or had the name {name}: take the name {}, or a new one",
+            lost.name
         );
         return Err(refuse(Code::AlreadyExists, detail));
     }
@@ -80,7 +86,7 @@ pub(super) fn replace(
 fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Refusal> {
     let owns_both = |owners: &[NodeId]| owners.contains(&old) && owners.contains(&new);
     if let Some(place) = map.shards().find(|place| owns_both(&place.shard.owners)) {
-        let shard = place.shard.id;
+        let (shard, old, new) = (place.shard.id, map.name_of(old), map.name_of(new));
         let detail = format!(
             "nodes {old} and {new} both own shard {shard}: take a node that owns none yet, a new one"
         );

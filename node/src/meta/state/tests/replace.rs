@@ -97,8 +97,8 @@ fn a_name_goes_on_with_an_empty_disk_under_a_new_id() {
     assert_eq!(cluster.apply(add_node("n2", 20)), Outcome::Node(NodeId(4)));
     assert_eq!(cluster.shard().epoch, after.epoch);
     let why = cluster.says(add_node("n2", 2));
-    assert!(why.contains("that of node 2, in whose place node 4 is n2"), "{why}");
-    assert!(cluster.says(replace(2, 21)).contains("n2 is node 4 now"));
+    assert!(why.contains("node n2, which had id 2 then and has id 4 now"), "{why}");
+    assert!(cluster.says(replace(2, 21)).contains("n2 was replaced already: its id is 4 now"));
 
     // That disk is lost too.
     let Change::Replace { addr, zone, .. } = replace(2, 0) else { panic!() };

@@ -1,0 +1,123 @@
+//! How far this node's log reaches, and when its map is known to be current.
+//!
+//! Invariant: a committed entry is on the disks of a majority of the voters. So if a majority has no entry beyond
+//! what this node has applied, this node has applied every entry that was committed before they were asked. That also
+//! holds if the voters have changed, because the first change that this node lacks needed a majority of the voters that
+//! it knows. No leader takes part, so reads continue during an election. [`crate::service::current`] does the asking.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use quorate_protocol::{id::NodeId, message::MetaLogEnd};
+
+use super::{Meta, MetaError, quorum::decides};
+
+/// What this node has applied, and the members of the group at that moment.
+#[derive(Clone, Debug)]
+pub(crate) struct Position {
+    pub(crate) applied: u64,
+    pub(crate) members: Vec<NodeId>,
+    /// One set of voters, or two while the voters change.
+    configs: Vec<BTreeSet<u64>>,
+}
+
+impl Position {
+    /// Whether these nodes are a majority of the voters.
+    pub(crate) fn is_majority(&self, nodes: impl Iterator<Item = NodeId>) -> bool {
+        !self.configs.is_empty() && decides(&self.configs, &nodes.map(|node| node.0).collect())
+    }
+
+    /// Whether these ends of logs prove that no map anywhere was newer than this node's when they were asked for.
+    pub(crate) fn is_current(&self, ends: &BTreeMap<NodeId, MetaLogEnd>) -> bool {
+        let level = ends.iter().filter(|(_, end)| end.last <= self.applied);
+        // An entry that no member has applied is in no map, so reads need not wait for it, on full disks for example.
+        let has_no_more = |node| ends.get(node).is_some_and(|end| end.applied <= self.applied);
+        self.is_majority(level.map(|(node, _)| *node))
+            || !self.members.is_empty() && self.members.iter().all(has_no_more)
+    }
+}
+
+impl Meta {
+    /// This node's position now.
+    pub(crate) fn position(&self) -> Result<Position, MetaError> {
+        let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
+        let metrics = raft.metrics();
+        let metrics = metrics.borrow();
+        let membership = metrics.membership_config.membership();
+        Ok(Position {
+            applied: metrics.last_applied.map_or(0, |id| id.index),
+            members: membership.nodes().map(|(id, _)| NodeId(*id)).collect(),
+            configs: membership.get_joint_config().clone(),
+        })
+    }
+
+    /// Whether this node leads, and no majority has answered it for so long that the others may have elected another.
+    pub(super) fn leads_in_vain(&self) -> bool {
+        let Some((_, raft)) = self.raft.get().filter(|_| self.leads().is_some()) else {
+            return false;
+        };
+        let answered = raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
+        // A new leader has had no answer yet; its silence counts from its election.
+        let silence = answered.unwrap_or_else(|| self.heard.silence());
+        silence >= Duration::from_millis(2 * self.config.election_timeout_ms)
+    }
+
+    /// Returns when this node has applied an entry beyond `index`.
+    pub(crate) async fn applies_beyond(&self, index: u64) {
+        if let Some((_, raft)) = self.raft.get() {
+            let mut metrics = raft.metrics();
+            let beyond =
+                metrics.wait_for(|now| now.last_applied.is_some_and(|id| id.index > index));
+            if beyond.await.is_ok() {
+                return;
+            }
+        }
+        std::future::pending().await
+    }
+
+    /// The end of this node's log. The library's metrics may lag behind what the node has acknowledged and published,
+    /// so this reads the disk and the map.
+    pub(crate) fn durable_end(&self) -> Result<MetaLogEnd, MetaError> {
+        let store = self.store()?;
+        let last = store.read(|store, txn| Ok(store.log.last(txn)?.map(|(index, _)| index)))?;
+        let applied = self.position()?.applied.max(self.map().index.0);
+        Ok(MetaLogEnd { last: last.unwrap_or(0).max(applied), applied })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether a node that has applied entry 10 is current, by these answers of (node, last, applied).
+    fn is_current(configs: &[&[u64]], members: u64, answers: &[(u64, u64, u64)]) -> bool {
+        let configs = configs.iter().map(|voters| voters.iter().copied().collect()).collect();
+        let position =
+            Position { applied: 10, members: (1..=members).map(NodeId).collect(), configs };
+        let ends =
+            answers.iter().map(|&(id, last, applied)| (NodeId(id), MetaLogEnd { last, applied }));
+        position.is_current(&ends.collect())
+    }
+
+    #[test]
+    fn a_majority_of_voters_without_newer_entries_proves_a_map_current() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        assert!(is_current(three, 3, &[(1, 10, 10), (2, 9, 9)]));
+        assert!(!is_current(three, 3, &[(1, 10, 10)]));
+        assert!(!is_current(three, 3, &[(1, 10, 10), (2, 11, 10)]), "node 3 may have applied 11");
+        assert!(!is_current(three, 5, &[(1, 10, 10), (4, 10, 10), (5, 10, 10)]), "learners");
+        let changing: &[&[u64]] = &[&[1, 2, 3], &[1, 4, 5]];
+        assert!(!is_current(changing, 5, &[(1, 10, 10), (2, 10, 10), (3, 10, 10)]));
+        assert!(is_current(changing, 5, &[(1, 10, 10), (2, 10, 10), (4, 10, 10)]));
+        assert!(!is_current(&[], 0, &[(1, 10, 10)]), "it is in no group yet");
+    }
+
+    #[test]
+    fn an_entry_that_no_member_has_applied_delays_nothing() {
+        let three: &[&[u64]] = &[&[1, 2, 3]];
+        assert!(is_current(three, 3, &[(1, 11, 10), (2, 11, 10), (3, 11, 10)]));
+        assert!(!is_current(three, 3, &[(1, 11, 10), (2, 11, 10), (3, 11, 11)]));
+    }
+}

@@ -1,0 +1,42 @@
+//! Establishes that a map is current: that it has every change which was committed before the request began.
+//!
+//! A client asks any node ([`MetaSync`]). That node asks the voters how far their logs reach ([`MetaLog`]), so the
+//! answer needs a majority, but no leader.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::MetaIndex;
+
+/// Asks for the current map. Op `0x0026`, of minor 3, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaSync {
+    /// The index of the asker's map; 0 for none.
+    pub after: MetaIndex,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+}
+
+impl MetaSync {
+    /// The minor version that this op and [`MetaLog`] came with.
+    pub const MINOR: u16 = 3;
+}
+
+/// The payload is map updates, as in [`super::MetaState`]. They lead to a map that is current.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaSynced {
+    /// The index of that map.
+    pub index: MetaIndex,
+}
+
+/// Asks a member how far its metadata log reaches. Op `0x0027`, of minor 3.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaLog {}
+
+/// The answer to [`MetaLog`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaLogEnd {
+    /// The index of the last entry on the member's disk, committed or not.
+    pub last: u64,
+    /// The index of the last entry that the member has applied.
+    pub applied: u64,
+}
