@@ -1,4 +1,4 @@
-//! The gateway as its users have it: real nodes, a gateway in a process of its own, plain sockets.
+//! The gateway as its users have it: plain sockets, and mostly real nodes and a gateway in a process of its own.
 //!
 //! Invariant: nothing here takes a short way into the gateway. What is sent are bytes of HTTP, and what was stored is read
 //! back from every node through the client library.
@@ -7,10 +7,12 @@ mod access;
 mod bounds;
 mod cases;
 mod contract;
+mod distance;
 mod encoded;
 mod hangups;
 mod http;
 mod losses;
+mod mappings;
 mod process;
 mod refused;
 mod remote;

@@ -18,6 +18,8 @@ lamps{floor="1"} 4
 lamps{floor="2 \\"attic\\""} 7.5
 # TYPE opened_total counter
 opened_total 12
+# TYPE ratio gauge
+ratio{path="C:\\\\"} +Inf
 """
 SETTINGS = """
 global: {{ scrape_interval: 1s }}
@@ -94,6 +96,7 @@ def main() -> None:
             # It sends what it has left.
             prometheus.terminate()
             prometheus.wait(PATIENCE_S)
+    tell("ratio", {"path": "C:%5C", "__escaped__": "path"}, {"value_bits": 0x7FF0_0000_0000_0000})
     for one in series:
         tags = {name: value for name, value in one["metric"].items() if name != "__name__"}
         for seconds, value in one["values"]:

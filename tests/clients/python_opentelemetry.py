@@ -21,9 +21,15 @@ def main() -> None:
     orders.add(3, {"kind": "paper"})
     orders.add(4, {"kind": "paper"})
     meter.create_gauge("temperature", "Cel").set(21.5, {"room": "cellar"})
+    # It is sent as an integer first, and as a double later.
+    cost = meter.create_counter("cost")
+    cost.add(0, {"path": "C:\\"})
+    provider.force_flush()
+    cost.add(0.5, {"path": "C:\\"})
     # It says that all went well even if nobody took the metrics.
     provider.force_flush()
-    tell("orders", {"kind": "paper"}, {"*": 7})
+    tell("cost", {"path": "C:%5C", "__escaped__": "path"}, {"counter": 0.5})
+    tell("orders", {"kind": "paper"}, {"counter": 7.0})
     tell("temperature", {"room": "cellar"}, {"*": 21.5})
     provider.shutdown()
 

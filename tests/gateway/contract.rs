@@ -44,6 +44,14 @@ fn every_client_gets_the_answers_that_it_relies_on() {
         let inside = GatewayProcess::in_a_node(&cluster, "n4").await;
         let write = Request::new("POST /write?db=metrics").body("inside v=1 1700000000000000000");
         assert_eq!(ask(inside.addr(), &write).await.unwrap().status, 204, "{}", inside.log());
+        // Neither process has `--http`.
+        for (addr, own) in [
+            (gateway.addr(), "quorate_gateway_requests_total{"),
+            (inside.addr(), "quorate_disk_free_bytes"),
+        ] {
+            let page = ask(addr, &Request::new("GET /metrics")).await.unwrap().text();
+            assert!(page.contains(own) && page.contains("\nprocess_open_fds "), "{page}");
+        }
     });
 }
 

@@ -75,7 +75,7 @@ impl Request {
     }
 
     fn head(&self) -> String {
-        let mut head = format!("{} HTTP/1.1\r\nHost: gateway.example\r\n", self.line);
+        let mut head = format!("{} HTTP/1.1\r\nHost: localhost\r\n", self.line);
         for (name, value) in &self.headers {
             head += &format!("{name}: {value}\r\n");
         }

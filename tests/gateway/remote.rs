@@ -53,6 +53,7 @@ async fn scrape_together(gateway: SocketAddr) -> BTreeSet<String> {
                 let count = if sender == 5 { 5_500 } else { 900 };
                 let (mut body, lines) = scrape(first..first + count, round);
                 body.extend(sample(&[("__name__", "ended")], STALE, EPOCH));
+                sent.push(format!("ended,__name__=ended value_bits={STALE}i {EPOCH}000000"));
                 let answer = post(gateway, &body).await;
                 assert_eq!(answer.status, 204, "{}", answer.text());
                 sent.extend(lines);

@@ -5,21 +5,26 @@
 //!
 //! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the
 //! certificate of this gateway alone, which may be that of a node. A cluster without any token is open to programs on
-//! this machine and to nobody else. Before the cluster has told its tokens nobody is let in, and nobody is refused for
-//! good. An `open` gateway asks nobody for anything. No answer has anything of a secret.
+//! this machine alone, and a reverse proxy that does not announce itself is such a program. Before the cluster has told
+//! its tokens nobody is let in, and nobody is refused for good.
+//! An `open` gateway asks nobody for anything. No answer has anything of a secret.
 
 mod credentials;
 mod known;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
 
-use hyper::HeaderMap;
+use hyper::{HeaderMap, Method, header::HOST, http::uri::Authority};
 use quorate_client::{Access as Rights, Client, ClusterMap, Token};
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use self::known::Known;
-use crate::{parameters::Parameters, refusal::Refusal};
+use crate::{config::GatewayConfig, parameters::Parameters, refusal::Refusal};
 
 /// How long a gateway that starts waits for the tokens: requests that come before them are told to come back.
 const FIRST: Duration = Duration::from_secs(2);
@@ -28,10 +33,16 @@ const NO_TOKENS: &str = "authorization failed: the cluster has no tokens yet, so
                          machine are served; make a token with 'quorate token create NAME --database DB', or start \
                          the gateway with --open";
 
+const FOREIGN_HOST: &str = "authorization failed: the cluster has no tokens yet, and a web page could have sent a GET \
+                            with this Host; use 127.0.0.1 or localhost in the URL, send a POST, add the name to the \
+                            gateway's setting allowed_hosts, or make a token with 'quorate token create'";
+
 /// Judges requests.
 pub(crate) struct Access {
     /// Whether everybody may do everything.
     open: bool,
+    /// Names of this machine beside `localhost`.
+    allowed_hosts: Vec<String>,
     /// None before the cluster has told any.
     known: watch::Receiver<Option<Known>>,
     map: watch::Receiver<Arc<ClusterMap>>,
@@ -53,13 +64,20 @@ pub(crate) enum Caller {
 
 impl Access {
     /// Follows the tokens of the cluster for as long as this lives, unless nobody needs one.
-    pub(crate) async fn start(client: &Client, open: bool) -> Self {
+    pub(crate) async fn start(client: &Client, config: &GatewayConfig) -> Self {
+        let (open, allowed_hosts) = (config.open, config.allowed_hosts.clone());
         let (tell, mut known) = watch::channel(None);
         let following = (!open).then(|| tokio::spawn(known::follow(client.clone(), tell)));
         if !open {
             let _ = timeout(FIRST, known.wait_for(Option::is_some)).await;
         }
-        Self { open, known, map: client.watch(), _following: following.map(AbortOnDropHandle::new) }
+        Self {
+            open,
+            allowed_hosts,
+            known,
+            map: client.watch(),
+            _following: following.map(AbortOnDropHandle::new),
+        }
     }
 
     /// Whether senders can be judged yet.
@@ -71,6 +89,7 @@ impl Access {
     pub(crate) fn admit(
         &self,
         peer: SocketAddr,
+        method: &Method,
         headers: &HeaderMap,
         parameters: &Parameters,
     ) -> Result<Caller, Refusal> {
@@ -82,8 +101,14 @@ impl Access {
             return Err(Refusal::passing(told));
         };
         if !known.any {
-            let here = is_here(peer, headers);
-            return here.then_some(Caller::Anybody).ok_or_else(|| Refusal::unauthorised(NO_TOKENS));
+            if !is_here(peer, headers) {
+                return Err(Refusal::unauthorised(NO_TOKENS));
+            }
+            // A browser names the origin of every POST, so `is_here` has judged those.
+            if method != Method::POST && !self.is_own_host(headers) {
+                return Err(Refusal::unauthorised(FOREIGN_HOST));
+            }
+            return Ok(Caller::Anybody);
         }
         let Some(hash) = credentials::shown(headers, parameters) else {
             return Err(Refusal::unauthorised("unable to parse authentication credentials"));
@@ -93,6 +118,20 @@ impl Access {
             Some(token) => Ok(Caller::Holder { token: Arc::clone(token), map: self.map.clone() }),
             None => Err(Refusal::unauthorised("authorization failed")),
         }
+    }
+
+    /// Whether a request names no host, or one that no stranger controls. Anybody can make a name resolve to 127.0.0.1, and
+    /// for an image from such a name a browser sends none of the headers that `is_here` looks for.
+    fn is_own_host(&self, headers: &HeaderMap) -> bool {
+        headers.get_all(HOST).iter().filter(|host| !host.is_empty()).all(|host| {
+            let Ok(authority) = Authority::try_from(host.as_bytes()) else { return false };
+            let name = authority.host();
+            let is = |own: &str| own.eq_ignore_ascii_case(name) || authority == *own;
+            let address = name.trim_matches(['[', ']']).parse::<IpAddr>();
+            address.is_ok_and(|address| address.is_loopback())
+                || is("localhost")
+                || self.allowed_hosts.iter().any(|own| is(own))
+        })
     }
 }
 
@@ -134,6 +173,20 @@ impl Caller {
                 Err(Refusal::forbidden(format!(
                     "authorization failed: token '{name}' may not create or drop databases; that takes a token with \
                      role admin, and a gateway whose certificate has it too"
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether they may see the metrics of the process, which concern all databases.
+    pub(crate) fn may_monitor(&self) -> Result<(), Refusal> {
+        match self {
+            Self::Holder { token, .. } if !token.admin && !token.all.read => {
+                let name = &token.name;
+                Err(Refusal::forbidden(format!(
+                    "authorization failed: token '{name}' may not read metrics; that takes a token that is admin or may \
+                     read all databases, and a gateway whose certificate allows as much"
                 )))
             }
             _ => Ok(()),

@@ -40,6 +40,8 @@ pub(crate) enum Dialect {
     V1,
     /// Clients of InfluxDB 2, which read `code` and `message` too.
     V2,
+    /// Clients of InfluxDB 3, which get the errors of version 2.
+    V3,
 }
 
 /// Done, and nothing to say.
@@ -70,7 +72,7 @@ pub(crate) fn refused(refusal: &Refusal, dialect: Dialect) -> Answer {
     let text = &refusal.text;
     let mut answer = match dialect {
         Dialect::V1 => json(refusal.status, &json!({ "error": text })),
-        Dialect::V2 => {
+        Dialect::V2 | Dialect::V3 => {
             let value = json!({ "error": text, "code": refusal.code(), "message": text });
             json(refusal.status, &value)
         }

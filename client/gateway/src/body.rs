@@ -4,7 +4,7 @@
 //! counted against the room of all requests before they are kept, also while a body is unpacked. Who sends too much is
 //! listened to until the end, within limits, because most clients read no answer before they have sent everything.
 
-use std::{io::Read, sync::Arc};
+use std::io::Read;
 
 use bytes::{Bytes, BytesMut};
 use flate2::read::{MultiGzDecoder, ZlibDecoder};
@@ -14,65 +14,30 @@ use hyper::{
     body::{Body as _, Incoming},
     header::{CONTENT_ENCODING, EXPECT},
 };
-use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, timeout_at},
-};
+use tokio::time::{Instant, timeout_at};
 
-use crate::{config::GatewayConfig, refusal::Refusal};
+use crate::{
+    config::GatewayConfig,
+    refusal::Refusal,
+    room::{Room, Share},
+};
 
 /// A body is unpacked in pieces of this size.
 const PIECE: usize = 64 << 10;
 /// Packed bodies from this size on are unpacked on a thread that may be busy for long.
 const LONG: usize = 256 << 10;
 
-/// The room that all requests share.
-#[derive(Clone, Debug)]
-pub(crate) struct Room(Arc<Semaphore>);
-
-impl Room {
-    pub(crate) fn new(bytes: u32) -> Self {
-        Self(Arc::new(Semaphore::new(bytes as usize)))
-    }
-
-    /// Room for some bytes, or none at once: who waits for it holds what others need.
-    fn take(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Refusal> {
-        let permits = u32::try_from(bytes).unwrap_or(u32::MAX);
-        Arc::clone(&self.0).try_acquire_many_owned(permits).map_err(|_| {
-            metrics::counter!("quorate_gateway_full_total").increment(1);
-            Refusal::passing("busy: too many bytes of requests at once (buffer_bytes)")
-        })
-    }
-}
-
 /// What a request brought, and its share of the room.
 #[derive(Debug)]
 pub(crate) struct Body {
     pub(crate) bytes: Bytes,
-    held: Option<OwnedSemaphorePermit>,
+    pub(crate) share: Share,
 }
 
 impl Body {
     /// Nothing.
-    pub(crate) const fn empty() -> Self {
-        Self { bytes: Bytes::new(), held: None }
-    }
-
-    /// Bytes that this may have when it is unpacked: both forms are in memory for a while.
-    fn unpacked_limit(&self, config: &GatewayConfig) -> usize {
-        let held = self.held.as_ref().map_or(0, OwnedSemaphorePermit::num_permits);
-        let room = (config.buffer_bytes as usize).saturating_sub(held);
-        room.min(config.max_unpacked_bytes as usize)
-    }
-
-    /// Counts bytes that this request needs, before they are kept.
-    pub(crate) fn hold(&mut self, room: &Room, bytes: usize) -> Result<(), Refusal> {
-        let more = room.take(bytes)?;
-        match &mut self.held {
-            Some(held) => held.merge(more),
-            None => self.held = Some(more),
-        }
-        Ok(())
+    pub(crate) fn empty(room: &Room) -> Self {
+        Self { bytes: Bytes::new(), share: room.share() }
     }
 }
 
@@ -83,11 +48,11 @@ pub(crate) async fn read(
     room: &Room,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
-    let encoding = encoding(headers);
+    let encoding = encoding(headers).ok().flatten();
     let deadline = Instant::now() + config.body_timeout();
     let packed = collect(headers, incoming, room, config, deadline).await?;
     let Some(encoding) = encoding else { return Ok(packed) };
-    let (room, limit) = (room.clone(), packed.unpacked_limit(config));
+    let (room, limit) = (room.clone(), config.max_unpacked_bytes as usize);
     work(packed.bytes.len(), move || unpack(packed, encoding, &room, limit)).await
 }
 
@@ -97,7 +62,7 @@ pub(crate) async fn unpack_snappy(
     room: &Room,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
-    let (room, limit) = (room.clone(), packed.unpacked_limit(config));
+    let (room, limit) = (room.clone(), config.max_unpacked_bytes as usize);
     work(packed.bytes.len(), move || unpack_block(&packed.bytes, &room, limit)).await
 }
 
@@ -138,12 +103,11 @@ async fn collect(
 ) -> Result<Body, Refusal> {
     // What can never fit is too large, not busy.
     let limit = config.max_body_bytes.min(config.buffer_bytes) as usize;
-    let mut body = Body::empty();
+    let mut body = Body::empty(room);
     let mut read = BytesMut::new();
     let expected = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
     let mut refused = (expected > limit).then(|| too_large(limit, "max_body_bytes"));
     // Room is taken as bytes come, so that slow senders keep none from others.
-    let mut held = 0;
     let mut discarded = 0;
     loop {
         if refused.is_some() && (headers.contains_key(EXPECT) || discarded > 4 * limit) {
@@ -160,22 +124,22 @@ async fn collect(
         };
         let Ok(data) = frame.into_data() else { continue };
         if refused.is_none() {
-            let length = read.len() + data.len();
+            let (length, held) = (read.len() + data.len(), body.share.bytes());
             if length > limit {
                 refused = Some(too_large(limit, "max_body_bytes"));
             } else if length > held {
                 let more = (length - held).max((held / 2).min(limit - held));
-                refused = body.hold(room, more).err();
-                held += more;
+                refused = body.share.grow(more).err();
             }
         }
         if refused.is_some() {
             discarded += data.len();
-            (read, body) = (BytesMut::new(), Body::empty());
+            (read, body) = (BytesMut::new(), Body::empty(room));
         } else {
             read.extend_from_slice(&data);
         }
     }
+    body.share.shrink_to(read.len());
     body.bytes = read.freeze();
     refused.map_or(Ok(body), Err)
 }
@@ -186,12 +150,29 @@ enum Encoding {
     Deflate,
 }
 
-fn encoding(headers: &HeaderMap) -> Option<Encoding> {
-    match headers.get(CONTENT_ENCODING)?.to_str().ok()?.trim().to_ascii_lowercase().as_str() {
-        "gzip" | "x-gzip" => Some(Encoding::Gzip),
-        "deflate" => Some(Encoding::Deflate),
-        _ => None,
+/// How a body is packed; an error if [`read`] cannot unpack it.
+fn encoding(headers: &HeaderMap) -> Result<Option<Encoding>, Refusal> {
+    let lists = headers.get_all(CONTENT_ENCODING).iter();
+    let names = lists.flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
+    let mut found = None;
+    for name in names {
+        found = match (&name.trim_ascii().to_ascii_lowercase()[..], found) {
+            (b"" | b"identity", _) => found,
+            (b"gzip" | b"x-gzip", None) => Some(Encoding::Gzip),
+            (b"deflate", None) => Some(Encoding::Deflate),
+            _ => {
+                return Err(Refusal::unsupported(
+                    "this Content-Encoding is not supported; send the body packed by gzip, or not packed",
+                ));
+            }
+        };
     }
+    Ok(found)
+}
+
+/// Refuses a body that [`read`] leaves packed. Parts of it could pass for valid lines.
+pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Refusal> {
+    encoding(headers).map(drop)
 }
 
 fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result<Body, Refusal> {
@@ -203,7 +184,7 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
         Encoding::Gzip => Box::new(MultiGzDecoder::new(source)),
         Encoding::Deflate => Box::new(ZlibDecoder::new(source)),
     };
-    let mut body = Body::empty();
+    let mut body = Body::empty(room);
     let mut bytes = Vec::new();
     let mut piece = vec![0; PIECE];
     loop {
@@ -215,7 +196,7 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
         if bytes.len() + length > limit {
             return Err(too_large(limit, "max_unpacked_bytes"));
         }
-        body.hold(room, length)?;
+        body.share.grow(length)?;
         bytes.extend_from_slice(&piece[..length]);
     }
     body.bytes = bytes.into();
@@ -224,7 +205,7 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
 
 fn unpack_block(packed: &[u8], room: &Room, limit: usize) -> Result<Body, Refusal> {
     let damaged = |error| Refusal::invalid(format!("the body is no block of snappy: {error}"));
-    let mut body = Body::empty();
+    let mut body = Body::empty(room);
     if packed.is_empty() {
         return Ok(body);
     }
@@ -238,7 +219,7 @@ fn unpack_block(packed: &[u8], room: &Room, limit: usize) -> Result<Body, Refusa
             "the body is no block of snappy: it is too short for its length",
         ));
     }
-    body.hold(room, length)?;
+    body.share.grow(length)?;
     let mut bytes = vec![0; length];
     snap::raw::Decoder::new().decompress(packed, &mut bytes).map_err(damaged)?;
     body.bytes = bytes.into();
@@ -272,10 +253,25 @@ mod tests {
         let body = unpack_block(&packed, &room, plain.len()).unwrap();
         assert_eq!(body.bytes, plain);
         // Its room is taken until it is gone.
-        assert_eq!(unpack_block(&packed, &room, plain.len()).unwrap_err().status.as_u16(), 503);
+        let other = room.for_request();
+        assert_eq!(unpack_block(&packed, &other, plain.len()).unwrap_err().status.as_u16(), 503);
         drop(body);
         assert_eq!(unpack_block(&packed, &room, plain.len() - 1).unwrap_err().status.as_u16(), 413);
         assert!(unpack_block(b"", &room, 10).unwrap().bytes.is_empty());
+    }
+
+    #[test]
+    fn an_encoding_that_cannot_be_unpacked_is_refused() {
+        let found = |values: &[&[u8]]| {
+            let value = |it: &&[u8]| (CONTENT_ENCODING, (*it).try_into().unwrap());
+            encoding(&values.iter().map(value).collect()).map_err(|it| it.status.as_u16())
+        };
+        assert_eq!([found(&[]), found(&[b""]), found(&[b"identity"])], [Ok(None); 3]);
+        assert_eq!(found(&[b"identity, GZIP"]), Ok(Some(Encoding::Gzip)));
+        for unknown in [&b"snappy"[..], b"zstd", b"br", b"gzip, gzip", b"\xff"] {
+            assert_eq!(found(&[unknown]), Err(415));
+        }
+        assert_eq!(found(&[b"gzip", b"zstd"]), Err(415));
     }
 
     #[test]

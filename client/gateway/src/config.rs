@@ -25,6 +25,10 @@ pub struct GatewayConfig {
     /// needs one, and while the cluster has none, only programs on the same machine are served. Only for networks in
     /// which you trust everybody.
     pub open: bool,
+    /// Host names under which programs on the same machine reach the gateway, beside `localhost` and loopback addresses.
+    /// None by default. While the cluster has no tokens, GET and HEAD requests for other hosts are refused, because a web
+    /// page could have sent them. Without TLS, a page that knows a name in this list can send them too.
+    pub allowed_hosts: Vec<String>,
     /// How many durable copies a write waits for if the request does not say: `any`, `one`, `quorum` or `all`. Default
     /// `quorum`.
     #[serde(with = "level")]
@@ -38,12 +42,13 @@ pub struct GatewayConfig {
     pub create_databases: bool,
     /// How long a request may take from the end of its head to its answer, in milliseconds. Default 4,000: shorter than
     /// the 5 seconds after which Telegraf gives up. Then the answer is 503, and the sender sends everything again. A body
-    /// that takes long to arrive leaves a quarter of this for the write.
+    /// that takes long to arrive leaves a quarter of this for the write. A request of many batches goes on while the
+    /// cluster takes each of them within this time.
     pub timeout_ms: u64,
     /// Time for the head of a request to arrive, in milliseconds, from its first byte. Default 10,000.
     pub head_timeout_ms: u64,
     /// Time for the body of a request to arrive, in milliseconds. Default 30,000. More lets large batches come over
-    /// slow lines.
+    /// slow lines. A request of many batches may also take this much longer than `timeout_ms` to be stored; then it gets 413.
     pub body_timeout_ms: u64,
     /// How long a connection may stay open without a request, in milliseconds. Default 300,000. Senders reuse
     /// connections; less makes them connect more often.
@@ -62,8 +67,9 @@ pub struct GatewayConfig {
     pub max_body_bytes: u32,
     /// Bytes of a body after it is unpacked. Default 64 MiB. A larger one is refused as soon as that is known.
     pub max_unpacked_bytes: u32,
-    /// Bytes of all bodies together, unpacked. Default 96 MiB. Beyond it requests are answered 503, so that the memory
-    /// of the process stays below about three times this.
+    /// Bytes of all requests together: their bodies, unpacked, and the batches that are built from them. Default 96 MiB.
+    /// Beyond it requests are answered 503, so that the memory of the process stays below about three times this. A request
+    /// that alone needs more gets 413.
     pub buffer_bytes: u32,
     /// Bytes of writes that are on their way to the nodes. Default 32 MiB. When they are used up, requests wait for room
     /// until `timeout_ms`. More outlasts longer pauses of a node.
@@ -93,6 +99,7 @@ impl Default for GatewayConfig {
             tls_key: None,
             plain: false,
             open: false,
+            allowed_hosts: Vec::new(),
             consistency: Level::Quorum,
             database: None,
             create_databases: false,

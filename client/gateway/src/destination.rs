@@ -32,7 +32,7 @@ pub(crate) fn of_lines(
             Some((database, policy)) => (database, Some(policy).filter(|it| !it.is_empty())),
             None => (bucket, None),
         },
-        (Dialect::V1, _) => {
+        (Dialect::V1 | Dialect::V3, _) => {
             let database = parameters.get("db");
             let database = database.ok_or_else(|| Refusal::invalid("database is required"))?;
             (database, parameters.get("rp"))

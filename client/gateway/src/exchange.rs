@@ -5,7 +5,7 @@
 
 use std::{
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -19,18 +19,21 @@ use tokio::time::Instant;
 use crate::{
     access::{Access, Caller},
     answer::{self, Answer, Dialect},
-    body::{self, Body, Room},
+    body::{self, Body},
     config::GatewayConfig,
     health, lines, otlp,
     parameters::Parameters,
     prometheus::{self, KnownSeries},
     refusal::Refusal,
+    room::Room,
     route::{Endpoint, NoEndpoint, endpoint},
     statements,
     store::Store,
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";
+const MULTIPART: &str = "multipart/form-data";
+const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 /// Bytes of a form, which takes several times as much when it is read. The longest query fits, in most spellings.
 const MAX_FORM: usize = 2 << 20;
 
@@ -42,6 +45,15 @@ pub(crate) struct Shared {
     pub(crate) room: Room,
     pub(crate) known_series: KnownSeries,
     pub(crate) started: (SystemTime, Instant),
+    /// Makes the page of `/metrics`, if the program has one.
+    pub(crate) metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
+}
+
+impl Shared {
+    /// A request's deadline after work that grows with its body. Some time is left, or a large body would never be stored.
+    pub(crate) fn with_time_left(&self, deadline: Instant) -> Instant {
+        deadline.max(Instant::now() + self.config.timeout() / 4)
+    }
 }
 
 /// A request that has been let in, with everything it brought.
@@ -51,6 +63,7 @@ pub(crate) struct Request {
     /// Of the URL, and of the form if the body is one.
     pub(crate) parameters: Parameters,
     pub(crate) body: Body,
+    pub(crate) room: Room,
     pub(crate) caller: Caller,
     /// By when it must have its answer.
     pub(crate) deadline: Instant,
@@ -81,7 +94,7 @@ pub(crate) async fn answer(
         Endpoint::Health => Ok(health::health(&shared)),
         Endpoint::Ready => Ok(health::ready(&shared)),
         _ => {
-            let admitted = shared.access.admit(peer, &headers, &parameters);
+            let admitted = shared.access.admit(peer, &head.method, &headers, &parameters);
             let asked = (head.method, headers.clone(), parameters);
             serve(&shared, endpoint, admitted, asked, (incoming, begun)).await
         }
@@ -90,6 +103,7 @@ pub(crate) async fn answer(
         tracing::debug!(endpoint = endpoint.name(), status = refusal.status.as_u16(), "refused");
         match endpoint {
             Endpoint::Otlp => otlp::refused(&headers, &refusal),
+            Endpoint::Prometheus => prometheus::refused(&headers, &refusal),
             _ => answer::refused(&refusal, endpoint.dialect()),
         }
     });
@@ -108,6 +122,11 @@ async fn serve(
     (method, headers, mut parameters): (Method, HeaderMap, Parameters),
     (incoming, begun): (Incoming, Instant),
 ) -> Result<Answer, Refusal> {
+    let admitted = admitted.and_then(|caller| match endpoint {
+        // It unpacks its bodies itself.
+        Endpoint::Prometheus => Ok(caller),
+        _ => body::check_encoding(&headers).map(|()| caller),
+    });
     let caller = match admitted {
         Ok(caller) => caller,
         Err(refusal) => {
@@ -115,18 +134,20 @@ async fn serve(
             return Err(refusal);
         }
     };
-    let body = body::read(&headers, incoming, &shared.room, &shared.config).await?;
+    let room = shared.room.for_request();
+    let body = body::read(&headers, incoming, &room, &shared.config).await?;
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    if endpoint == Endpoint::Query && kind.starts_with(FORM) {
-        add_form(&mut parameters, &body.bytes)?;
+    if endpoint == Endpoint::Query {
+        add_form(&mut parameters, kind, &body.bytes)?;
     }
     let deadline = deadline(begun, Instant::now(), shared.config.timeout());
-    let request = Request { headers, method, parameters, body, caller, deadline };
+    let request = Request { headers, method, parameters, body, room, caller, deadline };
     match endpoint {
         Endpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
         Endpoint::Query => statements::answer(shared, &request).await,
         Endpoint::Prometheus => prometheus::write(shared, request).await,
         Endpoint::Otlp => otlp::write(shared, request).await,
+        Endpoint::Metrics => scrape(shared, &request.caller),
         Endpoint::Ping | Endpoint::Health | Endpoint::Ready => Ok(answer::done()),
     }
 }
@@ -137,12 +158,30 @@ fn deadline(begun: Instant, now: Instant, patience: Duration) -> Instant {
     (begun + patience).max(now + patience / 4)
 }
 
-fn add_form(parameters: &mut Parameters, form: &[u8]) -> Result<(), Refusal> {
+/// Adds the parameters of a body of this content type, if it is a form.
+fn add_form(parameters: &mut Parameters, kind: &str, form: &[u8]) -> Result<(), Refusal> {
+    let media = kind.split(';').next().unwrap_or_default().trim();
+    let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
+    if !is_multipart && !media.eq_ignore_ascii_case(FORM) {
+        return Ok(());
+    }
     if form.len() > MAX_FORM {
         return Err(Refusal::too_large("the form has more than 2 MiB"));
     }
-    parameters.add(&String::from_utf8_lossy(form));
+    let form = String::from_utf8_lossy(form);
+    if is_multipart {
+        let told = "the body is no complete multipart form with the boundary of its Content-Type";
+        return parameters.add_multipart(kind, &form).ok_or_else(|| Refusal::invalid(told));
+    }
+    parameters.add(&form);
     Ok(())
+}
+
+fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
+    caller.may_monitor()?;
+    let page = shared.metrics.get();
+    let page = page.ok_or_else(|| Refusal::missing("this program serves no metrics"))?;
+    Ok(answer::body(StatusCode::OK, METRICS, page().into()))
 }
 
 fn nowhere(none: NoEndpoint, path: &str) -> Answer {
@@ -173,13 +212,31 @@ mod tests {
     }
 
     #[test]
+    fn a_multipart_form_is_read_like_any_other() {
+        let form = "ignored\r\n--b 1\r\ncontent-disposition: form-data; filename=\"name=db\"; name=\"q\"\r\n\
+                    Content-Type: text/plain\r\n\r\nSHOW\r\n\r\n100%+\r\n\
+                    --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
+        let read = |kind, form: &str| {
+            let mut parameters = Parameters::default();
+            add_form(&mut parameters, kind, form.as_bytes()).map(|()| parameters)
+        };
+        let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
+        let all = read(kind, form).unwrap();
+        assert_eq!((all.get("q"), all.get("db")), (Some("SHOW\r\n\r\n100%+"), Some("mine")));
+        // A statement that is cut short may still be a valid one.
+        for (kind, form) in [(kind, &form[..form.len() - 12]), (MULTIPART, form)] {
+            assert_eq!(read(kind, form).err().unwrap().status, StatusCode::BAD_REQUEST);
+        }
+    }
+
+    #[test]
     fn f83_a_form_is_read_up_to_a_bound() {
         let mut parameters = Parameters::default();
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
-        let refused = add_form(&mut parameters, &form(MAX_FORM + 1)).unwrap_err();
+        let refused = add_form(&mut parameters, FORM, &form(MAX_FORM + 1)).unwrap_err();
         assert_eq!(refused.status, StatusCode::PAYLOAD_TOO_LARGE);
         assert_eq!(parameters.get("q"), None);
-        add_form(&mut parameters, &form(MAX_FORM)).unwrap();
+        add_form(&mut parameters, FORM, &form(MAX_FORM)).unwrap();
         assert!(parameters.get("q").is_some());
     }
 }

@@ -20,10 +20,11 @@
 //!
 //! Reading order: `server` accepts connections, `tls` protects them, `pace` bounds how slow they may be, and `dismissal`
 //! answers those that are not served; `exchange` brings a request from its head to its answer, with `access` for who may,
-//! `body` for what it sent, and `route` for which endpoint answers. `lines`, `prometheus`, `otlp` and `statements` are the
-//! endpoints, and `health` those that only say how the gateway is. `destination` finds where points go, `wire` reads
-//! protobuf, `intake` cuts a request into batches, and `store` brings those into the cluster. `refusal` is every
-//! answer that is no success.
+//! `body` for what it sent, `room` for its memory, and `route` for which endpoint answers. `lines`, `prometheus`, `otlp` and
+//! `statements` are the endpoints, and `health` those that only say how the gateway is. `destination` finds where points go,
+//! `wire` reads protobuf, and `escape` makes tags of any labels. `intake` cuts a request into batches, `pipeline` keeps several
+//! of them on their way, and `store` brings each into the cluster.
+//! `refusal` is every answer that is no success.
 //!
 //! Invariants: success is told only when the level is reached. What may succeed later is 503, what never will is 4xx.
 //! Nothing that a sender keeps secret reaches a log, a span or a metric.
@@ -34,6 +35,7 @@ mod body;
 mod config;
 mod destination;
 mod dismissal;
+mod escape;
 mod exchange;
 mod health;
 mod intake;
@@ -41,8 +43,10 @@ mod lines;
 mod otlp;
 mod pace;
 mod parameters;
+mod pipeline;
 mod prometheus;
 mod refusal;
+mod room;
 mod route;
 mod server;
 mod statements;

@@ -1,34 +1,34 @@
-//! `/write` and `/api/v2/write`: line protocol.
+//! `/write`, `/api/v2/write` and `/api/v3/write_lp`: line protocol.
 //!
 //! Invariants: good lines are stored whatever the others are, and each bad one is named, up to a bound. 204 says that every
-//! line has reached the level. A text is read as `quorate write` reads it: a line that is not UTF-8 is a bad one. Other
-//! requests get to run between two batches.
+//! line has reached the level. A text is read as `quorate write` reads it: a line that is not UTF-8 is a bad one.
 
 use std::borrow::Cow;
 
 use memchr::memmem;
 use quorate_client::{
-    Batch, Point,
+    Batch, Database, Point,
     line::{self, LineError, Options, Portion, Precision, Reason},
     protocol::{point::key::SeriesName, text::clean},
 };
-use tokio::{task::yield_now, time::Instant};
 
 use crate::{
     answer::{self, Answer, Dialect},
     body::{self, Body},
     destination,
     exchange::{Request, Shared},
+    intake::{Batches, Intake},
+    parameters::Parameters,
+    pipeline,
     refusal::Refusal,
-    store::{Destination, Rejected},
+    store::{Rejected, quoted},
+    wire::Malformed,
 };
 
 /// One batch of a text that is UTF-8. Measurements have 1,024 fields at most, and each takes far more memory than text.
 const BATCH: Portion = Portion { lines: 5_000, bytes: 2 << 20, fields: 1 << 12, only_utf8: false };
 /// Bad lines that are quoted; the rest are counted.
 const QUOTED: usize = 20;
-/// Bytes of a bad line that are quoted.
-const QUOTED_BYTES: usize = 256;
 
 /// Writes what a request brought.
 pub(crate) async fn write(
@@ -39,87 +39,180 @@ pub(crate) async fn write(
     let deadline = request.deadline;
     let to = destination::of_lines(&shared.config, &request.parameters, dialect)?;
     request.caller.may_write(&to.database)?;
-    let precision = precision(&request)?;
+    let precision = precision(&request.parameters, dialect)?;
+    let takes_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
     let to = shared.store.find(to, deadline).await?;
-    let options = Options { precision, default_time: now() };
+    let default_time = now();
     let (length, body) = (request.body.bytes.len(), request.body);
     let (body, is_utf8) = body::work(length, move || {
-        let body = cleaned(body);
+        let body = cleaned(body)?;
         let is_utf8 = std::str::from_utf8(&body.bytes).is_ok();
         Ok((body, is_utf8))
     })
     .await?;
+    let options = Options { precision: precision.unwrap_or_default(), default_time };
     let portion = Portion { only_utf8: !is_utf8, ..BATCH };
-    let outcome = store(shared, &to, &body.bytes, (options, portion), deadline).await?;
-    outcome.answer()
+    let reading = Reading { options, portion, guesses_unit: precision.is_none() };
+    if !takes_part {
+        let (text, map, name) =
+            (body.bytes.clone(), shared.store.client().map(), to.database.clone());
+        body::work(length, move || Lines::new(&text, reading).check(map.database_named(&name)))
+            .await?;
+    }
+    let mut lines = Lines::new(&body.bytes, reading);
+    let deadline = shared.with_time_left(deadline);
+    pipeline::write((shared, &request.room), &to, &mut lines, deadline).await?;
+    lines.answer()
 }
 
 /// A body as clean text. What came is gone then, and its room is kept for that.
-fn cleaned(mut body: Body) -> Body {
+fn cleaned(mut body: Body) -> Result<Body, Refusal> {
     let text = match clean(&body.bytes) {
         // Without its mark, if it had one.
         Cow::Borrowed(text) => body.bytes.slice_ref(text),
         Cow::Owned(text) => text.into(),
     };
+    body.share.grow(text.len().saturating_sub(body.bytes.len()))?;
     body.bytes = text;
-    body
+    Ok(body)
 }
 
-fn precision(request: &Request) -> Result<Precision, Refusal> {
-    let Some(name) = request.parameters.get("precision") else { return Ok(Precision::Nanoseconds) };
-    name.parse().map_err(|_| {
-        Refusal::invalid(format!("invalid precision {name:?} (use n, u, ms, s, m or h)"))
+/// The unit of the times; none if the size of each time says its unit, which is the default of version 3.
+fn precision(parameters: &Parameters, dialect: Dialect) -> Result<Option<Precision>, Refusal> {
+    let short = match (dialect, parameters.get("precision")) {
+        (Dialect::V3, None | Some("auto")) => return Ok(None),
+        (_, None) | (Dialect::V3, Some("nanosecond")) => "ns",
+        (Dialect::V3, Some("microsecond")) => "us",
+        (Dialect::V3, Some("millisecond")) => "ms",
+        (Dialect::V3, Some("second")) => "s",
+        (_, Some(name)) => name,
+    };
+    short.parse().map(Some).map_err(|_| {
+        Refusal::invalid(format!("invalid precision {short:?} (use n, u, ms, s, m or h)"))
     })
+}
+
+/// A time of unknown unit in nanoseconds. The bounds are those of InfluxDB 3: in each unit they lie in the year 2128.
+const fn guess_unit(time: i64) -> i64 {
+    match time.unsigned_abs() {
+        0..5_000_000_000 => time * 1_000_000_000,
+        5_000_000_000..5_000_000_000_000 => time * 1_000_000,
+        5_000_000_000_000..5_000_000_000_000_000 => time * 1_000,
+        _ => time,
+    }
+}
+
+fn accepts_partial(parameters: &Parameters) -> Result<bool, Refusal> {
+    let value = parameters.get("accept_partial").unwrap_or("true").to_ascii_lowercase();
+    value.parse().map_err(|_| Refusal::invalid("invalid accept_partial (use true or false)"))
 }
 
 fn now() -> i64 {
     quorate_client::unix_ns(std::time::SystemTime::now())
 }
 
-/// What became of the lines of a request.
-#[derive(Debug, Default)]
-struct Outcome {
-    /// Points that reached the cluster, refused ones included.
+/// How a text is read.
+#[derive(Clone, Copy, Debug)]
+struct Reading {
+    options: Options,
+    portion: Portion,
+    /// Whether the size of each time says its unit.
+    guesses_unit: bool,
+}
+
+/// Turns a text into batches, and keeps what became of its lines.
+#[derive(Debug)]
+struct Lines<'a> {
+    rest: &'a [u8],
+    reading: Reading,
+    /// Whether a tag or a field may be called `time`.
+    names_time: bool,
+    /// Points that were read, refused ones included.
     points: usize,
     /// Bad lines, quoted, with reasons.
     bad: Vec<String>,
     /// More of them.
     more: usize,
-    rejected: Rejected,
+    intake: Intake,
 }
 
-impl Outcome {
-    fn note(&mut self, text: &[u8], error: &LineError) {
+impl<'a> Lines<'a> {
+    fn new(text: &'a [u8], reading: Reading) -> Self {
+        // Not `uptime`, say, which is common.
+        let is_name = |at: usize| at > 0 && matches!(text[at - 1], b',' | b' ' | b'\t' | 0);
+        let names_time = memmem::find_iter(text, b"time=").any(is_name);
+        let intake = Intake::default();
+        Self { rest: text, reading, names_time, points: 0, bad: Vec::new(), more: 0, intake }
+    }
+
+    fn note(&mut self, error: &LineError) {
         if self.bad.len() >= QUOTED {
             self.more += 1;
             return;
         }
-        let line = text.get(error.range.clone()).unwrap_or_default();
-        let mut quoted =
-            String::from_utf8_lossy(&line[..line.len().min(QUOTED_BYTES)]).into_owned();
-        if line.len() > QUOTED_BYTES {
-            quoted.push_str("...");
-        }
-        self.bad.push(format!("unable to parse '{quoted}': {}", reason(error.reason)));
+        let line = quoted(self.rest.get(error.range.clone()).unwrap_or_default());
+        self.bad.push(format!("unable to parse '{line}': {}", reason(error.reason)));
     }
 
-    fn answer(self) -> Result<Answer, Refusal> {
-        if self.bad.is_empty() && self.rejected.is_empty() {
-            return Ok(answer::done());
+    /// Reads the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
+    fn check(mut self, database: Option<&Database>) -> Result<(), Refusal> {
+        while let Ok(Some(batch)) = self.next_batch() {
+            database.iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
         }
-        let mut lines = self.bad;
+        let faults = self.faults();
+        if faults.is_empty() {
+            return Ok(());
+        }
+        Err(Refusal::invalid(format!("nothing is stored, because accept_partial=false: {faults}")))
+    }
+
+    /// The bad lines and the reasons for refused points, a line each.
+    fn faults(&self) -> String {
+        let mut lines = self.bad.clone();
         if self.more > 0 {
             lines.push(format!("and {} more lines", self.more));
         }
+        if !self.intake.rejected.is_empty() {
+            lines.push(self.intake.rejected.reasons());
+        }
+        lines.join("\n")
+    }
+
+    fn answer(&self) -> Result<Answer, Refusal> {
+        let rejected = &self.intake.rejected;
+        if self.bad.is_empty() && rejected.is_empty() {
+            return Ok(answer::done());
+        }
+        let (faults, dropped, hint) = (self.faults(), rejected.points, rejected.hint());
         if self.points == 0 {
-            return Err(Refusal::invalid(lines.join("\n")));
+            return Err(Refusal::invalid(faults));
         }
-        let (dropped, hint) = (self.rejected.points, self.rejected.hint());
-        if dropped > 0 {
-            lines.push(self.rejected.reasons());
+        Err(Refusal::invalid(format!("partial write: {faults} dropped={dropped}{hint}")))
+    }
+}
+
+impl Batches for Lines<'_> {
+    fn next_batch(&mut self) -> Result<Option<Batch>, Malformed> {
+        if self.rest.is_empty() {
+            return Ok(None);
         }
-        let lines = lines.join("\n");
-        Err(Refusal::invalid(format!("partial write: {lines} dropped={dropped}{hint}")))
+        let (mut batch, Reading { options, portion, guesses_unit }) = (Batch::new(), self.reading);
+        let (read, length) = line::parse_some(&mut batch, self.rest, options, portion);
+        read.errors.iter().for_each(|error| self.note(error));
+        self.points += read.points;
+        self.rest = &self.rest[length..];
+        self.intake.was_full = !self.rest.is_empty();
+        if guesses_unit {
+            batch.map_times(guess_unit);
+        }
+        if self.names_time {
+            batch = without_time(&batch, &mut self.intake.rejected);
+        }
+        Ok(Some(batch))
+    }
+
+    fn intake(&mut self) -> &mut Intake {
+        &mut self.intake
     }
 }
 
@@ -132,34 +225,6 @@ fn reason(reason: Reason) -> String {
         // What stands behind a semicolon is advice for people with a file.
         other => other.to_string().split(';').next().unwrap_or_default().to_owned(),
     }
-}
-
-/// Writes a text, a batch at a time.
-async fn store(
-    shared: &Shared,
-    to: &Destination,
-    text: &[u8],
-    (options, portion): (Options, Portion),
-    deadline: Instant,
-) -> Result<Outcome, Refusal> {
-    let mut outcome = Outcome::default();
-    // Not `uptime`, say, which is common.
-    let is_name = |at: usize| at > 0 && matches!(text[at - 1], b',' | b' ' | b'\t' | 0);
-    let names_time = memmem::find_iter(text, b"time=").any(is_name);
-    let mut rest = text;
-    while !rest.is_empty() {
-        let mut batch = Batch::new();
-        let (read, length) = line::parse_some(&mut batch, rest, options, portion);
-        read.errors.iter().for_each(|error| outcome.note(rest, error));
-        outcome.points += read.points;
-        if names_time {
-            batch = without_time(&batch, &mut outcome.rejected);
-        }
-        outcome.rejected.join(shared.store.write(to, &batch, deadline).await?);
-        rest = &rest[length..];
-        yield_now().await;
-    }
-    Ok(outcome)
 }
 
 /// As in InfluxDB, `time` is no name for a tag, and a field of that name is left out.
@@ -206,7 +271,17 @@ mod tests {
     use quorate_client::Bytes;
 
     use super::*;
-    use crate::body::Room;
+    use crate::room::Room;
+
+    #[test]
+    fn a_text_that_grows_when_it_is_decoded_takes_more_room() {
+        let text = format!("\u{feff}m v=\"{}\"", "語".repeat(100));
+        let sent: Bytes = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let mut body = Body::empty(&Room::new(1_000));
+        body.share.grow(sent.len()).unwrap();
+        body.bytes = sent;
+        assert_eq!(cleaned(body).unwrap().share.bytes(), 306);
+    }
 
     #[test]
     fn f85_a_body_that_was_cleaned_is_gone_as_it_came() {
@@ -216,13 +291,13 @@ mod tests {
             ("a v=1 1\n", "a v=1 1\n", false),
         ] {
             let (sent, room) = (Bytes::from(sent.as_bytes().to_vec()), Room::new(100));
-            let mut body = Body::empty();
-            body.hold(&room, 100).unwrap();
+            let mut body = Body::empty(&room);
+            body.share.grow(100).unwrap();
             body.bytes = sent.clone();
-            let body = cleaned(body);
+            let body = cleaned(body).unwrap();
             assert_eq!(body.bytes, text);
             assert_eq!(sent.is_unique(), is_other, "{text:?}");
-            assert!(Body::empty().hold(&room, 1).is_err(), "its room was given back");
+            assert!(room.share().grow(1).is_err(), "its room was given back");
         }
     }
 }

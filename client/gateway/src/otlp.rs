@@ -1,27 +1,26 @@
 //! `/v1/metrics`: OpenTelemetry metrics over HTTP, as protobuf or JSON.
 //!
 //! Invariants: 200 says that every data point with a value has reached the level, or that `partial_success` counts and
-//! names it. If the cluster can store nothing of a request, the answer is 400. Answers have the encoding of their request.
+//! names it. A request from which nothing is stored says so there too. Answers have the encoding of their request.
 //!
 //! Reading order: `json` turns JSON into protobuf, by the tables of `schema`; `walk` finds the data points, `attributes`
-//! makes tags, `point` reads values, and `mapping` makes rows. `response` answers.
+//! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows. `response` answers.
 
-use hyper::{
-    HeaderMap,
-    header::{CONTENT_ENCODING, CONTENT_TYPE},
-};
+use hyper::{HeaderMap, header::CONTENT_TYPE};
 
 use crate::{
     answer::Answer,
     body, destination,
     exchange::{Request, Shared},
-    intake::{self, Intake},
+    intake::Intake,
+    pipeline,
     refusal::Refusal,
 };
 
 mod attributes;
 mod json;
 mod mapping;
+mod number;
 mod point;
 mod response;
 mod schema;
@@ -45,28 +44,25 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 }
 
 async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<Intake, Refusal> {
-    let deadline = request.deadline;
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
     let mut body = request.body;
     if encoding == Encoding::Json {
-        let room = shared.room.clone();
+        let room = request.room.clone();
         body = body::work(body.bytes.len(), move || json::pack(&body.bytes, &room)).await?;
     }
+    let deadline = shared.with_time_left(request.deadline);
     let to = shared.store.find(to, deadline).await?;
-    let mut mapping = Mapping::new(&body.bytes);
-    intake::write(&shared.store, &to, &mut mapping, deadline).await?;
+    let map = shared.store.client().map();
+    let mut mapping = Mapping::new(&body.bytes, map.database_named(&to.database));
+    pipeline::write((shared, &request.room), &to, &mut mapping, deadline).await?;
     Ok(mapping.intake)
 }
 
-/// What the headers say of the body, which is unpacked if it was packed by gzip.
+/// The encoding that the content type names.
 fn encoding(headers: &HeaderMap) -> Result<Encoding, Refusal> {
-    let header = |name| headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-    let packed = header(CONTENT_ENCODING).trim().to_ascii_lowercase();
-    if !matches!(packed.as_str(), "" | "identity" | "gzip" | "x-gzip" | "deflate") {
-        return Err(Refusal::unsupported("send the body packed by gzip, or not packed"));
-    }
-    let media = header(CONTENT_TYPE).split(';').next().unwrap_or_default().trim();
+    let kind = headers.get(CONTENT_TYPE).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    let media = kind.split(';').next().unwrap_or_default().trim();
     match media.to_ascii_lowercase().as_str() {
         "application/x-protobuf" => Ok(Encoding::Protobuf),
         "application/json" => Ok(Encoding::Json),

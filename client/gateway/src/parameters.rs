@@ -27,11 +27,33 @@ impl Parameters {
         }));
     }
 
+    /// Takes in those of a multipart form that has this content type. None if the form is malformed.
+    pub(crate) fn add_multipart(&mut self, kind: &str, form: &str) -> Option<()> {
+        let delimiter = format!("\r\n--{}", attribute(kind, "boundary")?);
+        // The first delimiter needs no line break before it.
+        let form = format!("\r\n{form}");
+        let (parts, _) = form.split_once(&format!("{delimiter}--"))?;
+        for part in parts.split(&delimiter).skip(1).take(MOST.saturating_sub(self.0.len())) {
+            let (head, value) = part.split_once("\r\n\r\n")?;
+            let mut headers = head.lines().filter_map(|line| line.split_once(':'));
+            let (_, about) = headers.find(|it| it.0.eq_ignore_ascii_case("content-disposition"))?;
+            self.0.push((attribute(about, "name")?.to_owned(), value.to_owned()));
+        }
+        Some(())
+    }
+
     /// The first value of this name that is not empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
         let values = self.0.iter().filter(|(known, _)| known == name);
         values.map(|(_, value)| value.as_str()).find(|value| !value.is_empty())
     }
+}
+
+/// The value of `name=value` behind a semicolon in a header, without its quotes.
+fn attribute<'h>(header: &'h str, name: &str) -> Option<&'h str> {
+    let mut pairs = header.split(';').filter_map(|pair| pair.split_once('='));
+    let (_, value) = pairs.find(|(key, _)| key.trim().eq_ignore_ascii_case(name))?;
+    Some(value.trim().trim_matches('"'))
 }
 
 /// Undoes percent-encoding, and `+` for a space. What is no encoding stands for itself.

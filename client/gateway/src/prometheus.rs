@@ -1,8 +1,9 @@
 //! `/api/v1/write` and `/api/v1/prom/write`: Prometheus remote write, versions 1.0 and 2.0.
 //!
-//! Invariants: 204 says that every sample with a number has reached the level. If the cluster can never store a sample, the
-//! answer is 400: it names the series and says how many samples are stored, and Prometheus goes on with newer ones. The
-//! other series of the request are stored.
+//! Invariants: 204 says that every sample has reached the level. If the cluster can never store a sample, the answer is 400:
+//! it names the series and says how many samples are stored, and Prometheus goes on with newer ones. The other series of the
+//! request are stored. Every answer to version 2.0 counts exactly the samples that have reached the level, and a request of
+//! that version gets 400 if it has exemplars, which are not stored.
 //!
 //! Reading order: `message` reads both versions, `labels` judges the labels of one series, `mapping` makes rows.
 
@@ -19,8 +20,9 @@ use crate::{
     answer::{self, Answer, Dialect},
     body, destination,
     exchange::{Request, Shared},
-    intake,
+    pipeline,
     refusal::Refusal,
+    room::Room,
     store::Destination,
 };
 
@@ -49,25 +51,33 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let version = version(&request.headers)?;
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
-    let mut body = body::unpack_snappy(request.body, &shared.room, &shared.config).await?;
+    let room = &request.room;
+    let mut body = body::unpack_snappy(request.body, room, &shared.config).await?;
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
-    body.hold(&shared.room, Message::memory(version, &bytes))?;
+    body.share.grow(Message::memory(version, &bytes))?;
     // The bytes of labels of version 2 mean something else in each request.
     if version == Version::V1
-        && let Some(answer) = write_known(shared, &to, &bytes, deadline).await?
+        && let Some(answer) = write_known((shared, room), &to, &bytes, deadline).await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), Learnt::default());
-    intake::write(&shared.store, &to, &mut mapping, deadline).await?;
-    Ok(answer(&mapping, version))
+    let deadline = shared.with_time_left(deadline);
+    let written = pipeline::write((shared, room), &to, &mut mapping, deadline).await;
+    Ok(answer(&mapping, version, written))
+}
+
+/// The answer to a request of which nothing was written.
+pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
+    let version = message_version(headers).unwrap_or(Version::V1);
+    counted(answer::refused(refusal, Dialect::V1), version, 0)
 }
 
 /// Writes a request with the series that earlier ones have brought. None if it has to be written without them: they are
 /// not to be had in time, or some of its rows have failed. Storing the others a second time changes nothing.
 async fn write_known(
-    shared: &Shared,
+    (shared, room): (&Shared, &Room),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,
@@ -77,23 +87,36 @@ async fn write_known(
     let known = &shared.known_series;
     let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
     let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
-    let Some(sent) = intake::send(&shared.store, to, &mut mapping, deadline).await else {
+    let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline).await else {
         return Ok(None);
     };
     known.keep(mapping.take_learnt());
     drop(turn);
-    let arrived = sent.arrive(&mut mapping.intake, deadline).await?;
-    Ok(arrived.then(|| answer(&mapping, Version::V1)))
+    if !sent.arrive(&mut mapping.intake, deadline).await? {
+        return Ok(None);
+    }
+    // Only a very long request has anything left.
+    let deadline = Instant::now() + shared.config.timeout();
+    let written = pipeline::write((shared, room), to, &mut mapping, deadline).await;
+    Ok(Some(answer(&mapping, Version::V1, written)))
 }
 
 /// The message that the headers announce. 415 makes some senders try another one.
 fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
-    let header = |name| headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-    let encoding = header(CONTENT_ENCODING).trim();
+    let encoding = header(headers, CONTENT_ENCODING).trim();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
         return Err(Refusal::unsupported("send the body packed by snappy, in its block format"));
     }
-    let mut kind = header(CONTENT_TYPE).split(';').map(str::trim);
+    message_version(headers)
+}
+
+fn header(headers: &HeaderMap, name: HeaderName) -> &str {
+    headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+}
+
+/// The version that the content type names.
+fn message_version(headers: &HeaderMap) -> Result<Version, Refusal> {
+    let mut kind = header(headers, CONTENT_TYPE).split(';').map(str::trim);
     let media = kind.next().unwrap_or_default();
     if !media.is_empty() && !media.eq_ignore_ascii_case("application/x-protobuf") {
         return Err(Refusal::unsupported("send the content type application/x-protobuf"));
@@ -107,24 +130,41 @@ fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     }
 }
 
-fn answer(mapping: &Mapping<'_>, version: Version) -> Answer {
-    let intake = &mapping.intake;
-    let mut answer = if intake.rejected.is_empty() && mapping.histograms == 0 {
-        answer::done()
-    } else {
-        let told = format!(
-            "{} samples are stored; {} samples and {} native histograms are refused for good: {}",
-            intake.stored,
-            intake.rejected.points,
-            mapping.histograms,
-            intake.rejected.reasons()
-        );
-        answer::refused(&Refusal::invalid(told), Dialect::V1)
+fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>) -> Answer {
+    let answer = match written.and_then(|()| check_complete(mapping)) {
+        Ok(()) => answer::done(),
+        Err(refusal) => answer::refused(&refusal, Dialect::V1),
     };
+    counted(answer, version, mapping.intake.stored)
+}
+
+/// Names the parts of a request that will never be stored.
+fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
+    let Mapping { intake, histograms, exemplars, .. } = mapping;
+    let mut lost = Vec::new();
+    if !intake.rejected.is_empty() || *histograms > 0 {
+        let (samples, reasons) = (intake.rejected.points, intake.rejected.reasons());
+        lost.push(format!(
+            "{samples} samples and {histograms} native histograms are refused for good: {reasons}"
+        ));
+    }
+    if *exemplars > 0 {
+        lost.push(format!(
+            "{exemplars} exemplars are dropped, because exemplars are not stored; let the sender leave them out, or use \
+             remote write 1.0"
+        ));
+    }
+    if lost.is_empty() {
+        return Ok(());
+    }
+    Err(Refusal::invalid(format!("{} samples are stored; {}", intake.stored, lost.join("; "))))
+}
+
+/// Adds the counts that version 2.0 asks for.
+fn counted(mut answer: Answer, version: Version, samples: usize) -> Answer {
     if version == Version::V2 {
         let headers = answer.headers_mut();
-        // Staleness markers count as written: Prometheus reports everything else as failed samples.
-        headers.insert(SAMPLES, HeaderValue::from(intake.stored + intake.left_out));
+        headers.insert(SAMPLES, HeaderValue::from(samples));
         headers.insert(HISTOGRAMS, HeaderValue::from_static("0"));
         headers.insert(EXEMPLARS, HeaderValue::from_static("0"));
     }

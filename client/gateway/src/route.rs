@@ -13,7 +13,9 @@ pub(crate) enum Endpoint {
     Health,
     /// Since when it has been running.
     Ready,
-    /// Line protocol, from clients of InfluxDB 1 or 2.
+    /// The metrics of the process, for Prometheus to scrape.
+    Metrics,
+    /// Line protocol, from clients of InfluxDB 1, 2 or 3.
     Lines(Dialect),
     /// Statements in InfluxQL.
     Query,
@@ -38,8 +40,10 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoi
         "/ping" => Endpoint::Ping,
         "/health" => Endpoint::Health,
         "/ready" => Endpoint::Ready,
+        "/metrics" => Endpoint::Metrics,
         "/write" => Endpoint::Lines(Dialect::V1),
         "/api/v2/write" => Endpoint::Lines(Dialect::V2),
+        "/api/v3/write_lp" => Endpoint::Lines(Dialect::V3),
         "/query" => Endpoint::Query,
         "/api/v1/write" | "/api/v1/prom/write" => Endpoint::Prometheus,
         "/v1/metrics" => Endpoint::Otlp,
@@ -48,8 +52,12 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoi
     let (reads, writes) =
         (*method == Method::GET || *method == Method::HEAD, *method == Method::POST);
     match found {
-        Endpoint::Ping | Endpoint::Health | Endpoint::Ready if reads => Ok(found),
-        Endpoint::Ping | Endpoint::Health | Endpoint::Ready => Err(NoEndpoint::Method("GET, HEAD")),
+        Endpoint::Ping | Endpoint::Health | Endpoint::Ready | Endpoint::Metrics if reads => {
+            Ok(found)
+        }
+        Endpoint::Ping | Endpoint::Health | Endpoint::Ready | Endpoint::Metrics => {
+            Err(NoEndpoint::Method("GET, HEAD"))
+        }
         Endpoint::Query if reads || writes => Ok(found),
         Endpoint::Query => Err(NoEndpoint::Method("GET, POST")),
         _ if writes => Ok(found),
@@ -64,8 +72,10 @@ impl Endpoint {
             Self::Ping => "ping",
             Self::Health => "health",
             Self::Ready => "ready",
+            Self::Metrics => "metrics",
             Self::Lines(Dialect::V1) => "write",
             Self::Lines(Dialect::V2) => "write_v2",
+            Self::Lines(Dialect::V3) => "write_v3",
             Self::Query => "query",
             Self::Prometheus => "prometheus",
             Self::Otlp => "otlp",

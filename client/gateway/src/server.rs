@@ -8,7 +8,7 @@ use std::{
     convert::Infallible,
     io,
     net::SocketAddr,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
@@ -25,12 +25,12 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::Access,
-    body::Room,
     config::GatewayConfig,
     dismissal::{FULL, dismiss},
     exchange::{self, Shared},
     pace::Pace,
     prometheus::KnownSeries,
+    room::Room,
     store::Store,
     tls::{Pair, Tls, TlsError},
 };
@@ -96,11 +96,12 @@ impl Gateway {
         let listener = listen(addr, config.max_connections).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let shared = Arc::new(Shared {
-            access: Access::start(&client, config.open).await,
+            access: Access::start(&client, &config).await,
             store: Store::new(client, config.clone()),
             known_series: KnownSeries::new(config.known_series_bytes, config.known_series_copies),
             room: Room::new(config.buffer_bytes),
             started: (SystemTime::now(), Instant::now()),
+            metrics: OnceLock::new(),
             config,
         });
         let end = CancellationToken::new();
@@ -131,6 +132,12 @@ impl Gateway {
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
+    }
+
+    /// Serves `/metrics` from now on, to tokens that are admin or may read all databases. `page` makes the text for
+    /// Prometheus, because the recorder of metrics belongs to the program. Only the first call counts.
+    pub fn serve_metrics(&self, page: impl Fn() -> String + Send + Sync + 'static) {
+        let _ = self.service.shared.metrics.set(Box::new(page));
     }
 
     /// Looks now for new certificates, of the client and for HTTPS, instead of at the end of the time that is set.

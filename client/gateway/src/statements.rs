@@ -45,10 +45,14 @@ use self::{
 
 /// Bytes of a query, and of its parameters. The longest that clients send have some 10 KiB.
 const MAX_BYTES: usize = 1 << 20;
+/// How many times its text a query takes in memory, as statements and their results.
+const GROWTH: usize = 16;
 
 /// Executes what a request asks for.
 pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
+    let text = ["q", "params"].map(|name| request.parameters.get(name).map_or(0, str::len));
+    let _share = request.room.take_for_work(GROWTH * (text[0] + text[1]))?;
     let statements = read(&request.parameters)?;
     authorise(&statements, &request.caller, &shared.store.client().map())?;
     let runner = Runner {

@@ -6,16 +6,17 @@
 
 use std::{
     borrow::Cow,
-    collections::HashMap,
+    collections::{HashMap, HashSet},
+    pin::pin,
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
 use quorate_client::{
-    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Sent, WriteError, WriteOptions,
-    Writer, WriterConfig, error::RowId,
+    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, WriteError,
+    WriteOptions, Writer, WriterConfig, error::RowId,
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::{config::GatewayConfig, refusal::Refusal};
 
@@ -27,9 +28,15 @@ pub(crate) use reasons::{Rejected, quoted};
 const WRITER_BYTES: usize = 16 << 20;
 /// Batches that take more memory are not shared, however few points they have: others would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
+/// The same for their rows as single points: many rows may share one long series key.
+const POINT_BYTES: usize = 2 * SHARED_BYTES;
 /// How often the rows of a batch are still divided when half of the time of its request is over. Dividing until the deadline
 /// would end in 503, and the sender would come back with the same rows for ever.
 const LATE_DIVISIONS: usize = 64;
+/// What a measurement, a column and a field of a single point take in memory beside their names and values, in bytes.
+const MEASUREMENT_BYTES: usize = 1 << 10;
+const COLUMN_BYTES: usize = 256;
+const FIELD_BYTES: usize = 72;
 /// What clients of InfluxDB call the policy that a database begins with.
 const FIRST_POLICY: &str = "autogen";
 
@@ -51,6 +58,28 @@ impl Destination {
             retention_policy: self.policy.clone(),
             ..WriteOptions::at(self.level)
         }
+    }
+}
+
+/// What became of the points of a batch. A point that is in neither count may still succeed.
+#[derive(Debug, Default)]
+pub(crate) struct Written {
+    /// Points that have reached the level.
+    pub(crate) stored: usize,
+    pub(crate) rejected: Rejected,
+}
+
+impl Written {
+    /// Counts the stored and the expired rows of a write of so many rows.
+    pub(crate) fn add(&mut self, rows: usize, outcome: &Result<Receipt, WriteError>) {
+        let (dropped, failed) = match outcome {
+            Ok(receipt) => (receipt.dropped, 0),
+            Err(error) => {
+                (error.receipt.dropped, error.failed.iter().map(|it| it.rows.len()).sum())
+            }
+        };
+        self.stored += rows.saturating_sub(failed + dropped.map_or(0, |it| it.points));
+        self.rejected.add_dropped(dropped);
     }
 }
 
@@ -100,22 +129,21 @@ impl Store {
         found
     }
 
-    /// Writes a batch to where [`Self::find`] has found. Points that were refused for good are no error.
+    /// Writes a batch to where [`Self::find`] has found, with the points of other requests if it is small. Points that were
+    /// refused for good are no error.
     pub(crate) async fn write(
         &self,
         to: &Destination,
         batch: &Batch,
         deadline: Instant,
-    ) -> Result<Rejected, Refusal> {
-        if batch.is_empty() {
-            return Ok(Rejected::default());
-        }
+        written: &mut Written,
+    ) -> Result<(), Refusal> {
         if is_small(batch, self.config.shared_points)
             && let Some(writer) = self.writer(to)
         {
-            return self.share(&writer, to, batch, deadline).await;
+            return self.share(&writer, to, batch, deadline, written).await;
         }
-        self.alone(to, batch, deadline).await
+        self.alone(to, batch, deadline, written).await
     }
 
     /// Begins to write a batch, which is free again at once. Nothing is tried twice.
@@ -126,58 +154,46 @@ impl Store {
 
     /// Writes a batch that is nobody else's. Where one row costs its neighbours the place, the rows are divided until only
     /// those are left out that cannot be stored.
-    async fn alone(
+    pub(crate) async fn alone(
         &self,
         to: &Destination,
         batch: &Batch,
         deadline: Instant,
-    ) -> Result<Rejected, Refusal> {
-        let (mut rejected, mut left) = (Rejected::default(), vec![Cow::Borrowed(batch)]);
-        let mut divisions = LATE_DIVISIONS;
+        written: &mut Written,
+    ) -> Result<(), Refusal> {
+        let (mut left, mut divisions) = (vec![Cow::Borrowed(batch)], LATE_DIVISIONS);
+        // Halves keep the version of the first attempt, so that they replace nothing of the request's later batches.
+        let mut version = None;
         while let Some(batch) = left.pop() {
-            let Err(error) = self.attempt(to, &batch, deadline, &mut rejected).await else {
-                continue;
-            };
+            let time = deadline.saturating_duration_since(Instant::now());
+            let options = WriteOptions { version, ..to.options(time) };
+            let outcome = self.client.write(&to.database, &batch, &options).await;
+            written.add(batch.rows(), &outcome);
+            let Err(error) = outcome else { continue };
             passing(&error)?;
+            version = Some(error.receipt.version);
             for failed in &error.failed {
-                let is_alone = failed.rows.len() < 2 || failed.shard.is_none();
-                if costs_neighbours(failed.code) && !is_alone && divisions > 0 {
+                let divides = costs_neighbours(failed.code) && failed.shard.is_some();
+                if divides
+                    && divisions > 0
+                    && let Some(halves) = halves(&batch, &failed.rows)
+                {
                     divisions -= usize::from(Instant::now() + self.config.timeout() / 2 > deadline);
-                    // The earlier half goes first, so that the later of two equal rows wins.
-                    let halves = failed.rows.chunks(failed.rows.len().div_ceil(2)).rev();
-                    left.extend(halves.map(|rows| Cow::Owned(pick(&batch, rows))));
+                    left.extend(halves.map(Cow::Owned));
                     continue;
                 }
                 // The others have one reason together.
                 let named = if costs_neighbours(failed.code) { failed.rows.len() } else { 1 };
                 for row in failed.rows.iter().take(named) {
-                    rejected.refuse(1, || {
+                    written.rejected.refuse(1, || {
                         let point = batch.point(row.measurement as usize, row.row);
                         self.reason(to, failed.code, &failed.detail, point.as_ref())
                     });
                 }
-                rejected.points += failed.rows.len().saturating_sub(named);
+                written.rejected.points += failed.rows.len().saturating_sub(named);
             }
         }
-        Ok(rejected)
-    }
-
-    /// Writes a batch once, with all of the time that is left.
-    async fn attempt(
-        &self,
-        to: &Destination,
-        batch: &Batch,
-        deadline: Instant,
-        rejected: &mut Rejected,
-    ) -> Result<(), WriteError> {
-        let options = to.options(deadline.saturating_duration_since(Instant::now()));
-        let written = self.client.write(&to.database, batch, &options).await;
-        let dropped = match &written {
-            Ok(receipt) => receipt.dropped,
-            Err(error) => error.receipt.dropped,
-        };
-        rejected.add_dropped(dropped);
-        written.map(drop)
+        Ok(())
     }
 
     /// Sends points together with those of other requests.
@@ -187,39 +203,40 @@ impl Store {
         to: &Destination,
         batch: &Batch,
         deadline: Instant,
-    ) -> Result<Rejected, Refusal> {
+        written: &mut Written,
+    ) -> Result<(), Refusal> {
         let points: Vec<Point> = batch.points().collect();
-        // Refused because of a point that shared their batch, perhaps of another sender.
-        let mut again = Batch::new();
-        let written = async {
-            let mut pending = Vec::with_capacity(points.len());
+        let mut pending = Vec::with_capacity(points.len());
+        let pushing = async {
             for point in &points {
                 pending.push(writer.push(point).await);
             }
-            let mut rejected = Rejected::default();
-            for (point, pushed) in points.iter().zip(pending) {
-                let outcome = match pushed {
-                    Ok(pending) => pending.await,
-                    Err(error) => Err(error),
-                };
-                match outcome {
-                    Ok(Pushed::Dropped) => rejected.add_old(point.time()),
-                    Ok(_) => {}
-                    Err(error) if costs_neighbours(error.code) => again.push(point),
-                    Err(error) if crate::refusal::stays(error.code) => {
-                        let reason = || self.reason(to, error.code, &error.detail, Some(point));
-                        rejected.refuse(1, reason);
-                    }
-                    Err(error) => return Err(Refusal::passing(error.to_string())),
-                }
-            }
-            Ok(rejected)
         };
-        let mut rejected = timeout_at(deadline, written).await.unwrap_or_else(|_| Err(late()))?;
-        if !again.is_empty() {
-            rejected.join(self.alone(to, &again, deadline).await?);
+        let mut result = timeout_at(deadline, pushing).await.map_err(|_| late());
+        // Refused because of a point that shared their batch, perhaps of another sender.
+        let mut again = Batch::new();
+        let mut over = pin!(sleep_until(deadline));
+        // One late point does not end this loop: the points behind it may be stored, and must be counted.
+        for (point, pushed) in points.iter().zip(pending) {
+            let outcome = tokio::select! {
+                biased;
+                outcome = async { pushed?.await } => Some(outcome),
+                () = &mut over => None,
+            };
+            match outcome {
+                Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
+                Some(Ok(_)) => written.stored += 1,
+                Some(Err(error)) if costs_neighbours(error.code) => again.push(point),
+                Some(Err(error)) if crate::refusal::stays(error.code) => {
+                    let reason = || self.reason(to, error.code, &error.detail, Some(point));
+                    written.rejected.refuse(1, reason);
+                }
+                Some(Err(error)) => result = Err(Refusal::passing(error.to_string())),
+                None => result = Err(late()),
+            }
         }
-        Ok(rejected)
+        result?;
+        if again.is_empty() { Ok(()) } else { self.alone(to, &again, deadline, written).await }
     }
 
     /// The shared writer of a destination; none if there are too many others, all of them busy, or if much waits in it:
@@ -269,9 +286,37 @@ fn find(map: &ClusterMap, to: &Destination) -> Result<Destination, Refusal> {
     }
 }
 
+/// The memory of a batch while it is written, roughly, in bytes.
+pub(crate) fn memory(batch: &Batch) -> usize {
+    let measurements = batch.measurements();
+    let columns: usize = measurements.iter().map(|it| it.columns().len()).sum();
+    let values = batch.approximate_bytes();
+    // A small batch is copied into single points.
+    let copies = if values <= SHARED_BYTES { point_bytes(batch).unwrap_or(0) } else { 0 };
+    values + MEASUREMENT_BYTES * measurements.len() + COLUMN_BYTES * columns + copies
+}
+
+/// The memory of the rows of a batch as single points, each with a key of its own; none if that is too much to share.
+fn point_bytes(batch: &Batch) -> Option<usize> {
+    let mut bytes = 0;
+    for measurement in batch.measurements() {
+        let values: usize = measurement.columns().iter().map(|column| column.len()).sum();
+        bytes += FIELD_BYTES * values;
+        for (_, series, _) in measurement.rows() {
+            bytes += measurement.series_key(series).len();
+            if bytes > POINT_BYTES {
+                return None;
+            }
+        }
+    }
+    Some(bytes)
+}
+
 /// Whether the points of a batch travel with those of others.
 fn is_small(batch: &Batch, points: u32) -> bool {
-    batch.rows() <= points as usize && batch.approximate_bytes() <= SHARED_BYTES
+    batch.rows() <= points as usize
+        && batch.approximate_bytes() <= SHARED_BYTES
+        && point_bytes(batch).is_some()
 }
 
 fn refused(error: &Error) -> Refusal {
@@ -292,12 +337,23 @@ const fn costs_neighbours(code: Code) -> bool {
     matches!(code, Code::SeriesLimit | Code::FutureTime)
 }
 
-/// Some rows of a batch.
-fn pick(batch: &Batch, rows: &[RowId]) -> Batch {
-    let mut picked = Batch::new();
-    let points = rows.iter().filter_map(|row| batch.point(row.measurement as usize, row.row));
-    points.for_each(|point| picked.push(&point));
-    picked
+/// Some rows of a batch as two batches; none if they cannot be divided. Rows of one series and time stay together and in
+/// their order, so that the later one wins.
+fn halves(batch: &Batch, rows: &[RowId]) -> Option<[Batch; 2]> {
+    let wanted: HashSet<_> = rows.iter().map(|it| (it.measurement as usize, it.row)).collect();
+    let rows = batch.rows_iter().filter(|(at, row, ..)| wanted.contains(&(*at, *row)));
+    let mut rows: Vec<_> = rows.map(|(at, row, series, time)| ((series, time), at, row)).collect();
+    rows.sort_unstable();
+    let distinct: Vec<_> = rows.chunk_by(|a, b| a.0 == b.0).collect();
+    let (first, second) = distinct.split_at(distinct.len() / 2);
+    (!first.is_empty()).then(|| {
+        [first, second].map(|half| {
+            let mut picked = Batch::new();
+            let rows = half.iter().copied().flatten();
+            rows.filter_map(|(_, at, row)| batch.point(*at, *row)).for_each(|it| picked.push(&it));
+            picked
+        })
+    })
 }
 
 fn late() -> Refusal {
@@ -354,6 +410,31 @@ mod tests {
         assert!(is_small(&batch(200, 100), 200));
         assert!(!is_small(&batch(201, 100), 200));
         assert!(!is_small(&batch(100, 12_000), 200));
+    }
+
+    #[test]
+    fn many_points_of_one_long_series_are_not_copied_for_sharing() {
+        let (mut batch, host) = (Batch::new(), "h".repeat(30_000));
+        for time in 0..200 {
+            batch.push(&Point::builder("m").tag("host", &host).field("v", 1.0).at(time).unwrap());
+        }
+        assert!(batch.approximate_bytes() < SHARED_BYTES && !is_small(&batch, 200));
+    }
+
+    #[test]
+    fn rows_of_one_series_and_time_are_never_divided() {
+        let mut batch = Batch::new();
+        for (value, time) in [(1.0, 5), (2.0, 6), (3.0, 5), (4.0, 7)] {
+            batch.push(&Point::builder("m").field("v", value).at(time).unwrap());
+        }
+        let lines = |rows: &[u32]| {
+            let rows: Vec<_> = rows.iter().map(|row| RowId { measurement: 0, row: *row }).collect();
+            let text = |it: Point| String::from_utf8_lossy(&it.to_line()).into_owned();
+            let lines = |half: Batch| half.points().map(text).collect::<Vec<_>>().join(";");
+            halves(&batch, &rows).map(|both| both.map(lines).join(" | "))
+        };
+        assert_eq!(lines(&[0, 1, 2]).as_deref(), Some("m v=1 5;m v=3 5 | m v=2 6"));
+        assert_eq!((lines(&[0, 2]), lines(&[3])), (None, None));
     }
 
     /// What a map has, no node is asked for.

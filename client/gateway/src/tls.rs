@@ -87,7 +87,7 @@ impl Tls {
             .map_err(TlsError::Library)?
             .with_no_client_auth()
             .with_cert_resolver(Arc::<Presented>::clone(&presented));
-        config.alpn_protocols = vec![b"http/1.1".to_vec()];
+        config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         let acceptor = TlsAcceptor::from(Arc::new(config));
         Ok(Self { acceptor, presented, look: Notify::new(), told: Mutex::default() })
     }

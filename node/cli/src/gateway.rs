@@ -43,10 +43,14 @@ Or with one of the cluster's own CA; senders must then trust pki/ca.crt:
 
 Senders send to http://HOST:8086, or https:// with a certificate:
   /write, /api/v2/write       InfluxDB 1 and 2: Telegraf, Home Assistant, Proxmox VE, Icinga and others
+  /api/v3/write_lp?db=DB      InfluxDB 3
   /api/v1/write?db=DB         Prometheus remote write
   /v1/metrics?db=DB           OpenTelemetry metrics (OTLP over HTTP)
 
+Prometheus scrapes /metrics there, with a token that is admin or may read all databases.
+
 While there are no tokens, only senders on the gateway's machine are served; --open serves everybody.
+A reverse proxy on that machine can make every sender look local, so create a token before you add one.
 Any number of gateways may run side by side. --role admin is needed only to create databases. The role
 write is enough for writes.
 
@@ -133,19 +137,15 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
     let stop = stop_signal(args.serving.exit_with_stdin)?;
     // Before the client, so that it counts from the beginning.
-    let http = match args.http {
-        Some(addr) => Some(Http::start(addr, HttpConfig::default()).await.map_err(Fail::failed)?),
-        None => None,
-    };
+    let http = Http::start(args.http, HttpConfig::default()).await.map_err(Fail::failed)?;
     let client = args.cluster.open_lazy(&env, config.client_config())?;
-    if let Some(http) = &http {
-        http.watch(Subject::Gateway(client.clone(), config.consistency));
-    }
+    http.watch(Subject::Gateway(client.clone(), config.consistency));
     let is_tls = config.tls_cert.is_some();
     let gateway = Gateway::start(client.clone(), args.listen, config).await.map_err(refused)?;
+    http.share_with(&gateway);
     let mut ready = json!({ "ready": true, "addr": gateway.addr().to_string(), "tls": is_tls });
-    if let Some(http) = &http {
-        ready["http"] = json!(http.addr().to_string());
+    if let Some(addr) = http.addr() {
+        ready["http"] = json!(addr.to_string());
     }
     let ended = tokio::select! {
         biased;

@@ -1,4 +1,5 @@
-//! Serves `/metrics` and `/health` over HTTP/1.1, for monitoring on the same machine.
+//! Collects the metrics of the process, and serves `/metrics` and `/health` over HTTP/1.1 for monitoring on the same machine.
+//! A gateway serves the same metrics to other machines.
 //!
 //! Invariants: only loopback addresses, because there is no TLS and no authentication. Each connection has one
 //! request, with limits for its size and time. At most [`HttpConfig::max_connections`] are open; others wait in
@@ -6,6 +7,7 @@
 
 mod answer;
 mod help;
+mod process;
 mod subject;
 #[cfg(test)]
 mod tests;
@@ -23,6 +25,7 @@ use tokio::{
     time::{MissedTickBehavior, interval, sleep, timeout},
 };
 
+use quorate_gateway::Gateway;
 use quorate_node::config::HttpConfig;
 
 use crate::fail::Fail;
@@ -53,6 +56,17 @@ struct Source {
     subject: ArcSwapOption<Subject>,
 }
 
+impl Source {
+    /// All metrics, as Prometheus reads them.
+    fn page(&self) -> String {
+        if let Some(subject) = self.subject.load_full() {
+            subject.publish();
+        }
+        self.metrics.run_upkeep();
+        self.metrics.render() + &process::page()
+    }
+}
+
 /// Refuses addresses that other machines reach.
 pub(crate) fn check(addr: SocketAddr) -> Result<(), Fail> {
     if addr.ip().is_loopback() {
@@ -60,44 +74,52 @@ pub(crate) fn check(addr: SocketAddr) -> Result<(), Fail> {
     }
     Err(Fail::usage(format!(
         "--http {addr} would show this process to whoever reaches that address, without TLS and without \
-         asking who they are; use 127.0.0.1:{}, and for other machines a proxy with TLS in front of it",
+         asking who they are; use 127.0.0.1:{}, and let other machines read /metrics through a gateway, or a proxy with TLS",
         addr.port()
     )))
 }
 
 /// A server; it stops when this is dropped.
 pub(crate) struct Http {
-    addr: SocketAddr,
+    /// None if only a gateway serves the metrics.
+    addr: Option<SocketAddr>,
     source: Arc<Source>,
     task: JoinHandle<()>,
 }
 
 impl Http {
-    /// Begins to collect this process's metrics and to serve; health is bad until [`Self::watch`].
-    pub(crate) async fn start(addr: SocketAddr, config: HttpConfig) -> Result<Self, HttpError> {
-        let failed = |source| HttpError::Bind { addr, source };
-        let listener = TcpListener::bind(addr).await.map_err(failed)?;
-        let addr = listener.local_addr().map_err(failed)?;
+    /// Begins to collect this process's metrics, and to serve if there is an address; health is bad until [`Self::watch`].
+    pub(crate) async fn start(
+        addr: Option<SocketAddr>,
+        config: HttpConfig,
+    ) -> Result<Self, HttpError> {
+        let mut listener = None;
+        if let Some(addr) = addr {
+            let bound = TcpListener::bind(addr).await;
+            listener = Some(bound.map_err(|source| HttpError::Bind { addr, source })?);
+        }
         let metrics = PrometheusBuilder::new().install_recorder();
         let metrics = metrics.map_err(|error| HttpError::Recorder(error.to_string()))?;
         help::describe();
-        Ok(Self::serve(listener, addr, metrics, config))
+        Ok(Self::serve(listener, metrics, config))
     }
 
-    fn serve(
-        listener: TcpListener,
-        addr: SocketAddr,
-        metrics: PrometheusHandle,
-        config: HttpConfig,
-    ) -> Self {
+    fn serve(listener: Option<TcpListener>, metrics: PrometheusHandle, config: HttpConfig) -> Self {
+        let addr = listener.as_ref().and_then(|listener| listener.local_addr().ok());
         let source = Arc::new(Source { metrics, config, subject: ArcSwapOption::empty() });
         let task = tokio::spawn(accept_all(listener, Arc::clone(&source)));
         Self { addr, source, task }
     }
 
     /// Where it listens.
-    pub(crate) const fn addr(&self) -> SocketAddr {
+    pub(crate) const fn addr(&self) -> Option<SocketAddr> {
         self.addr
+    }
+
+    /// Lets a gateway serve the metrics on its own port.
+    pub(crate) fn share_with(&self, gateway: &Gateway) {
+        let source = Arc::clone(&self.source);
+        gateway.serve_metrics(move || source.page());
     }
 
     /// From now on health is what this says.
@@ -113,7 +135,7 @@ impl Drop for Http {
     }
 }
 
-async fn accept_all(listener: TcpListener, source: Arc<Source>) {
+async fn accept_all(listener: Option<TcpListener>, source: Arc<Source>) {
     let slots = Arc::new(Semaphore::new(source.config.max_connections.max(1) as usize));
     let mut connections = JoinSet::new();
     let mut upkeep = interval(source.config.upkeep());
@@ -122,7 +144,7 @@ async fn accept_all(listener: TcpListener, source: Arc<Source>) {
         tokio::select! {
             _ = upkeep.tick() => source.metrics.run_upkeep(),
             Some(_) = connections.join_next() => {}
-            accepted = accept(&listener, &slots) => if let Some((stream, slot)) = accepted {
+            accepted = accept(listener.as_ref(), &slots) => if let Some((stream, slot)) = accepted {
                 connections.spawn(serve_one(stream, slot, Arc::clone(&source)));
             }
         }
@@ -131,9 +153,10 @@ async fn accept_all(listener: TcpListener, source: Arc<Source>) {
 
 /// The next connection, once there is a slot for it.
 async fn accept(
-    listener: &TcpListener,
+    listener: Option<&TcpListener>,
     slots: &Arc<Semaphore>,
 ) -> Option<(TcpStream, OwnedSemaphorePermit)> {
+    let Some(listener) = listener else { return std::future::pending().await };
     let slot = Arc::clone(slots).acquire_owned().await.ok()?;
     match listener.accept().await {
         Ok((stream, _)) => Some((stream, slot)),

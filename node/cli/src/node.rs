@@ -58,8 +58,8 @@ With --gateway 127.0.0.1:8086 Telegraf, Prometheus and others write into the clu
 this process. See 'quorate gateway --help', and the settings gateway_settings for TLS and access.
 
 /health answers 200 if the node can do its work, else 503 with \"reasons\". Its \"warnings\" name other
-things that need attention. /metrics and /health have no TLS: for access from other machines, put a
-proxy with TLS in front.
+things that need attention. /metrics and /health have no TLS: other machines read /metrics on the
+port of --gateway, with a token, or through a proxy with TLS.
 
 On SIGHUP a node reads the file again: changes of [drain] take effect at once, others after a restart.
 A node also loads changed certificates and ca.crl without a restart: on SIGHUP, or within 30 s
@@ -176,13 +176,11 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     let stop = stop_signal(args.serving.exit_with_stdin)?;
     tokio::pin!(stop);
     // Before the node starts, so that it counts from the beginning.
-    let http = match settings.node.http {
-        Some(address) => {
-            let limits = settings.node.http_limits.clone();
-            Some(Http::start(address, limits).await.map_err(Fail::failed)?)
-        }
-        None => None,
-    };
+    let mut http = None;
+    if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
+        let limits = settings.node.http_limits.clone();
+        http = Some(Http::start(settings.node.http, limits).await.map_err(Fail::failed)?);
+    }
     let mut is_first = true;
     while let Some(again) =
         live(&args, &settings, http.as_ref(), (stop.as_mut(), &mut hangups), is_first).await?
@@ -231,6 +229,9 @@ async fn live(
             return Err(why);
         }
     };
+    if let (Some(http), Some(gateway)) = (http, &gateway) {
+        http.share_with(gateway);
+    }
     if is_first {
         tell_ready(&node, http, gateway.as_ref())?;
     }
@@ -268,7 +269,7 @@ fn tell_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -> Re
         "name": node.name(),
         "addr": node.addr().to_string(),
     });
-    let others = [("http", http.map(Http::addr)), ("gateway", gateway.map(Gateway::addr))];
+    let others = [("http", http.and_then(Http::addr)), ("gateway", gateway.map(Gateway::addr))];
     for (name, addr) in others {
         if let (Some(addr), Some(ready)) = (addr, ready.as_object_mut()) {
             ready.insert(name.to_owned(), json!(addr.to_string()));

@@ -25,7 +25,8 @@ Examples:
 
 A token is for a sender that speaks HTTP and has no certificate, such as Telegraf. The sender shows the
 secret of the token to a gateway. While the cluster has no token, gateways serve only programs on their
-own machine. From the first token on, everybody needs one.";
+own machine, and whoever comes through a plain reverse proxy there. From the first token on, everybody
+needs one.";
 
 /// Tokens: what senders without a certificate may do through a gateway
 #[derive(Debug, Subcommand)]

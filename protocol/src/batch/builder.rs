@@ -9,7 +9,7 @@ use super::{
     intern::Interner,
     measurement::{ColumnRef, MeasurementBuilder, RowRef},
 };
-use crate::point::{Point, PointError, key};
+use crate::point::{MAX_TIME, MIN_TIME, Point, PointError, key};
 
 /// Points, column by column.
 #[derive(Clone, Debug, Default)]
@@ -157,6 +157,14 @@ impl Batch {
     /// columns, this is far less work than [`Self::point`] for each row.
     pub fn points(&self) -> impl Iterator<Item = Point> {
         self.measurements.iter().flat_map(|measurement| measurement.points())
+    }
+
+    /// Replaces the time of every row by what `change` makes of it, for example to convert its unit. A result outside the
+    /// range of times becomes the nearest time inside it.
+    pub fn map_times(&mut self, change: impl Fn(i64) -> i64) {
+        for row in self.measurements.iter_mut().flat_map(|measurement| &mut measurement.rows) {
+            row.time = change(row.time).clamp(MIN_TIME, MAX_TIME);
+        }
     }
 
     /// Forgets all rows but keeps series and columns, so that their references stay good: the way

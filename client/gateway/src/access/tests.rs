@@ -41,7 +41,13 @@ fn access(open: bool, known: Option<Vec<Token>>) -> Access {
         known.take(news(1, 1, Some(tokens)));
         known
     });
-    Access { open, known: watch::channel(known).1, map, _following: None }
+    Access {
+        open,
+        allowed_hosts: vec!["Gateway.lan".to_owned()],
+        known: watch::channel(known).1,
+        map,
+        _following: None,
+    }
 }
 
 fn admit(access: &Access, from: &str, header: Option<(&str, &str)>) -> Result<Caller, Refusal> {
@@ -50,7 +56,7 @@ fn admit(access: &Access, from: &str, header: Option<(&str, &str)>) -> Result<Ca
         let name = HeaderName::from_bytes(name.as_bytes()).unwrap();
         headers.insert(name, HeaderValue::from_str(value).unwrap());
     }
-    access.admit(from.parse().unwrap(), &headers, &Parameters::default())
+    access.admit(from.parse().unwrap(), &Method::GET, &headers, &Parameters::default())
 }
 
 /// Whether somebody with this secret is let in, and if not why.
@@ -78,7 +84,7 @@ fn may(caller: &Caller) -> [bool; 7] {
 }
 
 #[test]
-fn without_any_token_programs_on_this_machine_are_served_and_nobody_else() {
+fn without_any_token_programs_on_this_machine_are_served_and_no_others() {
     let access = access(false, Some(vec![]));
     for here in [HERE, "[::1]:9", "[::ffff:127.0.0.1]:9"] {
         assert_eq!(may(&admit(&access, here, None).ok().unwrap()), [true; 7], "{here}");
@@ -91,6 +97,42 @@ fn without_any_token_programs_on_this_machine_are_served_and_nobody_else() {
     let (status, text) = refusal(shows(&access, ELSEWHERE, "whatever"));
     assert_eq!(status, StatusCode::UNAUTHORIZED);
     assert!(text.contains("quorate token create") && text.contains("--open"), "{text}");
+}
+
+#[test]
+fn without_any_token_a_get_is_served_only_for_a_host_that_no_stranger_controls() {
+    let get = |access: &Access, host| admit(access, HERE, Some(("host", host)));
+    let (careful, open) = (access(false, Some(vec![])), access(true, Some(vec![])));
+    for own in
+        ["localhost", "LocalHost:8086", "127.0.0.1", "127.3.2.1:80", "[::1]:9", "gateway.lan:1"]
+    {
+        assert!(get(&careful, own).is_ok(), "{own}");
+    }
+    for foreign in
+        ["a.test:8086", "localhost.a.test", "127.0.0.1.a.test", "0.0.0.0", "[::]:9", "a b"]
+    {
+        let (status, text) = refusal(get(&careful, foreign));
+        assert!(status == StatusCode::UNAUTHORIZED && text.contains("allowed_hosts"), "{foreign}");
+        assert!(get(&open, foreign).is_ok());
+        let headers = HeaderMap::from_iter([(HOST, HeaderValue::from_static(foreign))]);
+        let served = [Method::POST, Method::HEAD].map(|method| {
+            careful.admit(HERE.parse().unwrap(), &method, &headers, &Parameters::default()).is_ok()
+        });
+        assert_eq!(served, [true, false]);
+    }
+}
+
+#[test]
+fn metrics_are_for_admins_and_for_readers_of_all_databases() {
+    let tokens = vec![
+        token("boss", true, Rights::ALL, &[]),
+        token("reader", false, Rights::READ, &[]),
+        token("writer", false, Rights::WRITE, &[]),
+        token("each", false, Rights::NONE, &[(1, Rights::ALL), (2, Rights::ALL)]),
+    ];
+    let access = access(false, Some(tokens));
+    let may = |secret| shows(&access, ELSEWHERE, secret).ok().unwrap().may_monitor().is_ok();
+    assert_eq!(["boss", "reader", "writer", "each"].map(may), [true, true, false, false]);
 }
 
 #[test]
@@ -201,6 +243,8 @@ fn what_may_have_a_secret_cannot_be_printed_and_no_answer_has_one() {
     let mut refused: Vec<String> =
         wrong.iter().map(|secret| refusal(shows(&access, HERE, secret)).1).collect();
     let url = Parameters::read("u=s3cret-2&p=s3cret-3");
-    refused.push(refusal(access.admit(HERE.parse().unwrap(), &HeaderMap::new(), &url)).1);
+    refused.push(
+        refusal(access.admit(HERE.parse().unwrap(), &Method::GET, &HeaderMap::new(), &url)).1,
+    );
     assert!(refused.iter().all(|text| !text.contains("s3cret")), "{refused:?}");
 }

@@ -51,6 +51,11 @@ pub(super) fn own_bytes((_, value): &Tag<'_>) -> usize {
     }
 }
 
+/// The memory of a list of tags, in bytes.
+pub(super) fn memory(tags: &Vec<Tag<'_>>) -> usize {
+    tags.capacity() * size_of::<Tag<'_>>() + tags.iter().map(own_bytes).sum::<usize>()
+}
+
 fn add<'a, V>(pairs: &mut Vec<(&'a [u8], V)>, key: &'a [u8], value: V) -> Result<(), Malformed> {
     if pairs.len() == MOST {
         return Err(Malformed("there are too many attributes in one place"));
@@ -231,7 +236,20 @@ pub(super) fn plain(value: f64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use proptest::prelude::*;
+
     use super::*;
+
+    proptest! {
+        #[test]
+        fn doubles_in_tags_and_in_names_of_buckets_read_back_equal(bits in any::<u64>()) {
+            let value = f64::from_bits(bits);
+            prop_assume!(value.is_finite());
+            for text in [double(value), plain(value)] {
+                prop_assert_eq!(text.parse().map(f64::to_bits), Ok(bits));
+            }
+        }
+    }
 
     #[test]
     fn numbers_are_written_as_go_does() {

@@ -12,20 +12,21 @@ use serde::de::{
 };
 
 use super::schema::{Field, Kind, REQUEST};
-use crate::{
-    body::{Body, Room},
-    refusal::Refusal,
-    store::quoted,
-};
+use crate::{body::Body, refusal::Refusal, room::Room, store::quoted};
 
 /// Room is taken in pieces of this size.
 const PIECE: usize = 64 << 10;
+/// The protobuf is at most so many times as long as the JSON.
+const GROWTH: usize = 5;
 /// The bytes of a length that is known only behind what it measures.
 const LENGTH: usize = 5;
 
 /// Turns a body into the same request in protobuf.
 pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
-    let mut packer = Packer { body: Body::empty(), bytes: Vec::new(), held: 0, room, full: None };
+    let (body, most) = (Body::empty(room), room.most());
+    let measures = json.len().saturating_mul(GROWTH) > most;
+    let mut packer =
+        Packer { body, bytes: Vec::new(), room, most, measures, skipped: 0, full: None };
     let mut source = serde_json::Deserializer::from_slice(json);
     let read = source.deserialize_map(Message { fields: &REQUEST, to: &mut packer });
     if let Some(refusal) = packer.full {
@@ -38,6 +39,7 @@ pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
             "the body is no OTLP in JSON, line {line}, column {column}: {reason}"
         ))
     })?;
+    packer.body.share.shrink_to(packer.bytes.len());
     packer.body.bytes = Bytes::from(packer.bytes);
     Ok(packer.body)
 }
@@ -46,9 +48,14 @@ pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
 struct Packer<'r> {
     body: Body,
     bytes: Vec<u8>,
-    /// Bytes for which there is room.
-    held: usize,
     room: &'r Room,
+    /// The most bytes that the protobuf could have in an idle gateway.
+    most: usize,
+    /// Whether it could have more. Then it is measured to its end even if the gateway is busy, or a gateway that is never
+    /// idle would ask for it again and again.
+    measures: bool,
+    /// Bytes that were measured and not kept.
+    skipped: usize,
     /// Why there is no more room.
     full: Option<Refusal>,
 }
@@ -56,14 +63,24 @@ struct Packer<'r> {
 impl Packer<'_> {
     /// Begins a field; so many bytes will follow at most.
     fn key<E: Error>(&mut self, number: u32, wire_type: u8, follow: usize) -> Result<(), E> {
-        let needed = self.bytes.len() + follow + LENGTH;
-        if needed > self.held {
-            let more = (needed - self.held).max(PIECE);
-            if let Err(refusal) = self.body.hold(self.room, more) {
-                self.full = Some(refusal);
+        let (needed, held) =
+            (self.skipped + self.bytes.len() + follow + LENGTH, self.body.share.bytes());
+        if needed > self.most {
+            self.full = Some(self.room.too_small());
+            return Err(E::custom("no room"));
+        }
+        if needed > held && self.full.is_none() {
+            self.full =
+                self.body.share.grow((needed - held).max(PIECE).min(self.most - held)).err();
+        }
+        if self.full.is_some() {
+            if !self.measures {
                 return Err(E::custom("no room"));
             }
-            self.held += more;
+            self.skipped += self.bytes.len();
+            self.bytes.clear();
+            self.bytes.shrink_to(PIECE);
+            self.body.share.shrink_to(0);
         }
         self.varint(u64::from(number << 3 | u32::from(wire_type)));
         Ok(())
@@ -79,6 +96,9 @@ impl Packer<'_> {
 
     /// Puts the length of what was written behind `start` into the bytes before it.
     fn measure(&mut self, start: usize) {
+        if self.full.is_some() {
+            return;
+        }
         let length = self.bytes.len() - start;
         for (at, byte) in self.bytes[start - LENGTH..start].iter_mut().enumerate() {
             let more = if at + 1 < LENGTH { 0x80 } else { 0 };

@@ -4,7 +4,7 @@
 //! Invariant: every data point of a request is in a batch, left out because it has no value, or refused with a reason.
 //! Exemplars are not stored: each would be a series of its own.
 
-use quorate_client::{Batch, Value};
+use quorate_client::{Batch, Database, Value};
 use quorate_protocol::{
     batch::{MeasurementBuilder, RowRef},
     point::{MAX_KEY_LEN, PointError, check_key_len},
@@ -12,10 +12,12 @@ use quorate_protocol::{
 
 use super::{
     attributes::{self, Tag},
+    number::{Inexact, fit},
     point::{DataPoint, MOST},
     walk::{Kind, Metric, Step, Walk},
 };
 use crate::{
+    escape,
     intake::{self, Batches, Intake},
     store::quoted,
     wire::Malformed,
@@ -39,10 +41,10 @@ enum Fault {
     Buckets,
     #[error("a histogram has not as many buckets as bounds, or one more")]
     Bounds,
-    #[error("an attribute cannot be called \"time\"")]
-    Time,
     #[error("the attributes take more than {MAX_KEY_LEN} bytes")]
     TooLong,
+    #[error(transparent)]
+    Inexact(#[from] Inexact),
     #[error(transparent)]
     Point(#[from] PointError),
 }
@@ -51,6 +53,8 @@ enum Fault {
 #[derive(Debug)]
 pub(super) struct Mapping<'a> {
     walk: Walk<'a>,
+    /// The database, for the types of its fields.
+    database: Option<&'a Database>,
     /// The attributes of the data point that is being read, and its values.
     own: Vec<Tag<'a>>,
     point: DataPoint,
@@ -59,9 +63,10 @@ pub(super) struct Mapping<'a> {
 }
 
 impl<'a> Mapping<'a> {
-    pub(super) fn new(request: &'a [u8]) -> Self {
+    pub(super) fn new(request: &'a [u8], database: Option<&'a Database>) -> Self {
         Self {
             walk: Walk::new(request),
+            database,
             own: Vec::new(),
             point: DataPoint::default(),
             names: Names::default(),
@@ -100,16 +105,18 @@ impl<'a> Mapping<'a> {
             return Ok(false);
         }
         check(point)?;
+        let name = if kind == Kind::Counter { "counter" } else { "gauge" };
+        let field = || Some(self.database?.field(metric, name.as_bytes())?.kind);
+        let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
         let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
         self.intake.spend(CELL * point.at.len() + FIELD * self.names.learn(&point.at));
 
         let measurement = self.intake.batch.measurement(metric)?;
-        let series = measurement.series(&tags)?;
+        let series = escape::series(measurement, &tags)?;
         check_key_len(measurement.series_key(series).len(), self.names.longest.max(START.len()))?;
         // Beyond the range of an `i64` it is beyond the range of points.
         let row = measurement.row(series, i64::try_from(point.time).unwrap_or(i64::MAX))?;
-        let number = if kind == Kind::Counter { "counter" } else { "gauge" };
-        fill(measurement, row, point, number, &self.names.all)?;
+        fill(measurement, row, point, (name, number), &self.names.all)?;
         Ok(true)
     }
 }
@@ -128,6 +135,11 @@ impl Batches for Mapping<'_> {
 
     fn intake(&mut self) -> &mut Intake {
         &mut self.intake
+    }
+
+    fn kept_bytes(&self) -> usize {
+        let names = self.names.all.len() * (FIELD + self.names.longest);
+        self.walk.memory() + attributes::memory(&self.own) + names
     }
 }
 
@@ -149,9 +161,6 @@ fn tags<'t>(
     intake.spend(intake::SERIES + bytes.min(MAX_KEY_LEN));
     if bytes > MAX_KEY_LEN {
         return Err(Fault::TooLong);
-    }
-    if tags.iter().any(|(key, _)| *key == b"time") {
-        return Err(Fault::Time);
     }
     Ok(tags)
 }
@@ -180,11 +189,11 @@ fn fill(
     measurement: &mut MeasurementBuilder,
     row: RowRef,
     point: &DataPoint,
-    number: &str,
+    number: (&str, Option<Value>),
     names: &[String],
 ) -> Result<(), PointError> {
     let start = i64::try_from(point.start).ok().filter(|start| *start > 0);
-    let numbers = [(number, point.number.clone()), (START, start.map(Value::Integer))];
+    let numbers = [number, (START, start.map(Value::Integer))];
     let totals = TOTALS.into_iter().zip(point.totals.map(|total| total.map(Value::Float)));
     let parts =
         names.iter().zip(&point.values).map(|(name, value)| (name.as_str(), (*value).into()));

@@ -51,12 +51,17 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
         Ok(intake) => intake,
         Err(refusal) => return refused(encoding, &refusal),
     };
-    let (rejected, reasons) = (intake.rejected.points, intake.rejected.reasons());
+    let (mut rejected, mut reasons) = (intake.rejected.points, intake.rejected.reasons());
+    // Beside stored points, one without a value is usual: it marks the end of a series.
+    if intake.stored == 0 {
+        if intake.left_out > 0 {
+            rejected += intake.left_out;
+            reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
+        }
+        reasons = format!("nothing is stored: {}", reasons.trim_end());
+    }
     if rejected == 0 {
         return encoded(encoding, StatusCode::OK, &Response::default(), &json!({}));
-    }
-    if intake.stored + intake.left_out == 0 {
-        return refused(encoding, &Refusal::invalid(format!("nothing is stored: {reasons}")));
     }
     let rejected_data_points = i64::try_from(rejected).unwrap_or(i64::MAX);
     // Integers of 64 bits are strings in JSON.

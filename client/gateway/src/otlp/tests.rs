@@ -4,7 +4,7 @@ use prost::Message;
 use quorate_client::Point;
 
 use super::{mapping::Mapping, *};
-use crate::{body::Room, intake::Batches, wire::Malformed};
+use crate::{intake::Batches, room::Room, wire::Malformed};
 
 mod answers;
 mod encodings;
@@ -28,7 +28,7 @@ fn line(point: &Point) -> String {
 }
 
 fn map(body: &[u8]) -> Result<Outcome, Malformed> {
-    let (mut mapping, mut outcome) = (Mapping::new(body), Outcome::default());
+    let (mut mapping, mut outcome) = (Mapping::new(body, None), Outcome::default());
     while let Some(batch) = mapping.next_batch()? {
         outcome.batches.push(batch.rows());
         let points = batch.rows_iter().map(|(at, row, ..)| line(&batch.point(at, row).unwrap()));
@@ -70,10 +70,10 @@ fn numbers_become_a_gauge_or_a_counter() {
         vec![gauge("a", number(1.5)), sum("b", 2, true), sum("c", 1, true), sum("d", 2, false)];
     let expected = [
         "a gauge=1.5 5",
-        "b counter=7i,start_time_unix_nano=3i 5",
+        "b counter=7,start_time_unix_nano=3i 5",
         // One that begins anew each time does not only rise.
-        "c gauge=7i,start_time_unix_nano=3i 5",
-        "d gauge=7i,start_time_unix_nano=3i 5",
+        "c gauge=7,start_time_unix_nano=3i 5",
+        "d gauge=7,start_time_unix_nano=3i 5",
     ];
     assert_eq!(outcome(metrics).lines, expected);
 }
@@ -202,9 +202,10 @@ fn a_data_point_that_cannot_be_stored_is_named_and_costs_no_other() {
             gauge("bad", NumberPoint { time: u64::MAX, ..number(1.0) }),
             "metric bad: the time 9223372036854775807 lies outside",
         ),
-        (gauge("bad", tagged("a", "x\ny")), "metric bad: a tag value must not contain a newline"),
-        (gauge("bad", tagged("a", "x\\")), "metric bad: a tag value must not end with a backslash"),
-        (gauge("bad", tagged("time", "x")), "metric bad: an attribute cannot be called \"time\""),
+        (
+            gauge("bad", NumberPoint { as_double: None, as_int: Some(i64::MAX), ..number(0.0) }),
+            "metric bad: a float cannot hold the integer 9223372036854775807 exactly",
+        ),
         (
             gauge("bad", tagged("a", &"x".repeat(70_000))),
             "metric bad: the attributes take more than 65535 bytes",

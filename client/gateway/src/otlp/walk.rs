@@ -76,6 +76,11 @@ impl<'a> Walk<'a> {
         }
     }
 
+    /// The memory that this takes, in bytes.
+    pub(super) fn memory(&self) -> usize {
+        attributes::memory(&self.resource) + attributes::memory(&self.tags)
+    }
+
     /// Goes on; none at the end.
     pub(super) fn step(&mut self) -> Result<Option<Step<'a>>, Malformed> {
         if let Some(point) = self.points.next_bytes(DATA_POINTS)? {

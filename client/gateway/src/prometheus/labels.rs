@@ -17,8 +17,6 @@ const NAMELESS: &[u8] = b"prom_metric_not_specified";
 pub(super) enum Fault {
     #[error("it has a label twice")]
     Duplicate,
-    #[error("a label cannot be called \"time\"")]
-    Time,
     #[error("its labels take more than {MAX_KEY_LEN} bytes")]
     TooLong,
     #[error("its labels are not among the symbols of the request")]
@@ -56,8 +54,6 @@ impl<'a> Labels<'a> {
         }
         if name == NAME {
             self.name = value;
-        } else if name == b"time" {
-            self.blame(Fault::Time);
         }
         self.pairs.push((name, value));
     }
@@ -82,6 +78,11 @@ impl<'a> Labels<'a> {
     /// The bytes of all names and values.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The memory that this takes, in bytes.
+    pub(super) const fn memory(&self) -> usize {
+        self.pairs.capacity() * size_of::<(&[u8], &[u8])>()
     }
 
     /// The series as Prometheus writes it, for a reason.

@@ -1,11 +1,17 @@
 //! Series become rows as InfluxDB 1.8 makes them: the measurement is the metric's name, the tags are all labels,
 //! `__name__` too, and the field is `value`.
 //!
-//! Invariant: every sample of a request is in a batch, left out because it has no number (NaN, staleness markers,
-//! infinities), or refused with a reason. The labels of a series are read once at most, however many samples it has.
+//! No float field can hold NaN, an infinity or a staleness marker. Such a sample has the integer field `value_bits` instead,
+//! with the 64 bits of the float, so that queries of `value` see only numbers and remote read can give back every sample.
+//!
+//! Invariant: every sample of a request is in a batch, or refused with a reason. The labels of a series are read once at
+//! most, however many samples it has.
 
 use quorate_client::{Batch, FieldType};
-use quorate_protocol::point::{PointError, check_key_len};
+use quorate_protocol::{
+    batch::MeasurementBuilder,
+    point::{PointError, check_key_len},
+};
 
 use super::{
     known::{Known, Learnt, Place},
@@ -13,11 +19,13 @@ use super::{
     message::{Message, Sample, Samples},
 };
 use crate::{
+    escape,
     intake::{self, Batches, Intake},
     wire::Malformed,
 };
 
 const FIELD: &[u8] = b"value";
+const BITS_FIELD: &[u8] = b"value_bits";
 const NS_PER_MS: i64 = 1_000_000;
 
 /// Turns a request into batches.
@@ -30,7 +38,7 @@ pub(super) struct Mapping<'a> {
     unread: Option<&'a [u8]>,
     labels: Labels<'a>,
     samples: Samples<'a>,
-    /// None until its first sample with a number.
+    /// None until its first sample.
     place: Option<Place>,
     /// The series of the batch that is being filled.
     known: Known,
@@ -38,6 +46,8 @@ pub(super) struct Mapping<'a> {
     lent: Known,
     /// Native histograms, all of them refused.
     pub(super) histograms: usize,
+    /// Exemplars of version 2.0, all of them dropped.
+    pub(super) exemplars: usize,
     pub(super) intake: Intake,
 }
 
@@ -53,6 +63,7 @@ impl<'a> Mapping<'a> {
             known: learnt.known,
             lent: Known::default(),
             histograms: 0,
+            exemplars: 0,
             intake: Intake::with(learnt.batch),
         }
     }
@@ -70,7 +81,7 @@ impl<'a> Mapping<'a> {
             && let Some(series) = message.next_series()?
         {
             let Some((place, labels)) = known.expected(series) else { return Ok(Some(series)) };
-            let sample = Sample::lone(&series[labels..]).filter(|sample| sample.value.is_finite());
+            let sample = Sample::lone(&series[labels..]);
             if sample.is_none_or(|sample| add(&mut intake.batch, place, sample).is_err()) {
                 return Ok(Some(series));
             }
@@ -103,6 +114,7 @@ impl<'a> Mapping<'a> {
             self.histograms += series.histograms;
             rejected.refuse(0, || format!("{}: native histograms are not stored", labels.text()));
         }
+        self.exemplars += series.exemplars;
         self.samples = match labels.fault() {
             Some(fault) if series.sample_count > 0 => {
                 rejected.refuse(series.sample_count, || format!("{}: {fault}", labels.text()));
@@ -116,22 +128,16 @@ impl<'a> Mapping<'a> {
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
         let Self { spelling, labels, samples, place, known, intake, .. } = self;
-        let (mut seen, mut left_out, mut refused, mut reason) = (0, 0, 0, None);
-        let has_number = |sample: &Result<Sample, Malformed>| {
-            let has = sample.is_err() || sample.is_ok_and(|sample| sample.value.is_finite());
-            seen += 1;
-            left_out += usize::from(!has);
-            has
-        };
-        let mut numbers = samples.by_ref().take(intake.room()).filter(has_number).peekable();
-        // Nothing is made for a series that only has a staleness marker.
-        if numbers.peek().is_some() {
+        let (mut seen, mut refused, mut reason) = (0, 0, None);
+        let mut samples = samples.by_ref().take(intake.room()).peekable();
+        if samples.peek().is_some() {
             let found = place.map_or_else(|| find(&mut intake.batch, labels), Ok);
             if let (None, Ok(found), Some(spelling)) = (&place, &found, spelling) {
                 known.learn(spelling, *found);
             }
             *place = found.as_ref().ok().copied();
-            for sample in numbers {
+            for sample in samples {
+                seen += 1;
                 let sample = sample?;
                 match found.as_ref().map(|place| add(&mut intake.batch, *place, sample)) {
                     Ok(Ok(())) => continue,
@@ -142,7 +148,6 @@ impl<'a> Mapping<'a> {
             }
         }
         intake.count(seen);
-        intake.left_out += left_out;
         if let Some(reason) = reason {
             self.read_labels()?;
             self.intake.rejected.refuse(refused, || format!("{}: {reason}", self.labels.text()));
@@ -180,6 +185,10 @@ impl Batches for Mapping<'_> {
         &mut self.intake
     }
 
+    fn kept_bytes(&self) -> usize {
+        self.labels.memory()
+    }
+
     fn give_back(&mut self, mut batch: Batch) {
         batch.clear_rows();
         let lent = std::mem::take(&mut self.lent);
@@ -196,7 +205,7 @@ impl Batches for Mapping<'_> {
 fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<Place, PointError> {
     let at = batch.measurement_index(labels.measurement())?;
     let measurement = batch.measurement_mut(at);
-    let series = measurement.series(labels.pairs())?;
+    let series = escape::series(measurement, labels.pairs())?;
     check_key_len(measurement.series_key(series).len(), FIELD.len())?;
     let field = measurement.column(FIELD, FieldType::Float)?;
     Ok(Place { measurement: at, series, field })
@@ -207,6 +216,22 @@ fn add(batch: &mut Batch, place: Place, sample: Sample) -> Result<(), PointError
     // Beyond the range of nanoseconds it stays beyond the range of points.
     let time = sample.time.saturating_mul(NS_PER_MS);
     let measurement = batch.measurement_mut(place.measurement);
+    if !sample.value.is_finite() {
+        return add_bits(measurement, place, time, sample.value.to_bits());
+    }
     let row = measurement.row(place.series, time)?;
     measurement.set_float(row, place.field, sample.value)
+}
+
+#[cold]
+fn add_bits(
+    measurement: &mut MeasurementBuilder,
+    place: Place,
+    time: i64,
+    bits: u64,
+) -> Result<(), PointError> {
+    check_key_len(measurement.series_key(place.series).len(), BITS_FIELD.len())?;
+    let field = measurement.column(BITS_FIELD, FieldType::Integer)?;
+    let row = measurement.row(place.series, time)?;
+    measurement.set_integer(row, field, bits.cast_signed())
 }

@@ -12,6 +12,8 @@ const SYMBOLS: u32 = 4;
 /// The fields of a series that have its labels and its samples.
 const LABELS: u32 = 1;
 const SAMPLES: u32 = 2;
+/// The field of a series of 2.0 that has its exemplars.
+const EXEMPLARS: u32 = 4;
 
 /// The versions of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,8 @@ pub(super) struct Series<'a> {
     pub(super) samples: Samples<'a>,
     pub(super) sample_count: usize,
     pub(super) histograms: usize,
+    /// Counted for 2.0 alone: 1.0 has no way to say that only exemplars were dropped.
+    pub(super) exemplars: usize,
 }
 
 impl<'a> Message<'a> {
@@ -126,6 +130,7 @@ impl<'a> Message<'a> {
                 ((number, Value::Bytes(_)), version) if number == version.histograms() => {
                     series.histograms += 1;
                 }
+                ((EXEMPLARS, Value::Bytes(_)), Version::V2) => series.exemplars += 1,
                 _ => {}
             }
         }

@@ -21,7 +21,6 @@ struct Outcome {
     lines: Vec<String>,
     batches: Vec<usize>,
     refused: usize,
-    left_out: usize,
     histograms: usize,
     reasons: String,
 }
@@ -46,8 +45,7 @@ fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
     lines.sort();
     let Mapping { histograms, intake, .. } = mapping;
     let (refused, reasons) = (intake.rejected.points, intake.rejected.reasons());
-    let (left_out, histograms) = (intake.left_out, *histograms);
-    Ok(Outcome { lines, batches, refused, left_out, histograms, reasons })
+    Ok(Outcome { lines, batches, refused, histograms: *histograms, reasons })
 }
 
 /// What a request becomes, which is the same in both versions.
@@ -89,7 +87,7 @@ fn a_scrape_becomes_the_points_of_influxdb() {
             line("up", "1"),
         ]
     );
-    assert_eq!((outcome.refused, outcome.left_out, outcome.batches), (0, 0, vec![5]));
+    assert_eq!((outcome.refused, outcome.batches), (0, vec![5]));
 }
 
 /// Prometheus sorts labels; not everybody who speaks its protocol does.
@@ -105,17 +103,10 @@ fn the_order_of_labels_makes_no_difference() {
 fn a_series_that_cannot_be_stored_is_named_and_costs_no_other() {
     let long = "x".repeat(65_530);
     let name = ("__name__", "bad");
-    let cases: [(&[(&str, &str)], &str); 10] = [
+    let cases: [(&[(&str, &str)], &str); 6] = [
         (&[name, ("a", "1"), ("b", "1"), ("a", "2")], "duplicate tag a"),
         (&[name, ("a", "1"), ("a", "2")], "bad{a=\"1\",a=\"2\"}: it has a label twice"),
-        (
-            &[name, ("path", "C:\\")],
-            "bad{path=\"C:\\\"}: a tag value must not end with a backslash",
-        ),
-        (&[name, ("a", "two\nlines")], "a tag value must not contain a newline"),
-        (&[name, ("a\\", "1")], "a tag key must not end with a backslash"),
         (&[("", "1"), name], "bad{=\"1\"}: empty tag key"),
-        (&[name, ("time", "1")], "a label cannot be called \"time\""),
         (&[name, ("a", long.as_str())], "bad: its labels take more than 65535 bytes"),
         // The labels fit, but not together with the measurement.
         (&[("__name__", &long[..40_000])], "series key and field name take 80014 bytes"),
@@ -140,14 +131,14 @@ fn a_series_that_cannot_be_stored_is_named_and_costs_no_other() {
 #[test]
 fn empty_series_are_read_a_batch_at_a_time() {
     let outcome = map(Version::V1, &b"\x0a\x00".repeat(100_000)).unwrap();
-    assert_eq!((outcome.lines.len(), outcome.refused, outcome.left_out), (0, 0, 0));
+    assert_eq!((outcome.lines.len(), outcome.refused), (0, 0));
     assert!(outcome.batches.len() > 5, "{:?}", outcome.batches);
 }
 
 #[test]
 fn what_is_told_of_many_refused_series_is_bounded() {
-    let value = |at: usize| format!("{at}\\");
-    let timeseries = (0..1_000).map(|at| series(&[("a", &value(at))], &[(1.0, 0)])).collect();
+    let value = |at: usize| at.to_string();
+    let timeseries = (0..1_000).map(|at| series(&[("", &value(at))], &[(1.0, 0)])).collect();
     let outcome = outcome(&Request1 { timeseries, metadata: Vec::new() });
     assert_eq!((outcome.refused, outcome.lines.len()), (1_000, 0));
     assert_eq!(outcome.reasons.lines().count(), 21);
@@ -155,7 +146,7 @@ fn what_is_told_of_many_refused_series_is_bounded() {
 }
 
 #[test]
-fn samples_are_left_out_or_refused_one_by_one() {
+fn samples_without_a_number_are_kept_as_bits_and_bad_times_are_refused_one_by_one() {
     let samples = [
         (f64::NAN, 1),
         (1.0, 2),
@@ -173,10 +164,14 @@ fn samples_are_left_out_or_refused_one_by_one() {
         outcome.lines,
         [
             "prom_metric_not_specified,a=1 value=1 2000000",
-            "prom_metric_not_specified,a=1 value=3 -6000000"
+            "prom_metric_not_specified,a=1 value=3 -6000000",
+            "prom_metric_not_specified,a=1 value_bits=-4503599627370496i 5000000",
+            "prom_metric_not_specified,a=1 value_bits=9218868437227405312i 4000000",
+            "prom_metric_not_specified,a=1 value_bits=9218868437227405314i 3000000",
+            "prom_metric_not_specified,a=1 value_bits=9221120237041090560i 1000000",
         ]
     );
-    assert_eq!((outcome.left_out, outcome.refused), (4, 2));
+    assert_eq!(outcome.refused, 2);
     assert!(outcome.reasons.contains("{a=\"1\"}: the time 9223372036854775807 lies outside"));
 }
 
@@ -341,27 +336,29 @@ fn headers_choose_the_message() {
 #[test]
 fn answers_say_what_is_stored() {
     let mut mapping = Mapping::new(Message::read(Version::V2, &[]), Learnt::default());
-    (mapping.intake.stored, mapping.intake.left_out) = (10, 2);
+    mapping.intake.stored = 10;
     let written =
         |answer: &Answer| answer.headers().get(SAMPLES).map(|it| it.to_str().unwrap().to_owned());
-    let good = answer(&mapping, Version::V2);
-    assert_eq!((good.status().as_u16(), written(&good).as_deref()), (204, Some("12")));
+    let good = answer(&mapping, Version::V2, Ok(()));
+    assert_eq!((good.status().as_u16(), written(&good).as_deref()), (204, Some("10")));
     assert_eq!(
         (good.headers()[HISTOGRAMS].as_bytes(), good.headers()[EXEMPLARS].as_bytes()),
         (&b"0"[..], &b"0"[..])
     );
-    assert_eq!(written(&answer(&mapping, Version::V1)), None);
+    assert_eq!(written(&answer(&mapping, Version::V1, Ok(()))), None);
     mapping.intake.rejected.refuse(3, || "up: why".to_owned());
-    let partial = answer(&mapping, Version::V2);
-    assert_eq!((partial.status().as_u16(), written(&partial).as_deref()), (400, Some("12")));
+    let partial = answer(&mapping, Version::V2, Ok(()));
+    assert_eq!((partial.status().as_u16(), written(&partial).as_deref()), (400, Some("10")));
     let told = partial.headers()["x-influxdb-error"].to_str().unwrap();
     assert_eq!(
         told,
         "10 samples are stored; 3 samples and 0 native histograms are refused for good: up: why"
     );
+    let late = answer(&mapping, Version::V2, Err(Refusal::passing("late")));
+    assert_eq!((late.status().as_u16(), written(&late).as_deref()), (503, Some("10")));
     let mut mapping = Mapping::new(Message::read(Version::V1, &[]), Learnt::default());
     mapping.histograms = 1;
-    assert_eq!(answer(&mapping, Version::V1).status().as_u16(), 400);
+    assert_eq!(answer(&mapping, Version::V1, Ok(())).status().as_u16(), 400);
 }
 
 /// If each refused sample read its series again, this would take hours.
@@ -384,11 +381,14 @@ fn model(series: &Series1) -> Option<Vec<String>> {
     let labels: Vec<_> = series.labels.iter().filter(|label| !label.value.is_empty()).collect();
     let name = labels.iter().find(|label| label.name == "__name__");
     let name = name.map_or("prom_metric_not_specified", |label| &label.value);
-    let samples = series.samples.iter().filter(|sample| sample.value.is_finite());
-    let points = samples.map(|sample| {
+    let points = series.samples.iter().map(|sample| {
         let point =
             labels.iter().fold(Point::builder(name), |it, label| it.tag(&label.name, &label.value));
-        point.field("value", sample.value).at(sample.timestamp * 1_000_000).ok()
+        let point = match sample.value.is_finite() {
+            true => point.field("value", sample.value),
+            false => point.field("value_bits", sample.value.to_bits().cast_signed()),
+        };
+        point.at(sample.timestamp * 1_000_000).ok()
     });
     points.map(|point| point.as_ref().map(line)).collect()
 }
@@ -399,7 +399,7 @@ prop_compose! {
         sorted in prop::bool::weighted(0.8),
         mut labels in prop::collection::vec(
             (prop::sample::select(vec!["__name__", "a", "b", "c d", "é", ""]),
-             prop::sample::select(vec!["", "1", "x,y=z", "w\\", "ü", "n\nm", "\\,"])),
+             prop::sample::select(vec!["", "1", "x,y=z", "ü", "\\,"])),
             0..5,
         ),
         samples in prop::collection::vec(
@@ -417,12 +417,12 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn every_sample_is_stored_left_out_or_refused(timeseries in prop::collection::vec(any_series(), 0..8)) {
+    fn every_sample_is_stored_or_refused(timeseries in prop::collection::vec(any_series(), 0..8)) {
         let sent: usize = timeseries.iter().map(|series| series.samples.len()).sum();
         let mut expected: Vec<String> = timeseries.iter().filter_map(model).flatten().collect();
         expected.sort();
         let outcome = outcome(&Request1 { timeseries, metadata: Vec::new() });
-        prop_assert_eq!(outcome.lines.len() + outcome.left_out + outcome.refused, sent);
+        prop_assert_eq!(outcome.lines.len() + outcome.refused, sent);
         prop_assert_eq!(outcome.refused == 0, outcome.reasons.is_empty());
         prop_assert_eq!(outcome.lines, expected);
     }

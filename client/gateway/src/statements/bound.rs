@@ -82,6 +82,14 @@ fn wrong(why: &str) -> (Kind, String) {
 mod tests {
     use super::*;
 
+    proptest::proptest! {
+        #[test]
+        fn a_float_stays_the_same_number(value in proptest::prop_oneof![proptest::num::f64::NORMAL, 0.0..100.0]) {
+            let bound = Bound::read(&format!(r#"{{"x":{value:?}}}"#)).unwrap();
+            proptest::prop_assert_eq!(bound.get("x").unwrap().1.parse(), Ok(value));
+        }
+    }
+
     #[test]
     fn values_become_tokens_of_their_type() {
         let cases = [

@@ -1,7 +1,7 @@
 //! What was refused for good of a request, in the words that clients of InfluxDB know.
 
 use quorate_client::{
-    Code, Database, Point,
+    Batch, Code, Database, Point,
     protocol::{point::key::SeriesName, schema::FieldType},
 };
 
@@ -64,6 +64,13 @@ impl Rejected {
         self.add_old(dropped.min_time);
         self.old_is_early &= dropped.max_time.abs() < WRONG_UNIT;
         self.points += dropped.points.saturating_sub(1);
+    }
+
+    /// The points of a batch that have a field of another type than the database knows.
+    pub(crate) fn add_conflicts(&mut self, batch: &Batch, database: &Database) {
+        for reason in batch.points().filter_map(|point| conflict(database, &point)) {
+            self.refuse(1, || reason);
+        }
     }
 
     /// What was refused of another part of the request.

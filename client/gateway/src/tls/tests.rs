@@ -64,6 +64,14 @@ impl Place {
 
     /// A connection as senders make it that trust the CA.
     async fn connect(&self, addr: SocketAddr) -> client::TlsStream<TcpStream> {
+        self.connect_with(addr, &[b"h2", b"http/1.1"]).await
+    }
+
+    async fn connect_with(
+        &self,
+        addr: SocketAddr,
+        protocols: &[&[u8]],
+    ) -> client::TlsStream<TcpStream> {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_file(self.file(CA_CERT)).unwrap()).unwrap();
         let mut config =
@@ -72,7 +80,7 @@ impl Place {
                 .unwrap()
                 .with_root_certificates(roots)
                 .with_no_client_auth();
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = protocols.iter().map(|it| it.to_vec()).collect();
         let stream = TcpStream::connect(addr).await.unwrap();
         let name = ServerName::try_from("localhost").unwrap();
         TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap()
@@ -143,6 +151,7 @@ async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
     let gateway = Gateway::start(client, "127.0.0.1:0".parse().unwrap(), config).await.unwrap();
     let mut before = place.connect(gateway.addr()).await;
     assert_eq!(before.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
+    ping(&mut place.connect_with(gateway.addr(), &[b"http/1.0"]).await).await;
     ping(&mut before).await;
 
     place.renew();

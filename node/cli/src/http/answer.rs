@@ -23,13 +23,7 @@ pub(super) fn answer(source: &Source, method: &Method, path: &str) -> Answer {
         return answer;
     }
     match path {
-        "/metrics" => {
-            if let Some(subject) = source.subject.load_full() {
-                subject.publish();
-            }
-            source.metrics.run_upkeep();
-            text(StatusCode::OK, METRICS, source.metrics.render())
-        }
+        "/metrics" => text(StatusCode::OK, METRICS, source.page()),
         "/health" => {
             let subject = source.subject.load_full();
             health(subject.map_or_else(subject::starting, |subject| subject.health()))

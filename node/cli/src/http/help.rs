@@ -15,7 +15,7 @@ enum Kind {
 use Kind::{Counter, Gauge, Histogram};
 
 /// Name, kind and meaning, by name.
-const METRICS: [(&str, Kind, &str); 106] = [
+const METRICS: [(&str, Kind, &str); 107] = [
     (
         "quorate_client_breakers_opened_total",
         Counter,
@@ -202,7 +202,12 @@ const METRICS: [(&str, Kind, &str); 106] = [
     (
         "quorate_gateway_left_out_total",
         Counter,
-        "Points without a number, such as Prometheus' staleness markers, that the gateway left out.",
+        "Data points of OTLP without a finite value, which the gateway left out.",
+    ),
+    (
+        "quorate_gateway_refused_points_total",
+        Counter,
+        "Points that the gateway or the cluster refused for good, also those of OTLP requests that were answered 200.",
     ),
     (
         "quorate_gateway_request_seconds",

@@ -22,8 +22,7 @@ async fn server_with(
 ) -> (Http, metrics_exporter_prometheus::PrometheusRecorder) {
     let recorder = PrometheusBuilder::new().build_recorder();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let addr = listener.local_addr().unwrap();
-    (Http::serve(listener, addr, recorder.handle(), config), recorder)
+    (Http::serve(Some(listener), recorder.handle(), config), recorder)
 }
 
 /// What comes back for these bytes until the server closes.
@@ -43,20 +42,20 @@ async fn answers_what_it_knows() {
     metrics::with_local_recorder(&recorder, || {
         metrics::counter!("quorate_test_total").increment(3);
     });
-    let answer = send(http.addr(), b"GET /metrics?x=1 HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    let answer = send(http.addr().unwrap(), b"GET /metrics?x=1 HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 200 OK\r\n"), "{answer}");
     assert!(answer.contains("\nquorate_test_total 3\n"), "{answer}");
-    let answer = send(http.addr(), b"HEAD /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    let answer = send(http.addr().unwrap(), b"HEAD /metrics HTTP/1.1\r\nHost: x\r\n\r\n").await;
     assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("\r\n\r\n"), "{answer}");
     for (request, status) in [
         ("GET / HTTP/1.1\r\nHost: x\r\n\r\n", "404"),
         ("POST /metrics HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\nhello", "405"),
         ("GET /health HTTP/1.0\r\n\r\n", "503"),
     ] {
-        let answer = send(http.addr(), request.as_bytes()).await;
+        let answer = send(http.addr().unwrap(), request.as_bytes()).await;
         assert_eq!(answer.split(' ').nth(1), Some(status), "{request}: {answer}");
     }
-    assert!(send(http.addr(), b"GET /health HTTP/1.0\r\n\r\n").await.contains("starting"));
+    assert!(send(http.addr().unwrap(), b"GET /health HTTP/1.0\r\n\r\n").await.contains("starting"));
 }
 
 #[tokio::test]
@@ -70,7 +69,7 @@ async fn a_gateway_without_a_node_is_as_well_as_its_client() {
     let client = Client::builder().seed(silent.local_addr().unwrap().to_string());
     let client = client.credentials(credentials).connect_lazy().unwrap();
     http.watch(Subject::Gateway(client.clone(), quorate_client::Level::Quorum));
-    let answer = send(http.addr(), b"GET /health HTTP/1.0\r\n\r\n").await;
+    let answer = send(http.addr().unwrap(), b"GET /health HTTP/1.0\r\n\r\n").await;
     assert!(answer.contains(" 503 ") && answer.contains("\"reason\":\"no_node\""), "{answer}");
     client.close().await;
 }
@@ -83,10 +82,13 @@ async fn what_is_too_large_too_slow_or_no_http_is_closed() {
     for request in
         [long.as_bytes(), many.as_bytes(), b"\x16\x03\x01\x02\0 hello\r\n\r\n", b"\0\r\n\r\n"]
     {
-        let answer = send(http.addr(), request).await;
+        let answer = send(http.addr().unwrap(), request).await;
         assert!(!answer.contains(" 200 "), "{answer}");
     }
-    assert!(!send(http.addr(), b"GET /metr").await.contains(" 200 "), "an unfinished head");
+    assert!(
+        !send(http.addr().unwrap(), b"GET /metr").await.contains(" 200 "),
+        "an unfinished head"
+    );
 }
 
 #[tokio::test]
@@ -97,9 +99,9 @@ async fn idle_connections_make_room_again_in_the_time_that_is_set() {
     let begun = std::time::Instant::now();
     let mut idle = Vec::new();
     for _ in 0..4 {
-        idle.push(TcpStream::connect(http.addr()).await.unwrap());
+        idle.push(TcpStream::connect(http.addr().unwrap()).await.unwrap());
     }
-    let answer = send(http.addr(), b"GET /health HTTP/1.0\r\n\r\n").await;
+    let answer = send(http.addr().unwrap(), b"GET /health HTTP/1.0\r\n\r\n").await;
     assert!(answer.contains("503"), "{answer}");
     let took = begun.elapsed();
     assert!(took >= Duration::from_millis(500), "it did not wait for a place: {took:?}");

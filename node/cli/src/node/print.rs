@@ -174,7 +174,7 @@ fn setting(
     let _ = writeln!(out, "{set}{name} = {value}");
 }
 
-/// A value as TOML has it. Settings are numbers, words and switches.
+/// A value as TOML has it. Settings are numbers, words, switches and lists.
 fn literal(value: &Value) -> String {
     match value {
         Value::String(text) => {
@@ -193,7 +193,10 @@ fn literal(value: &Value) -> String {
         Value::Integer(number) => number.to_string(),
         Value::Float(number) => format!("{number:?}"),
         Value::Boolean(switch) => switch.to_string(),
-        Value::Datetime(_) | Value::Array(_) | Value::Table(_) => String::new(),
+        Value::Array(list) => {
+            format!("[{}]", list.iter().map(literal).collect::<Vec<_>>().join(", "))
+        }
+        Value::Datetime(_) | Value::Table(_) => String::new(),
     }
 }
 

@@ -188,6 +188,18 @@ mod tests {
         assert_eq!(csv("a,b \"c\""), "\"a,b \"\"c\"\"\"");
     }
 
+    proptest::proptest! {
+        #[test]
+        fn floats_read_back_equal_from_every_format(bits: u64, usual in 0.0..100.0) {
+            for value in [f64::from_bits(bits), usual].into_iter().filter(|it| it.is_finite()) {
+                let json = json_value(ValueRef::Float(value)).to_string();
+                let from_json: f64 = serde_json::from_str(&json).unwrap();
+                let from_cell: f64 = plain(ValueRef::Float(value)).parse().unwrap();
+                assert_eq!([from_json, from_cell].map(f64::to_bits), [value.to_bits(); 2]);
+            }
+        }
+    }
+
     #[test]
     fn values_keep_their_type_in_json() {
         assert_eq!(json_value(ValueRef::Float(1.0)).to_string(), "1.0");

@@ -41,7 +41,8 @@ pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<()
     out.flush()?;
     if last {
         eprintln!(
-            "it was the last one: gateways now serve programs on their own machine without a token, and nobody else"
+            "it was the last one: gateways now serve programs on their own machine without a token; a plain reverse proxy \
+             there makes everybody look local"
         );
     }
     Ok(())

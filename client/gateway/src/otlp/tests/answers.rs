@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::otlp::response::{PartialSuccess, Response, Status};
-use hyper::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
+use hyper::header::{CONTENT_ENCODING, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 
 fn read(answer: Answer) -> (u16, String, Vec<u8>) {
     let kind = answer.headers()[CONTENT_TYPE].to_str().unwrap().to_owned();
@@ -36,13 +36,30 @@ fn answers_have_the_encoding_of_their_request() {
     let told = br#"{"partialSuccess":{"rejectedDataPoints":"2","errorMessage":"metric m: why"}}"#;
     assert_eq!(json(Ok(intake(3, 2))), (200, text.clone(), [&told[..], b"\n"].concat()));
 
-    let status = Status { code: 3, message: "nothing is stored: metric m: why".to_owned() };
-    assert_eq!(protobuf(Ok(intake(0, 2))), (400, binary, status.encode_to_vec()));
+    let status = Status { code: 3, message: "why".to_owned() };
+    assert_eq!(protobuf(Err(Refusal::unsupported("why"))), (415, binary, status.encode_to_vec()));
     let told = br#"{"code":5,"message":"no such database"}"#;
     assert_eq!(
         json(Err(Refusal::missing("no such database"))),
         (404, text, [&told[..], b"\n"].concat())
     );
+}
+
+#[test]
+fn a_request_from_which_nothing_is_stored_says_so() {
+    let told = |stored, refused, left_out| {
+        let mut intake = intake(stored, refused);
+        intake.left_out = left_out;
+        let (status, _, body) = read(response::of(Encoding::Protobuf, Ok(intake)));
+        assert_eq!(status, 200);
+        let partial = Response::decode(&body[..]).unwrap().partial_success;
+        partial.map(|it| (it.rejected_data_points, it.error_message))
+    };
+    assert_eq!(told(0, 2, 0), Some((2, "nothing is stored: metric m: why".to_owned())));
+    let empty = "nothing is stored: 3 data points have no finite value";
+    assert_eq!(told(0, 0, 3), Some((3, empty.to_owned())));
+    assert_eq!(told(0, 2, 3), Some((5, format!("{empty}\nmetric m: why"))));
+    assert_eq!((told(0, 0, 0), told(1, 0, 3)), (None, None));
 }
 
 /// Those who have no token, say.
@@ -76,7 +93,7 @@ fn headers_say_the_encoding() {
     let cases = [
         ("", "application/x-protobuf", Ok(Encoding::Protobuf)),
         ("gzip", "Application/JSON; charset=utf-8", Ok(Encoding::Json)),
-        ("zstd", "application/json", Err(415)),
+        ("zstd", "application/x-protobuf", Ok(Encoding::Protobuf)),
         ("", "text/plain", Err(415)),
         ("", "", Err(415)),
     ];

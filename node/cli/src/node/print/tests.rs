@@ -76,6 +76,7 @@ fn what_is_printed_is_what_is_read() {
     (other.node.limits.queries, other.node.transport.max_mtu) = (7, 1_300);
     other.node.drain.rate_limit += 1;
     other.hosted.gateway_settings.open = true;
+    other.hosted.gateway_settings.allowed_hosts = vec!["a".to_owned(), "b.example".to_owned()];
     let printed = print(&other).unwrap();
     assert!(same(&read(&printed).unwrap(), &other), "{printed}");
     assert!(printed.contains("\nlimits.queries = 7\n"), "{printed}");

@@ -75,6 +75,18 @@ pub(super) fn loses_digits(text: &str) -> bool {
 mod tests {
     use super::*;
 
+    proptest::proptest! {
+        #[test]
+        fn a_float_that_was_printed_reads_back_equal(bits: u64, usual in 0.0..100.0) {
+            for value in [f64::from_bits(bits), usual].into_iter().filter(|it| it.is_finite()) {
+                for text in [format!("{value}"), format!("{value:e}")] {
+                    assert_eq!(number(&text, false), Number::Is(value));
+                    assert_eq!(number(&text.replace('.', ","), true), Number::Is(value));
+                }
+            }
+        }
+    }
+
     #[test]
     fn numbers_are_read_in_one_way_only() {
         use Number::{Doubtful, Is, Missing, Not};

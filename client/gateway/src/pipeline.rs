@@ -1,0 +1,223 @@
+//! Writes the batches of one request, several at a time, so that a distant cluster does not cost a round trip for each.
+//!
+//! Invariants: batches begin in the order of the request, so the later of two equal points has the higher version. Every
+//! batch holds a share of the room until it is written. Every batch that has begun is awaited, so the counts of a request
+//! are exact also when it fails. A large request goes on while the cluster takes its batches: if it had to end within
+//! `timeout_ms`, its sender would repeat it for ever. Other requests get to run between two batches.
+
+use std::time::Duration;
+
+use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
+use quorate_client::{Batch, Sent};
+use tokio::{task::yield_now, time::Instant};
+
+use crate::{
+    exchange::Shared,
+    intake::{Batches, Intake},
+    refusal::Refusal,
+    room::Room,
+    store::{self, Destination, Written},
+    wire::Malformed,
+};
+
+/// Batches of a request that may be on their way at first, and at most.
+const FIRST_WINDOW: usize = 2;
+const MAX_WINDOW: usize = 32;
+/// Batches that [`send`] sends without hearing from the cluster.
+const UNHEARD: usize = 16;
+
+/// Writes everything that a request becomes. Points that were refused for good are no error. `deadline` is that of the first
+/// batches; once one is written, each further one has `timeout_ms` of its own.
+pub(crate) async fn write(
+    (shared, room): (&Shared, &Room),
+    to: &Destination,
+    request: &mut impl Batches,
+    deadline: Instant,
+) -> Result<(), Refusal> {
+    let mut pipeline = Pipeline {
+        shared,
+        room,
+        to,
+        under_way: FuturesOrdered::new(),
+        window: FIRST_WINDOW,
+        first_deadline: Some(deadline),
+        failure: None,
+    };
+    let read = pipeline.feed(request, deadline + shared.config.body_timeout()).await;
+    let intake = request.intake();
+    while let Some(ended) = pipeline.under_way.next().await {
+        pipeline.settle(ended, intake);
+    }
+    if let Some(failure) = pipeline.failure {
+        return Err(failure);
+    }
+    intake.end();
+    read.map_err(|error| {
+        Refusal::invalid(format!("{error}; {} points before that place are stored", intake.stored))
+    })
+}
+
+/// What became of a batch, and how long that took.
+type Ended = (Written, Result<(), Refusal>, Duration);
+
+/// The batches of a request that are on their way.
+struct Pipeline<'a> {
+    shared: &'a Shared,
+    room: &'a Room,
+    to: &'a Destination,
+    under_way: FuturesOrdered<BoxFuture<'a, Ended>>,
+    /// How many may be on their way.
+    window: usize,
+    /// None once a batch has been written.
+    first_deadline: Option<Instant>,
+    /// Why the request fails. No batch begins after that.
+    failure: Option<Refusal>,
+}
+
+impl Pipeline<'_> {
+    /// Begins one batch after the other, until the request is read or has failed.
+    async fn feed(&mut self, request: &mut impl Batches, end: Instant) -> Result<(), Malformed> {
+        while let Some(batch) = request.next_batch()? {
+            let is_last = !request.intake().was_full;
+            if let Err(refusal) = self.begin(batch, request.kept_bytes(), is_last) {
+                self.failure = Some(refusal);
+            }
+            if is_last {
+                break;
+            }
+            self.wait_for_turn(request.intake()).await;
+            if Instant::now() >= end {
+                self.failure.get_or_insert_with(too_long);
+            }
+            if self.failure.is_some() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn begin(&mut self, batch: Batch, kept_bytes: usize, is_last: bool) -> Result<(), Refusal> {
+        if batch.is_empty() {
+            return Ok(());
+        }
+        let (store, to, begun) = (&self.shared.store, self.to, Instant::now());
+        let share = self.room.take_for_work(store::memory(&batch) + kept_bytes)?;
+        let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
+        self.under_way.push_back(Box::pin(async move {
+            let mut written = Written::default();
+            // Shared points get their version later, when their writer sends them. So no batch may follow them.
+            let result = if is_last {
+                store.write(to, &batch, deadline, &mut written).await
+            } else {
+                store.alone(to, &batch, deadline, &mut written).await
+            };
+            drop((batch, share));
+            (written, result, begun.elapsed())
+        }));
+        Ok(())
+    }
+
+    /// Waits until another batch may be built. A request gets ahead of the cluster only with room that others do not need.
+    async fn wait_for_turn(&mut self, intake: &mut Intake) {
+        // This also starts the newest batch.
+        while let Some(Some(ended)) = self.under_way.next().now_or_never() {
+            self.settle(ended, intake);
+        }
+        yield_now().await;
+        while (self.under_way.len() >= self.window || !self.room.has_spare())
+            && let Some(ended) = self.under_way.next().await
+        {
+            self.settle(ended, intake);
+        }
+    }
+
+    fn settle(&mut self, (written, result, took): Ended, intake: &mut Intake) {
+        intake.add(written);
+        if let Err(refusal) = result {
+            self.failure.get_or_insert(refusal);
+        }
+        self.first_deadline = None;
+        self.window = next_window(self.window, took, self.shared.config.timeout());
+    }
+}
+
+/// The window doubles with every round trip until batches get slow: on a narrow link they would wait for each other until
+/// their time is over.
+fn next_window(window: usize, took: Duration, timeout: Duration) -> usize {
+    if took < timeout / 4 { (window + 1).min(MAX_WINDOW) } else { (window / 2).max(1) }
+}
+
+fn too_long() -> Refusal {
+    Refusal::too_large(
+        "only a part of the request could be stored within timeout_ms and body_timeout_ms together; send less at once",
+    )
+}
+
+/// Batches that [`send`] has sent, and how many rows each has.
+#[derive(Debug)]
+pub(crate) struct UnderWay(Vec<(Sent, usize)>);
+
+/// Sends the first batches of a request without waiting for the cluster, and gives each back to the request at once. Few
+/// requests have more; [`write()`] takes those. None if the request is malformed or late: [`write()`] tells its sender.
+pub(crate) async fn send(
+    shared: &Shared,
+    to: &Destination,
+    request: &mut impl Batches,
+    deadline: Instant,
+) -> Option<UnderWay> {
+    let mut sent = Vec::new();
+    while sent.len() < UNHEARD
+        && let Some(batch) = request.next_batch().ok()?
+    {
+        if Instant::now() >= deadline {
+            return None;
+        }
+        if !batch.is_empty() {
+            sent.push((shared.store.send(to, &batch, deadline).await, batch.rows()));
+        }
+        request.give_back(batch);
+        if request.intake().was_full {
+            yield_now().await;
+        }
+    }
+    Some(UnderWay(sent))
+}
+
+impl UnderWay {
+    /// Waits for the cluster. False if rows have failed and it is worth trying to [`write()`] the request, which finds out
+    /// which of them can be stored.
+    pub(crate) async fn arrive(
+        self,
+        intake: &mut Intake,
+        deadline: Instant,
+    ) -> Result<bool, Refusal> {
+        for (sent, rows) in self.0 {
+            let (outcome, mut written) = (sent.outcome().await, Written::default());
+            written.add(rows, &outcome);
+            intake.add(written);
+            match outcome {
+                Ok(_) => {}
+                Err(error) if Instant::now() >= deadline && intake.stored == 0 => {
+                    return store::passing(&error).map(|()| false);
+                }
+                Err(_) => return Ok(false),
+            }
+        }
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_window_grows_while_batches_are_quick_and_shrinks_when_they_are_slow() {
+        let after = |window, millis, batches| {
+            let took = Duration::from_millis(millis);
+            (0..batches).fold(window, |it, _| next_window(it, took, Duration::from_secs(4)))
+        };
+        assert_eq!([after(2, 50, 2), after(2, 50, 100)], [4, MAX_WINDOW]);
+        assert_eq!([after(MAX_WINDOW, 1_000, 1), after(MAX_WINDOW, 1_000, 100)], [16, 1]);
+    }
+}

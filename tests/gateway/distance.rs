@@ -1,0 +1,110 @@
+//! A gateway whose cluster is far away or silent.
+//!
+//! Invariant: the network to the node and the clock are simulated, so times count round trips and not work.
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_gateway::{Gateway, GatewayConfig};
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    cluster::Cluster,
+    limit::simulated,
+    net::Link,
+    observe::{create_database, export},
+};
+use tokio::{task::JoinSet, time::Instant};
+
+use super::{
+    encoded::{field, fixed},
+    http::{Answer, Request, ask},
+};
+
+/// A simulated node with the database `metrics`, and a client of it.
+pub async fn one_node(seed: u64) -> (Cluster, Client) {
+    let mut cluster = Cluster::simulated(1, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "metrics", 1).await;
+    (cluster, client)
+}
+
+/// A gateway in this process.
+pub async fn gateway(client: &Client, config: GatewayConfig) -> Gateway {
+    let config = GatewayConfig { open: true, ..config };
+    Gateway::start(client.clone(), "127.0.0.1:0".parse().unwrap(), config).await.unwrap()
+}
+
+/// Writes so many batches of 5,000 lines. Each has a point of its own, and one that all of them write.
+async fn write(gateway: &Gateway, batches: u32) -> (Answer, Duration) {
+    let batch = |at| format!("own v=1 {at}\n").repeat(4_999) + &format!("same v={at} 0\n");
+    let body: String = (0..batches).map(batch).collect();
+    let request = Request::new("POST /write?db=metrics").body(body).gzip();
+    let begun = Instant::now();
+    (ask(gateway.addr(), &request).await.unwrap(), begun.elapsed())
+}
+
+#[test]
+fn a_large_body_is_stored_in_order_however_far_the_cluster_is() {
+    simulated(async {
+        let (cluster, client) = one_node(3501).await;
+        let set_round_trip = |millis: u64| {
+            let latency = Duration::from_millis(millis / 2);
+            cluster.net().set_link(Link { latency, ..Link::default() });
+        };
+        let usual = gateway(&client, GatewayConfig::default()).await;
+        assert_eq!(write(&usual, 1).await.0.status, 204);
+
+        set_round_trip(400);
+        let (answer, took) = write(&usual, 20).await;
+        assert_eq!(answer.status, 204, "{}", answer.text());
+        assert!(took < 10 * Duration::from_millis(400), "one batch after the other: {took:?}");
+        let stored = export(&client, "metrics", None).await.unwrap();
+        assert!(stored.lines().count() == 21 && stored.contains("same v=19 0"), "{stored}");
+
+        // Each batch takes more than a third of `timeout_ms`.
+        let config = GatewayConfig { timeout_ms: 1_000, ..GatewayConfig::default() };
+        let (answer, took) = write(&gateway(&client, config.clone()).await, 6).await;
+        assert!(answer.status == 204 && took > Duration::from_secs(1), "{took:?}: {answer:?}");
+        let (answer, _) =
+            write(&gateway(&client, GatewayConfig { body_timeout_ms: 1_000, ..config }).await, 12)
+                .await;
+        assert_eq!(answer.status, 413, "{}", answer.text());
+        cluster.finish().await;
+    });
+}
+
+/// Each point of OTLP repeats its resource, so 12 KB become a batch of 500 KB.
+#[test]
+fn batches_that_wait_for_the_cluster_count_against_the_buffer() {
+    simulated(async {
+        let (cluster, client) = one_node(3502).await;
+        let config = GatewayConfig { buffer_bytes: 2 << 20, ..GatewayConfig::default() };
+        let gateway = gateway(&client, config).await;
+        let attribute = |key, value: String| [field(1, key), field(2, field(1, value))].concat();
+        let point = |at: u32| {
+            field(1, [field(7, attribute("at", at.to_string())), fixed(3, 1), fixed(4, 0)].concat())
+        };
+        let metric =
+            [field(1, "m"), field(5, (0..50).flat_map(point).collect::<Vec<_>>())].concat();
+        let resource = field(1, field(1, attribute("long", "x".repeat(10_000))));
+        let body = field(1, [resource, field(2, field(2, metric))].concat());
+        let request = Request::new("POST /v1/metrics?db=metrics")
+            .header("Content-Type", "application/x-protobuf")
+            .body(body);
+
+        cluster.isolate(NodeId(1));
+        let mut senders = JoinSet::new();
+        for _ in 0..10 {
+            let (addr, request) = (gateway.addr(), request.clone());
+            senders.spawn(async move { ask(addr, &request).await.unwrap() });
+        }
+        let answers = senders.join_all().await;
+        assert!(answers.iter().all(|answer| answer.status == 503), "{answers:?}");
+        let busy = answers.iter().filter(|answer| answer.text().contains("buffer_bytes")).count();
+        assert!((6..10).contains(&busy), "{busy} found the buffer full");
+        cluster.rejoin(NodeId(1));
+        cluster.wait_up(&client, &[NodeId(1)]).await;
+        assert_eq!(ask(gateway.addr(), &request).await.unwrap().status, 200);
+        cluster.finish().await;
+    });
+}
