@@ -4,6 +4,7 @@ mod abuse;
 mod aggregates;
 mod amid;
 mod anew;
+mod anti_entropy;
 mod applications;
 mod backlog;
 mod bench;

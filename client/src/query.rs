@@ -3,8 +3,7 @@
 //! Every shard is read from as many owners as the read level needs and merged by version; shards
 //! are merged by series key, and come together (`series.rs`). Invariants: a stream that ends without an error is
 //! whole; an owner that fails on the way is replaced by another, from the series it failed in; at quorum and all, those
-//! that are merged are owners in one epoch of their shard, and an owner that lacks rows which another one has is told so
-//! (`Missed`). Memory is bounded by `query_bytes`
+//! that are merged are owners in one epoch of their shard. Memory is bounded by `query_bytes`
 //! (`scan/budget.rs`), by the largest series of a shard, times the owners read, and by `read_ahead_bytes`,
 //! whether anybody takes the rows or not. With a limit, no owner is asked for more rows than the limit.
 
@@ -29,7 +28,6 @@ pub use self::builder::{QueryBuilder, QueryError};
 use crate::{
     core::Core,
     error::Error,
-    repair::Missed,
     scan::{Again, GivenUp, Source, budget::Budget, pages::Pages, scan_request},
     series::{Items, Reader, merged},
 };
@@ -127,7 +125,6 @@ pub(crate) fn start(
             .then_some(plan.epoch),
         sources: Vec::new(),
         last_key: None,
-        missed: Missed::new(core),
         again: Again::default(),
     });
     Ok(RowStream { items: merged(core, readers.collect(), query.limit, windows, doubt) })
@@ -189,7 +186,6 @@ struct ShardReader {
     epoch: Option<Epoch>,
     sources: Vec<Source>,
     last_key: Option<Bytes>,
-    missed: Missed,
     again: Again,
 }
 
@@ -232,16 +228,19 @@ impl Reader for ShardReader {
             match self.advance().await {
                 Ok(series) => {
                     self.again.progressed();
-                    if series.is_none() {
-                        self.missed.tell(&self.core, self.shard, self.request.meta_index);
-                    }
                     return Ok(series);
                 }
                 Err(why) if why.code == Code::StaleEpoch && self.renew(why.index).await => {}
                 // That owner's stream broke: another one reads from the series after the last.
-                Err(why) => {
+                Err(mut why) => {
                     why.count();
                     self.again.note(&self.core, &why);
+                    // That one owner is down must not hide why another one has refused.
+                    if why.code == Code::Unavailable
+                        && matches!(last.code, Code::Io | Code::NotReady)
+                    {
+                        why.reason = format!("{}; {}", last.reason, why.reason);
+                    }
                     last = why;
                 }
             }
@@ -308,42 +307,23 @@ impl ShardReader {
             return Ok(None);
         };
         let mut parts: Vec<Rows> = Vec::with_capacity(self.sources.len());
-        // Of each owner, which of the parts it has.
-        let mut whose = Vec::with_capacity(self.sources.len());
         for index in 0..self.sources.len() {
             let source = &self.sources[index];
             let blocks = source.blocks(&key);
             // What two owners have packed alike is the same.
-            let twin = self.sources[..index].iter().position(|other| other.blocks(&key) == blocks);
-            if let Some(twin) = twin {
-                whose.push(whose[twin]);
+            if self.sources[..index].iter().any(|other| other.blocks(&key) == blocks) {
                 continue;
             }
             match source.rows(&key) {
-                Ok(rows) => {
-                    whose.push(parts.len());
-                    parts.push(rows.unwrap_or_default());
-                }
+                Ok(rows) => parts.push(rows.unwrap_or_default()),
                 Err(why) => {
                     self.sources.swap_remove(index);
                     return Err(why);
                 }
             }
         }
-        // With a limit, owners end where they have enough.
-        let merges = self.epoch.is_some() && self.request.rows == 0 && parts.len() > 1;
-        let differing = if merges {
-            let owners = self.sources.iter().zip(&whose);
-            let owners: Vec<(NodeId, &Rows)> =
-                owners.map(|(source, part)| (source.node(), &parts[*part])).collect();
-            Missed::differing(&owners)
-        } else {
-            Vec::new()
-        };
         self.sources.iter_mut().for_each(|source| source.pass(&key));
-        let rows = Rows::merge(parts);
-        self.missed.note(differing, &rows);
-        let rows = rows.collapse();
+        let rows = Rows::merge(parts).collapse();
         // A part of a frame: whoever keeps it keeps all of that.
         let key = Bytes::copy_from_slice(&key);
         self.last_key = Some(key.clone());

@@ -6,13 +6,13 @@
 pub(crate) mod budget;
 pub(crate) mod pages;
 
-use std::fmt;
+use std::{collections::VecDeque, fmt, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId, ShardId},
-    message::{Rows as Answer, Scan},
+    message::{Failure, Rows as Answer, Scan},
     rows::Rows,
 };
 use tokio::time::Instant;
@@ -48,7 +48,12 @@ pub(crate) struct GivenUp {
     pub(crate) reason: String,
     /// The owner, if it may answer on another connection.
     lost: Option<NodeId>,
+    /// The owner, if it has asked the reader to come back, and after how long.
+    deferred: Option<(NodeId, Duration)>,
 }
+
+/// How long a read waits for owners that are being compared or repaired, if it cannot do without them.
+const DEFERRAL: Duration = Duration::from_secs(30);
 
 /// Owners that may answer on another connection, since a node that was restarted knows nothing of the last one. When nobody
 /// else is left, each of them is asked once more for the same series.
@@ -58,11 +63,16 @@ pub(crate) struct Again {
     lost: Vec<(NodeId, Instant)>,
     /// How many of them have had their turn.
     asked: usize,
+    /// Owners whose copies do not count yet, and when each may be asked again.
+    deferred: VecDeque<(NodeId, Instant)>,
+    /// When the read stops waiting for them.
+    deadline: Option<Instant>,
 }
 
 impl Again {
     /// Takes note of an owner that was given up.
     pub(crate) fn note(&mut self, core: &Core, why: &GivenUp) {
+        self.deferred.extend(why.deferred.map(|(node, pause)| (node, Instant::now() + pause)));
         if let Some(node) = why.lost
             && self.lost.iter().all(|(known, _)| *known != node)
         {
@@ -73,10 +83,17 @@ impl Again {
     /// A series has come. A long read may lose the same owner again later.
     pub(crate) fn progressed(&mut self) {
         self.lost.drain(..std::mem::take(&mut self.asked));
+        self.deadline = None;
     }
 
-    /// The next of them that has a connection.
+    /// The next of them that has asked the reader to come back, or has a connection again.
     pub(crate) async fn next(&mut self, core: &Core) -> Option<NodeId> {
+        if let Some((node, at)) = self.deferred.pop_front()
+            && at < *self.deadline.get_or_insert_with(|| Instant::now() + DEFERRAL)
+        {
+            tokio::time::sleep_until(at).await;
+            return Some(node);
+        }
         while let Some((node, deadline)) = self.lost.get(self.asked).copied() {
             self.asked += 1;
             if core.is_back(node, deadline).await {
@@ -91,7 +108,7 @@ impl GivenUp {
     /// There was nobody to ask yet.
     pub(crate) fn nobody() -> Self {
         let reason = "no owner is up".into();
-        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost: None }
+        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost: None, deferred: None }
     }
 
     pub(crate) fn down(core: &Core, node: NodeId) -> Self {
@@ -102,7 +119,7 @@ impl GivenUp {
             None => format!("node {name} is down"),
         };
         let lost = core.may_come(node).then_some(node);
-        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost }
+        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost, deferred: None }
     }
 
     /// Counts an owner that was given up.
@@ -123,13 +140,21 @@ impl GivenUp {
             );
         let (reason, lost) =
             (format!("node {}: {error}", core.name_of(node)), lost.then_some(node));
-        Self { code: error.code(), index, reason, lost }
+        let deferred = match error {
+            RequestError::Failure(Failure {
+                code: Code::NotReady | Code::Io,
+                retry_after_ms: pause @ 1..,
+                ..
+            }) => Some((node, Duration::from_millis((*pause).into()))),
+            _ => None,
+        };
+        Self { code: error.code(), index, reason, lost, deferred }
     }
 
     /// It answered something that is no answer.
     pub(crate) fn unreadable(core: &Core, node: NodeId, what: impl fmt::Display) -> Self {
         let reason = format!("node {} sent {what}", core.name_of(node));
-        Self { code: Code::Internal, index: MetaIndex(0), reason, lost: None }
+        Self { code: Code::Internal, index: MetaIndex(0), reason, lost: None, deferred: None }
     }
 }
 
@@ -165,11 +190,6 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) fn new(pages: Pages<Scan>) -> Self {
         Self { pages, series: None }
-    }
-
-    /// Whose rows these are.
-    pub(crate) const fn node(&self) -> NodeId {
-        self.pages.node()
     }
 
     /// The key of the next series.

@@ -89,6 +89,10 @@ pub struct NodeConfig {
     pub join_timeout_s: u64,
     /// How often the node releases folded journal segments and removes dropped shards, in seconds. Default 5.
     pub housekeeping_s: u64,
+    /// How often the node compares the recent writes of its shards with their other owners, in seconds. Default 10.
+    /// This usually reads no values. 0 turns all comparisons off, also those after a start: then a replica can lack
+    /// data unnoticed until 'quorate repair' runs.
+    pub compare_s: u64,
     /// How often the node looks for hints that are too old, in seconds. Default 60.
     pub expiry_s: u64,
     /// How long before the end of a shard group the node creates the next one, in seconds; at most half of the
@@ -169,6 +173,7 @@ impl Default for NodeConfig {
             future_limit_s: 10 * YEAR,
             join_timeout_s: 60,
             housekeeping_s: 5,
+            compare_s: 10,
             expiry_s: 60,
             precreate_lead_s: 1_800,
             precreate_check_s: 10,

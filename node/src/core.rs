@@ -18,6 +18,7 @@ use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
+    anti_entropy::AntiEntropy,
     clock::Clocks,
     config::NodeConfig,
     data::DataDir,
@@ -29,7 +30,7 @@ use crate::{
     members::adopt::Writers,
     members::{joiners::Joiners, older::Older, past::Past, rivals::Rivals},
     meta::Meta,
-    repair::{Rechecks, Refill, Told, Turns},
+    repair::{Refill, Told, Turns},
     service::{accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
     shard::ShardStore,
 };
@@ -63,8 +64,8 @@ pub(crate) struct Core {
     pub(crate) marks: Marks,
     /// Repairs take turns.
     pub(crate) repairs: Turns,
-    /// Which shards readers have had it compare.
-    pub(crate) rechecks: Rechecks,
+    /// How far the replicas are compared with their co-owners.
+    pub(crate) anti_entropy: AntiEntropy,
     /// How far it is with shards that lack something.
     pub(crate) refill: Refill,
     /// Whether the cluster knows which shards have lost their files here.

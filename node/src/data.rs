@@ -352,7 +352,7 @@ impl DataDir {
             Err(error) => return Err(self.failed(error)),
         };
         let read = || {
-            let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0).min(1 << 20)];
+            let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0).min(1 << 28)];
             let length = file.read_at(0, &mut bytes)?;
             bytes.truncate(length);
             Ok(bytes)

@@ -110,6 +110,7 @@ impl View {
         let expires = core.pool.dialer().credentials().not_after();
         set("quorate_tls_certificate_expiry_timestamp_seconds", expires.0 as f64);
         core.feeds.publish();
+        core.publish_comparisons();
         set("quorate_shard_fresh_bytes", core.shards.stats().fresh_bytes as f64);
         set("quorate_shard_copies_missing", core.thin_shards() as f64);
         set("quorate_marks_open", core.marks.list().len() as f64);

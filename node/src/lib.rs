@@ -2,10 +2,12 @@
 //! beside it.
 //!
 //! Reading order: [`start`] starts a node. [`server`] and [`session`] accept requests, and `service` answers
-//! them. `tasks` has the regular work, `members` keeps the cluster together, `drain` delivers hints, and
-//! `repair` makes copies equal. [`journal`], [`shard`], [`handoff`] and [`meta`] store the data, on top of
+//! them. `tasks` has the regular work, `members` keeps the cluster together, `drain` delivers hints,
+//! `anti_entropy` finds out where copies differ, and `repair` makes them equal.
+//! [`journal`], [`shard`], [`handoff`] and [`meta`] store the data, on top of
 //! [`segment`] and [`disk`].
 
+mod anti_entropy;
 mod clock;
 pub mod config;
 mod core;

@@ -156,6 +156,18 @@ async fn keep(core: &Core, who: Owner, shard: Option<ShardId>, range: Range) -> 
 }
 
 impl Core {
+    /// Whether this node is known to have lost data of a shard between two times, of which the second is excluded.
+    pub(crate) fn has_damage(&self, shard: ShardId, (from, to): (i64, i64)) -> bool {
+        let overlaps = |(first, last): (i64, i64)| first < to && from <= last;
+        // A loss leaves this list only after its mark exists, so the list is read first.
+        let is_waiting = [None, Some(shard)].into_iter().any(|shard| {
+            let waiting = self.losses.waiting();
+            waiting.get(&(Owner::Here, shard)).is_some_and(|range| range.is_none_or(overlaps))
+        });
+        let mark = self.marks.get((shard, self.node, MarkReason::Damaged));
+        is_waiting || mark.is_some_and(|mark| overlaps((mark.from, mark.to)))
+    }
+
     /// What was damaged or gone here, as far as its shards still have the owners that may lack it.
     pub(crate) fn damage_notice(&self) -> Option<Notice> {
         let snapshot = self.directory.current();

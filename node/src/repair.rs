@@ -5,7 +5,7 @@
 //! nothing of it stands on two sides, so whoever is interrupted begins again and fetches what is still missing; at
 //! most [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
 //! Reading order: [`narrow`] finds out where two copies differ, [`agree`] asks, [`fetch`] gets what is missing, [`marks`]
-//! works repair marks off, [`recheck`] makes them of what readers have missed, [`anew`] begins shards anew whose files are
+//! works repair marks off, [`include`] serves [`crate::anti_entropy`], [`anew`] begins shards anew whose files are
 //! damaged, [`lost`] tells the cluster of them, [`whole`] makes them whole, beginning with [`bulk`].
 
 mod agree;
@@ -13,10 +13,10 @@ pub(crate) mod anew;
 mod bulk;
 pub(crate) mod compressed;
 mod fetch;
+pub(crate) mod include;
 pub(crate) mod lost;
 pub(crate) mod marks;
 mod narrow;
-mod recheck;
 mod refill;
 pub(crate) mod whole;
 
@@ -31,7 +31,7 @@ use quorate_protocol::{
 };
 use quorate_transport::connection::RequestError;
 use tokio::{
-    sync::{Semaphore, watch},
+    sync::{Semaphore, SemaphorePermit, watch},
     time::{Instant, sleep, timeout},
 };
 
@@ -42,7 +42,7 @@ use crate::{
     session::ReplySink,
 };
 
-pub(crate) use self::{lost::Told, recheck::Rechecks, refill::Refill};
+pub(crate) use self::{lost::Told, refill::Refill};
 
 use self::narrow::Region;
 
@@ -79,6 +79,13 @@ pub(crate) struct Turns(Semaphore);
 impl Default for Turns {
     fn default() -> Self {
         Self(Semaphore::new(AT_ONCE))
+    }
+}
+
+impl Turns {
+    /// Waits for a turn. The semaphore is never closed, so there is always one in the end.
+    pub(crate) async fn take(&self) -> Option<SemaphorePermit<'_>> {
+        self.0.acquire().await.ok()
     }
 }
 
@@ -123,8 +130,7 @@ impl Core {
         task: Task,
         progress: &watch::Sender<Repaired>,
     ) -> Result<Unheard, Failure> {
-        // It is never closed.
-        let _turn = self.repairs.0.acquire().await;
+        let _turn = self.repairs.take().await;
         self.owned(task.shard, self.directory.index()).await?;
         let snapshot = self.directory.current();
         let Some(place) = snapshot.shard(task.shard) else {

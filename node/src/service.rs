@@ -30,17 +30,18 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, ClockRead, Compare, Contact, Deliver, Digest, Failure, Fence, Follow, Grants,
-        HandOn, HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Join, Mark, MarkList, Marks,
-        MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended,
-        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
-        RaftVoting, ReadClock, Recheck, Recover, Repair, Request, Scan, ShardList, Shards, Span,
-        Status, Survey, Surveyed, Tokens, Verify, Write,
+        Aggregate, Arrivals, ClockRead, Compare, Contact, Deliver, Digest, Failure, Fence, Follow,
+        Grants, HandOn, HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Join, Mark, MarkList,
+        Marks, MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend,
+        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
+        RaftVoters, RaftVoting, ReadClock, Recheck, Rechecked, Recover, Repair, Request, Scan,
+        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, Write,
     },
 };
 use quorate_transport::env::BoxFuture;
 
 use crate::{
+    anti_entropy,
     core::Core,
     members::{addresses, rivals},
     meta::RaftOp,
@@ -142,7 +143,7 @@ impl Service for NodeService {
             match request.op {
                 Scan::OP => {
                     return match request.message_with_more::<Scan, Epoch>() {
-                        Ok((body, epoch)) => core.scan(body, epoch, reply).await,
+                        Ok((body, epoch)) => core.scan(body, epoch, peer.minor, reply).await,
                         Err(error) => reply.fail(malformed(&core, &error)).await,
                     };
                 }
@@ -218,10 +219,17 @@ async fn dispatch(
             let task = Arc::clone(&work);
             finish(&work, work.tasks.spawn(async move { Ok(task.mark(body).await) })).await
         }),
+        // Released clients report what a read has missed. The comparisons find that without them.
         Recheck::OP => answer!(Recheck, |body| async move {
-            let task = Arc::clone(&work);
-            finish(&work, work.tasks.spawn(async move { task.recheck(body).await })).await
+            work.owned(body.shard, body.meta_index).await?;
+            Ok((Rechecked {}, Bytes::new()))
         }),
+        Arrivals::OP => {
+            answer!(
+                Arrivals,
+                |body| async move { anti_entropy::answer(&work, asker, body, &payload) }
+            )
+        }
         HintFate::OP => {
             answer!(HintFate, |body| async move { Ok((work.hint_fate(body), Bytes::new())) })
         }

@@ -93,7 +93,6 @@ mod weave;
 mod work;
 mod writer;
 
-pub(crate) use self::repairs::RepairScan;
 pub use self::{
     aggregate::{AggregateFilter, AggregateItem, Aggregation},
     cardinality::LookupError,
@@ -109,6 +108,7 @@ pub use self::{
     verify::{MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport, verify_dir},
 };
 use self::{counters::Counters, fault::Probe, fresh::Budget, opened::OpenShards, slot::Slot};
+pub(crate) use self::{repairs::RepairScan, span::Progress};
 use crate::{executor::Executor, losses::Losses};
 
 /// The shards of a node. Clones are the same store.

@@ -11,6 +11,7 @@ use quorate_protocol::{
 };
 
 use crate::{
+    anti_entropy::Ledger,
     feed::Feeds,
     journal::{Committed, Sink},
     losses::Owner,
@@ -20,11 +21,12 @@ use crate::{
 pub(crate) struct ShardSink {
     shards: ShardStore,
     feeds: Arc<Feeds>,
+    ledger: Arc<Ledger>,
 }
 
 impl ShardSink {
-    pub(crate) const fn new(shards: ShardStore, feeds: Arc<Feeds>) -> Self {
-        Self { shards, feeds }
+    pub(crate) const fn new(shards: ShardStore, feeds: Arc<Feeds>, ledger: Arc<Ledger>) -> Self {
+        Self { shards, feeds, ledger }
     }
 
     /// Takes one record, whose own checksum holds; the version of its batch, if it is one.
@@ -42,7 +44,8 @@ impl ShardSink {
         };
         let version = batch.header().part.version;
         // A record of a dropped shard has nowhere to go.
-        let _ = self.shards.accept(record.shard, record.sequence, batch);
+        let _ = self.shards.accept(record.shard, record.sequence, batch.clone());
+        self.ledger.note(record.shard, record.sequence, &batch);
         Some(version)
     }
 }

@@ -32,6 +32,7 @@ use tokio::time::{Instant, sleep};
 pub use self::error::StartError;
 use self::{found::enter, join::join_again, lobby::Lobby, open::open};
 use crate::{
+    anti_entropy,
     config::NodeConfig,
     core::Core,
     data::{DataDir, Identity},
@@ -372,6 +373,7 @@ impl Node {
         self.core.marks.close().await;
         self.core.journal.close().await;
         self.core.shards.close().await;
+        anti_entropy::save(&self.core).await;
         ends::end(&self.core.data);
         let endpoint = self.core.pool.dialer().endpoint().clone();
         drop((self.core, self.server));

@@ -20,7 +20,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use crate::{
-    clock,
+    anti_entropy, clock,
     core::Core,
     drain,
     health::notices,
@@ -82,7 +82,9 @@ fn spawn_boxed(core: &Core, work: Pin<Box<dyn Future<Output = ()> + Send>>) {
 /// What a new connection wakes, and what it then asks: one task, so that the questions always go out in one order.
 /// Tasks of their own would be woken in another one each time, and no run of a simulation would be like the last.
 async fn ask_members(core: Arc<Core>) {
-    tokio::join!(biased; clock::ask::follow(Arc::clone(&core)), contact::run(core));
+    let (clocks, contacts) =
+        (clock::ask::follow(Arc::clone(&core)), contact::run(Arc::clone(&core)));
+    tokio::join!(biased; clocks, contacts, anti_entropy::rounds::run(core));
 }
 
 /// Takes every new map: for requests, for connections, and for shards that are gone.
@@ -148,6 +150,8 @@ async fn housekeeping(core: Arc<Core>) {
         drop_dead_shards(&core).await;
         series.note(&core);
         let folded = core.shards.applied_through();
+        // A start that finds neither a record nor its entry in the ledger has whole shards compared.
+        anti_entropy::save(&core).await;
         // The versions of what is given up must outlive it.
         let highest = core.highest_version();
         if highest > saved {
@@ -201,6 +205,7 @@ async fn drop_dead_shards(core: &Core) {
     let live = LiveShards { lost, ..LiveShards::of(&snapshot.map) };
     core.accepted.forget(|shard| live.has_dropped(shard));
     core.feeds.forget(|shard| live.has_dropped(shard));
+    core.anti_entropy.ledger.forget(|shard| live.has_dropped(shard), |node| core.has_left(node));
     for (shard, result) in retention::sweep(&core.shards, &live).await {
         if result.is_ok() {
             tracing::info!(%shard, "removed a dropped shard");

@@ -14,6 +14,7 @@ use crate::{
     id::{ClusterId, Epoch, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
+mod arrivals;
 mod contact;
 mod current;
 mod fence;
@@ -28,6 +29,7 @@ mod survey;
 mod tokens;
 
 pub use self::{
+    arrivals::{Arrival, ArrivalList, Arrivals, Comparisons, ShardProof},
     contact::{Contact, Contacted, Extent, Place},
     current::{MetaLog, MetaLogEnd, MetaSync, MetaSynced},
     fence::{Fence, Fenced},
@@ -136,6 +138,7 @@ ops! {
     0x003a Fence => Fenced: Control, Unused, Once, Nodes, None;
     0x003b Recheck => Rechecked: Control, Unused, Once, Readers, Shard;
     0x003c Span => Spanned: Control, Unused, Once, Nodes, None;
+    0x003d Arrivals => ArrivalList: Control, Kept, Once, Nodes, None;
     0x0040 RaftAppend => RaftAppended: Control, Kept, Once, Nodes, None;
     0x0041 RaftVote => RaftVoted: Control, Kept, Once, Nodes, None;
     0x0042 RaftSnapshot => RaftInstalled: Repair, Long, Once, Nodes, None;

@@ -43,7 +43,7 @@ messages! {
     MetaSync MetaSynced MetaLog MetaLogEnd
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
-    Span Spanned
+    Span Spanned Arrivals ArrivalList
     Recheck Rechecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
@@ -62,6 +62,8 @@ fn types() -> Types {
     types.add::<QueueVerified>();
     types.add::<Member>();
     types.add::<Lacking>();
+    types.add::<Arrival>();
+    types.add::<Comparisons>();
     types.add::<Standing>();
     types.add::<ClientGrants>();
     types.add::<MapUpdate>();

@@ -184,6 +184,8 @@ fn cases() -> Vec<Case> {
         case("clock-read", 2, ClockRead { wall_ns: 1000, median_ns: 999 }, b""),
         case("span", 34, Span { shard: ShardId(7), meta_index: MetaIndex(12) }, b""),
         case("spanned", 34, Spanned { from: -1, to: 1, rows: 300 }, b""),
+        case("arrivals", 35, Arrivals { meta_index: MetaIndex(12) }, &[1, 7, 9]),
+        case("arrival-list", 35, ArrivalList { position: 300, hints: 2 }, &[0]),
         case("fence", 2, Fence { meta_index: MetaIndex(300) }, b""),
         case("fenced", 2, Fenced {}, b""),
         case("cancel", 3, Cancel { id: 300 }, b""),

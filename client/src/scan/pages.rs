@@ -109,11 +109,6 @@ impl<R: Paged> Pages<R> {
         }
     }
 
-    /// Who answers.
-    pub(crate) const fn node(&self) -> NodeId {
-        self.node
-    }
-
     /// Has the next page come if nothing is left of the last one.
     pub(crate) fn ask(&mut self) {
         if self.entries.is_empty() && self.coming.is_none() && !self.ended {

@@ -1,14 +1,15 @@
 //! The state of every replica of every shard, and whether it lacks something.
 //!
 //! Invariants: nothing is guessed. A node that does not answer counts as down, and the hints that it may keep do
-//! not count. A replica is behind if a hint for it may be pending. Used by `status` and `shard ls`.
+//! not count. A replica is behind if a hint for it may be pending. It is sound only if its node has compared it with
+//! every other owner that is up. Used by `status` and `shard ls`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::Shard,
-    message::{Lacking, ShardState},
+    message::{Comparisons, Lacking, ShardProof, ShardState},
 };
 
 use super::table::count;
@@ -93,6 +94,8 @@ pub(crate) struct Replicas {
     behind: BTreeMap<(ShardId, NodeId), Behind>,
     /// What nodes say that they lack themselves.
     incomplete: BTreeSet<(ShardId, NodeId)>,
+    /// How far each node has compared its replicas. Nodes of earlier versions do not compare.
+    comparisons: BTreeMap<NodeId, Comparisons>,
 }
 
 impl Replicas {
@@ -108,6 +111,35 @@ impl Replicas {
                 self.incomplete.insert((lack.shard, node));
             }
         }
+    }
+
+    /// Adds how far a node has compared its replicas.
+    pub(crate) fn add_comparisons(&mut self, node: NodeId, comparisons: Comparisons) {
+        self.comparisons.insert(node, comparisons);
+    }
+
+    fn proof(&self, node: NodeId, shard: ShardId) -> Option<&ShardProof> {
+        let proofs = &self.comparisons.get(&node)?.shards;
+        proofs.get(proofs.binary_search_by_key(&shard, |proof| proof.shard).ok()?)
+    }
+
+    /// Whether a replica has still to be compared with an owner that is up, or was compared with none.
+    pub(crate) fn is_uncompared(&self, node: NodeId, shard: &Shard) -> bool {
+        let Some(Comparisons { unheard, .. }) = self.comparisons.get(&node) else { return false };
+        let is_missed = |owner| unheard.contains(owner) && self.kept.contains_key(owner);
+        shard.owners.iter().any(is_missed)
+            || self.proof(node, shard.id).is_some_and(|proof| proof.pending)
+    }
+
+    /// When a replica was last proved to have what all other owners have, in ns since the Unix epoch.
+    pub(crate) fn proved(&self, node: NodeId, shard: ShardId) -> Option<i64> {
+        let ms = self.proof(node, shard).map(|proof| proof.proved_ms).filter(|ms| *ms > 0)?;
+        i64::try_from(ms).ok()?.checked_mul(1_000_000)
+    }
+
+    /// When all replicas of a shard were last proved equal.
+    pub(crate) fn proved_equal(&self, shard: &Shard) -> Option<i64> {
+        shard.owners.iter().map(|owner| self.proved(*owner, shard.id)).min()?
     }
 
     /// What a replica lacks.
@@ -133,12 +165,13 @@ impl Replicas {
     }
 
     /// What is to be told of a replica in that state, if anything.
-    pub(crate) fn odd(&self, node: NodeId, shard: ShardId, health: Health) -> Option<String> {
+    pub(crate) fn odd(&self, node: NodeId, shard: &Shard, health: Health) -> Option<String> {
         if !health.is_usable() {
             return Some(health.word().to_owned());
         }
-        let behind = self.behind(node, shard);
-        behind.is_behind().then(|| behind.words())
+        let behind = self.behind(node, shard.id);
+        let behind = behind.is_behind().then(|| behind.words());
+        behind.or_else(|| self.is_uncompared(node, shard).then(|| "not compared yet".to_owned()))
     }
 
     /// The owners of a shard, with how their replicas are.
@@ -146,12 +179,12 @@ impl Replicas {
         shard.owners.iter().map(|owner| (*owner, self.of(*owner, shard.id).1))
     }
 
-    /// How many of a shard's replicas are sound, that is usable and equal to the others as far as is known, and whether
+    /// How many of a shard's replicas are sound, that is usable, compared and not behind, and whether
     /// a majority is usable.
     pub(crate) fn sound(&self, shard: &Shard) -> (usize, bool) {
         let usable = self.healths(shard).filter(|(_, health)| health.is_usable());
         let usable: Vec<NodeId> = usable.map(|(node, _)| node).collect();
-        let is_equal = |node: &&NodeId| !self.behind(**node, shard.id).is_behind();
+        let is_equal = |node: &&NodeId| self.odd(**node, shard, Health::Ok).is_none();
         (usable.iter().filter(is_equal).count(), usable.len() > shard.owners.len() / 2)
     }
 }

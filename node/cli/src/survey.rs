@@ -83,6 +83,9 @@ impl Survey {
             match answer {
                 Ok(answer) => {
                     replicas.add(node, answer.shards, &answer.lacking);
+                    if let Some(comparisons) = answer.comparisons {
+                        replicas.add_comparisons(node, comparisons);
+                    }
                     survey.joining.extend(answer.joining);
                     if let Some(notices) = answer.notices {
                         survey.notices.insert(node, notices);

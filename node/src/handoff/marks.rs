@@ -48,7 +48,7 @@ pub enum MarkReason {
     Damaged,
     /// Somebody has asked for a repair.
     Asked,
-    /// A read has found on others what this owner lacks.
+    /// A read has found on others what this owner lacks. Only nodes of protocol 1.1 and 1.2 make such marks.
     Read,
 }
 
@@ -281,6 +281,11 @@ impl Marks {
     pub fn list(&self) -> Vec<Mark> {
         let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
         live.marks.values().copied().collect()
+    }
+
+    /// One mark, if it exists.
+    pub(crate) fn get(&self, key: Key) -> Option<Mark> {
+        self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.get(&key).copied()
     }
 
     /// Commits what was submitted and stops.

@@ -27,6 +27,7 @@ impl Core {
         all.extend(self.stopped_shards_notice());
         all.extend(self.damage_notice());
         all.extend(self.aside_notice());
+        all.extend(self.comparison_notice());
         all.extend(self.clock_notice());
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());

@@ -71,6 +71,12 @@ impl JournalLog {
             renew(&*file, end).map_err(failed(&path))?;
             self.disk.sync_directory(&directory).map_err(failed(&directory))?;
         }
+        // A shard has folded a record that the journal no longer has. The records before it may be those of other shards.
+        if let Some(last) = last.filter(|last| *last < self.home.applied.0) {
+            let (records, first_sequence) = (self.home.applied.0 - last, last + 1);
+            let damage = Damage { range: 0..0, records, first_sequence, header: None };
+            note(&mut recovery, self.next_number - 1, &damage);
+        }
         self.next_sequence = last.unwrap_or(0).max(self.home.applied.0) + 1;
         recovery.highest = Sequence(self.next_sequence - 1);
         self.start()?;

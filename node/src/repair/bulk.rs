@@ -34,7 +34,7 @@ pub(super) async fn fetch(
     progress: &watch::Sender<Repaired>,
 ) -> Result<Vec<Range<i64>>, AgreeError> {
     // It is never closed.
-    let _turn = core.repairs.0.acquire().await;
+    let _turn = core.repairs.take().await;
     let givers = others.iter().map(|owner| Giver::reach(core, *owner, shard, progress));
     let givers = try_join_all(givers).await?;
     let own = core.span(Span { shard, meta_index: core.directory.index() }).await;

@@ -60,6 +60,7 @@ impl Core {
             lacking: self.lacking().await,
             notices: Some(self.notices()),
             joining: self.joining(),
+            comparisons: self.comparisons(),
         }
     }
 

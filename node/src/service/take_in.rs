@@ -19,6 +19,7 @@ use super::{
     write::{Refusal, fits},
 };
 use crate::{
+    anti_entropy,
     core::Core,
     directory::{Place, Snapshot},
     shard::{SeriesRows, ShardError},
@@ -57,7 +58,11 @@ impl Core {
         done.unwrap_or_else(|_| Err(self.failure(Code::Internal, "the task has failed")))
     }
 
-    async fn take_rows(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<Taken, Failure> {
+    async fn take_rows(
+        self: &Arc<Self>,
+        shard: ShardId,
+        rows: Vec<SeriesRows>,
+    ) -> Result<Taken, Failure> {
         let refused = |Refusal { code, retry_after_ms }| Failure {
             retry_after_ms,
             ..self.failure(code, format!("rows for shard {shard}"))
@@ -79,7 +84,12 @@ impl Core {
         self.accepted.accept(shard, times.1, look).map_err(refused)?;
         // Before they can be seen.
         self.saw_version(highest);
+        let (repairing, must_save) = self.anti_entropy.ledger.repairing(shard, times, highest);
+        if must_save {
+            anti_entropy::save(self).await;
+        }
         let done = self.shards.ingest(shard, rows).await;
+        drop(repairing);
         // Also when it has failed at work: that may have been behind the last commit.
         if !matches!(
             done,

@@ -13,7 +13,26 @@ use quorate_protocol::{
 
 use super::{Inner, ShardStore, error::ShardError};
 
+/// How far a shard has taken in the journal.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Progress {
+    /// The last record that is folded.
+    pub(crate) folded: Sequence,
+    /// The last record, folded or fresh.
+    pub(crate) last: Sequence,
+    /// The bytes of its runs.
+    pub(crate) bytes: u64,
+}
+
 impl ShardStore {
+    /// The progress of a shard, from memory.
+    pub(crate) fn progress(&self, shard: ShardId) -> Progress {
+        let Some(slot) = self.inner.slot(shard) else { return Progress::default() };
+        let bytes = slot.stored().bytes;
+        let fresh = slot.fresh();
+        Progress { folded: fresh.applied(), last: fresh.last(), bytes }
+    }
+
     /// The latest time of the shard, fresh batches included; none if it has nothing, or was dropped.
     ///
     /// # Errors

@@ -18,6 +18,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{NodeEnv, StartError, ends};
 use crate::{
+    anti_entropy::{AntiEntropy, Ledger},
     clock::Clocks,
     config::NodeConfig,
     core::Core,
@@ -33,7 +34,7 @@ use crate::{
         succession,
     },
     meta::{Meta, raft::Lanes},
-    repair::{Rechecks, Refill, Told, Turns},
+    repair::{Refill, Told, Turns},
     service::{accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
     shard::{ShardStore, env::read_through},
     sink::ShardSink,
@@ -73,7 +74,8 @@ pub(super) async fn open(
         durability: config.durability,
     };
     let feeds = Feeds::new(config.feed.clone(), shards.clone());
-    let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds)));
+    let ledger = Arc::new(Ledger::open(&data, identity.cluster(), world.env.clock.wall_ns()));
+    let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
     let saved = data.highest_version()?;
     // One that a broken clock has left far ahead would hide all others from clients.
     let limit = saved.0.max(world.env.clock.wall_ns()).saturating_add(config.max_clock_skew_ns());
@@ -91,6 +93,11 @@ pub(super) async fn open(
             }
         },
     )?;
+    ledger.replayed(&shards, recovery.highest);
+    // The journal may give sequences again that the old file counts as logged.
+    if let Err(error) = ledger.save(&data, &shards) {
+        tracing::warn!(%error, "the record of comparisons could not be saved");
+    }
     feeds.synced(recovery.highest);
     if recovery.damaged_records + recovery.unreadable_segments > 0 {
         feeds.distrust(recovery.highest);
@@ -172,7 +179,7 @@ pub(super) async fn open(
         handoff,
         marks,
         repairs: Turns::default(),
-        rechecks: Rechecks::default(),
+        anti_entropy: AntiEntropy::new(ledger, executor),
         refill: Refill::default(),
         told: Told::default(),
         losses,

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use super::{NodeStatus, ShardState};
+use super::{Comparisons, NodeStatus, ShardState};
 use crate::id::{MetaIndex, NodeId, ShardId};
 
 /// Asks a node how all members are; it asks the others. Op `0x0055`, on its own stream.
@@ -49,7 +49,8 @@ pub struct Member {
     /// The postcard of a [`NodeStatus`]; from minor version 1 on those of a list of [`Notice`] and of a list of
     /// names of joining nodes stand behind it.
     pub status: Bytes,
-    /// The postcard of a list of [`ShardState`], ascending by shard.
+    /// The postcard of a list of [`ShardState`], ascending by shard. From minor version 3 on, that of
+    /// [`Comparisons`] may stand behind it.
     pub shards: Bytes,
     /// The postcard of a list of [`Lacking`], ascending by shard and owner.
     pub lacking: Bytes,
@@ -81,6 +82,8 @@ pub struct MemberReport {
     pub notices: Option<Vec<Notice>>,
     /// The names of nodes that are joining the cluster and have not arrived, as far as it knows.
     pub joining: Vec<String>,
+    /// How far its replicas are compared; none if it does not compare them.
+    pub comparisons: Option<Comparisons>,
 }
 
 impl Member {
@@ -93,11 +96,15 @@ impl Member {
         if let Some(notices) = &report.notices {
             status = postcard::to_extend(&(notices, &report.joining), status)?;
         }
+        let mut shards = postcard::to_allocvec(&report.shards)?;
+        if let Some(comparisons) = &report.comparisons {
+            shards = postcard::to_extend(comparisons, shards)?;
+        }
         Ok(Self {
             node: report.status.node,
             failure: None,
             status: status.into(),
-            shards: postcard::to_allocvec(&report.shards)?.into(),
+            shards: shards.into(),
             lacking: postcard::to_allocvec(&report.lacking)?.into(),
         })
     }
@@ -124,9 +131,12 @@ impl Member {
             more => read("notices", more).map(|(notices, more)| (Some(notices), more))?,
         };
         let joining = if more.is_empty() { Vec::new() } else { read("joining nodes", more)?.0 };
+        let (shards, more) = read("list of shards", &self.shards)?;
+        let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
         Ok(MemberReport {
             status,
-            shards: read("list of shards", &self.shards)?.0,
+            shards,
+            comparisons,
             lacking: read("list of what others lack", &self.lacking)?.0,
             notices,
             joining,
@@ -169,6 +179,7 @@ mod tests {
             lacking: vec![lacking],
             notices: Some(vec![notice]),
             joining: vec!["n9".to_owned()],
+            comparisons: Some(Comparisons { unheard: vec![NodeId(2)], shards: Vec::new() }),
         }
     }
 
@@ -184,7 +195,8 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_minor_tells_no_notices() {
-        let earlier = MemberReport { notices: None, joining: Vec::new(), ..report() };
+        let earlier =
+            MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..report() };
         let member = Member::answered(&earlier).unwrap();
         assert_eq!(member.report(), Ok(earlier));
     }

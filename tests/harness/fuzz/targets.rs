@@ -115,7 +115,7 @@ messages! {
     RaftVoters RaftVoting Status NodeStatus
     Hints HintList HintsDo HintsDone Marks MarkList HintsVerify HintsVerified Survey Surveyed
     Recover Recovery Contact Contacted Compare Compared Pull Pulled Repair Repaired Fence Fenced
-    Span Spanned
+    Span Spanned Arrivals ArrivalList
     Recheck Rechecked
     Cancel Failure
 }

@@ -15,7 +15,7 @@ enum Kind {
 use Kind::{Counter, Gauge, Histogram};
 
 /// Name, kind and meaning, by name.
-const METRICS: [(&str, Kind, &str); 107] = [
+const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_client_breakers_opened_total",
         Counter,
@@ -102,11 +102,6 @@ const METRICS: [(&str, Kind, &str); 107] = [
         Counter,
         "Owners that failed during a query and were replaced by others, by error code.",
     ),
-    (
-        "quorate_client_query_owners_lacking_total",
-        Counter,
-        "Owners that lacked rows of a shard which others had, and were told so.",
-    ),
     ("quorate_client_query_pages_total", Counter, "Pages that queries requested from owners."),
     ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
     (
@@ -173,6 +168,31 @@ const METRICS: [(&str, Kind, &str); 107] = [
         "quorate_clock_offset_seconds",
         Gauge,
         "Seconds that this node's clock is ahead of the median of the members' clocks.",
+    ),
+    (
+        "quorate_compare_pending_shards",
+        Gauge,
+        "Shards of this node whose comparison after a start is outstanding, or keeps failing.",
+    ),
+    (
+        "quorate_compare_proved_timestamp_seconds",
+        Gauge,
+        "When a shard was last proved to have what all its other owners have; 0 if not since the start.",
+    ),
+    (
+        "quorate_compare_pulled_rows_total",
+        Counter,
+        "Rows that comparisons have pulled from other owners.",
+    ),
+    (
+        "quorate_compare_rounds_total",
+        Counter,
+        "Times that another node has told what entered its shards.",
+    ),
+    (
+        "quorate_compare_values_total",
+        Counter,
+        "Comparisons of a shard with one other owner by values, by cause and outcome.",
     ),
     (
         "quorate_deliveries_bytes",
@@ -415,7 +435,7 @@ const METRICS: [(&str, Kind, &str); 107] = [
 
 /// Tells the recorder of this thread, or the process's, what all metrics mean.
 pub(crate) fn describe() {
-    for (name, kind, help) in METRICS {
+    for &(name, kind, help) in METRICS {
         match kind {
             Counter => describe_counter!(name, help),
             Gauge => describe_gauge!(name, help),
@@ -480,7 +500,7 @@ mod tests {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || {
             describe();
-            for (name, kind, _) in METRICS {
+            for &(name, kind, _) in METRICS {
                 match kind {
                     Counter => metrics::counter!(name).increment(1),
                     Gauge => metrics::gauge!(name).set(1.0),
@@ -491,7 +511,7 @@ mod tests {
             }
         });
         let page = recorder.handle().render();
-        for (name, kind, help) in METRICS {
+        for &(name, kind, help) in METRICS {
             let kind = match kind {
                 Counter => "counter",
                 Gauge => "gauge",

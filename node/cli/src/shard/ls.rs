@@ -1,4 +1,5 @@
-//! `quorate shard ls`: lists the shards of all databases with their time range, owners and size.
+//! `quorate shard ls`: lists the shards of all databases with their time range, owners and size, and says when their
+//! replicas were last proved equal.
 
 use quorate_client::Env;
 use quorate_protocol::message::ShardState;
@@ -13,13 +14,25 @@ use crate::{
     time::format_time,
 };
 
+const SECOND: i64 = 1_000_000_000;
+
 pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let (survey, kept) = Survey::with_replicas(&client, PATIENCE).await;
     client.close().await;
     let mut out = Output::new();
-    let header =
-        [">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", "state"];
+    let header = [
+        ">id",
+        "database",
+        "policy",
+        "from",
+        "owners",
+        ">series",
+        ">runs",
+        ">size",
+        "proved equal",
+        "state",
+    ];
     let mut table = Table::new(&header);
     let name = |id| survey.name(id);
     for place in survey.map.shards() {
@@ -36,6 +49,8 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
                         "behind": behind.is_behind(),
                         "hints": behind.hints,
                         "marks": behind.marks,
+                        "compared": !kept.is_uncompared(node, shard),
+                        "proved": kept.proved(node, shard.id),
                         "series": state.map(|state| state.series),
                         "runs": state.map(|state| state.runs),
                         "bytes": state.map(|state| state.bytes),
@@ -52,6 +67,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
                 "end": group.end,
                 "epoch": shard.epoch,
                 "owners": shard.owners,
+                "proved_equal": kept.proved_equal(shard),
                 "replicas": replicas,
             }))?;
             continue;
@@ -62,7 +78,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
         let owners: Vec<String> = shard.owners.iter().map(|id| name(*id)).collect();
         let odd: Vec<String> = replicas()
             .filter_map(|(node, (_, health))| {
-                let word = kept.odd(node, shard.id, health)?;
+                let word = kept.odd(node, shard, health)?;
                 Some(format!("{} {word}", name(node)))
             })
             .collect();
@@ -75,6 +91,8 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             grouped(most(|state| state.series)),
             grouped(most(|state| state.runs)),
             bytes(most(|state| state.bytes)),
+            kept.proved_equal(shard)
+                .map_or_else(|| "-".to_owned(), |ns| format_time(ns - ns % SECOND)),
             if odd.is_empty() { "ok".to_owned() } else { odd.join(", ") },
         ]);
     }

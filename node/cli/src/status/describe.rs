@@ -29,7 +29,7 @@ add keys. While a node is down, values that only the node itself knows are null.
               stops: whether the node cannot do some of its work because of it
   joining     names of nodes that are joining the cluster
   shards      [{id, owners, database, policy, group, start, end, sound, wanted,
-              quorum, replicas: [{node, name, behind, hints, marks,
+              quorum, replicas: [{node, name, behind, hints, marks, compared, proved,
               state: ok|empty|down|damaged|stopped|incomplete}]}]
               sound: number of replicas that are ok or empty
               wanted: number of copies according to the policy
@@ -37,6 +37,9 @@ add keys. While a node is down, values that only the node itself knows are null.
               state incomplete: the node itself says that it lacks something
               behind: hints for the replica are pending, or repair marks say that it
               lacks something, or hints of unknown shard are pending for its node
+              compared: false while it is not compared yet with the owners that are up
+              proved: when it was last proved to have what all other owners have
+              (ns since 1970), or null
   hints       {accepted, delivered, pending, quarantined, expired, discarded} of all
               queues; accepted is the sum of the others
   queues      the same for each queue, with {holder, target, bytes, oldest_ns}
@@ -99,6 +102,8 @@ fn shard(look: &Look, place: &ShardPlace<'_>) -> Value {
             "behind": behind.is_behind(),
             "hints": behind.hints,
             "marks": behind.marks,
+            "compared": !look.replicas.is_uncompared(node, place.shard),
+            "proved": look.replicas.proved(node, place.shard.id),
         })
     };
     let replicas: Vec<Value> = look.replicas.healths(place.shard).map(replica).collect();

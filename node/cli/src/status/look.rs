@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::Client;
+use quorate_protocol::id::{NodeId, ShardId};
 
 use crate::{
     replicas::{Health, Replicas},
@@ -38,6 +39,18 @@ impl Look {
                 format!("shard {shard} on node {node} is {}", health.word())
             }));
         }
+        all.extend(self.uncompared().map(|(shard, node)| {
+            format!("shard {shard} on node {} is not compared yet", self.survey.name(node))
+        }));
         all
+    }
+
+    /// The usable replicas that are not compared yet.
+    pub(super) fn uncompared(&self) -> impl Iterator<Item = (ShardId, NodeId)> {
+        self.survey.map.shards().flat_map(|place| {
+            let usable = self.replicas.healths(place.shard).filter(|(_, it)| it.is_usable());
+            let open = usable.filter(|(node, _)| self.replicas.is_uncompared(*node, place.shard));
+            open.map(|(node, _)| (place.shard.id, node))
+        })
     }
 }

@@ -134,9 +134,22 @@ fn shards(look: &Look) -> String {
     // What is worst comes first.
     odd.sort_by_key(|place| look.replicas.sound(place.shard).0);
     let more = more(odd.len(), "quorate shard ls");
-    let thin = thin(look);
+    let thin = thin(look) + &uncompared(look);
     let odd: String = odd.iter().take(LISTED).map(|place| unsound(look, place)).collect();
     format!("{}{odd}{more}{thin}", table.render())
+}
+
+/// Counts the replicas that are neither sound nor known to be behind.
+fn uncompared(look: &Look) -> String {
+    match look.uncompared().count() {
+        0 => String::new(),
+        replicas => {
+            let replicas = count(replicas, "replica", "replicas");
+            wrap(&format!(
+                "not compared yet: {replicas}; nodes compare them once the other owners are up"
+            ))
+        }
+    }
 }
 
 /// Copies that a shard does not have and its policy wants. A node that has always been alone has one of each.
@@ -173,7 +186,7 @@ fn thin(look: &Look) -> String {
 /// A shard with a replica that is not sound, or behind.
 fn unsound(look: &Look, place: &ShardPlace<'_>) -> String {
     let odd = look.replicas.healths(place.shard).filter_map(|(node, health)| {
-        let word = look.replicas.odd(node, place.shard.id, health)?;
+        let word = look.replicas.odd(node, place.shard, health)?;
         Some(format!("{} {word}", look.survey.name(node)))
     });
     let odd: Vec<String> = odd.collect();

@@ -53,9 +53,15 @@ impl Reading for shard::Scan {
 
 impl Core {
     /// Streams the answer to a scan; if the reader names an epoch, only as an owner in that.
-    pub(crate) async fn scan(&self, request: Scan, epoch: Option<Epoch>, reply: ReplySink) {
+    pub(crate) async fn scan(
+        &self,
+        request: Scan,
+        epoch: Option<Epoch>,
+        minor: u16,
+        reply: ReplySink,
+    ) {
         let limit = (request.limit, request.rows);
-        match self.begin_scan(request, epoch).await {
+        match self.begin_scan(request, epoch, minor).await {
             Ok(scan) => self.stream(scan, limit, reply).await,
             Err(failure) => reply.fail(failure).await,
         }
@@ -65,8 +71,13 @@ impl Core {
         &self,
         request: Scan,
         epoch: Option<Epoch>,
+        minor: u16,
     ) -> Result<shard::Scan, Failure> {
         self.readable(request.shard, request.meta_index).await?;
+        // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
+        if epoch.is_some() || minor == 0 {
+            self.counts_for_quorum(request.shard, (request.from, request.to), minor).await?;
+        }
         self.in_epoch(request.shard, epoch)?;
         let filter = ScanFilter {
             measurement: request.measurement,

@@ -1,0 +1,103 @@
+//! Anti-entropy: the node proves, again and again, that its replicas have everything that their co-owners have.
+//!
+//! Every node logs what enters each of its shards ([`log`]). For each shard and co-owner it keeps a cursor into that
+//! co-owner's log. Every few seconds it asks each co-owner what has arrived behind the cursors. Usually it has taken the same
+//! batches, which sums of hashes show without reading a value. Otherwise it compares the values of those times, and pulls
+//! what it lacks ([`crate::repair`]).
+//!
+//! Invariant: a replica has everything that entered the co-owner's shard up to the cursor. A cursor reaches the disk only
+//! when the data behind it is folded ([`ledger`]), and sums never do. So a start trusts neither the journal nor the age of
+//! the data directory: a journal that was cut, or a directory that was restored, has older cursors and compares more.
+//!
+//! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and [`standing`] tells readers and
+//! operators how far a replica is proved.
+
+mod backlog;
+mod ledger;
+mod log;
+mod released;
+pub(crate) mod rounds;
+mod standing;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId},
+    message::{ArrivalList, Arrivals, Failure},
+};
+use tokio::{sync::Notify, time::Instant};
+
+use self::backlog::Backlog;
+pub(crate) use self::ledger::Ledger;
+use crate::{core::Core, executor::Executor};
+
+/// The state of all comparisons of a node.
+pub(crate) struct AntiEntropy {
+    pub(crate) ledger: Arc<Ledger>,
+    executor: Executor,
+    started: Instant,
+    backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
+    /// Wakes the task of [`rounds`] when a read waits for it.
+    wake: Notify,
+    /// The shards that have a gauge.
+    published: Mutex<BTreeSet<ShardId>>,
+}
+
+impl AntiEntropy {
+    pub(crate) fn new(ledger: Arc<Ledger>, executor: Executor) -> Self {
+        Self {
+            ledger,
+            executor,
+            started: Instant::now(),
+            backlogs: Mutex::default(),
+            wake: Notify::new(),
+            published: Mutex::default(),
+        }
+    }
+
+    fn backlogs(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
+        locked(&self.backlogs)
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether the node compares its replicas. A node that stands in for an earlier version in a simulation does not.
+fn is_on(core: &Core) -> bool {
+    core.config.compare_s > 0 && core.pool.dialer().local().minor >= Arrivals::MINOR
+}
+
+/// Answers [`Arrivals`]. This needs no metadata majority, and does not wait for a map.
+pub(crate) fn answer(
+    core: &Core,
+    asker: NodeId,
+    request: Arrivals,
+    payload: &[u8],
+) -> Result<(ArrivalList, Bytes), Failure> {
+    let malformed = |error: postcard::Error| core.failure(Code::Malformed, error.to_string());
+    let cursors: Vec<(ShardId, u64)> = postcard::from_bytes(payload).map_err(malformed)?;
+    let snapshot = core.directory.current();
+    let is_behind = snapshot.map.index < request.meta_index;
+    let may_own = |shard| {
+        is_behind || snapshot.shard(shard).is_none_or(|place| place.owners.contains(&asker))
+    };
+    let (position, list) = core.anti_entropy.ledger.since(&cursors.into_iter().collect(), may_own);
+    let payload = postcard::to_stdvec(&list).map_err(malformed)?;
+    Ok((ArrivalList { position, hints: core.handoff.pending(asker) }, payload.into()))
+}
+
+/// Writes the ledger to the disk if it has changed. A failure loses nothing: the next start compares more.
+pub(crate) async fn save(core: &Arc<Core>) {
+    let node = Arc::clone(core);
+    let work = move || node.anti_entropy.ledger.save(&node.data, &node.shards);
+    if let Ok(Err(error)) = core.anti_entropy.executor.run(work).await {
+        tracing::debug!(%error, "the record of comparisons could not be saved");
+    }
+}

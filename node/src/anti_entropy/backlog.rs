@@ -1,0 +1,299 @@
+//! What this node still has to compare with one co-owner.
+//!
+//! Invariants: a cursor passes an arrival only if its sum has matched or its values were compared. An arrival that does not
+//! match is left alone while its batches may still be on their way, unless it is from before a start. This file does no I/O.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_protocol::{
+    id::{ShardId, Version},
+    message::Arrival,
+};
+use tokio::time::Instant;
+
+use super::ledger::ShardArrivals;
+
+/// Batches that are younger than this may still be on their way to this node.
+const SETTLE_MS: u32 = 8_000;
+/// How long a comparison lets pending hints go first: in general, after a start, and when a read waits for it. Hints
+/// usually bring everything, and then no row is pulled.
+const HINTS_FIRST: Duration = Duration::from_secs(60);
+const HINTS_FIRST_AFTER_START: Duration = Duration::from_secs(4);
+const HINTS_FIRST_FOR_READ: Duration = Duration::from_millis(500);
+/// The pause after a failed comparison doubles from the first value to the second.
+const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// Ranges of time that are closer than this, in ns, are compared as one.
+const NEAR: u64 = 60_000_000_000;
+
+/// A range of time: the first ns, and the one behind the last.
+pub(super) type Times = (i64, i64);
+
+/// Why a shard is compared, most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Cause {
+    /// This node has started. It may have lost writes that it acknowledged, so reads at quorum wait.
+    OwnStart,
+    /// The co-owner has started.
+    PeerStart,
+    /// The sums differ, or the whole shard is due.
+    Routine,
+}
+
+impl Cause {
+    /// The label of metrics.
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::OwnStart | Self::PeerStart => "start",
+            Self::Routine => "routine",
+        }
+    }
+}
+
+/// The last failure of a comparison.
+#[derive(Clone, Debug)]
+pub(super) struct Setback {
+    pub(super) reason: String,
+    /// The co-owner cannot give its rows, so it counts as down for this shard.
+    pub(super) is_excused: bool,
+    retry: Instant,
+    pause: Duration,
+}
+
+/// What has to be compared of one shard.
+#[derive(Clone, Debug)]
+pub(super) struct Debt {
+    arrivals: Vec<Arrival>,
+    /// The cursor once the arrivals are compared.
+    reach: u64,
+    cause: Cause,
+    /// Arrivals that begin at this position or earlier are from before the start.
+    until: u64,
+    is_whole: bool,
+    is_read: bool,
+    pub(super) since: Instant,
+    /// When the shard was last proved, in ms since the Unix epoch.
+    proved_ms: u64,
+    pub(super) setback: Option<Setback>,
+}
+
+impl Debt {
+    fn new(proved_ms: u64) -> Self {
+        Self {
+            arrivals: Vec::new(),
+            reach: 0,
+            cause: Cause::Routine,
+            until: 0,
+            is_whole: false,
+            is_read: false,
+            since: Instant::now(),
+            proved_ms,
+            setback: None,
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        self.arrivals.is_empty() && !self.is_whole
+    }
+
+    fn is_excused(&self) -> bool {
+        self.setback.as_ref().is_some_and(|setback| setback.is_excused)
+    }
+
+    fn is_ready(&self, hints_come: bool) -> bool {
+        let head_start = match self.cause {
+            _ if !hints_come => Duration::ZERO,
+            Cause::Routine => HINTS_FIRST,
+            _ if self.is_read => HINTS_FIRST_FOR_READ,
+            _ => HINTS_FIRST_AFTER_START,
+        };
+        let rests = self.setback.as_ref().is_some_and(|setback| Instant::now() < setback.retry);
+        !rests && self.since.elapsed() >= head_start
+    }
+}
+
+/// One comparison of values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Job {
+    pub(super) shard: ShardId,
+    pub(super) cause: Cause,
+    pub(super) is_whole: bool,
+    pub(super) ranges: Vec<Times>,
+    /// Later versions may be on their way, and belong to later arrivals.
+    pub(super) up_to: Version,
+    reach: u64,
+    /// The position of the answer that the job was made from.
+    position: u64,
+    process: u128,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    /// The process of the co-owner that has answered last; none before the first answer since this node started.
+    pub(super) process: Option<u128>,
+    /// The connection of that answer.
+    pub(super) connection: u64,
+    /// The co-owner is connected, but serves no requests.
+    pub(super) refuses: bool,
+    /// The co-owner keeps hints for this node.
+    pub(super) has_hints: bool,
+    pub(super) cursors: BTreeMap<ShardId, u64>,
+    /// The stored and the fresh bytes of each shard on a co-owner without a log, at the last round.
+    pub(super) sizes: BTreeMap<ShardId, (u64, u64)>,
+    position: u64,
+    answered_ms: u64,
+    debts: BTreeMap<ShardId, Debt>,
+}
+
+impl Backlog {
+    /// Takes the unmatched arrivals of an answer. Returns the cursors that have moved.
+    pub(super) fn take(
+        &mut self,
+        process: u128,
+        position: u64,
+        list: ShardArrivals,
+        now_ms: u64,
+    ) -> Vec<(ShardId, u64)> {
+        let started = match self.process.replace(process) {
+            None => Some(Cause::OwnStart),
+            Some(before) => (before != process).then_some(Cause::PeerStart),
+        };
+        let mut before = std::mem::take(&mut self.debts);
+        let mut moved = Vec::new();
+        for (shard, mut arrivals) in list {
+            let cursor = self.cursors.entry(shard).or_default();
+            if *cursor > position {
+                *cursor = 0;
+                moved.push((shard, 0));
+            }
+            let mut debt = before.remove(&shard).unwrap_or_else(|| Debt::new(self.answered_ms));
+            if let Some(cause) = started {
+                (debt.cause, debt.until, debt.setback) = (debt.cause.min(cause), position, None);
+            }
+            // A comparison may have ended while the answer was on its way.
+            arrivals.retain(|arrival| arrival.last > *cursor);
+            let is_ripe = |it: &Arrival| it.age_ms >= SETTLE_MS || it.first <= debt.until;
+            let young = arrivals.iter().filter(|it| !is_ripe(it)).map(|it| it.first - 1);
+            debt.reach = young.min().unwrap_or(position).max(*cursor);
+            arrivals.retain(is_ripe);
+            if !arrivals.iter().any(|it| it.first <= debt.until) {
+                debt.cause = Cause::Routine;
+            }
+            debt.arrivals = arrivals;
+            if debt.arrivals.is_empty() && debt.reach > *cursor {
+                *cursor = debt.reach;
+                moved.push((shard, debt.reach));
+            }
+            if !debt.is_empty() {
+                self.debts.insert(shard, debt);
+            }
+        }
+        let whole = before.into_iter().filter(|(_, debt)| debt.is_whole);
+        let only_whole =
+            |debt| Debt { arrivals: Vec::new(), cause: Cause::Routine, reach: 0, ..debt };
+        self.debts.extend(whole.map(|(shard, debt)| (shard, only_whole(debt))));
+        (self.position, self.answered_ms, self.refuses) = (position, now_ms, false);
+        moved
+    }
+
+    /// Has a whole shard compared, whatever the logs say.
+    pub(super) fn add_whole(&mut self, shard: ShardId) {
+        self.debts.entry(shard).or_insert_with(|| Debt::new(self.answered_ms)).is_whole = true;
+    }
+
+    /// Forgets the shards that the two nodes do not own together.
+    pub(super) fn retain(&mut self, is_shared: impl Fn(ShardId) -> bool) {
+        self.debts.retain(|shard, _| is_shared(*shard));
+        self.cursors.retain(|shard, _| is_shared(*shard));
+    }
+
+    /// The most urgent comparison that may begin now.
+    pub(super) fn next(&self, hints_come: bool, may: impl Fn(ShardId) -> bool) -> Option<Job> {
+        let ready = self.debts.iter().filter(|(id, debt)| debt.is_ready(hints_come) && may(**id));
+        let (shard, debt) = ready.min_by_key(|(_, it)| (!it.is_read, it.cause, it.is_whole))?;
+        let highest = debt.arrivals.iter().map(|arrival| arrival.highest).max().unwrap_or_default();
+        // A bound would hide a lost value that a later write has replaced on the co-owner alone.
+        let up_to = if debt.cause == Cause::Routine { highest } else { Version(u64::MAX) };
+        let is_whole = debt.is_whole && debt.cause == Cause::Routine;
+        let ranges = if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&debt.arrivals) };
+        let (cause, reach, position) = (debt.cause, debt.reach, self.position);
+        let process = self.process?;
+        Some(Job { shard: *shard, cause, is_whole, ranges, up_to, reach, position, process })
+    }
+
+    /// Takes note of a comparison that has succeeded. Returns the shard's cursor if it has moved.
+    pub(super) fn done(&mut self, job: &Job) -> Option<u64> {
+        // The positions of another process may mean other data.
+        if self.process != Some(job.process) {
+            return None;
+        }
+        if let Some(debt) = self.debts.get_mut(&job.shard) {
+            debt.arrivals.retain(|it| it.last > job.position && it.age_ms >= SETTLE_MS);
+            debt.is_whole &= !job.is_whole;
+            (debt.cause, debt.until, debt.is_read, debt.setback) = (Cause::Routine, 0, false, None);
+            debt.since = Instant::now();
+            if debt.is_empty() {
+                self.debts.remove(&job.shard);
+            }
+        }
+        let cursor = self.cursors.entry(job.shard).or_default();
+        (job.reach > *cursor).then(|| {
+            *cursor = job.reach;
+            job.reach
+        })
+    }
+
+    /// Takes note of a comparison that has failed.
+    pub(super) fn failed(&mut self, shard: ShardId, reason: String, is_excused: bool) {
+        let Some(debt) = self.debts.get_mut(&shard) else { return };
+        let pause = debt.setback.as_ref().map_or(PAUSES.0, |last| (last.pause * 2).min(PAUSES.1));
+        debt.setback = Some(Setback { reason, is_excused, retry: Instant::now() + pause, pause });
+    }
+
+    /// Whether a read of these times has to wait. If so, the shard is compared before the others.
+    pub(super) fn holds_up(&mut self, shard: ShardId, (from, to): Times) -> bool {
+        if self.process.is_none() {
+            return !self.refuses;
+        }
+        let Some(debt) = self.debts.get_mut(&shard) else { return false };
+        let overlaps = debt.arrivals.iter().any(|arrival| arrival.from < to && from < arrival.to);
+        let waits = debt.cause == Cause::OwnStart && overlaps && !debt.is_excused();
+        debt.is_read |= waits;
+        waits && !self.refuses
+    }
+
+    /// Whether a comparison is outstanding that follows a start, or that has failed on this node.
+    pub(super) fn is_pending(&self, shard: ShardId) -> bool {
+        let counts = |debt: &Debt| debt.cause != Cause::Routine || debt.setback.is_some();
+        self.debts.get(&shard).is_some_and(|debt| counts(debt) && !debt.is_excused())
+    }
+
+    /// When this node was last proved to have what the co-owner has of a shard; 0 if never.
+    pub(super) fn proved_ms(&self, shard: ShardId) -> u64 {
+        let debt = self.debts.get(&shard).filter(|debt| !debt.arrivals.is_empty());
+        debt.map_or(self.answered_ms, |debt| debt.proved_ms)
+    }
+
+    pub(super) const fn debts(&self) -> &BTreeMap<ShardId, Debt> {
+        &self.debts
+    }
+}
+
+/// At most four ranges that cover the arrivals. Each range costs a pass over all series, so only wide gaps separate them.
+fn ranges(arrivals: &[Arrival]) -> Vec<Times> {
+    let mut all: Vec<Times> = arrivals.iter().map(|it| (it.from, it.to)).collect();
+    all.sort_unstable();
+    let end = all.iter().map(|(_, to)| *to).max().unwrap_or_default();
+    let near = all.first().map_or(0, |(from, _)| end.abs_diff(*from) / 4).max(NEAR);
+    all.dedup_by(|next, last| {
+        let joins = next.0 <= last.1.saturating_add_unsigned(near);
+        if joins {
+            last.1 = last.1.max(next.1);
+        }
+        joins
+    });
+    all
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,344 @@
+//! The task that asks co-owners for their arrivals, and runs the comparisons that follow.
+//!
+//! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`, however long comparisons take.
+//! A shard is compared with one co-owner at a time, so that missing rows are pulled once. Shards that are being refilled are
+//! left to [`crate::repair::whole`].
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::{ArrivalList, Arrivals, Compare},
+};
+use quorate_transport::connection::{Connection, RequestError};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, MissedTickBehavior, interval},
+};
+
+use super::{
+    backlog::{Cause, Job},
+    is_on,
+    ledger::ShardArrivals,
+    released,
+    standing::is_awaited,
+};
+use crate::{
+    core::Core,
+    directory::Snapshot,
+    repair::{self, Task, include::Incomplete},
+};
+
+/// How often the task looks for work without an event.
+const TICK: Duration = Duration::from_millis(250);
+/// How soon a co-owner is asked again after a failure, or while comparisons wait for its hints.
+const SOON: Duration = Duration::from_millis(500);
+/// How often an owner without a log is compared. That reads values, so it is as seldom as it may be.
+const RELEASED: Duration = Duration::from_secs(45);
+const TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const MAX_ANSWER: usize = 256 << 20;
+/// The number of comparisons that run at once.
+const AT_ONCE: usize = 2;
+/// How often every shard is compared as a whole, and how soon that is tried again if no owner could be compared.
+const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
+const HOUR: Duration = Duration::from_secs(3600);
+/// The comparison after a dense pass waits this long for the dense passes of the other owners, which store their digests.
+const AFTER_DENSE: Duration = Duration::from_secs(120);
+/// The number of whole shards that become due in one round.
+const DUE_AT_ONCE: usize = 32;
+/// The comparison of a whole shard leaves out versions younger than this, in ns, because they may be on their way.
+const UNDER_WAY: u64 = 60_000_000_000;
+
+enum Event {
+    Answered(Arc<Connection>, Result<(ArrivalList, ShardArrivals), RequestError>),
+    Compared(NodeId, Job, Result<(), Incomplete>),
+}
+
+/// The last request to a co-owner.
+struct Asked {
+    connection: u64,
+    at: Instant,
+    is_open: bool,
+    has_failed: bool,
+}
+
+struct Rounds {
+    core: Arc<Core>,
+    running: JoinSet<Event>,
+    asked: BTreeMap<NodeId, Asked>,
+    comparing: BTreeSet<ShardId>,
+    planned: Instant,
+}
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(core: Arc<Core>) {
+    if !is_on(&core) {
+        return;
+    }
+    let mut timer = interval(TICK);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut changes = core.pool.changes();
+    let mut rounds = Rounds {
+        core: Arc::clone(&core),
+        running: JoinSet::new(),
+        asked: BTreeMap::new(),
+        comparing: BTreeSet::new(),
+        planned: Instant::now(),
+    };
+    loop {
+        tokio::select! {
+            biased;
+            Some(event) = rounds.running.join_next() => match event {
+                Ok(Event::Answered(connection, answer)) => rounds.answered(&connection, answer),
+                Ok(Event::Compared(owner, job, result)) => rounds.compared(owner, &job, result),
+                Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
+            },
+            _ = timer.tick() => rounds.plan_whole_shards(),
+            () = core.anti_entropy.wake.notified() => {}
+            changed = changes.changed() => if changed.is_err() { return },
+        }
+        rounds.ask();
+        rounds.compare();
+    }
+}
+
+/// The connection to a member that can be compared with. Protocol 1.0 has no op for that.
+pub(super) fn comparable(core: &Core, node: NodeId) -> Option<Arc<Connection>> {
+    let connection = core.pool.peer(node)?.connection()?;
+    (connection.welcome().minor >= Compare::MINOR).then_some(connection)
+}
+
+fn has_log(connection: &Connection) -> bool {
+    connection.welcome().minor >= Arrivals::MINOR
+}
+
+fn process(connection: &Connection) -> u128 {
+    connection.introduction().map_or(0, |introduction| introduction.start)
+}
+
+/// Whether both nodes own a shard, or may by a map that this node does not have yet.
+fn is_shared(snapshot: &Snapshot, shard: ShardId, nodes: [NodeId; 2]) -> bool {
+    match snapshot.shard(shard) {
+        Some(place) => nodes.iter().all(|node| place.owners.contains(node)),
+        None => shard.0 >= snapshot.map.next.shard,
+    }
+}
+
+impl Rounds {
+    fn now_ms(&self) -> u64 {
+        self.core.clocks.now() / 1_000_000
+    }
+
+    fn period(&self) -> Duration {
+        Duration::from_secs(self.core.config.compare_s)
+    }
+
+    /// Asks every co-owner whose turn it is.
+    fn ask(&mut self) {
+        let (core, period) = (Arc::clone(&self.core), self.period());
+        let mut backlogs = core.anti_entropy.backlogs();
+        let has_debts = backlogs.values().any(|backlog| !backlog.debts().is_empty());
+        for connection in core.pool.peers().iter().filter_map(|it| comparable(&core, it.node())) {
+            let (node, id) = (connection.node(), connection.stable_id());
+            let backlog = backlogs.entry(node).or_default();
+            let is_due = self.asked.get(&node).is_none_or(|asked| {
+                let pause = match has_log(&connection) {
+                    _ if asked.has_failed || has_debts && backlog.has_hints => SOON,
+                    true => period,
+                    false => RELEASED,
+                };
+                !asked.is_open && (asked.connection != id || asked.at.elapsed() >= pause)
+            });
+            // An owner without a log is compared by the map, so there must be one.
+            if !is_due || !has_log(&connection) && core.directory.index().0 == 0 {
+                continue;
+            }
+            if backlog.process != Some(process(&connection)) {
+                let saved = has_log(&connection).then(|| core.anti_entropy.ledger.cursors(node));
+                backlog.cursors = saved.unwrap_or_default();
+            }
+            let asked =
+                Asked { connection: id, at: Instant::now(), is_open: true, has_failed: false };
+            self.asked.insert(node, asked);
+            let (core, cursors) = (Arc::clone(&core), backlog.cursors.clone());
+            self.running.spawn(async move {
+                let answer = arrivals(&core, &connection, cursors).await;
+                Event::Answered(connection, answer)
+            });
+        }
+    }
+
+    fn answered(
+        &mut self,
+        connection: &Connection,
+        answer: Result<(ArrivalList, ShardArrivals), RequestError>,
+    ) {
+        let (core, node) = (&self.core, connection.node());
+        if let Some(asked) = self.asked.get_mut(&node) {
+            (asked.is_open, asked.has_failed) = (false, answer.is_err());
+        }
+        let mut backlogs = core.anti_entropy.backlogs();
+        let backlog = backlogs.entry(node).or_default();
+        let (head, mut list) = match answer {
+            Ok(answer) => answer,
+            Err(error) => {
+                backlog.refuses = matches!(error, RequestError::Failure(_));
+                return tracing::debug!(%node, %error, "an owner did not tell its arrivals");
+            }
+        };
+        let snapshot = core.directory.current();
+        // A node whose metadata begins anew sees maps from before its time.
+        if snapshot.map.node(core.node).is_some() {
+            list.retain(|(shard, _)| is_shared(&snapshot, *shard, [core.node, node]));
+            backlog.retain(|shard| is_shared(&snapshot, shard, [core.node, node]));
+        }
+        core.anti_entropy.ledger.keep_unmatched(&mut list);
+        (backlog.connection, backlog.has_hints) = (connection.stable_id(), head.hints > 0);
+        for (shard, cursor) in backlog.take(process(connection), head.position, list, self.now_ms())
+        {
+            self.keep(connection, shard, cursor);
+        }
+        metrics::counter!("quorate_compare_rounds_total").increment(1);
+    }
+
+    /// Passes a cursor that has moved to the ledger, unless it stands in for the log of an earlier version.
+    fn keep(&self, connection: &Connection, shard: ShardId, cursor: u64) {
+        if has_log(connection) {
+            let needs = self.core.shards.progress(shard).last;
+            self.core.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
+        }
+    }
+
+    /// Begins the most urgent comparisons.
+    fn compare(&mut self) {
+        while self.comparing.len() < AT_ONCE
+            && let Some((connection, job)) = self.next_job()
+        {
+            self.comparing.insert(job.shard);
+            let core = Arc::clone(&self.core);
+            self.running.spawn(async move {
+                let result = compare(&core, &connection, &job).await;
+                Event::Compared(connection.node(), job, result)
+            });
+        }
+    }
+
+    fn next_job(&self) -> Option<(Arc<Connection>, Job)> {
+        let core = &self.core;
+        let backlogs = core.anti_entropy.backlogs();
+        if backlogs.values().all(|backlog| backlog.debts().is_empty()) {
+            return None;
+        }
+        // A member that has not answered yet may have hints too.
+        let hints_come = core.pool.peers().iter().any(|peer| {
+            let backlog = backlogs.get(&peer.node());
+            let has_hints =
+                |it: &super::Backlog| it.has_hints || it.process.is_none() && !it.refuses;
+            is_awaited(core, peer.node()) && backlog.is_none_or(has_hints)
+        });
+        let snapshot = core.directory.current();
+        let jobs = backlogs.iter().filter_map(|(node, backlog)| {
+            let connection = comparable(core, *node)?;
+            let may = |shard| {
+                let is_whole = |owner| !snapshot.map.is_lacking(shard, owner);
+                !self.comparing.contains(&shard)
+                    && snapshot.shard(shard).is_some()
+                    && is_whole(core.node)
+                    && is_whole(*node)
+            };
+            let is_answered = backlog.process == Some(process(&connection));
+            Some((connection, backlog.next(hints_come, may).filter(|_| is_answered)?))
+        });
+        jobs.min_by_key(|(_, job)| (job.cause, job.is_whole))
+    }
+
+    fn compared(&mut self, owner: NodeId, job: &Job, result: Result<(), Incomplete>) {
+        self.comparing.remove(&job.shard);
+        let outcome = if result.is_ok() { "ok" } else { "failed" };
+        let cause = if job.is_whole { "whole" } else { job.cause.name() };
+        metrics::counter!("quorate_compare_values_total", "cause" => cause, "outcome" => outcome)
+            .increment(1);
+        let mut backlogs = self.core.anti_entropy.backlogs();
+        let backlog = backlogs.entry(owner).or_default();
+        if let Err(Incomplete { reason, is_theirs }) = result {
+            tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
+            return backlog.failed(job.shard, reason, is_theirs);
+        }
+        let connection = comparable(&self.core, owner);
+        let connection = connection.filter(|it| backlog.process == Some(process(it)));
+        if let (Some(cursor), Some(connection)) = (backlog.done(job), connection) {
+            self.keep(&connection, job.shard, cursor);
+        }
+        if job.is_whole {
+            self.core.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
+        }
+    }
+
+    /// Has shards compared as a whole after their dense pass, and weekly. That finds what no log knows of.
+    fn plan_whole_shards(&mut self) {
+        if self.planned.elapsed() < self.period() {
+            return;
+        }
+        self.planned = Instant::now();
+        let (core, now_ms) = (&self.core, self.now_ms());
+        let (ledger, snapshot) = (&core.anti_entropy.ledger, core.directory.current());
+        for shard in core.shards.take_finished() {
+            ledger.finish(shard);
+            ledger.plan(shard, now_ms + AFTER_DENSE.as_millis() as u64);
+        }
+        let mut backlogs = core.anti_entropy.backlogs();
+        backlogs.retain(|node, _| !core.has_left(*node));
+        for shard in ledger.due(now_ms, WEEK, DUE_AT_ONCE) {
+            let owners = snapshot.shard(shard).map_or(&[][..], |place| &place.owners);
+            let again = if owners.len() > 1 { HOUR } else { WEEK };
+            ledger.plan(shard, now_ms + again.as_millis() as u64);
+            for owner in owners.iter().filter(|owner| **owner != core.node) {
+                backlogs.entry(*owner).or_default().add_whole(shard);
+            }
+        }
+    }
+}
+
+async fn arrivals(
+    core: &Core,
+    connection: &Arc<Connection>,
+    cursors: BTreeMap<ShardId, u64>,
+) -> Result<(ArrivalList, ShardArrivals), RequestError> {
+    let deadline = Instant::now() + TIMEOUT;
+    if !has_log(connection) {
+        return released::arrivals(core, connection, deadline).await;
+    }
+    // A map travels as a list of pairs.
+    let payload = postcard::to_stdvec(&cursors).map_err(|error| malformed(core, &error))?;
+    let request = Arrivals { meta_index: core.directory.index() };
+    let (head, list) =
+        connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER).await?;
+    Ok((head, postcard::from_bytes(&list).map_err(|error| malformed(core, &error))?))
+}
+
+pub(super) fn malformed(core: &Core, error: &postcard::Error) -> RequestError {
+    RequestError::Failure(core.failure(Code::Malformed, error.to_string()))
+}
+
+async fn compare(core: &Arc<Core>, connection: &Connection, job: &Job) -> Result<(), Incomplete> {
+    let settled = Version(core.clocks.now().saturating_sub(UNDER_WAY));
+    let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
+    // Reads wait for the comparisons after a start, so these do not queue behind repairs.
+    let _turn = match job.cause {
+        Cause::Routine => Some(core.repairs.take().await),
+        Cause::OwnStart | Cause::PeerStart => None,
+    };
+    // Only a log tells the other owner that it lacks something.
+    let both_ways = job.is_whole || !has_log(connection);
+    for (from, to) in job.ranges.iter().copied() {
+        let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };
+        repair::include::include(core, connection.node(), task, both_ways).await?;
+    }
+    Ok(())
+}

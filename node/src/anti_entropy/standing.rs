@@ -1,0 +1,169 @@
+//! Tells readers and operators how far the replicas of this node are proved.
+//!
+//! Invariants: a replica counts for a read at quorum only if, since the node started, the times of the read were compared
+//! with every co-owner that is up, and no damage is known in them. A read never waits for an owner that is down.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId},
+    message::{Arrivals, Comparisons, Failure, Notice, ShardProof},
+};
+use quorate_transport::pool::PeerState;
+use tokio::time::{Instant, sleep};
+
+use super::{backlog::Times, is_on, locked, rounds::comparable};
+use crate::{core::Core, health::notices::notice};
+
+/// For this long after the start, a member whose first dial is still open may be up. A dial whose first packet is lost
+/// takes half of it.
+const FIRST_DIAL: Duration = Duration::from_secs(2);
+/// How long a read waits here. A client of this version asks other owners then, and comes back if it needs this one. An
+/// earlier client does not come back, so it waits for longer.
+const WAIT: Duration = Duration::from_secs(1);
+const WAIT_OF_RELEASED: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(10);
+/// When a reader may come back, in ms.
+const RETRY_MS: u32 = 200;
+/// A comparison that fails for this long becomes a notice.
+const STUCK: Duration = Duration::from_secs(60);
+
+/// Whether a member can be compared with, or may be in a moment.
+pub(super) fn is_awaited(core: &Core, node: NodeId) -> bool {
+    let is_dialling =
+        || core.pool.peer(node).is_none_or(|peer| matches!(peer.state(), PeerState::Connecting));
+    comparable(core, node).is_some()
+        || core.anti_entropy.started.elapsed() < FIRST_DIAL && is_dialling()
+}
+
+impl Core {
+    /// Waits until this replica counts for a read at quorum of these times, or refuses the read.
+    pub(crate) async fn counts_for_quorum(
+        &self,
+        shard: ShardId,
+        times: Times,
+        reader_minor: u16,
+    ) -> Result<(), Failure> {
+        let wait = if reader_minor >= Arrivals::MINOR { WAIT } else { WAIT_OF_RELEASED };
+        let deadline = Instant::now() + wait;
+        while self.is_uncompared(shard, times) {
+            if Instant::now() >= deadline {
+                let detail = format!(
+                    "shard {shard}: this node has started, and is still comparing its copy with the other owners"
+                );
+                let failure = self.failure(Code::NotReady, detail);
+                return Err(Failure { retry_after_ms: RETRY_MS, ..failure });
+            }
+            self.anti_entropy.wake.notify_one();
+            sleep(POLL).await;
+        }
+        self.is_undamaged(shard, times)
+    }
+
+    fn co_owners(&self, shard: ShardId) -> Vec<NodeId> {
+        let snapshot = self.directory.current();
+        let owners = snapshot.shard(shard).into_iter().flat_map(|place| &place.owners);
+        owners.copied().filter(|owner| *owner != self.node).collect()
+    }
+
+    fn is_uncompared(&self, shard: ShardId, times: Times) -> bool {
+        if !is_on(self) {
+            return false;
+        }
+        let mut owners = self.co_owners(shard);
+        let map = &self.directory.current().map;
+        owners.retain(|owner| is_awaited(self, *owner) && !map.is_lacking(shard, *owner));
+        let mut backlogs = self.anti_entropy.backlogs();
+        // Every backlog hears of the read, so `any` would end too early.
+        owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));
+        !owners.is_empty()
+    }
+
+    /// An only owner answers with what it has.
+    fn is_undamaged(&self, shard: ShardId, times: Times) -> Result<(), Failure> {
+        if !self.has_damage(shard, times) {
+            return Ok(());
+        }
+        let owners = self.co_owners(shard);
+        if owners.is_empty() {
+            return Ok(());
+        }
+        let is_up = |it: &NodeId| self.pool.peer(*it).is_some_and(|it| it.connection().is_some());
+        let (next, retry_after_ms) = match owners.iter().all(is_up) {
+            true => ("it is being repaired", RETRY_MS),
+            false => ("it is repaired once all owners are up", 0),
+        };
+        let detail = format!("shard {shard}: data of these times was damaged on this node; {next}");
+        Err(Failure { retry_after_ms, ..self.failure(Code::Io, detail) })
+    }
+
+    /// How far each replica of this node is compared; none if the node does not compare.
+    pub(crate) fn comparisons(&self) -> Option<Comparisons> {
+        if !is_on(self) {
+            return None;
+        }
+        let map = &self.directory.current().map;
+        let backlogs = self.anti_entropy.backlogs();
+        let is_heard = |node: &NodeId| {
+            let connection = self.pool.peer(*node).and_then(|peer| peer.connection());
+            let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
+            connection.is_some_and(|connection| {
+                comparable(self, *node).is_none()
+                    || answered.is_some_and(|it| it.connection == connection.stable_id())
+            })
+        };
+        let others = map.active_nodes().map(|node| node.id).filter(|node| *node != self.node);
+        let unheard: Vec<NodeId> = others.filter(|node| !is_heard(node)).collect();
+        let own = map.shards().map(|place| place.shard);
+        let own = own.filter(|shard| shard.owners.len() > 1 && shard.owners.contains(&self.node));
+        let proof = |shard: &quorate_protocol::map::Shard| {
+            let owners = || shard.owners.iter().filter(|owner| **owner != self.node);
+            let proved = |owner| backlogs.get(owner).map_or(0, |it| it.proved_ms(shard.id));
+            let is_up = |owner: &&NodeId| !unheard.contains(owner);
+            let waits = |owner| backlogs.get(owner).is_some_and(|it| it.is_pending(shard.id));
+            let is_alone = owners().all(|owner| proved(owner) == 0 && !is_up(&owner));
+            let pending = is_alone || owners().filter(is_up).any(waits);
+            let proved_ms = owners().map(proved).min().unwrap_or(0);
+            ShardProof { shard: shard.id, pending, proved_ms }
+        };
+        let mut shards: Vec<ShardProof> = own.map(proof).collect();
+        shards.sort_unstable_by_key(|proof| proof.shard);
+        Some(Comparisons { unheard, shards })
+    }
+
+    /// Sets the gauges of comparisons.
+    pub(crate) fn publish_comparisons(&self) {
+        let Some(Comparisons { shards, .. }) = self.comparisons() else { return };
+        let pending = shards.iter().filter(|proof| proof.pending).count();
+        metrics::gauge!("quorate_compare_pending_shards").set(pending as f64);
+        let set = |shard: ShardId, seconds: f64| {
+            metrics::gauge!("quorate_compare_proved_timestamp_seconds", "shard" => shard.to_string())
+                .set(seconds);
+        };
+        let live: BTreeSet<ShardId> = shards.iter().map(|proof| proof.shard).collect();
+        let mut published = locked(&self.anti_entropy.published);
+        // A gauge cannot be removed, and the last time of a dropped shard would raise alerts.
+        published.difference(&live).for_each(|shard| set(*shard, f64::NAN));
+        shards.iter().for_each(|proof| set(proof.shard, (proof.proved_ms / 1_000) as f64));
+        *published = live;
+    }
+
+    /// Reports a comparison that keeps failing on this node's side.
+    pub(crate) fn comparison_notice(&self) -> Option<Notice> {
+        let backlogs = self.anti_entropy.backlogs();
+        let up = backlogs.iter().filter(|(node, _)| comparable(self, **node).is_some());
+        let debts = up.flat_map(|(node, it)| it.debts().iter().map(move |debt| (node, debt)));
+        let mut stuck = debts.filter_map(|(node, (shard, debt))| {
+            let setback = debt.setback.as_ref().filter(|setback| !setback.is_excused)?;
+            (debt.since.elapsed() >= STUCK).then_some((node, shard, &setback.reason))
+        });
+        let (node, shard, reason) = stuck.next()?;
+        let name = self.directory.current().map.node(*node)?.name.clone();
+        let detail = format!(
+            "shard {shard} cannot be compared with the copy on {name} ({reason}); the node keeps trying, and \
+             'quorate repair {shard}' tries now"
+        );
+        Some(notice("not_compared", false, detail))
+    }
+}

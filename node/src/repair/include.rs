@@ -1,0 +1,85 @@
+//! Makes this node's copy of some times include that of one other owner, when the two are probably equal.
+//!
+//! Invariant: equal copies cost one digest on each side, and a finished shard answers that from its stored digest.
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    code::Code,
+    hash::Slice,
+    id::NodeId,
+    message::{Repaired, Spanned},
+};
+use tokio::sync::watch;
+
+use super::{
+    Task,
+    agree::{self, AgreeError},
+    ask_for_repair,
+    fetch::Giver,
+    narrow::Region,
+};
+use crate::core::Core;
+
+/// Why a comparison did not reach its end.
+#[derive(Debug)]
+pub(crate) struct Incomplete {
+    pub(crate) reason: String,
+    /// The other owner cannot give its rows: they are damaged there, or from a clock that is ahead.
+    pub(crate) is_theirs: bool,
+}
+
+impl From<AgreeError> for Incomplete {
+    fn from(error: AgreeError) -> Self {
+        let is_theirs = match &error {
+            AgreeError::There(error) => matches!(error.code(), Code::Io | Code::Poisoned),
+            AgreeError::Early(_) => true,
+            _ => false,
+        };
+        Self { reason: error.to_string(), is_theirs }
+    }
+}
+
+/// Pulls what `owner` has of the task's times and this node lacks. With `both_ways`, an owner whose copy differed is then
+/// asked to do the same.
+pub(crate) async fn include(
+    core: &Arc<Core>,
+    owner: NodeId,
+    task: Task,
+    both_ways: bool,
+) -> Result<(), Incomplete> {
+    let Some((start, end)) =
+        core.directory.current().shard(task.shard).map(|it| (it.start, it.end))
+    else {
+        return Ok(());
+    };
+    let region = Region { from: task.from, to: task.to, slice: Slice::ALL };
+    let Some(region) = region.within(Spanned { from: start, to: end, rows: 0 }) else {
+        return Ok(());
+    };
+    let (progress, seen) = watch::channel(Repaired::default());
+    let giver = Giver::reach(core, owner, task.shard, &progress).await?;
+    let request = agree::digests(&giver, region, (0, 1), task.up_to);
+    let here = async { core.compare_of(request).await.map_err(AgreeError::Here) };
+    let (here, there) = tokio::try_join!(here, agree::ask(&giver, request))?;
+    if here == there {
+        return Ok(());
+    }
+    agree::agree(core, owner, task, region, &progress).await?;
+    let Repaired { rows, lacking, .. } = *seen.borrow();
+    if rows > 0 {
+        tracing::info!(shard = %task.shard, %owner, lacking, rows, "a comparison has pulled missing rows");
+        metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
+    }
+    if both_ways {
+        let task = Task { from: region.from, to: region.to, with: Some(core.node), ..task };
+        let (core, asked) = (Arc::clone(core), Arc::clone(core));
+        // The caller holds a turn, and the other owner may be waiting for one here.
+        crate::tasks::spawn(&core, async move {
+            if let Err(reason) = ask_for_repair(&asked, owner, task).await {
+                tracing::debug!(shard = %task.shard, %owner, reason, "an owner did not repair its copy");
+            }
+        });
+    }
+    Ok(())
+}
