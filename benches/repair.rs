@@ -5,11 +5,14 @@
 //!
 //! Three nodes, each a process of its own, get a load into one shard, and the third one loses its disk:
 //! while nobody writes (part `idle`), beside a `steady` load, and while tasks write as fast as they can (`flood`). In the
-//! first part it misses two batches before that, one of them with a mark.
+//! first part it misses two batches before that, one of them with a mark. The parts `restart` and `cost` measure what
+//! it costs that replicas compare themselves.
 //! Prints `RES` lines of every run, medians (`MED`), and a table of them beside their goals. `--full` runs three times,
 //! `idle` with 1 GB on each node. Without it everything is a tenth of that, once; with `--quick` it shows no more than
 //! that the benchmark works.
 
+#[path = "repair/compare.rs"]
+mod compare;
 #[path = "repair/live.rs"]
 mod live;
 #[path = "repair/world.rs"]
@@ -38,8 +41,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
+const PARTS: [&str; 5] = ["idle", "steady", "flood", "restart", "cost"];
 const DATABASE: &str = "bench";
-const USAGE: &str = "usage: repair [idle] [steady] [flood] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML] [--program PATH]";
+const USAGE: &str = "usage: repair [idle] [steady] [flood] [restart] [cost] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML] [--program PATH]";
 /// What a lost batch may cost beyond three times its bytes.
 const ALLOWANCE: u64 = 64 << 10;
 /// A steady load, as a share of the most that the nodes take.
@@ -77,7 +81,7 @@ impl Plan {
             match arg.as_str() {
                 // What cargo adds.
                 "--bench" => {}
-                "idle" | "steady" | "flood" => plan.parts.push(arg.clone()),
+                part if PARTS.contains(&part) => plan.parts.push(arg.clone()),
                 "--quick" => plan.scale = Scale::Quick,
                 "--full" => (plan.scale, plan.runs) = (Scale::Full, 3),
                 "--values" => plan.values = Values::named(args.next()?)?,
@@ -89,6 +93,11 @@ impl Plan {
             }
         }
         Some(plan)
+    }
+
+    /// The same with nodes that do not compare themselves, so that a lost batch stays lost until it is repaired.
+    fn without_comparisons(&self) -> Self {
+        Self { settings: format!("compare_s = 0\n{}", self.settings), ..self.clone() }
     }
 
     fn has(&self, part: &str) -> bool {
@@ -203,6 +212,8 @@ fn goals(summary: &Summary, plan: &Plan, part: &str) -> String {
         ("writes meanwhile: rate over the usual one", "rate_over_usual", Goal::AtLeast(0.8)),
         ("writes meanwhile: p99 over the usual one", "p99_over_usual", Goal::AtMost(2.0)),
         ("writes meanwhile: batches that failed", "failed_batches", Goal::AtMost(0.0)),
+        ("a restart: seconds until all is compared", "healthy_s", Goal::AtMost(15.0)),
+        ("comparisons: percent more processor time", "writing_percent_more", Goal::AtMost(2.0)),
     ];
     let rows = goals.map(|(what, figure, goal)| (what, summary.median(&case, figure), goal));
     table(&rows.into_iter().filter(|(_, median, _)| median.is_some()).collect::<Vec<_>>())
@@ -219,11 +230,13 @@ fn main() -> Outcome<ExitCode> {
     };
     std::fs::create_dir_all(&plan.dir)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    for part in ["idle", "steady", "flood"].into_iter().filter(|part| plan.has(part)) {
+    for part in PARTS.into_iter().filter(|part| plan.has(part)) {
         let mut summary = Summary::default();
         for _ in 0..plan.runs {
             let line = match part {
-                "idle" => runtime.block_on(idle(&plan)),
+                "idle" => runtime.block_on(idle(&plan.without_comparisons())),
+                "restart" => runtime.block_on(compare::restart(&plan)),
+                "cost" => runtime.block_on(compare::cost(&plan)),
                 _ => runtime.block_on(beside(&plan, part, (part == "steady").then_some(STEADY))),
             }?;
             println!("{line}");

@@ -180,6 +180,39 @@ impl World {
         Ok(())
     }
 
+    /// Kills the third node and starts it again.
+    pub(crate) async fn restart_third(&mut self) {
+        self.nodes.kill(THIRD).await;
+        self.nodes.restart(THIRD).await;
+    }
+
+    /// Waits until every node has compared its replicas with all others, as `quorate status --wait healthy` does.
+    pub(crate) async fn wait_compared(&self) -> Outcome<()> {
+        wait("the comparisons", LONG, async || {
+            sleep(PAUSE * 10).await;
+            let Ok(survey) = self.client.survey(PATIENCE).await else { return false };
+            survey.members.into_iter().all(|(_, report)| {
+                let comparisons = report.ok().and_then(|report| report.comparisons);
+                comparisons.is_some_and(|it| {
+                    it.unheard.is_empty() && it.shards.iter().all(|proof| !proof.pending)
+                })
+            })
+        })
+        .await
+    }
+
+    /// The processor time that all nodes have used so far, in seconds.
+    pub(crate) fn cpu(&self) -> Outcome<f64> {
+        let mut ticks = 0;
+        for id in self.nodes.ids() {
+            let stat = fs::read_to_string(format!("/proc/{}/stat", self.nodes.pid(id)))?;
+            // User and system time follow the name of the program, in hundredths of a second.
+            let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+            ticks += fields.skip(11).take(2).map(str::parse::<u64>).sum::<Result<u64, _>>()?;
+        }
+        Ok(ticks as f64 / 100.0)
+    }
+
     /// Waits until the third node has everything back, so that it answers reads.
     pub(crate) async fn wait_whole(&self) -> Outcome<()> {
         wait("the node's own copy", LONG, async || {
