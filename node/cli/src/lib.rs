@@ -199,7 +199,7 @@ fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
 /// One line to standard error. If that is closed there is nobody to tell.
 fn tell(line: &str) {
     use std::io::Write as _;
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}", table::printable_lines(line));
 }
 
 #[cfg(test)]

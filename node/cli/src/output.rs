@@ -7,7 +7,7 @@ use std::io::{self, BufWriter, Stdout, Write};
 
 use serde_json::Value;
 
-use super::fail::Fail;
+use super::{fail::Fail, table::printable_lines};
 
 /// Tells whoever has started this process that it serves. They need not read it.
 pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
@@ -33,15 +33,16 @@ impl Output {
         self.out.write_all(bytes).map_err(Fail::output)
     }
 
-    /// Writes a line of text.
+    /// Writes a line for people, with control characters shown as text.
     pub(crate) fn line(&mut self, text: &str) -> Result<(), Fail> {
-        self.bytes(text.as_bytes())?;
+        self.bytes(printable_lines(text).as_bytes())?;
         self.bytes(b"\n")
     }
 
     /// Writes one JSON document on one line.
     pub(crate) fn json(&mut self, value: &Value) -> Result<(), Fail> {
-        self.line(&value.to_string())
+        self.bytes(value.to_string().as_bytes())?;
+        self.bytes(b"\n")
     }
 
     /// Hands what is buffered to the reader.

@@ -4,6 +4,7 @@
 //! the consistency level whether it or the nodes compute aggregates; the result is the same.
 
 mod aggregate;
+mod csv;
 mod format;
 mod tags;
 
@@ -35,6 +36,10 @@ Examples:
   quorate query metrics cpu --tag 'host=web1|web2' --tag 'region=~^eu-' --format csv
   quorate query metrics cpu --every 5m --agg mean --from now-6h --json
   quorate query metrics cpu --every 1h --agg max --consistency one    computed by the nodes
+
+Tables show control characters as text; the other formats keep them. 'quorate write' loads the CSV back,
+with --spreadsheet if it was written so. CSV has no types: in a database without the field, integers that
+a float can hold become floats, unless 'write --columns' says otherwise. --format lp keeps all types.
 
 Times are integer nanoseconds, RFC 3339, or relative such as now-1h.";
 
@@ -81,11 +86,28 @@ pub(crate) struct QueryArgs {
     /// How to show rows [default: table, or json with --json]
     #[arg(long, value_name = "FORMAT")]
     format: Option<Format>,
+    /// Write CSV with an apostrophe before text that a spreadsheet would run as a formula
+    #[arg(long)]
+    spreadsheet: bool,
     #[command(flatten)]
     connect: Connect,
 }
 
+impl QueryArgs {
+    fn format(&self) -> Format {
+        match self.format {
+            Some(format) => format,
+            None if self.connect.json => Format::Json,
+            None if self.spreadsheet => Format::Csv,
+            None => Format::Table,
+        }
+    }
+}
+
 pub(crate) async fn run(args: QueryArgs, env: Env) -> Result<(), Fail> {
+    if args.spreadsheet && args.format() != Format::Csv {
+        return Err(Fail::usage("--spreadsheet is for --format csv"));
+    }
     let now = env.clock.wall_ns();
     args.connect.with(&env, async |client| query(client, &args, now).await).await
 }
@@ -104,8 +126,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
     if fields != known {
         answer = start(client, query, args).await.map_err(incomplete)?;
     }
-    let default = if args.connect.json { Format::Json } else { Format::Table };
-    let formatter = Formatter::new(args.format.unwrap_or(default), fields)?;
+    let formatter = Formatter::new(args.format(), fields, args.spreadsheet)?;
     show(client, answer, args, formatter).await.map_err(incomplete)
 }
 

@@ -13,7 +13,7 @@ use super::{
     connect::{Connect, database, map_with},
     fail::Fail,
     output::Output,
-    table::pack,
+    table::{pack, printable},
     time::{Time, parse_time},
 };
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(args: Schema, env: Env) -> Result<(), Fail> {
                 fields.map(|(name, kind)| json!({"name": name, "type": kind})).collect();
             out.json(&json!({"measurement": name, "fields": fields, "tags": keys}))?;
         } else {
-            out.line(&name)?;
+            out.line(&printable(&name))?;
             out.bytes(pack(fields.map(|(name, kind)| format!("{name}:{kind}")), "  ").as_bytes())?;
             if !keys.is_empty() {
                 out.line("  tags")?;

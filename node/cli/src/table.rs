@@ -1,7 +1,9 @@
 //! Tables that fit into 80 columns.
 //!
 //! Invariant: columns are aligned and two spaces apart. If a table is too wide, the widest text column is
-//! shortened, and this is visible.
+//! shortened, and this is visible. Control characters are shown as text, so that stored text cannot drive a terminal.
+
+use std::borrow::Cow;
 
 /// Columns of a terminal that everybody has.
 pub(crate) const WIDTH: usize = 80;
@@ -19,8 +21,8 @@ impl Table {
     /// A table with this header. A leading `>` aligns a column to the right, as suits numbers.
     pub(crate) fn new<S: AsRef<str>>(header: &[S]) -> Self {
         let split = |name: &S| match name.as_ref().strip_prefix('>') {
-            Some(name) => (name.to_owned(), true),
-            None => (name.as_ref().to_owned(), false),
+            Some(name) => (printable(name).into_owned(), true),
+            None => (printable(name.as_ref()).into_owned(), false),
         };
         let (header, right) = header.iter().map(split).unzip();
         Self { rows: vec![header], right }
@@ -28,7 +30,8 @@ impl Table {
 
     /// Adds a row with as many cells as the header has.
     pub(crate) fn row<S: Into<String>>(&mut self, cells: impl IntoIterator<Item = S>) {
-        self.rows.push(cells.into_iter().map(Into::into).collect());
+        self.rows
+            .push(cells.into_iter().map(|cell| printable(&cell.into()).into_owned()).collect());
     }
 
     /// The lines' width if nothing is cut.
@@ -75,6 +78,27 @@ impl Table {
     }
 }
 
+/// The text on one line, with control characters written as `\n` or `\u{1b}`.
+pub(crate) fn printable(text: &str) -> Cow<'_, str> {
+    escaped(text, &[])
+}
+
+/// As [`printable`], for a message that may have several lines.
+pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
+    escaped(text, &['\n', '\t'])
+}
+
+fn escaped<'t>(text: &'t str, kept: &[char]) -> Cow<'t, str> {
+    // These two ranges turn the direction of the text behind them.
+    let turns = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let controls = |c: char| (c.is_control() || turns(c)) && !kept.contains(&c);
+    if !text.contains(controls) {
+        return text.into();
+    }
+    let show = |c: char| if controls(c) { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().map(show).collect::<String>().into()
+}
+
 /// The text in at most `width` characters.
 pub(crate) fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
@@ -90,6 +114,7 @@ pub(crate) fn pack(words: impl IntoIterator<Item = String>, indent: &str) -> Str
     let mut out = String::new();
     let mut line = String::new();
     for word in words {
+        let word = printable(&word);
         let longer = line.chars().count() + 2 + word.chars().count() > WIDTH;
         if line.is_empty() || longer {
             if !line.is_empty() {
@@ -162,6 +187,15 @@ mod tests {
         let mut table = Table::new(&[">a", ">b"]);
         table.row(["1".repeat(60), "2".repeat(60)]);
         assert_eq!(table.render().lines().last().map(str::len), Some(122));
+    }
+
+    #[test]
+    fn control_characters_are_shown_as_text() {
+        let mut table = Table::new(&["\x1b[2J", ">n"]);
+        table.row(["a\r\nb\u{9b}", "\u{202e}ä"]);
+        assert_eq!(table.render(), "\\u{1b}[2J             n\na\\r\\nb\\u{9b}  \\u{202e}ä\n");
+        assert_eq!(pack(["\x07".to_owned()], ""), "\\u{7}\n");
+        assert_eq!(printable_lines("a\x1b\nb"), "a\\u{1b}\nb");
     }
 
     #[test]

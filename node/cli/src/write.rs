@@ -26,6 +26,7 @@ mod progress;
 mod read;
 mod reading;
 mod rejects;
+mod repeats;
 mod scan;
 mod send;
 mod state;
@@ -56,6 +57,7 @@ use super::{
 };
 pub(crate) use attempts::Patience;
 pub(crate) use chunk::Chunk;
+pub(crate) use csv::own;
 pub(crate) use cutter::Cutter;
 use input::Input;
 use keep::{Begun, Keeper};
@@ -63,6 +65,8 @@ use lines::Lines;
 use pace::Pace;
 pub(crate) use pace::parse_rate;
 pub(crate) use read::Parsed;
+#[cfg(test)]
+pub(crate) use read::tests::points_of;
 use reading::Reading;
 pub(crate) use rejects::Rejects;
 pub(crate) use send::{Sending, Target};
@@ -85,20 +89,30 @@ Examples:
   quorate write metrics data.lp --dry-run | head
   quorate write metrics rooms.csv --measurement room --tags floor,wing --dry-run | head
   quorate write metrics log.csv --measurement log --time Datum,Uhrzeit --timezone Europe/Berlin
+  quorate write metrics raw.csv --measurement meter --header time,kwh --decimal ,
   quorate write plant export.gz --context plant:autogen    one database of an influx_inspect export
 
 A line is MEASUREMENT[,TAG=VALUE...] FIELD=VALUE[,FIELD=VALUE...] [TIME]. Values are 1.5 (float),
 1i (integer), 1u (unsigned), true, or \"text\". Writing a line twice changes nothing.
 
 Text from Windows and text in UTF-16 need no flags. Lines that are not UTF-8 are rejected, unless
---encoding latin1 says how to read them.
+--encoding latin1 says how to read them. If the first line ends in a single carriage return, all do.
 
 CSV: the header is the first row with a column for the time. Columns are fields, except those in
 --tags. A field that the database has keeps its type. A new one is a float if its first cells are
 numbers, otherwise a boolean or a string; '--columns count=integer,id=string' decides it. Empty cells
 are left out. If the first rows can be read in more than one way, nothing is written, and the error
-says what to type. Tables from InfluxDB (annotated CSV) need no flags. --dry-run asks no cluster, so it
-shows all fields as new ones.
+says what to type. A later row that does not fit, or whose number would lose digits, is rejected. Tables
+from InfluxDB (annotated CSV) need no flags; #constant, #concat and #timezone are refused. --dry-run asks
+no cluster, so it shows all fields as new ones.
+
+Times in CSV: a pattern is that of strftime. %f is the decimals of a second, 24:00 is the end of a day, and
+a year, month or week stands for its beginning. An abbreviation such as CEST needs its --timezone.
+'--time-format spreadsheet' reads days such as 45292.25. Rows in the hour that clocks repeat in autumn are
+rejected without --repeated-hour; with 'order', each series is in the first pass until its clock jumps.
+
+Rows of CSV with the same tags and time replace each other, and the load warns of that. Beyond 900,000
+rows it compares whole batches and a sample of the rest. A continued load compares only its own rows.
 
 Compressed input: gzip and zstd are detected, also on standard input. If the data is damaged or cut
 off, the load writes the whole lines before that point and ends with an error. zstd windows above
@@ -199,12 +213,15 @@ impl Write {
     fn warn(&self, tally: &Tally) {
         if let Some(warning) = unit::warning(tally.times, self.precision) {
             tell(&warning);
+        } else if self.plan().reading.guesses_times() {
+            unit::warning_of_1970(tally.times).into_iter().for_each(tell);
         }
         if tally.repeated > 0 {
             let rows = count(tally.repeated, "row has", "rows have");
+            let least = if tally.points > repeats::REMEMBERED { "at least " } else { "" };
             tell(&format!(
-                "warning: {rows} the tags and the time of another one, and replaced it; --tags \
-                 names the columns that tell them apart"
+                "warning: {least}{rows} the tags and the time of another one, and replaced it; \
+                 --tags names the columns that tell them apart"
             ));
         }
     }

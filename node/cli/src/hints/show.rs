@@ -16,7 +16,7 @@ use crate::{
     fail::Fail,
     output::Output,
     survey::PATIENCE,
-    table::{bytes, count, pack},
+    table::{bytes, count, pack, printable},
     tell,
     time::format_time,
 };
@@ -127,7 +127,7 @@ fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -
                 None => format!("database {} policy {}", batch.database, batch.policy),
             };
             let names = batch.names.iter().map(|name| String::from_utf8_lossy(name).into_owned());
-            let mut names: Vec<String> = names.collect();
+            let mut names: Vec<String> = names.map(|name| printable(&name).into_owned()).collect();
             if batch.measurements as usize > names.len() {
                 names.push(format!("{} more", batch.measurements as usize - names.len()));
             }

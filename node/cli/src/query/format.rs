@@ -7,11 +7,13 @@ use clap::ValueEnum;
 use quorate_protocol::point::{ValueRef, key::SeriesName};
 use serde_json::{Map, Number, Value, json};
 
+use super::csv::Csv;
 use crate::{
     fail::Fail,
     output::Output,
     series::Series,
-    table::{Table, WIDTH, pack},
+    table::{Table, WIDTH, cut, pack, printable},
+    tell,
     time::format_time,
 };
 
@@ -32,26 +34,21 @@ pub(crate) enum Format {
 pub(crate) struct Formatter {
     format: Format,
     out: Output,
-    /// Names of the fields a row of CSV has, sorted.
-    fields: Vec<Bytes>,
+    csv: Csv,
+    /// Whether the warning of formulas was given.
+    has_warned: bool,
     last_key: Bytes,
     buffer: Vec<u8>,
 }
 
 impl Formatter {
-    /// `fields`: all that can occur, sorted bytewise.
-    pub(crate) fn new(format: Format, fields: Vec<Bytes>) -> Result<Self, Fail> {
-        let mut out = Output::new();
+    /// `fields`: all that can occur, sorted bytewise. `guards`: whether CSV guards formulas.
+    pub(crate) fn new(format: Format, fields: Vec<Bytes>, guards: bool) -> Result<Self, Fail> {
+        let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
         if format == Format::Csv {
-            let names = fields.iter().map(|name| csv(&String::from_utf8_lossy(name)));
-            let header: Vec<String> = ["time", "measurement", "tags"]
-                .map(str::to_owned)
-                .into_iter()
-                .chain(names)
-                .collect();
-            out.line(&header.join(","))?;
+            out.bytes(csv.header().as_bytes())?;
         }
-        Ok(Self { format, out, fields, last_key: Bytes::new(), buffer: Vec::new() })
+        Ok(Self { format, out, csv, has_warned: false, last_key: Bytes::new(), buffer: Vec::new() })
     }
 
     /// Shows a piece.
@@ -63,14 +60,31 @@ impl Formatter {
                 self.out.bytes(&self.buffer)
             }
             Format::Json => self.json(series),
-            Format::Csv => self.csv(series),
+            Format::Csv => {
+                let rows = self.csv.rows(series);
+                self.warn();
+                self.out.bytes(rows.as_bytes())
+            }
             Format::Table => self.table(series),
         }
     }
 
     /// Shows the rest; nothing may follow.
     pub(crate) fn finish(mut self) -> Result<(), Fail> {
+        self.warn();
         self.out.flush()
+    }
+
+    /// Warns of the first formula at once, because the query may still fail after it has written it.
+    fn warn(&mut self) {
+        if let Some(text) = self.csv.formula.as_ref().filter(|_| !self.has_warned) {
+            tell(&format!(
+                "warning: a spreadsheet may run text such as {:?} as a formula; --spreadsheet \
+                 guards it",
+                cut(text, 40)
+            ));
+            self.has_warned = true;
+        }
     }
 
     fn json(&mut self, series: &Series) -> Result<(), Fail> {
@@ -91,64 +105,43 @@ impl Formatter {
         Ok(())
     }
 
-    fn csv(&mut self, series: &Series) -> Result<(), Fail> {
-        let name = SeriesName::parse(&series.key);
-        let measurement = csv(&String::from_utf8_lossy(&name.measurement));
-        let tags = csv(&tags_of(&series.key));
-        for (row, time) in series.times.iter().enumerate() {
-            let mut line = format!("{time},{measurement},{tags}");
-            for field in &self.fields {
-                line.push(',');
-                let column = series.columns.iter().find(|column| column.name == field);
-                if let Some(value) = column.and_then(|column| column.get(row)) {
-                    line.push_str(&csv(&plain(value)));
-                }
-            }
-            self.out.line(&line)?;
-        }
-        Ok(())
-    }
-
     fn table(&mut self, series: &Series) -> Result<(), Fail> {
         if series.key != self.last_key {
             if !self.last_key.is_empty() {
                 self.out.line("")?;
             }
-            self.out.line(&String::from_utf8_lossy(&series.key))?;
+            self.out.line(&printable(&String::from_utf8_lossy(&series.key)))?;
             self.last_key = series.key.clone();
         }
-        let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
-        let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
-        let mut table = Table::new(&header);
-        for (row, time) in series.times.iter().enumerate() {
-            let values = series.columns.iter().map(|c| c.get(row).map(plain).unwrap_or_default());
-            table.row(std::iter::once(format_time(*time)).chain(values));
-        }
-        if table.natural_width() <= WIDTH {
-            return self.out.bytes(table.render().as_bytes());
-        }
-        // Too many fields for columns: each row as a paragraph.
-        for (row, time) in series.times.iter().enumerate() {
-            self.out.line(&format_time(*time))?;
-            let fields = series.columns.iter().filter_map(|column| {
-                let name = String::from_utf8_lossy(&column.name);
-                column.get(row).map(|value| format!("{name}={}", plain(value)))
-            });
-            self.out.bytes(pack(fields, "  ").as_bytes())?;
-        }
-        Ok(())
+        self.out.bytes(table(series).as_bytes())
     }
 }
 
-/// What follows the measurement in a key.
-fn tags_of(key: &[u8]) -> String {
-    let measurement = quorate_protocol::point::key::measurement_of(key);
-    let tags = key.get(measurement.len() + 1..).unwrap_or_default();
-    String::from_utf8_lossy(tags).into_owned()
+/// The rows of a piece, for people.
+fn table(series: &Series) -> String {
+    let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
+    let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
+    let mut table = Table::new(&header);
+    for (row, time) in series.times.iter().enumerate() {
+        let values = series.columns.iter().map(|c| c.get(row).map(plain).unwrap_or_default());
+        table.row(std::iter::once(format_time(*time)).chain(values));
+    }
+    if table.natural_width() <= WIDTH {
+        return table.render();
+    }
+    // Too many fields for columns: each row as a paragraph.
+    let paragraphs = series.times.iter().enumerate().map(|(row, time)| {
+        let fields = series.columns.iter().filter_map(|column| {
+            let name = String::from_utf8_lossy(&column.name);
+            column.get(row).map(|value| format!("{name}={}", plain(value)))
+        });
+        format!("{}\n{}", format_time(*time), pack(fields, "  "))
+    });
+    paragraphs.collect()
 }
 
 /// A value without type suffix or quotes.
-fn plain(value: ValueRef<'_>) -> String {
+pub(super) fn plain(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Float(value) => value.to_string(),
         ValueRef::Integer(value) => value.to_string(),
@@ -169,44 +162,5 @@ fn json_value(value: ValueRef<'_>) -> Value {
     }
 }
 
-/// A CSV cell, quoted if it has to be.
-fn csv(text: &str) -> String {
-    if text.contains(['"', ',', '\n', '\r']) {
-        format!("\"{}\"", text.replace('"', "\"\""))
-    } else {
-        text.to_owned()
-    }
-}
-
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cells_are_quoted_where_needed() {
-        assert_eq!(csv("plain"), "plain");
-        assert_eq!(csv("a,b \"c\""), "\"a,b \"\"c\"\"\"");
-    }
-
-    proptest::proptest! {
-        #[test]
-        fn floats_read_back_equal_from_every_format(bits: u64, usual in 0.0..100.0) {
-            for value in [f64::from_bits(bits), usual].into_iter().filter(|it| it.is_finite()) {
-                let json = json_value(ValueRef::Float(value)).to_string();
-                let from_json: f64 = serde_json::from_str(&json).unwrap();
-                let from_cell: f64 = plain(ValueRef::Float(value)).parse().unwrap();
-                assert_eq!([from_json, from_cell].map(f64::to_bits), [value.to_bits(); 2]);
-            }
-        }
-    }
-
-    #[test]
-    fn values_keep_their_type_in_json() {
-        assert_eq!(json_value(ValueRef::Float(1.0)).to_string(), "1.0");
-        assert_eq!(json_value(ValueRef::Integer(-1)).to_string(), "-1");
-        assert_eq!(json_value(ValueRef::Unsigned(u64::MAX)).to_string(), u64::MAX.to_string());
-        assert_eq!(json_value(ValueRef::String(b"x\"y")).to_string(), "\"x\\\"y\"");
-        assert_eq!(tags_of(b"cpu,host=a,region=b"), "host=a,region=b");
-        assert_eq!(tags_of(b"cpu"), "");
-    }
-}
+mod tests;

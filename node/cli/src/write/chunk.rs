@@ -59,6 +59,13 @@ impl Chunk {
         })
     }
 
+    /// The lines that are UTF-8, without their newlines, each with its number.
+    pub(super) fn rows(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.lines().filter_map(|(range, line)| {
+            Some((std::str::from_utf8(self.text.get(self.without_newline(range))?).ok()?, line))
+        })
+    }
+
     /// Some of the lines as a chunk of their own.
     pub(crate) fn part(&self, range: Range<usize>, first_line: usize) -> Self {
         Self {

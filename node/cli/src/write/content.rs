@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_protocol::map::Database;
+use quorate_protocol::{line::Precision, map::Database};
 use serde::{Deserialize, Serialize};
 
 use super::{
@@ -62,6 +62,13 @@ impl Content {
     pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
         if let Self::Rows(tables) = self {
             tables.set_database(database);
+        }
+    }
+
+    /// The unit of times that are numbers.
+    pub(super) fn set_precision(&mut self, precision: Precision) {
+        if let Self::Rows(tables) = self {
+            tables.set_precision(precision);
         }
     }
 

@@ -1,8 +1,8 @@
 //! Cuts a stream of lines into pieces at the ends of lines.
 //!
 //! Invariants: the pieces together are the stream. A piece ends after a newline that is not in a string. Exceptions
-//! are the end of the stream, and a line that is longer than allowed: its pieces come one by one, and only the last
-//! one counts as a line. This limit also bounds the memory.
+//! are the end of the stream, a quote that is never closed, and a line that is longer than allowed: its pieces come one
+//! by one, and only the last one counts as a line. This limit also bounds the memory.
 
 use std::sync::Arc;
 
@@ -88,7 +88,7 @@ impl Cutter {
                 self.ends.push(self.scanned);
             }
             let begin = self.ends.last().copied().unwrap_or(0);
-            if self.scanned - begin > MAX_LINE {
+            if self.scanned - begin > MAX_LINE || self.scan.is_stray() {
                 self.give_up_line(begin);
             }
         }

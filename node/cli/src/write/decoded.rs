@@ -1,18 +1,52 @@
 //! The input as clean text.
 //!
-//! Invariant: what was read before an error is delivered first.
+//! Invariants: what was read before an error is delivered first. The first line decides whether single carriage
+//! returns end lines.
 
 use std::io::{self, Read};
 
-use quorate_protocol::text::Decoder;
+use quorate_protocol::{
+    batch::Batch,
+    line::{Options, parse_into},
+    text::Decoder,
+};
 
 use super::{input::read, unpack::BLOCK};
+
+/// What carriage returns mean that no newline follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Returns {
+    /// The first row of a table will show it.
+    MayEndRows,
+    /// The first line of line protocol will show it.
+    MayEndLines,
+    EndLines,
+    AreText,
+}
+
+impl Returns {
+    /// Decides by the first text that the decoder gives, which has the whole first line.
+    fn decide(self, text: &[u8]) -> Self {
+        if matches!(self, Self::EndLines | Self::AreText) || text.is_empty() {
+            return self;
+        }
+        let line = text.split(|byte| *byte == b'\n').next().unwrap_or_default().trim_ascii();
+        let first = memchr::memchr(b'\r', line).and_then(|at| line.get(..at));
+        let is_whole = |first: &[u8]| match self {
+            Self::MayEndRows => memchr::memchr_iter(b'"', first).count().is_multiple_of(2),
+            // A name or a string may have a carriage return, and then the text before it is no line.
+            _ => parse_into(&mut Batch::new(), first, Options::default()).errors.is_empty(),
+        };
+        if first.is_some_and(is_whole) { Self::EndLines } else { Self::AreText }
+    }
+}
 
 /// Decodes what it reads.
 pub(super) struct Decoded<R> {
     source: R,
     /// None at the end of the source.
     decoder: Option<Decoder>,
+    returns: Returns,
     block: Vec<u8>,
     text: Vec<u8>,
     /// Bytes of `text` that were given out.
@@ -20,8 +54,9 @@ pub(super) struct Decoded<R> {
 }
 
 impl<R: Read> Decoded<R> {
-    pub(super) fn new(source: R, decoder: Decoder) -> Self {
-        Self { source, decoder: Some(decoder), block: vec![0; BLOCK], text: Vec::new(), given: 0 }
+    pub(super) fn new(source: R, decoder: Decoder, returns: Returns) -> Self {
+        let block = vec![0; BLOCK];
+        Self { source, decoder: Some(decoder), returns, block, text: Vec::new(), given: 0 }
     }
 
     /// Reads on until there is some text, or nothing more.
@@ -37,6 +72,10 @@ impl<R: Read> Decoded<R> {
                 self.decoder = None;
             } else {
                 decoder.push(self.block.get(..length).unwrap_or_default(), &mut self.text);
+            }
+            self.returns = self.returns.decide(&self.text);
+            if self.returns == Returns::EndLines {
+                self.text.iter_mut().filter(|byte| **byte == b'\r').for_each(|byte| *byte = b'\n');
             }
         }
         Ok(())
@@ -77,11 +116,13 @@ mod tests {
     #[test]
     fn everything_before_an_error_is_delivered() {
         let text = "\u{feff}a v=1\r\nb v=2\r\n";
-        let mut decoded = Decoded::new(Failing(text.into()), Decoder::new(Encoding::Auto));
+        let mut decoded =
+            Decoded::new(Failing(text.into()), Decoder::new(Encoding::Auto), Returns::MayEndLines);
         let mut out = Vec::new();
         assert_eq!(decoded.read_to_end(&mut out).unwrap_err().to_string(), "gone");
         assert_eq!(out, b"a v=1\nb v=2\n");
-        let mut whole = Decoded::new(text.as_bytes(), Decoder::new(Encoding::Auto));
+        let mut whole =
+            Decoded::new(text.as_bytes(), Decoder::new(Encoding::Auto), Returns::MayEndLines);
         out.clear();
         whole.read_to_end(&mut out).unwrap();
         assert_eq!(out, b"a v=1\nb v=2\n");

@@ -71,7 +71,7 @@ impl Input {
         content: Content,
     ) -> Self {
         let (source, stored) = Unpack::new(source);
-        let source = Box::new(Decoded::new(source, reading.decoder()));
+        let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
         let (mark, hash) = (Mark::start(), Xxh3::new());
         Self { source, name, size, stored, mark, hash, content }
     }

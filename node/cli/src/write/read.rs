@@ -1,11 +1,11 @@
 //! Reads and parses the input, on a thread apart from the network.
 //!
-//! Invariants: memory is bounded: two raw blocks, one batch that is being filled, and two batches that wait.
+//! Invariants: memory is bounded: two raw blocks, one batch that is being filled, two batches that wait, and
+//! the hashes of [`Repeats`].
 //! Lines that have arrived wait at most [`LINGER`], however slow the rest of the input is. A line that an input
 //! error has cut off is not parsed as if it were complete.
 
 use std::{
-    collections::HashSet,
     io::{self, Read},
     sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
     thread,
@@ -23,6 +23,7 @@ use super::{
     input::{self, Input},
     lines::Lines,
     parse::Bad,
+    repeats::{REMEMBERED, Repeats},
     state::Mark,
     unit::{Span, span},
     unpack::{BLOCK, Stored},
@@ -63,14 +64,9 @@ impl Parsed {
         self.chunks.push(chunk);
     }
 
-    fn repeated(&self) -> usize {
-        let is_table = |chunk: &Chunk| matches!(&chunk.form, Form::Rows(rows) if !rows.is_long());
-        if !self.chunks.iter().any(is_table) {
-            return 0;
-        }
-        let mut seen = HashSet::with_capacity(self.points);
-        let rows = self.batch.rows_iter();
-        rows.filter(|(at, _, series, time)| !seen.insert((*at, *series, *time))).count()
+    /// Whether each row is a whole point of a table, so that no two should have the same series and time.
+    fn has_whole_rows(&self) -> bool {
+        self.chunks.iter().any(|chunk| matches!(&chunk.form, Form::Rows(rows) if !rows.is_long()))
     }
 }
 
@@ -103,9 +99,12 @@ pub(crate) fn start(
     let (blocks, received) = sync_channel(2);
     let (parsed, out) = mpsc::channel(WAITING);
     let Input { mut source, stored, mark, hash, mut content, .. } = input;
+    content.set_precision(options.precision);
     content.resume(mark.before.as_ref());
     let cutter = content.cutter(mark.line);
-    let mut parser = Parser { cutter, content, mark, hash, read: 0, lines, options, out: parsed };
+    let repeats = Repeats::new(REMEMBERED);
+    let mut parser =
+        Parser { cutter, content, repeats, mark, hash, read: 0, lines, options, out: parsed };
     // These threads end with the input, or when nobody takes what they have.
     thread::Builder::new()
         .name("read".to_owned())
@@ -151,6 +150,7 @@ fn read(mut source: &mut (dyn Read + Send), stored: &Stored, blocks: &SyncSender
 struct Parser {
     cutter: Cutter,
     content: Content,
+    repeats: Repeats,
     /// Behind what was sent out.
     mark: Mark,
     hash: Xxh3,
@@ -223,7 +223,9 @@ impl Parser {
         let mut parsed = Parsed { notes, ..Parsed::default() };
         chunks.into_iter().for_each(|chunk| parsed.add(chunk, self.options));
         parsed.times = span(&parsed.batch, self.options);
-        parsed.repeated = parsed.repeated();
+        if parsed.has_whole_rows() {
+            parsed.repeated = self.repeats.count(&parsed.batch);
+        }
         // Rows above a header are read again with it, so that a load without any never counts as done.
         let is_headless =
             matches!(&self.content, Content::Rows(tables) if tables.missing().is_some());
@@ -252,4 +254,4 @@ pub(crate) fn parse(chunk: Chunk, options: Options) -> Parsed {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

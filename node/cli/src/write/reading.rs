@@ -13,6 +13,7 @@ use super::{
     content::Content,
     contexts::Contexts,
     csv::{Flags, Settings, Tables},
+    decoded::Returns,
 };
 use crate::fail::Fail;
 
@@ -59,8 +60,21 @@ impl Reading {
     }
 
     pub(super) fn decoder(&self) -> Decoder {
-        let decoder = Decoder::new(self.encoding);
-        if self.is_csv() { decoder.with_bare_returns() } else { decoder }
+        Decoder::new(self.encoding)
+    }
+
+    /// What a carriage return without a newline may mean.
+    pub(super) fn returns(&self) -> Returns {
+        match self.encoding {
+            _ if self.is_csv() => Returns::MayEndRows,
+            Encoding::Bytes => Returns::AreText,
+            _ => Returns::MayEndLines,
+        }
+    }
+
+    /// Whether this is a table, and nothing says how its times are written.
+    pub(super) fn guesses_times(&self) -> bool {
+        self.is_csv() && !self.csv.has_time_format()
     }
 
     /// # Errors

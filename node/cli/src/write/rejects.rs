@@ -29,7 +29,8 @@ const TOLD: usize = 10;
 pub(crate) struct Rejects {
     file: Option<(PathBuf, BufWriter<File>)>,
     told: usize,
-    noted: usize,
+    /// The notes that were told. Many batches may have the same one.
+    noted: Vec<String>,
     /// The table whose header stands last in the file.
     table: Option<Rows>,
     /// Steps aside while something is told.
@@ -52,7 +53,14 @@ impl Rejects {
     }
 
     fn of(file: Option<(PathBuf, BufWriter<File>)>) -> Self {
-        Self { file, told: 0, noted: 0, table: None, bar: ProgressBar::hidden(), is_marked: false }
+        Self {
+            file,
+            told: 0,
+            noted: Vec::new(),
+            table: None,
+            bar: ProgressBar::hidden(),
+            is_marked: false,
+        }
     }
 
     /// Goes on with the file of an interrupted load, behind its first `length` bytes: what follows
@@ -132,15 +140,13 @@ impl Rejects {
     /// The lines that could not be read, and notes about others.
     pub(crate) fn unreadable(&mut self, parsed: &Parsed) -> Result<(), Fail> {
         for note in &parsed.notes {
-            self.noted += 1;
-            let note = if self.noted > TOLD {
-                "more lines that are no points were passed over"
-            } else {
-                note
-            };
-            if self.noted <= TOLD + 1 {
-                self.bar.suspend(|| tell(note));
+            if self.noted.len() > TOLD || self.noted.contains(note) {
+                continue;
             }
+            self.noted.push(note.clone());
+            let is_last = self.noted.len() > TOLD;
+            let note = if is_last { "more notes about the input are not shown" } else { note };
+            self.bar.suspend(|| tell(note));
         }
         for (at, error) in &parsed.errors {
             let Some(chunk) = parsed.chunks.get(*at) else { continue };

@@ -19,7 +19,7 @@ impl Default for Scan {
 impl Scan {
     /// For CSV, with the byte between cells if it is known.
     pub(crate) const fn rows(separator: Option<u8>) -> Self {
-        Self::Rows(Row { separator, place: Place::Start })
+        Self::Rows(Row { separator, place: Place::Start, has_newline: false })
     }
 
     /// Takes the next byte; true if a line ends behind it.
@@ -35,8 +35,15 @@ impl Scan {
     pub(crate) fn restart(&mut self) {
         match self {
             Self::Lines(line) => *line = Line::default(),
-            Self::Rows(row) => row.place = Place::Start,
+            Self::Rows(row) => (row.place, row.has_newline) = (Place::Start, false),
         }
+    }
+
+    /// Whether a quoted cell of several lines has text behind its closing quote. Then that quote belongs to a later
+    /// row, and the first one was never closed.
+    #[inline]
+    pub(crate) const fn is_stray(&self) -> bool {
+        matches!(self, Self::Rows(Row { place: Place::Stray, .. }))
     }
 
     /// Within quotes a newline ends nothing.
@@ -87,17 +94,23 @@ pub(crate) struct Row {
     /// None: any of those that are found without being named.
     separator: Option<u8>,
     place: Place,
+    /// Whether the present cell has a newline.
+    has_newline: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Place {
     /// At the beginning of a cell.
     Start,
-    /// In a cell without quotes, or behind the closing quote.
+    /// In a cell without quotes, or in text behind the closing quote.
     Plain,
     Quoted,
     /// Behind a quote that ends the quoted text, unless another one follows.
     Quote,
+    /// In spaces behind the closing quote.
+    Closed,
+    /// See [`Scan::is_stray`].
+    Stray,
 }
 
 impl Row {
@@ -108,13 +121,23 @@ impl Row {
         };
         self.place = match (self.place, byte) {
             (Place::Quoted, b'"') => Place::Quote,
-            (Place::Quoted, _) | (Place::Quote | Place::Start, b'"') => Place::Quoted,
+            (Place::Quoted, b'\n') => {
+                self.has_newline = true;
+                Place::Quoted
+            }
+            (Place::Start, b'"') => {
+                self.has_newline = false;
+                Place::Quoted
+            }
+            (Place::Quoted, _) | (Place::Quote, b'"') => Place::Quoted,
             (_, b'\n') => {
                 self.place = Place::Start;
                 return true;
             }
             _ if separates => Place::Start,
             (Place::Start, b' ') => Place::Start,
+            (Place::Quote | Place::Closed, b' ' | b'\t' | b'\r') => Place::Closed,
+            (Place::Quote | Place::Closed, _) if self.has_newline => Place::Stray,
             _ => Place::Plain,
         };
         false

@@ -11,6 +11,8 @@ use crate::time::format_time;
 
 /// Seconds since the Unix epoch between which nearly all measured times lie: from 1990 to 2100.
 const USUAL: (i64, i64) = (631_152_000, 4_102_444_800);
+/// Nanoseconds of the year 1970.
+pub(super) const YEAR: i64 = 365 * 86_400 * 1_000_000_000;
 const UNITS: [(&str, Precision); 4] = [
     ("s", Precision::Seconds),
     ("ms", Precision::Milliseconds),
@@ -56,6 +58,14 @@ pub(super) fn warning(times: Option<Span>, given: Precision) -> Option<String> {
     ))
 }
 
+/// The warning for a table whose times all lie in 1970, in whichever unit: its numbers are most likely no times.
+pub(super) fn warning_of_1970(times: Option<Span>) -> Option<&'static str> {
+    times.filter(|(first, last)| -YEAR < *first && *last < YEAR).map(|_| {
+        "warning: all times lie within a year of 1970-01-01; if the column has durations or \
+         counts, --time names another one, and --time-format says how it is written"
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use quorate_protocol::line::parse_into;
@@ -88,5 +98,11 @@ mod tests {
         }
         let warning = warning(Some((1_533_441_720, 1_533_441_780)), Nanoseconds).unwrap();
         assert!(warning.contains("1970-01-01") && warning.contains("--precision s?"), "{warning}");
+    }
+
+    #[test]
+    fn a_table_with_all_its_times_in_1970_gets_a_warning() {
+        assert!(warning_of_1970(Some((-35, 47))).is_some());
+        assert_eq!((warning_of_1970(Some((35, YEAR))), warning_of_1970(None)), (None, None));
     }
 }

@@ -1,7 +1,7 @@
 //! Divides a row of CSV into cells.
 //!
-//! Invariant: the quotes of RFC 4180. A quote within a cell that does not begin with one is text, and so is what
-//! stands behind a closing quote. Spaces around a cell without quotes do not count.
+//! Invariant: the quotes of RFC 4180. A quote within a cell that does not begin with one is text. Spaces around a
+//! cell do not count, and nothing else may stand behind a closing quote.
 
 use std::borrow::Cow;
 
@@ -11,16 +11,18 @@ pub(super) struct Cell<'t> {
     pub(super) text: Cow<'t, str>,
     /// Where it begins in the row, in bytes.
     pub(super) at: usize,
+    pub(super) is_quoted: bool,
 }
 
-/// The cells of a row without its newline; none if a quote is never closed.
+/// The cells of a row without its newline; none if a quote is never closed, or closed before the end of its cell.
 pub(super) fn cells(row: &str, separator: u8) -> Option<Vec<Cell<'_>>> {
     let mut cells = Vec::new();
     let mut at = 0;
     loop {
         let rest = row.get(at..).unwrap_or_default();
         let begin = at + rest.len() - rest.trim_start_matches(' ').len();
-        let (text, end) = match row.get(begin..).unwrap_or_default().strip_prefix('"') {
+        let quoted = row.get(begin..).unwrap_or_default().strip_prefix('"');
+        let (text, end) = match quoted {
             Some(quoted) => {
                 let (text, length) = unquote(quoted, separator)?;
                 (text, begin + 1 + length)
@@ -30,7 +32,7 @@ pub(super) fn cells(row: &str, separator: u8) -> Option<Vec<Cell<'_>>> {
                 (Cow::Borrowed(rest.get(..length).unwrap_or_default().trim()), at + length)
             }
         };
-        cells.push(Cell { text, at: begin });
+        cells.push(Cell { text, at: begin, is_quoted: quoted.is_some() });
         if end >= row.len() {
             return Some(cells);
         }
@@ -58,12 +60,13 @@ fn unquote(text: &str, separator: u8) -> Option<(Cow<'_, str>, usize)> {
             continue;
         }
         let more = length_of(behind, separator);
-        let tail = behind.get(..more)?.trim();
-        if out.is_empty() && tail.is_empty() {
+        if !behind.get(..more)?.trim().is_empty() {
+            return None;
+        }
+        if out.is_empty() {
             return Some((Cow::Borrowed(part), at + more));
         }
         out.push_str(part);
-        out.push_str(tail);
         return Some((Cow::Owned(out), at + more));
     }
 }
@@ -72,10 +75,15 @@ fn unquote(text: &str, separator: u8) -> Option<(Cow<'_, str>, usize)> {
 pub(super) fn quote(text: &str, separator: u8) -> String {
     let special = |byte| byte == separator || matches!(byte, b'"' | b'\n' | b'\r');
     if text.bytes().any(special) || text.trim().len() < text.len() {
-        format!("\"{}\"", text.replace('"', "\"\""))
+        quoted(text)
     } else {
         text.to_owned()
     }
+}
+
+/// A cell in quotes, whether it needs them or not.
+pub(super) fn quoted(text: &str) -> String {
+    format!("\"{}\"", text.replace('"', "\"\""))
 }
 
 #[cfg(test)]
@@ -99,13 +107,14 @@ mod tests {
             ("\"a,b\",\"say \"\"hi\"\"\",\"\"", b',', vec!["a,b", "say \"hi\"", ""]),
             ("\"two\nlines\"\t5", b'\t', vec!["two\nlines", "5"]),
             (" a , \" b \" ,c d", b',', vec!["a", " b ", "c d"]),
-            ("5\" pipe,\"x\"y", b',', vec!["5\" pipe", "xy"]),
+            ("5\" pipe,\"x\" ", b',', vec!["5\" pipe", "x"]),
             ("ä,ö", b',', vec!["ä", "ö"]),
         ] {
             let expected = expected.into_iter().map(str::to_owned).collect();
             assert_eq!(texts(row, separator), Some(expected), "{row}");
         }
         assert_eq!(texts("a,\"b", b','), None);
+        assert_eq!(texts("a,\"5\" pipe", b','), None);
         let places: Vec<usize> = cells("a, \"b\",c", b',').unwrap().iter().map(|c| c.at).collect();
         assert_eq!(places, [0, 3, 7]);
     }

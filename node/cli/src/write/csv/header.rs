@@ -9,12 +9,15 @@ use quorate_protocol::schema::FieldType;
 use serde::{Deserialize, Serialize};
 
 use super::{
+    annotations::{Annotations, Head, Kind},
     cells::{cells, quote},
+    own,
     settings::Settings,
+    time::is_plain_date,
 };
 
 /// Names of a column with the time, if nobody says which it is; the first that is there.
-const TIMES: [&str; 6] = ["_time", "time", "timestamp", "datetime", "date", "ts"];
+pub(super) const TIMES: [&str; 6] = ["_time", "time", "timestamp", "datetime", "date", "ts"];
 
 /// What a column has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,55 +47,13 @@ pub(super) struct Column {
     /// What an empty cell stands for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) default: String,
-}
-
-/// The rows that InfluxDB writes above a header, cell by cell.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Annotations {
-    types: Vec<String>,
-    groups: Vec<String>,
-    defaults: Vec<String>,
-}
-
-impl Annotations {
-    pub(super) fn is_one(row: &str) -> bool {
-        let row = row.trim_start_matches('"');
-        ["#datatype", "#group", "#default"].iter().any(|name| row.starts_with(name))
-    }
-
-    pub(super) fn read(&mut self, row: &str) {
-        let cells = cells(row, b',').unwrap_or_default();
-        let mut texts: Vec<String> = cells.into_iter().map(|cell| cell.text.into_owned()).collect();
-        // Behind its name, an annotation may say something of the first column: "#datatype measurement,tag,double".
-        let Some(first) = texts.first_mut() else { return };
-        let (name, rest) = first.split_once(' ').unwrap_or((first, ""));
-        let list = match name {
-            "#datatype" => &mut self.types,
-            "#group" => &mut self.groups,
-            _ => &mut self.defaults,
-        };
-        let rest = rest.to_owned();
-        *first = rest;
-        *list = texts;
-    }
-}
-
-/// Reads a role as `#datatype`, `NAME|ROLE` and `--columns` have it.
-pub(super) fn role(name: &str) -> Option<Role> {
-    Some(match name {
-        "ignore" | "ignored" => Role::Ignored,
-        "time" | "dateTime" => Role::Time,
-        name if name.starts_with("dateTime:") => Role::Time,
-        "measurement" => Role::Measurement,
-        "tag" => Role::Tag,
-        "field" => Role::Field(None),
-        "float" | "double" => Role::Field(Some(FieldType::Float)),
-        "integer" | "long" => Role::Field(Some(FieldType::Integer)),
-        "unsigned" | "unsignedLong" => Role::Field(Some(FieldType::Unsigned)),
-        "boolean" => Role::Field(Some(FieldType::Boolean)),
-        "string" => Role::Field(Some(FieldType::String)),
-        _ => return None,
-    })
+    /// How its cells are written, if an annotation says so: the pattern of a time, the marks of a number, or the words
+    /// of a boolean.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) format: String,
+    /// Its place among the columns of the time.
+    #[serde(default)]
+    pub(super) part: usize,
 }
 
 /// The columns that a row names; none if it is no header.
@@ -102,76 +63,92 @@ pub(super) fn columns(
     annotations: &Annotations,
     settings: &Settings,
 ) -> Result<Option<Vec<Column>>, String> {
-    let cells = cells(row, separator).unwrap_or_default();
-    let mut names: Vec<(String, Option<Role>)> =
-        cells.iter().map(|cell| name(&cell.text)).collect();
-    // Some programs write a number sign before the first name.
-    if let Some((first, _)) = names.first_mut() {
-        *first = first.trim_start_matches(['#', ' ']).to_owned();
-    }
-    let times = times(&names, annotations, settings);
+    let heads = heads(row, separator, annotations, settings);
+    let is_own = own::is_header(row);
+    let times = times(&heads, is_own, settings);
     if times.is_empty() {
         return Ok(None);
     }
-    let has = |name: &str| names.iter().any(|(other, _)| other == name);
+    let has = |name: &str| heads.iter().any(|head| head.name == name);
     let long = has("_field") && has("_value");
-    let influx = has("_time") && (long || has("_measurement") || has("_start"));
-    let mut columns = Vec::with_capacity(names.len());
-    for (at, (name, said)) in names.iter().enumerate() {
-        let annotated = annotations.types.get(at).and_then(|name| role(name));
-        let said = settings.role(name).or(*said).or(annotated);
+    let influx = !is_own && has("_time") && (long || has("_measurement") || has("_start"));
+    let mut columns = Vec::with_capacity(heads.len());
+    for (at, Head { name, kind, default }) in heads.iter().enumerate() {
+        let annotated = annotations.types.get(at).filter(|text| !text.is_empty());
+        if let (None, Some(text)) = (kind, annotated) {
+            return Err(format!(
+                "#datatype gives column {name:?} the unknown type {text:?}; --columns {name}=KIND \
+                 says what it is"
+            ));
+        }
+        let part = times.iter().position(|time| *time == at);
+        let said = kind.as_ref().map(|kind| kind.role);
         let is_group = annotations.groups.get(at).is_some_and(|group| group == "true");
-        let role = if times.contains(&at) {
-            Role::Time
-        } else if influx {
-            influx_role(name, said, long, is_group)
-        } else {
-            said.unwrap_or_else(|| usual_role(name, at, &names, settings))
+        let role = match said {
+            _ if part.is_some() => Role::Time,
+            Some(role) if role != Role::Time && settings.kind(name).is_some() && !long => role,
+            _ if influx => influx_role(name, said, long, is_group),
+            None | Some(Role::Field(_)) if is_group => Role::Tag,
+            Some(role) => role,
+            None if is_own && at > 2 && !name.is_empty() => Role::Field(None),
+            None => usual_role(name, at, &heads, settings),
         };
-        let default = annotations.defaults.get(at).cloned().unwrap_or_default();
-        columns.push(Column { name: name.clone(), role, guess: None, default });
+        // A further time is no part of the time of the point, and is kept as it is written.
+        let is_further = role == Role::Time && part.is_none();
+        let role = if is_further { Role::Field(Some(FieldType::String)) } else { role };
+        let fits = |kind: &&Kind| (kind.role == Role::Time) == (role == Role::Time);
+        columns.push(Column {
+            name: name.clone(),
+            role,
+            guess: None,
+            default: default.clone().unwrap_or_default(),
+            format: kind.as_ref().filter(fits).map(|kind| kind.format.clone()).unwrap_or_default(),
+            part: part.unwrap_or_default(),
+        });
     }
     check(&columns, settings)?;
     Ok(Some(columns))
 }
 
-/// Name and role of a header's cell, which may be `NAME|ROLE`.
-pub(super) fn name(text: &str) -> (String, Option<Role>) {
-    let (name, role) = match text.rsplit_once('|') {
-        Some((name, last)) if role(last).is_some() => (name, role(last)),
-        _ => (text, None),
-    };
-    (name.trim().to_owned(), role)
+/// The cells of a header, with what the command line and the annotations add to them.
+fn heads(row: &str, separator: u8, annotations: &Annotations, settings: &Settings) -> Vec<Head> {
+    let cells = cells(row, separator).unwrap_or_default();
+    let heads = cells.iter().enumerate().map(|(at, cell)| {
+        // Some programs write a number sign before the first name.
+        let text = if at == 0 { cell.text.trim_start_matches(['#', ' ']) } else { &cell.text };
+        let Head { name, kind, default } = Head::read(text);
+        let name = settings.unguarded(&name).to_owned();
+        let written = kind.or_else(|| Kind::read(annotations.types.get(at)?));
+        let asked = settings.kind(&name).filter(|asked| {
+            // Saying the same type again must not take the format away.
+            !asked.format.is_empty() || written.as_ref().is_none_or(|kind| kind.role != asked.role)
+        });
+        let default = default.or_else(|| annotations.defaults.get(at).cloned());
+        Head { kind: asked.cloned().or(written), name, default }
+    });
+    heads.collect()
 }
 
-/// Which columns have the time.
-fn times(
-    names: &[(String, Option<Role>)],
-    annotations: &Annotations,
-    settings: &Settings,
-) -> BTreeSet<usize> {
-    let named = |wanted: &str| {
-        names.iter().position(|(name, _)| name.eq_ignore_ascii_case(wanted)).into_iter()
-    };
+/// The places of the columns that have the time, in the order of its parts.
+fn times(heads: &[Head], is_own: bool, settings: &Settings) -> Vec<usize> {
+    let named = |wanted: &str| heads.iter().position(|head| head.name.eq_ignore_ascii_case(wanted));
     let asked = settings.times();
     if !asked.is_empty() {
-        let found: BTreeSet<usize> = asked.iter().flat_map(|name| named(name)).collect();
-        return if found.len() == asked.len() { found } else { BTreeSet::new() };
+        return asked.iter().map(|name| named(name)).collect::<Option<_>>().unwrap_or_default();
     }
-    let is_time = |at: usize| {
-        let annotated = annotations.types.get(at).and_then(|name| role(name));
-        let (name, said) = &names[at];
-        settings.role(name).or(*said).or(annotated) == Some(Role::Time)
-    };
-    let usual = TIMES.iter().find_map(|name| named(name).next());
-    // InfluxDB says of _start and _stop as well that they are times.
-    let influx = usual.filter(|at| names.get(*at).is_some_and(|(name, _)| name == "_time"));
-    let said: BTreeSet<usize> = (0..names.len()).filter(|at| is_time(*at)).collect();
-    if influx.is_none() && !said.is_empty() {
-        return said;
+    let is_time = |at: &usize| heads[*at].kind.as_ref().is_some_and(|kind| kind.role == Role::Time);
+    let said: Vec<usize> = (0..heads.len()).filter(is_time).collect();
+    let usual = TIMES.iter().find_map(|name| named(name));
+    match usual {
+        _ if is_own && said.is_empty() => vec![0],
+        // InfluxDB says of _start and _stop as well that they are times.
+        Some(at) if heads[at].name == "_time" => vec![at],
+        _ if !said.is_empty() => said,
+        _ => match (named("date"), named("time")) {
+            (Some(date), Some(time)) => vec![date.min(time), date.max(time)],
+            _ => usual.into_iter().collect(),
+        },
     }
-    let both: BTreeSet<usize> = named("date").chain(named("time")).collect();
-    if both.len() == 2 { both } else { usual.into_iter().collect() }
 }
 
 /// The role of a column in a table from a query of InfluxDB 2. `long`: each row has one field.
@@ -185,23 +162,19 @@ fn influx_role(name: &str, said: Option<Role>, long: bool, is_group: bool) -> Ro
         "_measurement" => Role::Measurement,
         "_field" if long => Role::Name,
         "_value" if long => Role::Value(kind),
+        _ if said == Some(Role::Ignored) => Role::Ignored,
         _ if long || is_group => Role::Tag,
         _ => said.unwrap_or(Role::Field(None)),
     }
 }
 
-fn usual_role(
-    name: &str,
-    at: usize,
-    names: &[(String, Option<Role>)],
-    settings: &Settings,
-) -> Role {
+fn usual_role(name: &str, at: usize, heads: &[Head], settings: &Settings) -> Role {
     let is = |at: usize, wanted: &str| {
-        names.get(at).is_some_and(|(name, _)| name.eq_ignore_ascii_case(wanted))
+        heads.get(at).is_some_and(|head| head.name.eq_ignore_ascii_case(wanted))
     };
     // What the client of InfluxDB 1 and `quorate query` write.
     let from_query = is(0, "name") && (is(1, "tags") || is(1, "time"));
-    let has_measurement = names.iter().any(|(name, _)| name.eq_ignore_ascii_case("measurement"));
+    let has_measurement = (0..heads.len()).any(|at| is(at, "measurement"));
     let named = settings.measurement().is_some();
     match name.to_ascii_lowercase().as_str() {
         "" => Role::Ignored,
@@ -222,6 +195,19 @@ fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
         return Err(
             "the header is not UTF-8; if it is Latin-1, --encoding latin1 reads it".to_owned()
         );
+    }
+    let is_value = |name: &str| {
+        is_plain_date(name)
+            || name.len() > 4
+                && name.starts_with(|c: char| c.is_ascii_digit())
+                && !name.contains(char::is_alphabetic)
+    };
+    if let Some(time) = columns.iter().find(|c| c.role == Role::Time && is_value(&c.name)) {
+        return Err(format!(
+            "{:?} is a time and not the name of a column, so the table has no header; --header \
+             time,NAME,... names its columns",
+            time.name
+        ));
     }
     if let Some(name) = settings.unknown(columns) {
         return Err(format!("there is no column {name:?}; the columns are {}", names()));
@@ -255,7 +241,12 @@ pub(super) fn describe(columns: &[Column], separator: u8) -> String {
             Role::Field(said) | Role::Value(said) => kind(said),
             Role::Tags | Role::Name => return quote(&column.name, separator),
         };
-        quote(&format!("{}|{role}", column.name), separator)
+        let before = |mark: char, text: &str| match text {
+            "" => String::new(),
+            text => format!("{mark}{text}"),
+        };
+        let (format, default) = (before(':', &column.format), before('|', &column.default));
+        quote(&format!("{}|{role}{format}{default}", column.name), separator)
     };
     let cells: Vec<String> = columns.iter().map(cell).collect();
     cells.join(&char::from(separator).to_string())

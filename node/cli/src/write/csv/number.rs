@@ -1,7 +1,7 @@
 //! Numbers as people and spreadsheets write them.
 //!
 //! Invariant: a text is a number only if it can be read in one way. `20,5` is one where the comma is known to be the
-//! decimal mark, `1,234` is in doubt where it is not.
+//! decimal mark. `1,234` is in doubt unless the command line or an annotation says which mark that is.
 
 /// What a cell says.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -14,35 +14,78 @@ pub(super) enum Number {
     Not,
 }
 
+/// Below this, a float has every whole number.
+pub(super) const EXACT: f64 = 9_007_199_254_740_992.0;
 /// How programs write that there is no value.
 const MISSING: [&str; 8] = ["", "nan", "na", "n/a", "#n/a", "null", "none", "-"];
 
-/// Reads a cell, where the decimal mark is a comma or a point.
-pub(super) fn number(text: &str, comma: bool) -> Number {
-    if let Some(value) = plain(text).filter(|_| !comma || !text.contains('.')) {
+const SIGNS: [char; 3] = ['-', '+', '\u{2212}'];
+/// Characters that stand only between thousands.
+const GAPS: [char; 6] = [' ', '\u{a0}', '\u{2009}', '\u{202f}', '\'', '\u{2019}'];
+
+/// The decimal mark of a table.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Marks {
+    /// Whether it is a comma.
+    pub(super) comma: bool,
+    /// Whether the user said so. Then the other mark can only stand between thousands.
+    pub(super) is_given: bool,
+}
+
+impl Marks {
+    /// The mark before the decimals, and the mark between thousands.
+    pub(super) const fn chars(self) -> (char, char) {
+        if self.comma { (',', '.') } else { ('.', ',') }
+    }
+}
+
+/// Reads a cell.
+pub(super) fn number(text: &str, marks: Marks) -> Number {
+    if let Some(value) = plain(text).filter(|_| !marks.comma || !text.contains('.')) {
         return Number::Is(value);
     }
     if MISSING.iter().any(|missing| text.eq_ignore_ascii_case(missing)) {
         return Number::Missing;
     }
-    // A typographic minus, and spaces between thousands.
-    let text: String = text
-        .chars()
-        .filter(|character| !matches!(character, '\u{a0}' | '\u{202f}'))
-        .map(|character| if character == '\u{2212}' { '-' } else { character })
-        .collect();
-    let (mark, group) = if comma { (',', '.') } else { ('.', ',') };
-    let groups: Vec<&str> = text.split(mark).next().unwrap_or_default().split(group).collect();
-    let value = plain(&text.replace(group, "").replace(mark, "."));
-    let Some(value) = value else { return Number::Not };
-    let is_grouped = groups.iter().skip(1).all(|group| group.len() == 3)
-        && text.matches(group).count() + 1 == groups.len();
-    match groups.len() {
-        1 if !text.contains(group) => Number::Is(value),
-        2 if !text.contains(mark) => Number::Doubtful,
-        _ if is_grouped => Number::Is(value),
-        _ => Number::Not,
+    let Some(value) = plain(&bare(text, marks)) else { return Number::Not };
+    let (mark, group) = marks.chars();
+    let digits = text.trim_matches(['\u{a0}', '\u{202f}']).trim_start_matches(SIGNS);
+    let (whole, decimals) = digits.split_once(mark).unwrap_or((digits, ""));
+    let separates = |c: char| c == group || GAPS.contains(&c);
+    if decimals.contains([group, ' ', '\'']) {
+        return Number::Not;
     }
+    let is_grouped = !whole.contains(separates) || is_grouped(whole.split(separates), marks);
+    let is_single = whole.matches(group).count() == 1 && !digits.contains(mark);
+    match (is_grouped, is_single) {
+        (true, false) => Number::Is(value),
+        (true, true) if marks.is_given => Number::Is(value),
+        (_, true) => Number::Doubtful,
+        (false, false) => Number::Not,
+    }
+}
+
+/// A number as programs write it: without separators, and with a decimal point and a plain minus.
+pub(super) fn bare(text: &str, marks: Marks) -> String {
+    let (mark, group) = marks.chars();
+    let kept = text.chars().filter(|c| *c != group && !GAPS.contains(c));
+    kept.map(|c| match c {
+        '\u{2212}' => '-',
+        c if c == mark => '.',
+        c => c,
+    })
+    .collect()
+}
+
+/// Whether the parts of a whole number are thousands, or lakhs and crores as in `12,34,567`.
+fn is_grouped<'t>(mut groups: impl DoubleEndedIterator<Item = &'t str>, marks: Marks) -> bool {
+    let (first, last) = (groups.next().unwrap_or_default(), groups.next_back().unwrap_or_default());
+    let middle: Vec<usize> = groups.map(str::len).collect();
+    let all = |length| middle.iter().all(|other| *other == length);
+    (1..=3).contains(&first.len())
+        && !first.starts_with('0')
+        && last.len() == 3
+        && (all(3) || !marks.comma && all(2))
 }
 
 /// A finite decimal number with a point, and nothing else.
@@ -54,21 +97,32 @@ fn plain(text: &str) -> Option<f64> {
 
 /// Whether a cell shows that the decimal mark is a comma: `20,5`, but not `1,234`.
 pub(super) fn shows_comma(text: &str) -> bool {
-    let Some((whole, decimals)) = text.trim_start_matches(['-', '+', '\u{2212}']).split_once(',')
-    else {
+    let Some((whole, decimals)) = text.trim_start_matches(SIGNS).split_once(',') else {
         return false;
     };
     let digits = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    let whole = whole.replace(['.', '\u{a0}', '\u{202f}'], "");
+    let whole = whole.replace(|c| c == '.' || GAPS.contains(&c), "");
     digits(&whole) && digits(decimals) && (decimals.len() != 3 || whole == "0" || whole.len() > 3)
 }
 
-/// Whether a float would not keep what the digits say: a number with leading zeros, or a very long one.
-pub(super) fn loses_digits(text: &str) -> bool {
+/// Whether a number is a code such as `00042`, whose zeros a float would not keep.
+pub(super) fn has_leading_zero(text: &str) -> bool {
     let digits = text.strip_prefix('-').unwrap_or(text);
-    let is_whole = !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit());
-    let exact = |text: &str| text.parse::<f64>().is_ok_and(|value| format!("{value}") == text);
-    is_whole && !exact(digits)
+    digits.len() > 1 && digits.starts_with('0') && digits.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+/// Whether a number is whole, and too long for a float to keep its digits.
+pub(super) fn is_too_long(text: &str, value: f64, marks: Marks) -> bool {
+    value.abs() >= EXACT
+        && whole(&bare(text, marks)).is_some_and(|digits| {
+            digits.trim_start_matches(['-', '+', '0']) != value.abs().to_string()
+        })
+}
+
+/// The sign and the digits of a bare number that has no exponent, and no decimals but zeros.
+pub(super) fn whole(bare: &str) -> Option<&str> {
+    let (whole, decimals) = bare.split_once('.').unwrap_or((bare, ""));
+    (!whole.contains(['e', 'E']) && decimals.bytes().all(|byte| byte == b'0')).then_some(whole)
 }
 
 #[cfg(test)]
@@ -80,8 +134,9 @@ mod tests {
         fn a_float_that_was_printed_reads_back_equal(bits: u64, usual in 0.0..100.0) {
             for value in [f64::from_bits(bits), usual].into_iter().filter(|it| it.is_finite()) {
                 for text in [format!("{value}"), format!("{value:e}")] {
-                    assert_eq!(number(&text, false), Number::Is(value));
-                    assert_eq!(number(&text.replace('.', ","), true), Number::Is(value));
+                    let commas = Marks { comma: true, is_given: false };
+                    assert_eq!(number(&text, Marks::default()), Number::Is(value));
+                    assert_eq!(number(&text.replace('.', ","), commas), Number::Is(value));
                 }
             }
         }
@@ -110,7 +165,28 @@ mod tests {
             ("about 5", Not, Not),
             ("1e999", Not, Not),
         ] {
-            assert_eq!((number(text, false), number(text, true)), (point, comma), "{text}");
+            let read = |comma| number(text, Marks { comma, is_given: false });
+            assert_eq!((read(false), read(true)), (point, comma), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_given_decimal_mark_makes_the_other_one_a_separator_of_thousands() {
+        use Number::{Doubtful, Is, Not};
+        for (text, point, comma) in [
+            ("1,250", Is(1250.0), Is(1.25)),
+            ("-1.250", Is(-1.25), Is(-1250.0)),
+            ("0,125", Doubtful, Is(0.125)),
+            ("20,5", Doubtful, Is(20.5)),
+            ("1234,567", Doubtful, Is(1234.567)),
+            ("12,34,567", Is(1_234_567.0), Not),
+            ("1'250", Is(1250.0), Is(1250.0)),
+            ("1 250 000", Is(1_250_000.0), Is(1_250_000.0)),
+            ("030 123 456", Not, Not),
+            ("5'11", Not, Not),
+        ] {
+            let read = |comma| number(text, Marks { comma, is_given: true });
+            assert_eq!((read(false), read(true)), (point, comma), "{text}");
         }
     }
 
@@ -129,11 +205,17 @@ mod tests {
         for (text, loses) in [
             ("00042", true),
             ("12345678901234567", true),
+            ("+9007199254740993", true),
+            ("-9,007,199,254,740,993.0", true),
+            ("9007199254740992", false),
+            ("1.2345678901234567e30", false),
             ("0", false),
             ("42", false),
             ("4.20", false),
         ] {
-            assert_eq!(loses_digits(text), loses, "{text}");
+            let marks = Marks::default();
+            let Number::Is(value) = number(text, marks) else { panic!("{text}") };
+            assert_eq!(has_leading_zero(text) || is_too_long(text, value, marks), loses, "{text}");
         }
     }
 }

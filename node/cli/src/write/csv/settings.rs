@@ -4,12 +4,15 @@
 
 use std::sync::Arc;
 
-use clap::Args;
-use quorate_protocol::{map::Database, schema::FieldType};
+use clap::{Args, ValueEnum};
+use quorate_protocol::{line::Precision, map::Database, schema::FieldType};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    header::{Column, Role, role},
+    annotations::Kind,
+    header::{Column, Role},
+    number::Marks,
+    own::unguard,
     time::Times,
 };
 
@@ -23,32 +26,58 @@ pub(crate) struct Flags {
     /// Columns that are tags; others are fields
     #[arg(long, value_name = "COLUMN,...", value_delimiter = ',', help_heading = "CSV")]
     tags: Vec<String>,
-    /// Column with the time, or two with date and clock time [default: time, timestamp, date or alike]
+    /// Column with the time, or several with its parts, in the order of --time-format [default: time, timestamp, date or alike]
     #[arg(long, value_name = "COLUMN", value_delimiter = ',', help_heading = "CSV")]
     time: Vec<String>,
-    /// How times are written: s, ms, us, ns, or a pattern such as '%d/%m/%Y %H:%M' [default: as in RFC 3339, or
-    /// numbers in the unit of --precision]
+    /// How times are written: s, ms, us, ns, spreadsheet, or a pattern such as '%d/%m/%Y %H:%M' [default: as in
+    /// RFC 3339, or numbers in the unit of --precision]
     #[arg(long, value_name = "FORMAT", help_heading = "CSV")]
     time_format: Option<String>,
     /// Zone of times without an offset: Europe/Berlin, +02:00 [default: UTC]
     #[arg(long, value_name = "ZONE", allow_hyphen_values = true, help_heading = "CSV")]
     timezone: Option<String>,
+    /// Which pass a local time belongs to in the hour that clocks repeat; order: as the order of the rows shows
+    #[arg(long, value_name = "WHICH", value_enum, help_heading = "CSV")]
+    repeated_hour: Option<Pass>,
+    /// Names of the columns, for a table without a header
+    #[arg(long, value_name = "COLUMN,...", value_delimiter = ',', help_heading = "CSV")]
+    header: Vec<String>,
     /// What columns are: float, integer, unsigned, boolean, string, tag, measurement or ignore
     #[arg(long, value_name = "COLUMN=KIND,...", value_delimiter = ',', help_heading = "CSV")]
     columns: Vec<String>,
     /// Character between cells [default: comma, semicolon or tab, as the header shows]
     #[arg(long, value_name = "CHAR", help_heading = "CSV")]
     delimiter: Option<String>,
-    /// Decimal mark: '.' or ',' [default: '.', or ',' where the numbers show it]
+    /// Decimal mark: '.' or ','; the other one may stand between thousands [default: '.', or ',' where the numbers show it]
     #[arg(long, value_name = "CHAR", help_heading = "CSV")]
     decimal: Option<String>,
+    /// Remove the apostrophe that 'quorate query --spreadsheet' puts before formulas
+    #[arg(long, help_heading = "CSV")]
+    spreadsheet: bool,
+}
+
+impl Flags {
+    pub(crate) const fn has_time_format(&self) -> bool {
+        self.time_format.is_some()
+    }
+}
+
+/// The values of `--repeated-hour`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Pass {
+    Order,
+    First,
+    Second,
 }
 
 /// The same, understood, and what the database knows.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Settings {
     flags: Flags,
-    roles: Vec<(String, Role)>,
+    roles: Vec<(String, Kind)>,
+    /// The unit of times that are numbers, unless `times` has one.
+    pub(super) precision: Precision,
     pub(super) times: Times,
     pub(super) separator: Option<u8>,
     /// Whether a comma is the decimal mark.
@@ -64,10 +93,13 @@ impl Settings {
         let times = Times::new(flags.time_format.as_deref(), flags.timezone.as_deref())?;
         let separator = flags.delimiter.as_deref().map(separator).transpose()?;
         let comma = flags.decimal.as_deref().map(is_comma).transpose()?;
-        let tags = flags.tags.iter().map(|name| Ok((name.clone(), Role::Tag)));
+        let tags = flags
+            .tags
+            .iter()
+            .map(|name| Ok((name.clone(), Kind { role: Role::Tag, format: String::new() })));
         let roles = flags.columns.iter().map(|text| column(text)).chain(tags);
         let roles = roles.collect::<Result<_, String>>()?;
-        Ok(Self { flags, roles, times, separator, comma, database: None })
+        Ok(Self { flags, roles, times, separator, comma, ..Self::default() })
     }
 
     pub(super) fn measurement(&self) -> Option<&str> {
@@ -79,9 +111,28 @@ impl Settings {
         &self.flags.time
     }
 
-    pub(super) fn role(&self, name: &str) -> Option<Role> {
+    /// The names of the columns, if the table has no header.
+    pub(super) fn header(&self) -> &[String] {
+        &self.flags.header
+    }
+
+    pub(super) const fn repeated_hour(&self) -> Option<Pass> {
+        self.flags.repeated_hour
+    }
+
+    /// The marks of numbers in a table whose decimal mark is a comma, or is not.
+    pub(super) fn marks(&self, comma: Option<bool>) -> Marks {
+        Marks { comma: comma.unwrap_or_default(), is_given: self.comma.is_some() }
+    }
+
+    /// The text of a cell, without the guard of `--spreadsheet`.
+    pub(super) fn unguarded<'t>(&self, text: &'t str) -> &'t str {
+        if self.flags.spreadsheet { unguard(text) } else { text }
+    }
+
+    pub(super) fn kind(&self, name: &str) -> Option<&Kind> {
         let named = self.roles.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
-        named.map(|(_, role)| *role)
+        named.map(|(_, kind)| kind)
     }
 
     /// The type that a field has in the database.
@@ -99,9 +150,9 @@ impl Settings {
 }
 
 /// Reads `COLUMN=KIND`.
-fn column(text: &str) -> Result<(String, Role), String> {
+fn column(text: &str) -> Result<(String, Kind), String> {
     let pair = text.rsplit_once('=');
-    pair.and_then(|(name, kind)| Some((name.to_owned(), role(kind)?))).ok_or_else(|| {
+    pair.and_then(|(name, kind)| Some((name.to_owned(), Kind::read(kind)?))).ok_or_else(|| {
         format!(
             "--columns {text:?} is not COLUMN=KIND, where KIND is float, integer, unsigned, \
              boolean, string, tag, measurement, time or ignore"
@@ -149,9 +200,10 @@ mod tests {
         let words =
             ["--tags", "host,az", "--columns", "n=integer,a=b=ignore", "--delimiter", "tab"];
         let settings = Settings::of(&words).unwrap();
-        assert_eq!(settings.role("HOST"), Some(Role::Tag));
-        assert_eq!(settings.role("a=b"), Some(Role::Ignored));
-        assert_eq!((settings.role("x"), settings.separator), (None, Some(b'\t')));
+        let role = |name| settings.kind(name).map(|kind| kind.role);
+        assert_eq!(role("HOST"), Some(Role::Tag));
+        assert_eq!(role("a=b"), Some(Role::Ignored));
+        assert_eq!((role("x"), settings.separator), (None, Some(b'\t')));
         for wrong in [
             ["--columns", "n"],
             ["--columns", "n=number"],

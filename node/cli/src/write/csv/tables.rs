@@ -6,15 +6,19 @@
 use std::{ops::Range, sync::Arc};
 
 use memchr::memmem;
-use quorate_protocol::map::Database;
+use quorate_protocol::{line::Precision, map::Database};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    cells::cells,
+    annotations::{Annotations, Head},
+    cells::{cells, quote},
     guess::complete,
-    header::{Annotations, Role, columns, name},
+    header::{Role, columns},
+    order::Order,
+    own,
     rows::{Rows, Table},
-    settings::Settings,
+    settings::{Pass, Settings},
+    time::is_plain_date,
 };
 use crate::write::{
     chunk::{Chunk, Form},
@@ -25,8 +29,6 @@ use crate::write::{
 const MOST_ABOVE: usize = 100;
 /// Characters that are found between cells without being named.
 const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
-/// Annotations that would change what rows mean.
-const UNKNOWN: [&str; 3] = ["#constant", "#concat", "#timezone"];
 /// How a line with a reason begins in a file of rejected rows.
 const REASON: &str = "# line ";
 
@@ -37,6 +39,8 @@ pub(crate) struct Heading {
     annotations: Annotations,
     /// As a first row `sep=;` says it.
     separator: Option<u8>,
+    #[serde(default)]
+    order: Order,
 }
 
 /// Rows of one table that stand together in a chunk.
@@ -55,6 +59,8 @@ pub(crate) struct Tables {
     /// Rows that came before any header, and the first of them.
     above: usize,
     first: Option<String>,
+    /// The first of those rows that begins with a date, until a note has named it.
+    dated: Option<String>,
 }
 
 impl Tables {
@@ -67,9 +73,14 @@ impl Tables {
         Arc::make_mut(&mut self.settings).database = database.cloned();
     }
 
+    /// The unit of times that are numbers.
+    pub(crate) fn set_precision(&mut self, precision: Precision) {
+        Arc::make_mut(&mut self.settings).precision = precision;
+    }
+
     /// For rows that have not been looked at.
     pub(crate) fn form(&self) -> Form {
-        Form::Rows(Rows { table: Arc::default(), settings: Arc::clone(&self.settings) })
+        Form::Rows(Rows::new(Arc::default(), &self.settings))
     }
 
     pub(crate) fn resume(&mut self, heading: &Heading) {
@@ -85,7 +96,9 @@ impl Tables {
     pub(crate) fn missing(&self) -> Option<String> {
         let first = self.first.as_ref().filter(|_| self.heading.table.is_none())?;
         Some(format!(
-            "no row has a column for the time; --time COLUMN names it, and the first row is {first:?}"
+            "no row is a header with a column for the time; --time COLUMN names that column, and \
+             --header time,NAME,... names the columns of a table without a header; the first row \
+             is {first:?}"
         ))
     }
 
@@ -94,7 +107,15 @@ impl Tables {
         let before = self.clone();
         let line = chunk.first_line;
         match self.divide(chunk) {
-            Ok(chunks) => Sorted { chunks, ..Sorted::default() },
+            Ok(mut chunks) => {
+                if self.settings.repeated_hour() == Some(Pass::Order) {
+                    chunks.iter_mut().for_each(|chunk| self.heading.order.follow(chunk));
+                }
+                let dated = self.dated.take_if(|_| self.heading.table.is_some());
+                let note =
+                    |row| format!("warning: {row:?} stands above the header, and is left out");
+                Sorted { chunks, notes: dated.into_iter().map(note).collect(), stop: None }
+            }
             Err(reason) => {
                 *self = before;
                 Sorted {
@@ -151,7 +172,7 @@ impl Tables {
 
     /// Says of a chunk that it has rows of this table, and learns from them what is open.
     fn complete(&self, table: Arc<Table>, chunk: &mut Chunk) -> Result<Arc<Table>, String> {
-        let mut rows = Rows { table, settings: Arc::clone(&self.settings) };
+        let mut rows = Rows::new(table, &self.settings);
         chunk.form = Form::Rows(rows.clone());
         if let Some(table) = complete(&rows, chunk)? {
             rows.table = Arc::new(table);
@@ -165,12 +186,15 @@ impl Tables {
         if row.starts_with(REASON) {
             return Ok(false);
         }
-        if Annotations::is_one(row) {
+        if Annotations::is_one(row)? {
             if self.heading.table.take().is_some() {
                 self.heading.annotations = Annotations::default();
             }
-            self.heading.annotations.read(row);
+            self.heading.annotations.read(row, self.settings.separator.or(self.heading.separator));
             return Ok(false);
+        }
+        if self.heading.table.is_none() && !self.settings.header().is_empty() {
+            self.take_given_header(row)?;
         }
         if let Some(table) = &self.heading.table
             && !repeats_header(row, table)
@@ -181,22 +205,35 @@ impl Tables {
         Ok(false)
     }
 
+    /// The characters that may stand between cells.
+    fn separators(&self) -> Vec<u8> {
+        let given = self.settings.separator.or(self.heading.separator);
+        given.map_or_else(|| SEPARATORS.to_vec(), |separator| vec![separator])
+    }
+
+    /// Begins the table that `--header` describes, if this is its first row, which shows the separator.
+    fn take_given_header(&mut self, row: &str) -> Result<(), String> {
+        let names = self.settings.header();
+        let widths = self.separators().into_iter().filter_map(|separator| {
+            let width = cells(row, separator)?.len();
+            (width > 1 && !row.starts_with("sep=")).then_some((width == names.len(), separator))
+        });
+        let Some((_, separator)) = widths.max_by_key(|(fits, _)| *fits) else { return Ok(()) };
+        let names: Vec<String> = names.iter().map(|name| quote(name, separator)).collect();
+        self.read_header(&names.join(&char::from(separator).to_string()))?;
+        match self.heading.table {
+            Some(_) => Ok(()),
+            None => Err("--header has no column for the time; --time COLUMN names it".to_owned()),
+        }
+    }
+
     /// Takes a row for a header if it can be one.
     fn read_header(&mut self, row: &str) -> Result<(), String> {
-        if let Some(name) = UNKNOWN.iter().find(|name| row.starts_with(**name)) {
-            return Err(format!(
-                "the annotation {name} is not known here; --measurement and --columns say the same"
-            ));
-        }
         if let Some(separator) = row.strip_prefix("sep=").and_then(|rest| rest.bytes().next()) {
             self.heading.separator = Some(separator);
             return Ok(());
         }
-        let separators = match self.settings.separator.or(self.heading.separator) {
-            Some(separator) => vec![separator],
-            None => SEPARATORS.to_vec(),
-        };
-        let headers = separators.into_iter().filter_map(|separator| {
+        let headers = self.separators().into_iter().filter_map(|separator| {
             let width = cells(row, separator)?.len();
             let annotations = &self.heading.annotations;
             let columns = columns(row, separator, annotations, &self.settings).transpose()?;
@@ -209,7 +246,8 @@ impl Tables {
         self.heading.annotations = Annotations::default();
         // What was found out about the same columns stays.
         if !self.heading.table.as_ref().is_some_and(|table| table.has_same(separator, &columns)) {
-            self.heading.table = Some(Arc::new(Table { separator, columns, comma: None }));
+            let table = Table { separator, columns, comma: None, is_own: own::is_header(row) };
+            self.heading.table = Some(Arc::new(table));
         }
         Ok(())
     }
@@ -217,7 +255,12 @@ impl Tables {
     fn pass_above(&mut self, row: &str) -> Result<(), String> {
         if !row.trim().is_empty() {
             self.above += 1;
-            self.first.get_or_insert_with(|| row.chars().take(100).collect());
+            let beginning = || row.trim_end().chars().take(100).collect();
+            self.first.get_or_insert_with(beginning);
+            let cell = row.split_once(SEPARATORS.map(char::from)).map(|(cell, _)| cell);
+            if cell.is_some_and(|cell| is_plain_date(cell.trim_matches('"'))) {
+                self.dated.get_or_insert_with(beginning);
+            }
         }
         match self.missing().filter(|_| self.above > MOST_ABOVE) {
             Some(reason) => Err(reason),
@@ -248,8 +291,9 @@ fn repeats_header(row: &str, table: &Table) -> bool {
         return false;
     }
     let cells = cells(row, table.separator).unwrap_or_default();
-    let says =
-        |at: usize, wanted: &str| cells.get(at).is_some_and(|cell| name(&cell.text).0 == wanted);
+    let says = |at: usize, wanted: &str| {
+        cells.get(at).is_some_and(|cell| Head::read(&cell.text).name == wanted)
+    };
     times.all(|(at, time)| {
         says(at, time) || time == "_time" && (0..cells.len()).any(|at| says(at, "_time"))
     })

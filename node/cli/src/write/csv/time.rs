@@ -1,151 +1,141 @@
 //! Times as tables have them.
 //!
-//! Invariant: a text is a time only if it can be read in one way. A date such as `01/02/2024` needs a pattern, and a
-//! local time that a change of clocks made twice, or skipped, is refused.
-
-use std::str::FromStr;
+//! Invariant: a text is a time only if it can be read in one way. A date such as `01/02/2024` needs a pattern. A local
+//! time that a change of clocks skipped is refused, and of one that it repeated the caller gets both meanings.
 
 use chrono::{
-    DateTime, FixedOffset, LocalResult, NaiveDate, NaiveDateTime, NaiveTime, TimeZone, Utc,
-    format::{Parsed, StrftimeItems, parse},
+    NaiveDate, NaiveDateTime, NaiveTime, TimeDelta,
+    format::{Item, StrftimeItems},
 };
-use chrono_tz::Tz;
 use quorate_protocol::line::Precision;
+
+use super::{
+    pattern::{self, end_of_day},
+    zone::{Meanings, Zone},
+};
 
 /// How times are written, unless they say it themselves.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Times {
+    /// None if there is no `--time-format`.
+    format: Option<Format>,
+    zone: Zone,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Format {
+    Rfc3339,
+    /// Numbers in this unit.
+    Unit(Precision),
+    /// Days since the end of 1899, as spreadsheets count them.
+    Days,
     /// With `%d` and the like.
-    pub(super) pattern: Option<String>,
-    /// The unit of whole numbers; none: that of the load.
-    pub(super) unit: Option<Precision>,
-    pub(super) zone: Zone,
+    Pattern(String),
 }
 
-/// Where clocks show a time that names no offset.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) enum Zone {
-    Offset(FixedOffset),
-    Named(Tz),
-}
-
-impl Default for Zone {
-    fn default() -> Self {
-        Self::Named(Tz::UTC)
-    }
-}
-
-impl FromStr for Zone {
-    type Err = String;
-
-    /// Reads `Europe/Berlin` or `+02:00`.
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let named = || text.parse().ok().map(Self::Named);
-        offset(text).map(Self::Offset).or_else(named).ok_or_else(|| {
-            format!("{text:?} is no time zone; use Europe/Berlin, +02:00 or the like")
-        })
-    }
-}
-
-impl Zone {
-    fn at(self, local: NaiveDateTime) -> Result<DateTime<Utc>, String> {
-        let found = match self {
-            Self::Offset(offset) => offset.from_local_datetime(&local).map(|time| time.to_utc()),
-            Self::Named(zone) => zone.from_local_datetime(&local).map(|time| time.to_utc()),
-        };
-        match found {
-            LocalResult::Single(time) => Ok(time),
-            LocalResult::Ambiguous(..) => {
-                Err(format!("clocks showed {local} twice that day, and the time names no offset"))
-            }
-            LocalResult::None => {
-                Err(format!("clocks skipped {local} that day; is --timezone right?"))
-            }
+impl Format {
+    /// Reads `rfc3339`, `s`, `ms`, `us`, `ns`, `spreadsheet`, or a pattern such as `%d.%m.%Y %H:%M`.
+    fn new(text: &str) -> Result<Self, String> {
+        if text.eq_ignore_ascii_case("rfc3339") {
+            return Ok(Self::Rfc3339);
         }
+        if text == "spreadsheet" {
+            return Ok(Self::Days);
+        }
+        if let Ok(unit) = text.parse() {
+            return Ok(Self::Unit(unit));
+        }
+        if !text.contains('%') || StrftimeItems::new(text).any(|item| item == Item::Error) {
+            return Err(format!(
+                "--time-format {text:?} is neither a unit (s, ms, us, ns), nor spreadsheet, nor a \
+                 pattern such as '%d/%m/%Y %H:%M'"
+            ));
+        }
+        // Programs leave out the point together with decimals that are zero, and `%.f` allows that.
+        Ok(Self::Pattern(text.replace("%S.%f", "%S%.f")))
     }
 }
 
 impl Times {
-    /// Reads `rfc3339`, `s`, `ms`, `us`, `ns`, or a pattern such as `%d.%m.%Y %H:%M`.
     pub(super) fn new(format: Option<&str>, zone: Option<&str>) -> Result<Self, String> {
         let zone = zone.map_or(Ok(Zone::default()), str::parse)?;
-        let times = Self { zone, ..Self::default() };
-        let Some(format) = format else { return Ok(times) };
-        if format.eq_ignore_ascii_case("rfc3339") {
-            return Ok(times);
-        }
-        if let Ok(unit) = format.parse() {
-            return Ok(Self { unit: Some(unit), ..times });
-        }
-        let wrong = StrftimeItems::new(format).any(|item| item == chrono::format::Item::Error);
-        if wrong || !format.contains('%') {
-            return Err(format!(
-                "--time-format {format:?} is neither a unit (s, ms, us, ns) nor a pattern such as \
-                 '%d/%m/%Y %H:%M'"
-            ));
-        }
-        Ok(Self { pattern: Some(format.to_owned()), ..times })
+        Ok(Self { format: format.map(Format::new).transpose()?, zone })
     }
 
-    /// The time in nanoseconds since the Unix epoch.
-    pub(super) fn read(&self, text: &str, unit: Precision) -> Result<i64, String> {
-        let time = match &self.pattern {
-            Some(pattern) => self.by_pattern(text, pattern)?,
-            None if self.unit.is_none() && is_date(text) => {
+    /// Whether the command line says how times are written.
+    pub(super) const fn has_format(&self) -> bool {
+        self.format.is_some()
+    }
+
+    /// The earlier and the later meaning of a time, in nanoseconds since the Unix epoch. `layout` is the pattern that
+    /// the header gives, or empty.
+    pub(super) fn read(
+        &self,
+        text: &str,
+        layout: &str,
+        unit: Precision,
+    ) -> Result<[i64; 2], String> {
+        let [first, second] = match &self.format {
+            Some(Format::Pattern(pattern)) => pattern::read(text, pattern, self.zone)?,
+            Some(Format::Days) => self.zone.at(days(text).ok_or_else(|| {
+                format!("the time {text:?} is not a day as spreadsheets count them, like 45292.25")
+            })?)?,
+            None if !layout.is_empty() => {
+                pattern::read(text, layout, self.zone).map_err(|told| {
+                    format!("{told}; the header gives this layout, and --time-format overrides it")
+                })?
+            }
+            None | Some(Format::Rfc3339) if is_date(text) => {
                 return Err(format!(
                     "the time {text:?} may be a date or a number; --time-format '{}' or --time-format \
                      s says which",
                     &"%Y%m%d%H%M%S"[..text.len() - 2]
                 ));
             }
-            None => match number(text, self.unit.unwrap_or(unit))? {
-                Some(time) => return Ok(time),
-                None => self.by_itself(text)?,
-            },
-        };
-        time.timestamp_nanos_opt().ok_or_else(|| format!("the time {text:?} is out of range"))
-    }
-
-    fn by_pattern(&self, text: &str, pattern: &str) -> Result<DateTime<Utc>, String> {
-        let wrong = |_| format!("the time {text:?} is not written as {pattern:?}");
-        let mut parsed = Parsed::new();
-        parse(&mut parsed, text, StrftimeItems::new(pattern)).map_err(wrong)?;
-        // An hour may stand without minutes, and a date without an hour. What else is missing is not made up.
-        if parsed.timestamp().is_none() && parsed.minute().is_none() {
-            if parsed.hour_mod_12().is_none() {
-                parsed.set_hour(0).map_err(wrong)?;
+            format => {
+                let unit = if let Some(Format::Unit(unit)) = format { *unit } else { unit };
+                match number(text, unit)? {
+                    Some(time) => return Ok([time; 2]),
+                    None => self.by_itself(text)?,
+                }
             }
-            parsed.set_minute(0).map_err(wrong)?;
-        }
-        if let Ok(time) = parsed.to_datetime() {
-            return Ok(time.to_utc());
-        }
-        self.zone.at(parsed.to_naive_datetime_with_offset(0).map_err(wrong)?)
+        };
+        let both = first.timestamp_nanos_opt().zip(second.timestamp_nanos_opt());
+        both.map(Into::into).ok_or_else(|| format!("the time {text:?} is out of range"))
     }
 
-    /// A date with the year first, or with points and the day first; then a clock time, then an offset.
-    fn by_itself(&self, text: &str) -> Result<DateTime<Utc>, String> {
+    /// A date with the year first, or with points and the day first; then a clock time, then a zone.
+    fn by_itself(&self, text: &str) -> Result<Meanings, String> {
         let unclear = || {
             format!(
                 "the time {text:?} can be read in more than one way, or in none; --time-format \
                  '%d/%m/%Y %H:%M' or the like says how"
             )
         };
-        let (day, rest) = match text.find(['T', 't', ' ']) {
-            Some(at) => (text.get(..at), text.get(at + 1..)),
-            None => (Some(text), None),
-        };
-        let day = day.and_then(date).ok_or_else(unclear)?;
-        let rest = rest.unwrap_or_default().trim();
-        let sign = rest.find(['+', '-', 'Z', 'z', 'U', 'G']).unwrap_or(rest.len());
-        let (clock_text, zone) = rest.split_at_checked(sign).ok_or_else(unclear)?;
-        let local = day.and_time(clock(clock_text.trim()).ok_or_else(unclear)?);
-        match zone {
-            "" => self.zone.at(local),
-            "Z" | "z" | "UTC" | "GMT" => Ok(local.and_utc()),
-            zone => Zone::Offset(offset(zone).ok_or_else(unclear)?).at(local),
-        }
+        let (day, rest) = text.split_once(['T', 't', ' ']).unwrap_or((text, ""));
+        let day = date(day).or_else(|| month(text)).ok_or_else(unclear)?;
+        let rest = rest.trim();
+        let zone = rest.trim_start_matches(|c| matches!(c, '0'..='9' | ':' | '.' | ','));
+        let clock_text = rest.strip_suffix(zone).unwrap_or_default();
+        let zone = zone.trim_start();
+        let is_half = ["am", "pm"].iter().any(|half| zone.eq_ignore_ascii_case(half));
+        let local = clock(day, clock_text).filter(|_| !is_half).ok_or_else(unclear)?;
+        self.zone.named(local, zone)
     }
+}
+
+/// Whether a cell is a date, with or without a clock time, that needs no pattern.
+pub(super) fn is_plain_date(text: &str) -> bool {
+    Times::default().by_itself(text).is_ok()
+}
+
+/// Reads a day of a spreadsheet, to the millisecond, which is all that its decimals can say.
+fn days(text: &str) -> Option<NaiveDateTime> {
+    // Before March 1900 spreadsheets disagree, and such a number is more likely a duration.
+    let days = text.replace(',', ".").parse().ok().filter(|days| (61.0..1e6).contains(days));
+    let milliseconds = days.map(|days: f64| (days * 86_400_000.0).round() as i64)?;
+    let zero = NaiveDate::from_ymd_opt(1899, 12, 30)?.and_time(NaiveTime::MIN);
+    zero.checked_add_signed(TimeDelta::try_milliseconds(milliseconds)?)
 }
 
 /// A count of units since the Unix epoch, with or without decimals.
@@ -200,29 +190,22 @@ fn date(text: &str) -> Option<NaiveDate> {
     NaiveDate::from_ymd_opt(i32::try_from(number(year)?).ok()?, number(month)?, number(day)?)
 }
 
-/// Hours and minutes, then perhaps seconds with decimals. Nothing is midnight.
-fn clock(text: &str) -> Option<NaiveTime> {
-    if text.is_empty() {
-        return Some(NaiveTime::MIN);
-    }
-    let text = text.replace(',', ".");
-    ["%H:%M:%S%.f", "%H:%M"].iter().find_map(|form| NaiveTime::parse_from_str(&text, form).ok())
+/// The first day of a month that is written as `2024-01`.
+fn month(text: &str) -> Option<NaiveDate> {
+    (text.len() == "2024-01".len()).then(|| date(&format!("{text}-01")))?
 }
 
-/// `+02:00`, `+0200` or `+02`.
-fn offset(text: &str) -> Option<FixedOffset> {
-    let (sign, digits) = match text.split_at_checked(1)? {
-        ("+", digits) => (1, digits.replace(':', "")),
-        ("-", digits) => (-1, digits.replace(':', "")),
-        _ => return None,
-    };
-    let number: i32 = digits.parse().ok().filter(|_| digits.bytes().all(|b| b.is_ascii_digit()))?;
-    let minutes = match digits.len() {
-        2 => number * 60,
-        4 => number / 100 * 60 + number % 100,
-        _ => return None,
-    };
-    FixedOffset::east_opt(sign * minutes * 60)
+/// Hours and minutes, then perhaps seconds with decimals. Nothing is midnight, and 24:00 is the end of the day.
+fn clock(day: NaiveDate, text: &str) -> Option<NaiveDateTime> {
+    if text.is_empty() {
+        return Some(day.and_time(NaiveTime::MIN));
+    }
+    if let Some(rest) = text.strip_prefix("24:") {
+        return end_of_day(clock(day, &format!("00:{rest}"))?);
+    }
+    let text = text.replace(',', ".");
+    let read = |form: &&str| NaiveTime::parse_from_str(&text, form).ok();
+    ["%H:%M:%S%.f", "%H:%M"].iter().find_map(read).map(|time| day.and_time(time))
 }
 
 #[cfg(test)]
@@ -233,7 +216,9 @@ mod tests {
     const HOUR: i64 = 3_600_000_000_000;
 
     fn read(text: &str, format: Option<&str>, zone: Option<&str>) -> Result<i64, String> {
-        Times::new(format, zone).unwrap().read(text, Precision::Seconds)
+        let [first, second] =
+            Times::new(format, zone).unwrap().read(text, "", Precision::Seconds)?;
+        if first == second { Ok(first) } else { Err(format!("twice: {first} and {second}")) }
     }
 
     #[test]
@@ -248,6 +233,13 @@ mod tests {
             ("2024-01-01 00:00:00 UTC", NEW_YEAR),
             ("2024-01-01 00:00", NEW_YEAR),
             ("2024/01/01", NEW_YEAR),
+            ("2024-01", NEW_YEAR),
+            ("2023-12-31 24:00", NEW_YEAR),
+            ("2023-12-31T24:00:00.000Z", NEW_YEAR),
+            ("2024-01-01 01:00:00 +0100 CET", NEW_YEAR),
+            ("2024-01-01 02:00 UTC+2", NEW_YEAR),
+            ("2024-01-01 02:00 GMT +02:00", NEW_YEAR),
+            ("2024-01-01 09:00 Asia/Tokyo", NEW_YEAR),
             ("01.01.2024 01:00:00,000", NEW_YEAR + HOUR),
         ] {
             assert_eq!(read(text, None, None), Ok(expected), "{text}");
@@ -264,6 +256,10 @@ mod tests {
             ("99999999999", "--precision"),
             ("yesterday", "--time-format"),
             ("2024-13-01", "--time-format"),
+            ("2024-01-01 24:30", "--time-format"),
+            ("2024-01-01T10:00:00+01:00 35", "--time-format"),
+            ("2024-01-01 01:00 PM", "--time-format"),
+            ("2024-01-01 01:00 CST", "--timezone"),
         ] {
             let refused = read(text, None, None).unwrap_err();
             assert!(refused.contains(words), "{text}: {refused}");
@@ -278,6 +274,19 @@ mod tests {
             ("Jan 1 2024 1:00 AM +0100", "%b %d %Y %I:%M %p %z", NEW_YEAR),
             ("20240101", "%Y%m%d", NEW_YEAR),
             ("1704067200000", "ms", NEW_YEAR),
+            ("2024-01-01 00:00:00.5", "%F %H:%M:%S.%f", NEW_YEAR + 500_000_000),
+            ("2024-01-01 00:00:00", "%F %H:%M:%S.%f", NEW_YEAR),
+            ("2024-01-01 00:00:00,025", "%F %T,%f", NEW_YEAR + 25_000_000),
+            ("20240101000000250", "%Y%m%d%H%M%S%f", NEW_YEAR + 250_000_000),
+            ("1704067200.5", "%s.%f", NEW_YEAR + 500_000_000),
+            ("31/12/2023 24:00", "%d/%m/%Y %H:%M", NEW_YEAR),
+            ("2023-12-31 24", "%F %H", NEW_YEAR),
+            ("2024", "%Y", NEW_YEAR),
+            ("Feb 2024", "%b %Y", NEW_YEAR + 31 * 24 * HOUR),
+            ("2024-Q2", "%Y-Q%q", NEW_YEAR + 91 * 24 * HOUR),
+            ("2024-W02", "%G-W%V", NEW_YEAR + 7 * 24 * HOUR),
+            ("45292.25", "spreadsheet", NEW_YEAR + 6 * HOUR),
+            ("45292,4166666667", "spreadsheet", NEW_YEAR + 10 * HOUR),
             ("2024-01-01T00:00:00Z", "rfc3339", NEW_YEAR),
         ] {
             assert_eq!(read(text, Some(format), None), Ok(expected), "{text}");
@@ -285,6 +294,51 @@ mod tests {
         assert!(read("x", Some("%d"), None).unwrap_err().contains("not written as"));
         for wrong in ["seconds", "%Q"] {
             assert!(Times::new(Some(wrong), None).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_with_a_gap_makes_nothing_up() {
+        for (text, pattern) in [
+            ("2024-03-04", "%Y-%M-%d"),
+            ("2024-03", "%Y-%M"),
+            ("2024-03 10:00", "%Y-%m %H:%M"),
+            ("03-04", "%m-%d"),
+            ("2024-03-04 01:00", "%F %I:%M"),
+            ("2024-03-04 24:01", "%F %H:%M"),
+        ] {
+            let refused = read(text, Some(pattern), None).unwrap_err();
+            assert!(refused.contains("lacks a part"), "{pattern}: {refused}");
+        }
+    }
+
+    #[test]
+    fn the_name_of_a_zone_counts_or_is_refused() {
+        let named = |text, zone| read(text, Some("%F %R %Z"), zone);
+        let utc = |text| read(text, None, None);
+        let berlin = Some("Europe/Berlin");
+        assert_eq!(named("2024-01-01 00:00 UTC", berlin), Ok(NEW_YEAR));
+        assert_eq!(named("2024-10-27 02:30 CEST", berlin), utc("2024-10-27 00:30"));
+        assert_eq!(named("2024-10-27 02:30 CET", berlin), utc("2024-10-27 01:30"));
+        assert_eq!(named("2024-01-01 01:00 CET", Some("+01:00")), Ok(NEW_YEAR));
+        for zone in [None, Some("America/Chicago"), Some("+01:00")] {
+            assert!(named("2024-07-01 12:00 CEST", zone).unwrap_err().contains("--timezone"));
+        }
+    }
+
+    #[test]
+    fn layouts_of_go_are_followed() {
+        for (layout, text) in [
+            ("01.02.2006", "01.02.2024"),
+            ("2006-01-02T15:04:05.999Z07:00", "2024-01-02T01:00:00.000+01:00"),
+            ("2006-01-02T15:04:05Z07:00", "2024-01-02T00:00:00Z"),
+            ("2006-01-02 15:04:05,000 -0700", "2024-01-01 19:00:00,000 -0500"),
+            ("Mon Jan _2 3:04PM MST 06", "Tue Jan  2 12:00AM UTC 24"),
+            ("20060102150405", "20240102000000"),
+            ("RFC3339Nano", "2024-01-02T00:00:00Z"),
+        ] {
+            let read = Times::default().read(text, &pattern::of_layout(layout), Precision::Seconds);
+            assert_eq!(read, Ok([NEW_YEAR + 24 * HOUR; 2]), "{layout}");
         }
     }
 

@@ -5,56 +5,83 @@
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::number::{Number, number};
-
-/// The largest whole number up to which a float has all others.
-const EXACT: f64 = 9_007_199_254_740_992.0;
+use super::number::{EXACT, Marks, Number, bare, number, whole};
 
 /// The type of a text by itself.
-pub(super) fn type_of(text: &str, comma: bool) -> FieldType {
-    match number(text, comma) {
+pub(super) fn type_of(text: &str, marks: Marks) -> FieldType {
+    match number(text, marks) {
         Number::Is(_) | Number::Missing => FieldType::Float,
-        _ if ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word)) => {
-            FieldType::Boolean
-        }
+        _ if is_boolean(text) => FieldType::Boolean,
         Number::Doubtful | Number::Not => FieldType::String,
     }
+}
+
+pub(super) fn is_boolean(text: &str) -> bool {
+    ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// Rewrites a cell in the usual form, by the format in an annotation. That of a boolean is `TRUE,...:FALSE,...`, where
+/// an empty list stands for all other words. That of a number is its decimal mark, then the characters to leave out.
+pub(super) fn by_format(text: &str, kind: FieldType, format: &str) -> String {
+    if let Some((yes, no)) = format.split_once(':').filter(|_| kind == FieldType::Boolean) {
+        let has = |words: &str| words.split(',').any(|word| word == text);
+        let is = |words: &str, others: &str| has(words) || words.is_empty() && !has(others);
+        return match (is(yes, no), is(no, yes)) {
+            (true, false) => "true".to_owned(),
+            (false, true) => "false".to_owned(),
+            _ => text.to_owned(),
+        };
+    }
+    let mut others = format.chars();
+    let mark = others.next();
+    let kept = text.chars().filter(|c| Some(*c) == mark || !others.as_str().contains(*c));
+    kept.map(|c| if Some(c) == mark { '.' } else { c }).collect()
 }
 
 /// The value of a text as this type; none if the text says that there is none.
 ///
 /// # Errors
 /// What is wrong with the text, as the end of a sentence about it.
-pub(super) fn value(text: &str, kind: FieldType, comma: bool) -> Result<Option<Value>, String> {
+pub(super) fn value(text: &str, kind: FieldType, marks: Marks) -> Result<Option<Value>, String> {
     let wrong = || Err(format!("is no {}", kind.name()));
     if kind == FieldType::String {
         return Ok(Some(Value::from(text)));
     }
-    let number = number(text, comma);
+    let number = number(text, marks);
     if number == Number::Missing {
         return Ok(None);
     }
-    // Floats that are whole: programs write integers so where some are missing.
-    let whole = match number {
-        Number::Is(value) if value.fract() == 0.0 && value.abs() <= EXACT => Some(value as i64),
-        _ => None,
-    };
     let value = match (kind, number) {
         (FieldType::Boolean, _) => boolean(text).map(Value::Boolean),
-        (_, Number::Doubtful) => {
-            return Err(
-                "may be read in two ways; --decimal says which mark is the decimal one".to_owned()
-            );
-        }
+        (_, Number::Doubtful) => return Err(doubt(marks).to_owned()),
         (FieldType::Float, Number::Is(value)) => Some(Value::Float(value)),
-        (FieldType::Integer, _) => text.parse().ok().or(whole).map(Value::Integer),
-        (FieldType::Unsigned, _) => {
-            let whole = whole.and_then(|value| u64::try_from(value).ok());
-            text.parse().ok().or(whole).map(Value::Unsigned)
+        (FieldType::Integer, Number::Is(value)) => integer(text, value, marks).map(Value::Integer),
+        (FieldType::Unsigned, Number::Is(value)) => {
+            integer(text, value, marks).map(Value::Unsigned)
         }
         _ => None,
     };
     value.map_or_else(wrong, |value| Ok(Some(value)))
+}
+
+/// Why a number is in doubt, as the end of a sentence about it.
+pub(super) const fn doubt(marks: Marks) -> &'static str {
+    if marks.is_given {
+        "has a mark that is not the one of --decimal, and does not stand between thousands"
+    } else {
+        "may be read in two ways; --decimal ',' or --decimal '.' says which mark comes before the \
+         decimals"
+    }
+}
+
+/// A number that is whole, also if it is written as a float: programs write integers so where some are missing.
+fn integer<T: TryFrom<i128>>(text: &str, value: f64, marks: Marks) -> Option<T> {
+    let exact: i128 = if value.abs() < EXACT {
+        (value.fract() == 0.0).then_some(value as i128)?
+    } else {
+        text.parse().ok().or_else(|| whole(&bare(text, marks))?.parse().ok())?
+    };
+    exact.try_into().ok()
 }
 
 /// Where a column is known to have booleans: `true` and `false` in any case, their first letters, 1 and 0.
@@ -81,12 +108,14 @@ mod tests {
             ("20.0", Integer, Some(Value::Integer(20))),
             ("9223372036854775807", Integer, Some(Value::Integer(i64::MAX))),
             ("18446744073709551615", Unsigned, Some(Value::Unsigned(u64::MAX))),
+            ("9007199254740993.0", Integer, Some(Value::Integer(9_007_199_254_740_993))),
+            ("9,007,199,254,740,993", Unsigned, Some(Value::Unsigned(9_007_199_254_740_993))),
             ("TRUE", Boolean, Some(Value::Boolean(true))),
             ("0", Boolean, Some(Value::Boolean(false))),
             ("null", Boolean, None),
             ("00042", String, Some(Value::from("00042"))),
         ] {
-            assert_eq!(value(text, kind, false), Ok(expected), "{text}");
+            assert_eq!(value(text, kind, Marks::default()), Ok(expected), "{text}");
         }
         for (text, kind) in [
             ("about 5", Float),
@@ -95,7 +124,7 @@ mod tests {
             ("maybe", Boolean),
             ("1,234", Float),
         ] {
-            assert!(value(text, kind, false).is_err(), "{text}");
+            assert!(value(text, kind, Marks::default()).is_err(), "{text}");
         }
     }
 }

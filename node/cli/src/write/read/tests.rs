@@ -1,5 +1,7 @@
 //! Files as people have them, from their bytes to the points.
 
+mod tables;
+
 use std::io::Cursor;
 
 use quorate_protocol::line::Precision;
@@ -45,19 +47,35 @@ fn load(mut input: Input, lines: u32, from: &Mark, mut at: impl FnMut(&Mark, usi
             let point = batch.rows_iter().next().and_then(|(at, row, ..)| batch.point(at, row));
             loaded.points.extend(point.map(|point| String::from_utf8(point.to_line()).unwrap()));
         }
-        at(&parsed.end.unwrap().0, loaded.points.len());
+        if let Some((mark, _)) = &parsed.end {
+            at(mark, loaded.points.len());
+        }
     }
     loaded
 }
 
+fn open(words: &[&str], file: &[u8]) -> Input {
+    let reading = Reading::by(words);
+    let content = reading.content().unwrap();
+    Input::of(Cursor::new(file.to_vec()), "x".to_owned(), None, &reading, content)
+}
+
+/// Reads a file as the command line says, in one batch.
+fn read_once(words: &[&str], file: &[u8]) -> Loaded {
+    load(open(words, file), 5000, &Mark::start(), |_, _| {})
+}
+
+/// The points of a file that has no fault, in canonical form.
+pub(crate) fn points_of(words: &[&str], file: &[u8]) -> Vec<String> {
+    let Loaded { points, errors, notes, stopped } = read_once(words, file);
+    assert_eq!((errors, notes, stopped), (vec![], vec![], None), "{}", file.escape_ascii());
+    points
+}
+
 /// Reads a file as the command line says; then again from every mark, which must give the same.
 fn read_as(words: &[&str], file: &[u8]) -> Loaded {
-    let reading = Reading::by(words);
-    let open = || {
-        let content = reading.content().unwrap();
-        Input::of(Cursor::new(file.to_vec()), "x".to_owned(), None, &reading, content)
-    };
-    let whole = load(open(), 5000, &Mark::start(), |_, _| {});
+    let open = || open(words, file);
+    let whole = read_once(words, file);
     let mut marks = Vec::new();
     load(open(), 2, &Mark::start(), |mark, points| marks.push((mark.clone(), points)));
     for (mark, before) in marks {
@@ -88,6 +106,22 @@ fn text_is_read_as_people_save_it() {
     let refused = read_as(&[], &latin1);
     assert_eq!((refused.points.len(), refused.errors.len()), (0, 2));
     assert!(refused.errors[0].starts_with("1:12 not UTF-8"), "{refused:?}");
+}
+
+#[test]
+fn lines_may_end_in_a_single_carriage_return() {
+    for file in ["a v=1 1\rb v=2 2\r", "# made on a Mac\ra v=1 1\rb v=2 2\n"] {
+        assert_eq!(read_as(&[], file.as_bytes()), points(&["a v=1 1", "b v=2 2"]), "{file:?}");
+    }
+    for line in ["a s=\"x\ry\" 1", "a,t=x\ry v=1 1"] {
+        assert_eq!(points_of(&[], format!("{line}\n").as_bytes()), [line]);
+    }
+    let words = ["--format", "csv", "--measurement", "m"];
+    for file in
+        ["time,s\r1,\"a\nb\"\r2,c\r", "time,s\r1,\"a\rb\"\r2,c\n", "time,s\n1,\"a\nb\"\r\n2,c\r\n"]
+    {
+        assert_eq!(points_of(&words, file.as_bytes()), ["m s=\"a\nb\" 1", "m s=\"c\" 2"]);
+    }
 }
 
 const EXPORT: &str = "\

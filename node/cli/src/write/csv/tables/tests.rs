@@ -170,6 +170,14 @@ fn fields_keep_the_types_that_the_database_has() {
     tables.set_database(Some(&Arc::new(database)));
     let (points, errors, stopped) = read_in(&tables, "time,n,s,x\n1,5,7,9\n", 100);
     assert_eq!((points, errors, stopped), (vec!["m n=5i,s=\"7\",x=9 1".to_owned()], vec![], None));
+
+    // The same holds where a column names the measurement.
+    let mut by_column = self::tables(&[]);
+    by_column.set_database(tables.settings.database.as_ref());
+    let text = "time,measurement,n,s\n1,m,9007199254740993,007\n2,m,1,x\n3,other,2.5,y\n";
+    let expected =
+        ["m n=9007199254740993i,s=\"007\" 1", "m n=1i,s=\"x\" 2", "other n=2.5,s=\"y\" 3"];
+    assert_eq!(read_in(&by_column, text, 100), (expected.map(str::to_owned).into(), vec![], None));
 }
 
 #[test]

@@ -1,0 +1,72 @@
+//! Writes rows as CSV, in the form that `quorate write` loads back.
+//!
+//! Invariant: text is changed only with `--spreadsheet`. Without it, text that a spreadsheet would run as a formula
+//! is noticed, so that the command can warn of it.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use quorate_protocol::point::{
+    ValueRef,
+    key::{measurement_of, unescape_measurement},
+};
+
+use super::format::plain;
+use crate::{series::Series, write::own};
+
+/// The writer of one table.
+pub(super) struct Csv {
+    /// The names of the fields that a row has, sorted.
+    fields: Vec<Bytes>,
+    /// Whether formulas are guarded.
+    guards: bool,
+    /// The first text that was written as it is, although it looks like a formula.
+    pub(super) formula: Option<String>,
+}
+
+impl Csv {
+    pub(super) const fn new(fields: Vec<Bytes>, guards: bool) -> Self {
+        Self { fields, guards, formula: None }
+    }
+
+    /// The header, with its newline.
+    pub(super) fn header(&mut self) -> String {
+        let names = self.fields.clone().into_iter();
+        let names: String =
+            names.map(|name| format!(",{}", self.cell(&name, own::name_cell))).collect();
+        format!("{}{names}\n", own::HEADER)
+    }
+
+    /// The rows of a piece, each with its newline.
+    pub(super) fn rows(&mut self, series: &Series) -> String {
+        let escaped = measurement_of(&series.key);
+        let measurement = self.cell(&unescape_measurement(escaped), own::key_cell);
+        let tags = series.key.get(escaped.len() + 1..).unwrap_or_default();
+        let tags = self.cell(tags, own::key_cell);
+        let column = |field| series.columns.iter().find(|column| column.name == field);
+        let columns: Vec<_> = self.fields.iter().map(column).collect();
+        let mut out = String::new();
+        for (row, time) in series.times.iter().enumerate() {
+            out.push_str(&format!("{time},{measurement},{tags}"));
+            for column in &columns {
+                out.push(',');
+                match column.and_then(|column| column.get(row)) {
+                    Some(ValueRef::String(text)) => out.push_str(&self.cell(text, own::text_cell)),
+                    Some(value) => out.push_str(&plain(value)),
+                    None => {}
+                }
+            }
+            out.push('\n');
+        }
+        out
+    }
+
+    fn cell(&mut self, text: &[u8], write: fn(&str) -> String) -> String {
+        let text = String::from_utf8_lossy(text);
+        let text = if self.guards { own::guard(&text) } else { Cow::Borrowed(&*text) };
+        if self.formula.is_none() && own::is_formula(&text) {
+            self.formula = Some(text.to_string());
+        }
+        write(&text)
+    }
+}
