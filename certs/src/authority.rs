@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType,
-    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData,
-    SanType, SerialNumber,
+    ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, PublicKeyData, SanType,
+    SerialNumber,
 };
 use rustls::crypto::aws_lc_rs::default_provider;
 use rustls_pki_types::{CertificateDer, DnsName, PrivateKeyDer, UnixTime};
@@ -102,7 +102,7 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         params.subject_alt_names = vec![uri(cluster_uri(&cluster))?];
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = crate::key::generate()?;
         let certificate = params.self_signed(&key)?;
         Ok(Self {
             cluster,
@@ -281,7 +281,7 @@ impl Authority {
 
     fn sign(&self, wanted: Wanted, now: UnixTime) -> Result<Leaf, IssueError> {
         let (identity, names, usages) = wanted;
-        let key = KeyPair::generate_for(&PKCS_ED25519)?;
+        let key = crate::key::generate()?;
         let (validity, certificate) = self.certify(&identity, names, usages, now, &key)?;
         Ok(Leaf { identity, validity, certificate, key })
     }

@@ -23,6 +23,8 @@ pub mod folder;
 #[cfg(feature = "forge")]
 pub mod forge;
 pub mod identity;
+#[cfg(feature = "authority")]
+mod key;
 pub mod load;
 #[cfg(feature = "authority")]
 mod publish;

@@ -47,7 +47,7 @@ pub fn request(
     let name = valid_name(name)?;
     let mut params = request_params(name);
     params.subject_alt_names = additional(sans)?;
-    let key = KeyPair::generate_for(&PKCS_ED25519)?;
+    let key = crate::key::generate()?;
     let pem = params.serialize_request(&key)?.pem()?;
     let key = key.serialize_pem();
     let dir = dir.join(name);

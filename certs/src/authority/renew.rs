@@ -14,11 +14,11 @@ use rustls_pki_types::UnixTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
 
-use super::{Authority, IssueError, LEAF_CERT, LEAF_KEY};
+use super::{Authority, CA_KEY, IssueError, LEAF_CERT, LEAF_KEY};
 use crate::credentials::SERVER_NAME;
 use crate::identity::{Identity, Kind, parse_der};
 use crate::load::{LoadError, damaged, read_certificates};
-use crate::publish::Existing;
+use crate::publish::{Existing, NewFile, publish};
 use crate::revocation::Revocations;
 
 /// What a certificate says of its holder.
@@ -32,13 +32,15 @@ pub(super) struct Holder {
 impl Authority {
     /// Makes a new certificate and key for the holder of `dir/name/tls.crt`, in its place; returns
     /// `dir/name`. If the key is not there, since the certificate was requested, the new one is for the same
-    /// key. The old certificate goes on counting until it ends or is revoked.
+    /// key. The old certificate goes on counting until it ends or is revoked. If an earlier release wrote
+    /// `dir/ca.key`, that key is written again as PKCS #8 version 1.
     ///
     /// # Errors
     /// No certificate there, one of another cluster, one that is revoked and whose key is elsewhere, or as
     /// [`Self::issue_node`].
     pub fn renew(&self, dir: &Path, name: &str, now: UnixTime) -> Result<PathBuf, IssueError> {
         let Holder { identity, sans, key } = self.holder(dir, name)?;
+        self.rewrite_old_key(dir);
         if !dir.join(name).join(LEAF_KEY).exists() {
             let revoked = Revocations::load(dir, &self.roots, &default_provider())?;
             if revoked.contains(&self.serial(dir, name)?) {
@@ -55,6 +57,20 @@ impl Authority {
             Kind::Client { name, roles } => self.sign_client(name, *roles, now)?,
         };
         leaf.write(dir, self, Existing::Replace)
+    }
+
+    /// Replaces `dir/ca.key` by version 1 of the same key, if it is this CA's key in version 2. A link is left alone,
+    /// because its owner keeps the key elsewhere on purpose.
+    fn rewrite_old_key(&self, dir: &Path) {
+        let (file, old) = (dir.join(CA_KEY), self.issuer.key());
+        let Ok(new) = crate::key::version_1(old) else { return };
+        let is_old = new.serialized_der() != old.serialized_der()
+            && fs::read_to_string(&file).is_ok_and(|text| text == old.serialize_pem());
+        if is_old && !file.is_symlink() {
+            // The old file still works here, so a read-only key must not stop a renewal.
+            let _ =
+                publish(dir, &[NewFile::secret(CA_KEY, &new.serialize_pem())], Existing::Replace);
+        }
     }
 
     /// Who has a folder in `dir`, by name.

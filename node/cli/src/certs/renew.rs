@@ -15,7 +15,10 @@ Examples:
 
 The new certificate has the same name, roles and --san. It also has a new key, unless the key is on
 another machine ('certs sign'): then that key stays in use. Copy the folder to the machine that uses
-it. A running node or client loads it within 30 s, a node at once on SIGHUP.";
+it. A running node or client loads it within 30 s, a node at once on SIGHUP.
+
+Earlier releases wrote keys that OpenSSL 3.0 cannot load (PKCS #8 version 2). Renewing writes version 1,
+and converts ca.key too. For a key on another machine, run 'certs request --force' there and sign again.";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
