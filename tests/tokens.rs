@@ -284,6 +284,15 @@ fn the_command_prints_a_secret_once_and_alone() {
         let (list, _) = ran(&["token", "ls", "--json"], 0).await;
         let list: serde_json::Value = serde_json::from_str(&list).unwrap();
         assert_eq!(list["databases"][0]["roles"], serde_json::json!(["write"]));
+        // A database that is made again needs a grant, and the token keeps its secret.
+        ran(&["db", "drop", "metrics"], 0).await;
+        ran(&["db", "create", "metrics"], 0).await;
+        assert!(ran(&["token", "ls"], 0).await.0.contains("nothing"));
+        let (said, _) = ran(&["token", "grant", "tel", "--database", "metrics"], 0).await;
+        assert_eq!(said, "token 'tel' may now write 'metrics'\n");
+        assert_eq!(ran(&["token", "ls"], 0).await.0, table);
+        let (_, error) = ran(&["token", "grant", "tell", "--all-databases"], 1).await;
+        assert!(error.contains("'quorate token ls'"), "{error}");
         let (made, _) = ran(&["token", "create", "boss", "--role", "admin", "--json"], 0).await;
         let made: serde_json::Value = serde_json::from_str(&made).unwrap();
         assert!(made["secret"].as_str().unwrap().starts_with("quorate_"));

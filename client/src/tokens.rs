@@ -98,6 +98,22 @@ impl Client {
         Ok(secret)
     }
 
+    /// Lets a token do what `rights` say, besides what it may do already. Its secret stays the same. A token loses its
+    /// rights in a database when that is dropped; this gives it rights in a new database of the same name.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new token can be an
+    /// admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier
+    /// version; as [`Self::change`].
+    pub async fn grant_token(&self, name: &str, rights: &TokenRights) -> Result<(), Error> {
+        let TokenRights { admin, all, databases } = rights.clone();
+        if admin {
+            return Err(Error::refused(Code::Invalid, "only a new token can have the role admin"));
+        }
+        let grant = Change::GrantToken { name: name.to_owned(), all, databases };
+        self.change(grant).await.map(drop).map_err(known)
+    }
+
     /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node.
     ///
     /// # Errors
@@ -136,7 +152,7 @@ impl Client {
 fn known(error: Error) -> Error {
     match error.code() {
         Code::Malformed => {
-            let detail = "a node runs an earlier version, which knows no tokens: upgrade all nodes";
+            let detail = "a node runs an earlier version, which does not know this command: upgrade all nodes";
             Error::refused(Code::Unsupported, detail)
         }
         _ => error,

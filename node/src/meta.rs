@@ -207,8 +207,10 @@ impl Meta {
         }
         let command = Command { at_ns, change };
         self.check_size(&command)?;
-        let of_tokens =
-            matches!(command.change, Change::CreateToken { .. } | Change::RevokeToken { .. });
+        let of_tokens = matches!(
+            command.change,
+            Change::CreateToken { .. } | Change::GrantToken { .. } | Change::RevokeToken { .. }
+        );
         if of_tokens && command.change.minor() > self.level() && self.leads().is_some() {
             // In the log, a refused one would keep nodes of earlier versions out as well.
             let mut map = ClusterMap::clone(&self.map());

@@ -307,6 +307,15 @@ pub enum Change {
         /// The shards.
         shards: Vec<ShardId>,
     },
+    /// Lets a token do this besides what it may do already. Its secret stays the same.
+    GrantToken {
+        /// Its name.
+        name: String,
+        /// What it may do in every database, those to come included.
+        all: Access,
+        /// Names of databases, with what it may do in each besides; not nothing.
+        databases: Vec<(String, Access)>,
+    },
 }
 
 impl Change {
@@ -342,6 +351,7 @@ impl Change {
             | Self::ForgetGrants { .. } => 0,
             Self::Replace { .. } | Self::Whole { .. } | Self::Leave { .. } => 1,
             Self::CreateToken { .. } | Self::RevokeToken { .. } | Self::Lose { .. } => 2,
+            Self::GrantToken { .. } => 3,
         }
     }
 

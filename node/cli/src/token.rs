@@ -3,15 +3,16 @@
 //! Invariant: a secret is printed once, by the command that makes its token, and alone on standard output.
 
 mod create;
+mod grant;
 mod ls;
 mod revoke;
 
 use std::time::Duration;
 
 use clap::Subcommand;
-use quorate_client::Env;
+use quorate_client::{Code, Env, Error};
 
-use crate::fail::Fail;
+use crate::fail::{Fail, with_advice};
 
 /// How long a node may take to tell of tokens.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -20,6 +21,7 @@ const EXAMPLES: &str = "\
 Examples:
   quorate token create telegraf --database metrics
   quorate token create grafana --all-databases --role read
+  quorate token grant telegraf --database events
   quorate token ls
   quorate token revoke telegraf
 
@@ -33,6 +35,7 @@ needs one.";
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Token {
     Create(create::Create),
+    Grant(grant::Grant),
     Ls(ls::Ls),
     Revoke(revoke::Revoke),
 }
@@ -40,7 +43,18 @@ pub(crate) enum Token {
 pub(crate) async fn run(command: Token, env: Env) -> Result<(), Fail> {
     match command {
         Token::Create(args) => create::run(args, env).await,
+        Token::Grant(args) => grant::run(args, env).await,
         Token::Ls(args) => ls::run(args, env).await,
         Token::Revoke(args) => revoke::run(args, env).await,
+    }
+}
+
+/// The failure of a command that names a token.
+fn fail(error: Error) -> Fail {
+    match error.code() {
+        Code::Invalid => {
+            Fail::failed(with_advice(&error.to_string(), Some("'quorate token ls' lists them")))
+        }
+        _ => error.into(),
     }
 }

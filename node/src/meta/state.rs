@@ -95,6 +95,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             let wanted = Wanted { name, hash: *hash, admin: *admin, all: *all, databases };
             tokens::create(map, *at_ns, &wanted)
         }
+        Change::GrantToken { name, all, databases } => tokens::grant(map, name, *all, databases),
         Change::RevokeToken { name } => tokens::revoke(map, name),
         Change::Lose { node, shards } => lose::lose(map, *node, shards),
         // The log's decoder stops at variants it does not know, so this is a variant that was

@@ -191,6 +191,14 @@ fn changes() -> Vec<(&'static str, Change)> {
         ),
         ("change-revoke-token", Change::RevokeToken { name: "tel".to_owned() }),
         ("change-lose", Change::Lose { node: NodeId(300), shards: vec![ShardId(7), ShardId(300)] }),
+        (
+            "change-grant-token",
+            Change::GrantToken {
+                name: "tel".to_owned(),
+                all: Access::READ,
+                databases: vec![("db".to_owned(), Access::WRITE)],
+            },
+        ),
     ]
 }
 

@@ -42,7 +42,7 @@ pub(crate) struct Create {
 
 /// What a token can allow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Role {
+pub(super) enum Role {
     /// Query
     Read,
     /// Write
@@ -67,7 +67,11 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-fn rights(databases: Vec<String>, all: bool, role: &[Role]) -> Result<TokenRights, Fail> {
+pub(super) fn rights(
+    databases: Vec<String>,
+    all: bool,
+    role: &[Role],
+) -> Result<TokenRights, Fail> {
     let admin = role.contains(&Role::Admin);
     if admin && !databases.is_empty() {
         return Err(Fail::usage("--role admin is for all databases: leave --database out"));
@@ -82,7 +86,7 @@ fn rights(databases: Vec<String>, all: bool, role: &[Role]) -> Result<TokenRight
     Ok(TokenRights { admin, all: if all || admin { access } else { Access::NONE }, databases })
 }
 
-fn sentence(rights: &TokenRights) -> String {
+pub(super) fn sentence(rights: &TokenRights) -> String {
     if rights.admin {
         return "create and drop databases, and read and write all of them".to_owned();
     }

@@ -1,15 +1,11 @@
 //! `quorate token revoke`.
 
 use clap::Args;
-use quorate_client::{Code, Env, Error};
+use quorate_client::Env;
 use serde_json::json;
 
-use super::PATIENCE;
-use crate::{
-    connect::Connect,
-    fail::{Fail, with_advice},
-    output::Output,
-};
+use super::{PATIENCE, fail};
+use crate::{connect::Connect, fail::Fail, output::Output};
 
 const HELP: &str = "\
 Every gateway that reaches the cluster refuses the secret within a second. Requests in progress finish.
@@ -46,13 +42,4 @@ pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<()
         );
     }
     Ok(())
-}
-
-fn fail(error: Error) -> Fail {
-    match error.code() {
-        Code::Invalid => {
-            Fail::failed(with_advice(&error.to_string(), Some("'quorate token ls' lists them")))
-        }
-        _ => error.into(),
-    }
 }

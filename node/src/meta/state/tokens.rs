@@ -1,7 +1,7 @@
 //! Tokens come and go.
 //!
-//! Invariants: a name stands for one secret, and a secret for one name. A token never comes to allow more than at
-//! first. It names databases that there are: one that is dropped goes out of all tokens, and the tokens stay.
+//! Invariants: a name stands for one secret, and a secret for one name. A token comes to allow more only by a
+//! grant. It names databases that exist: one that is dropped goes out of all tokens, and the tokens stay.
 
 use std::sync::Arc;
 
@@ -40,19 +40,49 @@ pub(super) fn create(
         let detail = format!("token {} exists: revoke it first, or take another name", known.name);
         return Err(refuse(Code::AlreadyExists, detail));
     }
+    if map.tokens.len() >= MAX_TOKENS {
+        let detail = format!("there are {MAX_TOKENS} tokens: revoke some");
+        return Err(refuse(Code::LimitExceeded, detail));
+    }
     check_room(map, &token)?;
     let at = map.tokens.partition_point(|known| known.name < token.name);
     map.tokens.insert(at, Arc::new(token));
     Ok(Outcome::Done)
 }
 
+pub(super) fn grant(
+    map: &mut ClusterMap,
+    name: &str,
+    all: Access,
+    databases: &[(String, Access)],
+) -> Result<Outcome, Refusal> {
+    let at = position(map, name)?;
+    if all.is_none() && databases.is_empty() {
+        return Err(refuse(Code::Invalid, "the grant would allow nothing"));
+    }
+    let known = &map.tokens[at];
+    let mut token = Token { all: known.all.with(all), ..Token::clone(known) };
+    for grant in &known.databases {
+        token.set(grant.database, grant.access.without(token.all));
+    }
+    allow(map, &mut token, databases)?;
+    check_room(map, &token)?;
+    if **known != token {
+        map.tokens[at] = Arc::new(token);
+    }
+    Ok(Outcome::Done)
+}
+
 pub(super) fn revoke(map: &mut ClusterMap, name: &str) -> Result<Outcome, Refusal> {
-    let Some(at) = map.tokens.iter().position(|known| known.name == name) else {
-        // Whoever has misspelt the name of one that was stolen must hear of it.
-        return Err(refuse(Code::Invalid, "no token has this name"));
-    };
+    // An operator who has misspelt the name of a stolen token must hear of it.
+    let at = position(map, name)?;
     map.tokens.remove(at);
     Ok(Outcome::Done)
+}
+
+fn position(map: &ClusterMap, name: &str) -> Result<usize, Refusal> {
+    let at = map.tokens.iter().position(|known| known.name == name);
+    at.ok_or_else(|| refuse(Code::Invalid, "no token has this name"))
 }
 
 /// Takes a database that is gone out of all tokens.
@@ -71,6 +101,16 @@ fn token(map: &ClusterMap, at_ns: u64, wanted: &Wanted<'_>) -> Result<Token, Ref
     if all.is_none() && databases.is_empty() {
         return Err(refuse(Code::Invalid, "the token would allow nothing"));
     }
+    allow(map, &mut token, databases)?;
+    Ok(token)
+}
+
+/// Adds rights in single databases to a token.
+fn allow(
+    map: &ClusterMap,
+    token: &mut Token,
+    databases: &[(String, Access)],
+) -> Result<(), Refusal> {
     for (name, access) in databases {
         if access.is_none() {
             return Err(refuse(Code::Invalid, "neither read nor write"));
@@ -79,17 +119,14 @@ fn token(map: &ClusterMap, at_ns: u64, wanted: &Wanted<'_>) -> Result<Token, Ref
         let database =
             database.ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))?;
         // What holds for all databases is not said again.
-        token.set(database, token.access(database).with(*access).without(all));
+        token.set(database, token.access(database).with(*access).without(token.all));
     }
-    Ok(token)
+    Ok(())
 }
 
 fn check_room(map: &ClusterMap, token: &Token) -> Result<(), Refusal> {
-    if map.tokens.len() >= MAX_TOKENS {
-        let detail = format!("there are {MAX_TOKENS} tokens: revoke some");
-        return Err(refuse(Code::LimitExceeded, detail));
-    }
-    let named: usize = map.tokens.iter().map(|known| known.databases.len()).sum();
+    let others = map.tokens.iter().filter(|known| known.name != token.name);
+    let named: usize = others.map(|known| known.databases.len()).sum();
     if named + token.databases.len() > MAX_GRANTS {
         let detail = format!("tokens name {MAX_GRANTS} databases: allow all, or revoke some");
         return Err(refuse(Code::LimitExceeded, detail));

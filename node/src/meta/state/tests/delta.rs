@@ -91,6 +91,7 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
             let (hash, databases) = ([name.as_bytes()[0]; 32], vec![(database, Access::ALL)]);
             Change::CreateToken { name, hash, admin, all: Access::NONE, databases }
         }),
+        1 => name().prop_map(|name| Change::GrantToken { name, all: Access::READ, databases: Vec::new() }),
         1 => name().prop_map(|name| Change::RevokeToken { name }),
     ];
     prop::collection::vec(command, 1..40)

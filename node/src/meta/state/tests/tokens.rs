@@ -53,6 +53,30 @@ fn a_token_allows_what_it_was_made_for_until_it_is_revoked() {
 }
 
 #[test]
+fn a_grant_adds_to_what_a_token_allows_or_changes_nothing() {
+    let grant = |name: &str, all, databases: &[(&str, Access)]| {
+        let databases = databases.iter().map(|(name, may)| ((*name).to_owned(), *may)).collect();
+        Change::GrantToken { name: name.to_owned(), all, databases }
+    };
+    let (none, read, write) = (Access::NONE, Access::READ, Access::WRITE);
+    let mut cluster = Cluster::new();
+    cluster.apply(token("tel", 1, none, &[("db", write)]));
+    assert_eq!(cluster.refused(grant("other", read, &[])), Code::Invalid);
+    assert_eq!(cluster.refused(grant("tel", none, &[])), Code::Invalid);
+    assert_eq!(cluster.refused(grant("tel", read, &[("gone", read)])), Code::DatabaseNotFound);
+    assert_eq!(cluster.allows("tel"), [write, none]);
+    for _ in 0..2 {
+        assert_eq!(cluster.apply(grant("tel", none, &[("db", read)])), Outcome::Done);
+        assert_eq!(cluster.allows("tel"), [Access::ALL, none]);
+    }
+    assert_eq!(cluster.apply(grant("tel", read, &[])), Outcome::Done);
+    assert_eq!(cluster.allows("tel"), [Access::ALL, read]);
+    let tel = &cluster.map.tokens[0];
+    assert_eq!(tel.databases, [DatabaseGrant { database: ONE, access: write }]);
+    assert_eq!((tel.hash, tel.admin), ([1; 32], false));
+}
+
+#[test]
 fn an_admins_token_allows_everything() {
     let mut cluster = Cluster::new();
     let (name, hash): (_, TokenHash) = ("boss".to_owned(), [1; 32]);

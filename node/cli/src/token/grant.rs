@@ -1,0 +1,62 @@
+//! `quorate token grant`.
+//!
+//! Invariant: a grant only adds rights, and the secret of the token stays the same.
+
+use clap::Args;
+use quorate_client::Env;
+use serde_json::json;
+
+use super::{
+    create::{Role, rights, sentence},
+    fail,
+};
+use crate::{connect::Connect, fail::Fail, output::Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate token grant telegraf --database metrics
+  quorate token grant grafana --all-databases --role read
+
+The token keeps its secret and its other rights. Dropping a database takes it out of all tokens; use this
+command after you have created it again. Every gateway follows within a second.
+
+This command needs a certificate with role admin.";
+
+/// Let a token use more databases
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Grant {
+    /// The token's name, as 'quorate token ls' shows it
+    name: String,
+    /// A database that the token may use; may repeat
+    #[arg(long = "database", value_name = "DB")]
+    databases: Vec<String>,
+    /// All databases, including future ones
+    #[arg(long, conflicts_with = "databases")]
+    all_databases: bool,
+    /// What the token may do there: read or write; may repeat [default: write]
+    #[arg(long, value_name = "ROLE", hide_possible_values = true)]
+    role: Vec<Role>,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(super) async fn run(args: Grant, env: Env) -> Result<(), Fail> {
+    let Grant { name, databases, all_databases, role, connect } = args;
+    if role.contains(&Role::Admin) {
+        return Err(Fail::usage(
+            "only a new token can have the role admin: use 'quorate token create NAME --role admin'",
+        ));
+    }
+    let rights = rights(databases, all_databases, &role)?;
+    connect
+        .with(&env, async |client| client.grant_token(&name, &rights).await.map_err(fail))
+        .await?;
+    let mut out = Output::new();
+    if connect.json {
+        out.json(&json!({"granted": name}))?;
+    } else {
+        out.line(&format!("token '{name}' may now {}", sentence(&rights)))?;
+    }
+    out.flush()
+}
