@@ -12,7 +12,8 @@ use quorate_protocol::{
 use serde_json::json;
 
 use super::{
-    connect::{Connect, map_with},
+    connect::{Connect, database, map_with},
+    deletion::{Sizes, delete},
     fail::Fail,
     output::Output,
     rp,
@@ -29,7 +30,10 @@ Examples:
   quorate db create metrics --replication 3 --retention 30d --shard-duration 1d
   quorate db ls --json
 
-If the database exists with the same settings, 'create' succeeds; with other settings it fails.";
+If the database exists with the same settings, 'create' succeeds; with other settings it fails.
+
+'drop' says how much data it deletes, and on a terminal it asks first. Tokens lose their rights in a
+dropped database; 'quorate token grant' gives them rights in a new one of the same name.";
 
 /// Create, list and drop databases
 #[derive(Debug, Subcommand)]
@@ -51,7 +55,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: u32,
-    /// How long points are kept: 30d, 12h; 0 for ever
+    /// How long points are kept: 1y, 30d, 12h; 0 for ever
     #[arg(long, value_name = "D", default_value = "0", value_parser = parse_retention)]
     retention: u64,
     /// Time range of one shard [default: depends on the retention; 7d if that is for ever]
@@ -65,6 +69,9 @@ pub(crate) struct Create {
 pub(crate) struct Drop {
     /// Name
     name: String,
+    /// Do not ask on a terminal
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     connect: Connect,
 }
@@ -101,9 +108,11 @@ async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
 
 async fn drop_database(args: Drop, env: Env) -> Result<(), Fail> {
     let drop = args.connect.with(&env, async |client| {
-        map_with(client, &args.name).await?;
-        client.change(Change::DropDatabase { name: args.name.clone() }).await?;
-        Ok(())
+        let map = map_with(client, &args.name).await?;
+        let groups = database(&map, &args.name)?.policies.iter().flat_map(|policy| &policy.groups);
+        let data = Sizes::ask(client).await.describe(groups);
+        let effect = format!("dropping database '{}' deletes {data}", args.name);
+        delete(&effect, args.yes, async { Ok(client.drop_database(&args.name).await?) }).await
     });
     drop.await?;
     let mut out = Output::new();

@@ -43,7 +43,7 @@ pub(crate) struct Export {
     /// Read only the copy of this node
     #[arg(long, value_name = "ID|NAME")]
     node: Option<String>,
-    /// Start of the time range, included: ns, RFC 3339 or now-1h
+    /// Start of the time range, included: ns, a date, RFC 3339 or now-1h
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     from: Option<Time>,
     /// End of the time range, excluded
@@ -77,10 +77,16 @@ async fn export(client: &Client, args: &Export, now: u64) -> Result<(), Fail> {
         node,
         ..Query::all(args.database.as_str())
     };
-    print(client, query).await
+    let is_empty = print(client, query.clone()).await?;
+    // Without --rp, people may take the export for the whole database.
+    if is_empty || args.rp.is_none() {
+        crate::other_policies::note(client, &query).await;
+    }
+    Ok(())
 }
 
-async fn print(client: &Client, query: Query) -> Result<(), Fail> {
+/// Prints the rows of a query. Returns whether there were none.
+async fn print(client: &Client, query: Query) -> Result<bool, Fail> {
     let mut names = FieldNames::new(client, &query.database);
     let mut stream = client.query(query).await?;
     let mut out = Output::new();
@@ -90,5 +96,6 @@ async fn print(client: &Client, query: Query) -> Result<(), Fail> {
         series.write_lines(&mut lines);
         out.bytes(&lines)?;
     }
-    out.flush()
+    out.flush()?;
+    Ok(lines.is_empty())
 }

@@ -41,7 +41,7 @@ Tables show control characters as text; the other formats keep them. 'quorate wr
 with --spreadsheet if it was written so. CSV has no types: in a database without the field, integers that
 a float can hold become floats, unless 'write --columns' says otherwise. --format lp keeps all types.
 
-Times are integer nanoseconds, RFC 3339, or relative such as now-1h.";
+Times are integer nanoseconds, dates in UTC such as 2024-05-01, RFC 3339, or relative such as now-1h.";
 
 /// Read rows, or aggregate them over windows of time
 #[derive(Args, Debug)]
@@ -124,10 +124,13 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
     // Starting the read has brought the map up to date, and it may have more fields now.
     let (query, fields) = plan(&client.map(), args, now)?;
     if fields != known {
-        answer = start(client, query, args).await.map_err(incomplete)?;
+        answer = start(client, query.clone(), args).await.map_err(incomplete)?;
     }
     let formatter = Formatter::new(args.format(), fields, args.spreadsheet)?;
-    show(client, answer, args, formatter).await.map_err(incomplete)
+    if show(client, answer, args, formatter).await.map_err(incomplete)? == 0 {
+        crate::other_policies::note(client, &query).await;
+    }
+    Ok(())
 }
 
 /// The query that the arguments mean by this map, and the fields that its rows can have.
@@ -212,14 +215,16 @@ async fn start(client: &Client, query: Query, args: &QueryArgs) -> Result<Answer
     })
 }
 
+/// Prints the rows of an answer, and returns how many there were.
 async fn show(
     client: &Client,
     mut answer: Answer,
     args: &QueryArgs,
     mut formatter: Formatter,
-) -> Result<(), Fail> {
+) -> Result<usize, Fail> {
     let mut names = FieldNames::new(client, &args.database);
-    let mut left = args.limit.unwrap_or(usize::MAX);
+    let most = args.limit.unwrap_or(usize::MAX);
+    let mut left = most;
     while left > 0 {
         let piece = match &mut answer {
             Answer::Rows(rows) => series::next(rows, &mut names).await?,
@@ -228,7 +233,8 @@ async fn show(
         let Some(piece) = piece else { break };
         show_some(&mut formatter, piece, &mut left)?;
     }
-    formatter.finish()
+    formatter.finish()?;
+    Ok(most - left)
 }
 
 /// Shows at most `left` rows and counts them off.

@@ -52,7 +52,7 @@ pub(crate) struct RepairArgs {
     /// A database, or the id of a shard [default: all]
     #[arg(value_name = "DB|SHARD")]
     target: Option<String>,
-    /// Start of the time range, included: ns, RFC 3339 or now-1h
+    /// Start of the time range, included: ns, a date, RFC 3339 or now-1h
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     from: Option<Time>,
     /// End of the time range, excluded

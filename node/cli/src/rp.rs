@@ -34,7 +34,8 @@ Examples:
 
 Existing shard groups keep their time range and their copies. Altered settings apply to new groups;
 'rp truncate' ends the present groups early. A shorter retention applies to new writes at once, and to
-stored points some minutes later.";
+stored points some minutes later. 'alter' says how much data that deletes, and on a terminal it asks first.
+In a duration, m is minutes and y is 365 days.";
 
 /// Retention policies: how long points are kept, and in how many copies
 #[derive(Debug, Subcommand)]
@@ -93,7 +94,11 @@ async fn change(
     done: (&str, &str),
 ) -> Result<(), Fail> {
     connect.with(env, async |client| make(client, database, changes).await).await?;
-    let (what, name) = done;
+    report(connect, database, done)
+}
+
+/// Says what was done to a policy.
+fn report(connect: &Connect, database: &str, (what, name): (&str, &str)) -> Result<(), Fail> {
     let mut out = Output::new();
     if connect.json {
         out.json(&json!({ what: name, "database": database }))?;

@@ -3,10 +3,13 @@
 //! Invariant: everything is in nanoseconds; times count from the Unix epoch. Each printed value can be parsed
 //! again. There is no clock here: the caller says what `now` is.
 
+use std::time::Duration;
+
 use chrono::{DateTime, SecondsFormat};
 
-/// Units of durations, longest first; `us` has two more spellings.
-const UNITS: [(&str, u64); 8] = [
+/// Units of durations, longest first; `us` has two more spellings. A year has 365 days.
+const UNITS: [(&str, u64); 9] = [
+    ("y", 365 * 86_400_000_000_000),
     ("w", 7 * 86_400_000_000_000),
     ("d", 86_400_000_000_000),
     ("h", 3_600_000_000_000),
@@ -38,11 +41,11 @@ impl Time {
     }
 }
 
-/// Reads integer nanoseconds, RFC 3339, `now`, `now-1h` or `now+5m`.
+/// Reads integer nanoseconds, RFC 3339, a date (its midnight in UTC), `now`, `now-1h` or `now+5m`.
 pub(crate) fn parse_time(text: &str) -> Result<Time, String> {
     let wrong = || {
         format!(
-            "{text:?} is not a time: use nanoseconds, RFC 3339 (2024-05-01T12:00:00Z) or now-1h"
+            "{text:?} is not a time: use nanoseconds, a date (2024-05-01), RFC 3339 (2024-05-01T12:00:00Z) or now-1h"
         )
     };
     if let Ok(time) = text.parse() {
@@ -58,16 +61,30 @@ pub(crate) fn parse_time(text: &str) -> Result<Time, String> {
         let duration = i64::try_from(parse_duration(duration)?).map_err(|_| wrong())?;
         return Ok(Time::FromNow(sign * duration));
     }
-    let time = DateTime::parse_from_rfc3339(text).map_err(|_| wrong())?;
+    let midnight = |_| DateTime::parse_from_rfc3339(&format!("{text}T00:00:00Z"));
+    let time = DateTime::parse_from_rfc3339(text).or_else(midnight).map_err(|_| wrong())?;
     time.timestamp_nanos_opt().map(Time::At).ok_or_else(|| {
         format!("{text:?} is out of range: times reach from 1677-09-21 to 2262-04-11")
     })
 }
 
-/// Reads `30d`, `1d12h`, `5m`, `250ms`; 0 needs no unit.
+/// As [`parse_time`], for a time that must be the same whenever the command runs.
+pub(crate) fn parse_fixed_time(text: &str) -> Result<i64, String> {
+    match parse_time(text)? {
+        Time::At(time) => Ok(time),
+        Time::FromNow(_) => {
+            Err("must not depend on 'now': use nanoseconds, a date or RFC 3339".to_owned())
+        }
+    }
+}
+
+/// Reads `1y`, `30d`, `1d12h`, `5m`, `250ms`; 0 needs no unit.
 pub(crate) fn parse_duration(text: &str) -> Result<u64, String> {
-    let wrong =
-        || format!("{text:?} is not a duration: use numbers with w, d, h, m, s, ms, us or ns");
+    let wrong = || {
+        format!(
+            "{text:?} is not a duration: use numbers with y, w, d, h, m (minutes), s, ms, us or ns"
+        )
+    };
     if text == "0" {
         return Ok(0);
     }
@@ -96,6 +113,14 @@ pub(crate) fn parse_positive(text: &str) -> Result<u64, String> {
     }
 }
 
+/// As [`parse_duration`]; a number without a unit is seconds.
+pub(crate) fn parse_seconds(text: &str) -> Result<Duration, String> {
+    match text.parse::<u32>() {
+        Ok(seconds) => Ok(Duration::from_secs(seconds.into())),
+        Err(_) => parse_duration(text).map(Duration::from_nanos),
+    }
+}
+
 /// As [`parse_duration`]; `inf` or 0 is for ever.
 pub(crate) fn parse_retention(text: &str) -> Result<u64, String> {
     if matches!(text, "inf" | "INF" | "forever") { Ok(0) } else { parse_duration(text) }
@@ -113,8 +138,8 @@ pub(crate) fn format_duration(ns: u64) -> String {
     }
     let mut out = String::new();
     let mut rest = ns;
-    // Weeks are left out: people say 30d, not 4w2d; a whole number of weeks stays short as days.
-    for (unit, factor) in &UNITS[1..] {
+    // Years and weeks are left out: people say 30d, not 4w2d, and 400d, not 1y35d.
+    for (unit, factor) in &UNITS[2..] {
         if rest >= *factor {
             out.push_str(&format!("{}{unit}", rest / factor));
             rest %= factor;
@@ -147,7 +172,11 @@ mod tests {
         assert_eq!(at("now"), Ok(now as i64));
         assert_eq!(at("now-1h"), Ok(now as i64 - HOUR));
         assert_eq!(at("now+1h30m"), Ok(now as i64 + HOUR + HOUR / 2));
-        for bad in ["", "yesterday", "now-", "now1h", "now-1", "2024-05-01", "9999-01-01T00:00:00Z"]
+        assert_eq!(at("1970-01-02"), Ok(24 * HOUR));
+        assert_eq!(parse_fixed_time("1969-12-31"), Ok(-24 * HOUR));
+        assert!(parse_fixed_time("now").is_err());
+        for bad in
+            ["", "yesterday", "now-", "now1h", "now-1", "2024-02-30", "24-05-01", "9999-01-01"]
         {
             assert!(at(bad).is_err(), "{bad}");
         }
@@ -157,14 +186,31 @@ mod tests {
     fn reads_durations() {
         assert_eq!(parse_duration("30d"), Ok(30 * 24 * HOUR as u64));
         assert_eq!(parse_duration("1d12h"), Ok(36 * HOUR as u64));
+        assert_eq!(parse_duration("2y"), parse_duration("730d"));
+        assert_eq!(parse_seconds("300"), Ok(Duration::from_secs(300)));
         assert_eq!(parse_duration("10us"), Ok(10_000));
         assert_eq!(parse_duration("10µs"), Ok(10_000));
         assert_eq!(parse_duration("0"), Ok(0));
         assert_eq!(parse_retention("inf"), Ok(0));
         assert!(parse_positive("0s").is_err());
-        for bad in ["", "1", "h", "1y", "1.5h", "-1h", "1 h", "99999999999w", "h1"] {
+        for bad in ["", "1", "h", "6mo", "1.5h", "-1h", "1 h", "99999999999w", "h1"] {
             assert!(parse_duration(bad).is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn every_timeout_of_every_command_takes_a_duration() {
+        use clap::{Command, CommandFactory};
+        fn check(command: &Command) -> usize {
+            let timeouts = command.get_arguments().filter(|arg| arg.get_long() == Some("timeout"));
+            let own = timeouts.inspect(|arg| {
+                let parser = arg.get_value_parser().clone();
+                let alone = Command::new("c").arg(clap::Arg::new("value").value_parser(parser));
+                assert!(alone.try_get_matches_from(["c", "5m"]).is_ok(), "{}", command.get_name());
+            });
+            own.count() + command.get_subcommands().map(check).sum::<usize>()
+        }
+        assert!(check(&crate::Cli::command()) >= 7);
     }
 
     proptest! {

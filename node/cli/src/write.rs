@@ -146,8 +146,8 @@ pub(crate) struct Write {
     precision: Precision,
     #[command(flatten)]
     reading: Reading,
-    /// Time of lines without one, in ns [default: now]
-    #[arg(long, value_name = "NS", allow_hyphen_values = true)]
+    /// Time of lines without one: ns, a date or RFC 3339 [default: now]
+    #[arg(long, value_name = "T", value_parser = crate::time::parse_fixed_time, allow_hyphen_values = true)]
     default_time: Option<i64>,
     /// Durable copies to wait for: any, one, quorum or all
     #[arg(long, value_name = "L", default_value = "quorum")]

@@ -23,9 +23,9 @@ pub(crate) struct HandOnArgs {
     /// The node that gives its hints away: its name or id
     #[arg(value_name = "NODE")]
     node: String,
-    /// Seconds that it may take
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    timeout: u32,
+    /// How long it may take: 5m, 90s; a plain number is seconds
+    #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
+    timeout: Duration,
     #[command(flatten)]
     connect: Connect,
 }
@@ -33,7 +33,7 @@ pub(crate) struct HandOnArgs {
 pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
     let hand_on = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
-        let handed = client.hand_on(node, Duration::from_secs(args.timeout.into())).await?;
+        let handed = client.hand_on(node, args.timeout).await?;
         Ok((node, handed))
     });
     let (node, handed) = hand_on.await?;

@@ -59,9 +59,9 @@ pub(crate) struct Leave {
     /// Leave without a comparison, even if only this node has some points
     #[arg(long)]
     yes: bool,
-    /// Seconds for handing the hints on
-    #[arg(long, value_name = "SECONDS", default_value_t = 300)]
-    timeout: u32,
+    /// How long handing the hints on may take: 5m, 90s; a plain number is seconds
+    #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
+    timeout: Duration,
     #[command(flatten)]
     connect: Connect,
 }
@@ -99,8 +99,7 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     if !args.yes {
         spread(client, &map, node, &args.node).await?;
     }
-    let timeout = Duration::from_secs(args.timeout.into());
-    let handed = client.hand_on(node, timeout).await.map_err(down)?;
+    let handed = client.hand_on(node, args.timeout).await.map_err(down)?;
     if handed.pending > 0 {
         return Err(Fail::failed(format!(
             "{} hints are still on {}; start more nodes and run this command again",

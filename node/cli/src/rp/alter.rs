@@ -1,14 +1,20 @@
 //! `quorate rp alter`.
+//!
+//! Invariant: a retention is never shortened without a word on what that deletes.
 
 use clap::Args;
-use quorate_client::Env;
-use quorate_protocol::change::{Change, PolicyChange};
+use quorate_client::{Client, Env};
+use quorate_protocol::{
+    change::{Change, PolicyChange},
+    map::Policy,
+};
 
-use super::change;
+use super::{make, policy, report};
 use crate::{
-    connect::Connect,
+    connect::{Connect, map_with},
+    deletion::{Sizes, delete},
     fail::Fail,
-    time::{parse_positive, parse_retention},
+    time::{format_duration, parse_positive, parse_retention},
 };
 
 /// Change settings of a policy; existing shard groups keep theirs
@@ -22,7 +28,7 @@ pub(crate) struct Alter {
     /// Copies of each shard, for new groups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: Option<u32>,
-    /// How long points are kept: 30d, 12h; 0 for ever
+    /// How long points are kept: 1y, 30d, 12h; 0 for ever
     #[arg(long, alias = "duration", value_name = "D", value_parser = parse_retention)]
     retention: Option<u64>,
     /// Time range of one shard, for new groups [default: unchanged, or shorter if the new retention is
@@ -32,6 +38,9 @@ pub(crate) struct Alter {
     /// Make it the default policy, for writes and queries that name none
     #[arg(long)]
     default: bool,
+    /// Do not ask on a terminal before the retention is shortened
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     connect: Connect,
 }
@@ -56,5 +65,39 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
             "nothing to alter: give --retention, --shard-duration, --replication or --default",
         ));
     }
-    change(&args.connect, &env, &args.database, changes, ("altered", &args.name)).await
+    let now_ns = env.clock.wall_ns();
+    args.connect.with(&env, async |client| apply(client, &args, changes, now_ns).await).await?;
+    report(&args.connect, &args.database, ("altered", &args.name))
+}
+
+async fn apply(
+    client: &Client,
+    args: &Alter,
+    changes: Vec<Change>,
+    now_ns: u64,
+) -> Result<(), Fail> {
+    let map = map_with(client, &args.database).await?;
+    let old = policy(&map, &args.database, Some(&args.name))?;
+    let work = make(client, &args.database, changes);
+    // 0 is for ever.
+    let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
+    let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
+    let new = Policy { duration, ..old.clone() };
+    delete(&effect(&new, &Sizes::ask(client).await, now_ns), args.yes, work).await
+}
+
+/// What the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.
+fn effect(policy: &Policy, sizes: &Sizes, now_ns: u64) -> String {
+    let horizon = i128::from(now_ns) - i128::from(policy.duration);
+    let old = policy.groups.iter().filter(|group| i128::from(group.start) < horizon);
+    let (over, partly): (Vec<_>, Vec<_>) = old.partition(|group| policy.is_over(group, now_ns, 0));
+    let retention = format_duration(policy.duration);
+    let unit = if retention.ends_with('m') { " (m is minutes, not months)" } else { "" };
+    let mut effect =
+        format!("a retention of {retention}{unit} now deletes {}", sizes.describe(over));
+    if !partly.is_empty() {
+        effect +=
+            &format!("; {retention} after their group ends, it deletes {}", sizes.describe(partly));
+    }
+    effect
 }

@@ -2,11 +2,13 @@
 
 use clap::Args;
 use quorate_client::{Client, Env};
-use quorate_protocol::{change::Change, id::GroupId, map::Policy};
+use quorate_protocol::{change::Change, id::GroupId};
 use serde_json::json;
 
+use super::make;
 use crate::{
     connect::{Connect, database, map_with},
+    deletion::{self, Sizes},
     fail::Fail,
     output::Output,
 };
@@ -47,13 +49,15 @@ pub(super) async fn run(args: DeleteGroup, env: Env) -> Result<(), Fail> {
 async fn delete(args: &DeleteGroup, client: &Client) -> Result<(), Fail> {
     let map = map_with(client, &args.database).await?;
     let group = GroupId(args.group);
-    let has = |policy: &Policy| policy.groups.iter().any(|live| live.id == group);
-    if !database(&map, &args.database)?.policies.iter().any(|policy| has(policy)) {
+    let policies = &database(&map, &args.database)?.policies;
+    let Some(found) = policies.iter().flat_map(|it| &it.groups).find(|live| live.id == group)
+    else {
         return Err(Fail::failed(format!(
             "database {:?} has no shard group {group}; 'quorate rp groups {}' lists them",
             args.database, args.database
         )));
-    }
-    client.change(Change::DeleteGroup { group }).await?;
-    Ok(())
+    };
+    let effect = format!("this deletes {}", Sizes::ask(client).await.describe([found]));
+    let change = make(client, &args.database, vec![Change::DeleteGroup { group }]);
+    deletion::delete(&effect, args.yes, change).await
 }

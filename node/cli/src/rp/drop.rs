@@ -4,8 +4,12 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_protocol::change::Change;
 
-use super::change;
-use crate::{connect::Connect, fail::Fail};
+use super::{make, policy, report};
+use crate::{
+    connect::{Connect, map_with},
+    deletion::{Sizes, delete},
+    fail::Fail,
+};
 
 /// Drop a policy with all its data; refused for the default policy
 #[derive(Args, Debug)]
@@ -31,5 +35,13 @@ pub(super) async fn run(args: Drop, env: Env) -> Result<(), Fail> {
     }
     let (database, name) = (args.database.clone(), args.name.clone());
     let drop = Change::DropPolicy { database, name };
-    change(&args.connect, &env, &args.database, vec![drop], ("dropped", &args.name)).await
+    let dropped = args.connect.with(&env, async |client| {
+        let map = map_with(client, &args.database).await?;
+        let groups = &policy(&map, &args.database, Some(&args.name))?.groups;
+        let data = Sizes::ask(client).await.describe(groups);
+        let effect = format!("dropping policy '{}' deletes {data}", args.name);
+        delete(&effect, args.yes, make(client, &args.database, vec![drop])).await
+    });
+    dropped.await?;
+    report(&args.connect, &args.database, ("dropped", &args.name))
 }

@@ -59,7 +59,7 @@ pub(crate) struct DigestArgs {
     /// Length of the time ranges to compare [default: the whole shard]
     #[arg(long, value_name = "D", value_parser = parse_positive)]
     bucket: Option<u64>,
-    /// Start of the time range, included: ns, RFC 3339 or now-1h
+    /// Start of the time range, included: ns, a date, RFC 3339 or now-1h
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     from: Option<Time>,
     /// End of the time range, excluded

@@ -1,0 +1,82 @@
+//! Commands that delete data say how much, and ask on a terminal. Reads name the other policies that have points.
+
+use std::{fs::File, io::Write};
+
+use quorate_client::{Batch, Point};
+use quorate_tests::harness::{limit::real, process::Processes};
+
+/// One node with a point of January 2024 in the policy `autogen` of the database `m`.
+async fn with_old_point() -> Processes {
+    let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
+    let client = cluster.client().await;
+    client.create_database("m").await.unwrap();
+    let mut batch = Batch::new();
+    batch.push(&Point::builder("air").field("v", 1.0).at(1_704_067_200_000_000_000).unwrap());
+    client.write("m", &batch, client.options()).await.unwrap();
+    client.close().await;
+    cluster
+}
+
+/// Runs a command that must succeed, as a script does. Returns standard output and standard error.
+async fn script(cluster: &Processes, words: &str) -> (String, String) {
+    let ended = cluster.quorate(&words.split(' ').collect::<Vec<_>>()).await;
+    assert_eq!(ended.code, Some(0), "{words}: {}", ended.stderr);
+    (ended.stdout, ended.stderr)
+}
+
+/// Runs a command on a terminal at which `answer` is typed. Returns whether it succeeded, and standard error.
+async fn terminal(cluster: &Processes, words: &str, answer: &str) -> (bool, String) {
+    // A pseudo-terminal echoes what is written to it, so the command reads the answer from the same end.
+    let mut terminal = File::options().read(true).write(true).open("/dev/ptmx").unwrap();
+    writeln!(terminal, "{answer}").unwrap();
+    let child = cluster.spawn_quorate(&words.split(' ').collect::<Vec<_>>(), terminal.into());
+    let ended = child.wait_with_output().await.unwrap();
+    (ended.status.success(), String::from_utf8(ended.stderr).unwrap())
+}
+
+#[test]
+fn commands_say_what_they_delete_and_ask_only_on_a_terminal() {
+    real(async {
+        let cluster = with_old_point().await;
+        let amount = "B of points in 1 shard group, from 2024-01-01T00:00:00Z";
+        for words in ["db drop m", "rp alter m autogen --retention 6m"] {
+            let (is_done, said) = terminal(&cluster, words, "no").await;
+            assert!(
+                !is_done && said.contains(amount) && said.contains("nothing was changed"),
+                "{said}"
+            );
+            assert!(!said.contains("deletes 0 B"), "{said}");
+        }
+        assert_eq!(script(&cluster, "export m").await.0.lines().count(), 1);
+        let (is_done, said) =
+            terminal(&cluster, "rp alter m autogen --retention 200y", "yes").await;
+        assert!(is_done && said.contains("deletes no points"), "{said}");
+        let longer = terminal(&cluster, "rp alter m autogen --retention 250y", "no").await;
+        assert_eq!(longer, (true, String::new()));
+        let (out, said) = script(&cluster, "rp alter m autogen --retention 6m").await;
+        assert_eq!(out, "policy 'autogen' of 'm' is altered\n");
+        assert!(said.contains(amount) && said.contains("not months"), "{said}");
+        let (is_done, said) = terminal(&cluster, "db drop m --yes", "no").await;
+        assert!(is_done && said.contains("dropping database 'm' deletes"), "{said}");
+    });
+}
+
+#[test]
+fn reads_name_the_policies_that_have_the_points_they_ask_for() {
+    real(async {
+        let cluster = with_old_point().await;
+        script(&cluster, "rp create m long").await;
+        assert_eq!(script(&cluster, "export m").await.1, "", "the other policy is empty");
+        script(&cluster, "rp alter m long --default").await;
+        for words in ["export m", "query m air", "query m air --every 1h --agg max --to 2024-01-02"]
+        {
+            let (_, said) = script(&cluster, words).await;
+            assert!(said.contains("use --rp autogen"), "{words}: {said}");
+        }
+        for words in ["query m air --from 2024-01-02", "query m air --rp autogen"] {
+            assert_eq!(script(&cluster, words).await.1, "", "{words}");
+        }
+        let (_, said) = script(&cluster, "rp drop m autogen --yes").await;
+        assert!(said.contains("of points in 1 shard group"), "{said}");
+    });
+}
