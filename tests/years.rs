@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Client, WriteOptions, WriterConfig};
+use quorate_client::{Client, Code, NodeId, WriteOptions, WriterConfig};
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS, PolicySpec},
     point::Point,
@@ -112,6 +112,36 @@ fn f45_a_batch_may_need_more_new_fields_than_one_command_carries() {
         let points: Vec<Point> = (0..300).map(point).collect();
         write(&client, "db", &points, &WriteOptions::default(), &ledger).await.unwrap();
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_write_that_runs_out_of_time_for_its_groups_names_them_as_the_cause() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(3, 4504).await;
+        let client = cluster.client().await;
+        database_of_days(&client, "db").await;
+        let ledger = Ledger::new();
+        write(&client, "db", &days()[..1], &WriteOptions::default(), &ledger).await.unwrap();
+        let begun = Instant::now();
+        write(&client, "db", &days()[1..2], &WriteOptions::default(), &ledger).await.unwrap();
+        // Enough for a few commands only.
+        let short = WriteOptions { timeout: 2 * begun.elapsed(), ..WriteOptions::default() };
+        let error = write(&client, "db", &days(), &short, &ledger).await.unwrap_err();
+        assert_eq!(error.code(), Code::DeadlineExceeded, "{error}");
+        let text = error.to_string();
+        assert!(
+            text.contains("398 new shard groups") && text.contains("--shard-duration"),
+            "{text}"
+        );
+        // Where the leader is missing, that stays the cause.
+        cluster.stop(NodeId(2)).await;
+        cluster.stop(NodeId(3)).await;
+        sleep(Duration::from_secs(10)).await;
+        let error =
+            write(&client, "db", &days(), &WriteOptions::default(), &ledger).await.unwrap_err();
+        assert!(!error.to_string().contains("not all shard groups"), "{error}");
         cluster.finish().await;
     });
 }

@@ -5,7 +5,7 @@
 
 use std::{
     path::PathBuf,
-    sync::{Arc, OnceLock},
+    sync::{Arc, OnceLock, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -29,6 +29,7 @@ use crate::{
     versions::Versions,
     writable::Refusals,
     write::{backlog::Backlog, metadata_requests::Asking},
+    writer::Writers,
 };
 
 /// Why a client cannot be created.
@@ -265,7 +266,8 @@ fn open(
     let dialer = Dialer::new(env.clone(), endpoint, credentials, config.transport.clone());
     let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
     let versions = Arc::new(Versions::new(Arc::clone(&env.clock), config.max_clock_skew));
-    let pool = Pool::new(Arc::new(dialer.with_greeter(Arc::<Versions>::clone(&versions))));
+    let dialer = dialer.with_greeter(Arc::<Versions>::clone(&versions)).redialling_after_pauses();
+    let pool = Pool::new(Arc::new(dialer));
     pool.seed(seeds.iter().cloned());
     let core = Arc::new(Core {
         budget: Arc::new(Semaphore::new(config.budget_bytes)),
@@ -278,6 +280,8 @@ fn open(
         asking: Asking::default(),
         refusals: Refusals::default(),
         versions,
+        writers: Writers::default(),
+        gave_up: AtomicBool::new(false),
         certificates: Notify::new(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),

@@ -43,7 +43,7 @@ pub struct ClientConfig {
     /// How long after a write's deadline its background work goes on when no node takes a copy or a hint.
     /// Default 60 s. Then the client gives the copy up, and counts it.
     pub abandon_after: Duration,
-    /// How long [`Client::close`](crate::Client::close) waits for copies that are under way. Default 20 s: a
+    /// How long [`Client::close`](crate::Client::close) waits for writers and for copies under way. Default 20 s: a
     /// copy that a slow owner does not store takes this long to be marked for repair, if its write has a
     /// timeout of 10 s. Less ends sooner when no node can be reached, but gives up what is under way then.
     pub close_timeout: Duration,

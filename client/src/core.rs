@@ -1,9 +1,12 @@
 //! What all calls of a client share: connections, the map, the clock, the budget, the tasks.
 //!
 //! Invariant: whatever needs a node or the map has waited for [`Core::reached`] first, since a client may be older than
-//! its cluster.
+//! its cluster, and its connections may have died while it did not run.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering},
+};
 
 use quorate_protocol::id::{BatchId, MetaIndex, NodeId, Version};
 use tokio::{
@@ -21,6 +24,7 @@ use crate::{
     versions::Versions,
     writable::Refusals,
     write::{backlog::Backlog, metadata_requests::Asking},
+    writer::Writers,
 };
 
 pub(crate) struct Core {
@@ -41,6 +45,10 @@ pub(crate) struct Core {
     pub(crate) backlog: Arc<Backlog>,
     /// Nodes that have said lately that they cannot store anything.
     pub(crate) refusals: Refusals,
+    /// The writers that [`Client::close`](crate::Client::close) flushes.
+    pub(crate) writers: Writers,
+    /// Whether a point or a copy was lost that the application may not know of.
+    pub(crate) gave_up: AtomicBool,
     /// Somebody says that there are new certificates.
     pub(crate) certificates: Notify,
     pub(crate) tasks: TaskTracker,
@@ -49,12 +57,13 @@ pub(crate) struct Core {
 
 impl Core {
     /// Waits until a node has told the map, which only a client that has never reached its cluster lacks. Nobody is
-    /// waited for who refuses this client for good.
+    /// waited for who refuses this client for good. After a pause of this client, waits for a new connection.
     ///
     /// # Errors
     /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`].
     pub(crate) async fn reached(&self, deadline: Instant) -> Result<(), Error> {
         if self.topology.is_known() {
+            self.redialled(deadline).await;
             return Ok(());
         }
         let mut map = self.topology.watch();
@@ -66,6 +75,22 @@ impl Core {
             () = self.refused_by_all() => false,
         };
         if known { Ok(()) } else { Err(self.unreached()) }
+    }
+
+    /// Waits for a new connection if this client has just been paused.
+    pub(crate) async fn redialled(&self, deadline: Instant) {
+        // At the deadline the caller finds the nodes down, and says so.
+        let _ = timeout_at(deadline, self.pool.redialled()).await;
+    }
+
+    /// This time, or the end of this client's last pause if that is later.
+    pub(crate) fn or_resumed(&self, time: Instant) -> Instant {
+        self.pool.dialer().resumed().map_or(time, |resumed| resumed.max(time))
+    }
+
+    /// Makes [`Client::close`](crate::Client::close) return false.
+    pub(crate) fn note_loss(&self) {
+        self.gave_up.store(true, Ordering::Relaxed);
     }
 
     fn unreached(&self) -> Error {

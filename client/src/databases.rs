@@ -50,6 +50,11 @@ impl PolicyOptions {
         }
     }
 
+    /// The command that creates a database whose default policy has these settings.
+    pub(crate) fn new_database(&self, name: &str) -> Change {
+        Change::CreateDatabase { name: name.to_owned(), policy: self.spec(FIRST_POLICY) }
+    }
+
     /// What a policy has otherwise than it is said here.
     fn differs(&self, policy: &Policy) -> Option<String> {
         let PolicyChange { duration, group_duration, replication } = self.change();
@@ -90,8 +95,8 @@ impl Client {
     }
 
     /// Creates a database whose default policy has these settings. If the database exists, checks that its default
-    /// policy has them. An application may call this whenever it starts: it needs the role `admin` only if the database
-    /// is missing.
+    /// policy has them. It needs the role `admin` only if the database is missing. It fails while the cluster is
+    /// down; an application that must start then sets [`WriterConfig::create_database`](crate::WriterConfig) instead.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
@@ -114,9 +119,7 @@ impl Client {
         name: &str,
         options: &PolicyOptions,
     ) -> Result<(), Error> {
-        let policy = options.spec(FIRST_POLICY);
-        let change = Change::CreateDatabase { name: name.to_owned(), policy };
-        self.make_sure((name, None), options, change).await
+        self.make_sure((name, None), options, options.new_database(name)).await
     }
 
     /// Creates a retention policy. If the policy exists, checks that it has these settings. Writes and queries use it

@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use crate::{
     builder::SetupError, history::WriteHistory, query::QueryError, receipt::Receipt,
-    spool::SpoolError, write::converged::NotConverged,
+    spool::SpoolError, write::converged::NotConverged, writer::GivenUp,
 };
 
 /// Whether rows that failed can still be stored.
@@ -251,7 +251,7 @@ macro_rules! debug_is_display {
     )*};
 }
 
-debug_is_display!(SetupError, QueryError, SpoolError, NotConverged);
+debug_is_display!(SetupError, QueryError, SpoolError, NotConverged, GivenUp);
 
 impl Error {
     pub(crate) fn refused(code: Code, detail: impl Into<String>) -> Self {

@@ -170,6 +170,12 @@ impl Core {
         matches!(timeout_at(deadline, peer.wait_up()).await, Ok(Some(_)))
     }
 
+    /// Whether this client has never reached its cluster, and every seed was dialled in vain.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        let is_down = |seed: &PeerHandle| matches!(seed.state(), PeerState::Down { .. });
+        !self.topology.is_known() && self.pool.seeds().iter().all(is_down)
+    }
+
     /// Ends when every seed has refused this client, or is refused by it, for a reason that no
     /// further dial can change.
     pub(crate) async fn refused_by_all(&self) {

@@ -117,7 +117,10 @@ mod writable;
 mod write;
 pub mod writer;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use quorate_protocol::aggregate::Windows;
 use tokio::{sync::watch, time::Instant};
@@ -180,7 +183,7 @@ pub use crate::{
         converged::{Lacking, NotConverged},
         sent::Sent,
     },
-    writer::{Pending, PushError, Pushed, Writer, WriterConfig, WriterStats},
+    writer::{GivenUp, Pending, PushError, Pushed, Writer, WriterConfig, WriterStats},
 };
 use crate::{core::Core, write::Full};
 
@@ -195,7 +198,7 @@ struct Readme;
 
 /// A handle to a cluster. Clones are cheap and share connections, budget and background work.
 ///
-/// [`Self::close`] waits until copies in progress have arrived, for at most `close_timeout`. Dropping the last
+/// [`Self::close`] waits until the points of writers and copies in progress have arrived, for at most `close_timeout`. Dropping the last
 /// clone does not wait, and gives up copies that no node takes at once.
 #[derive(Clone)]
 pub struct Client {
@@ -372,11 +375,19 @@ impl Client {
         tokio::time::timeout(patience, everything).await.is_ok()
     }
 
-    /// Waits for background work in progress, for at most [`close_timeout`](ClientConfig::close_timeout), and
-    /// then closes this client and all of its clones. Returns whether every copy was stored, hinted or marked
-    /// for repair.
+    /// Flushes and closes every [`Writer`] of this client, also those that were dropped, and waits for copies in
+    /// progress. Both together take at most [`close_timeout`](ClientConfig::close_timeout); what is left then is given
+    /// up. Then it closes this client and all of its clones.
+    ///
+    /// Returns true only if nothing was given up: every copy was stored, hinted or marked for repair, no point of a
+    /// writer failed during this call, and none failed earlier after its [`Pending`] was dropped. Points in the folder
+    /// of a spool are not given up: the next writer that opens the folder sends them.
     pub async fn close(&self) -> bool {
-        let settled = self.settle(self.core.config.close_timeout).await;
+        let deadline = Instant::now() + self.core.config.close_timeout.min(config::FOREVER);
+        let writers = self.core.writers.close();
+        // Points that are left at the deadline fail below, or go to their spool.
+        let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
+        let settled = self.settle(deadline.saturating_duration_since(Instant::now())).await;
         if !settled {
             let bytes = self.usage().budget_bytes;
             tracing::warn!(bytes, "copies are given up that had not ended within close_timeout");
@@ -385,7 +396,11 @@ impl Client {
         self.core.tasks.close();
         self.core.pool.shutdown_endpoint().await;
         self.core.tasks.wait().await;
-        settled
+        writers.finish().await;
+        if !settled {
+            self.core.note_loss();
+        }
+        !self.core.gave_up.load(Ordering::Relaxed)
     }
 }
 

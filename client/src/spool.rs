@@ -46,12 +46,7 @@ use quorate_segment::{
     executor::Executor,
 };
 
-pub(crate) use self::{
-    drain::{Drain, Target},
-    entry::Entry,
-    folder::Owner,
-    store::Store,
-};
+pub(crate) use self::{drain::Drain, entry::Entry, folder::Owner, store::Store};
 use crate::{config::FOREVER, writer::WriterConfig};
 
 /// The folder of a writer, for points that the cluster does not take at once.
@@ -95,7 +90,8 @@ impl Spool {
     }
 
     /// Sets how long a push waits for a slow cluster before its point goes to the disk. Default 500 ms. Less answers
-    /// sooner, more writes less to the disk. If the cluster cannot take the point at all, the push does not wait.
+    /// sooner, more writes less to the disk. A push does not wait if the cluster is known to be down, or if an earlier
+    /// push has waited in vain and the cluster has taken nothing since. So an outage costs this time once.
     pub fn patience(self, patience: Duration) -> Self {
         Self { patience: patience.min(FOREVER), ..self }
     }

@@ -24,6 +24,7 @@ mod room;
 pub(crate) mod route;
 mod rows;
 pub(crate) mod sent;
+pub(crate) mod target;
 
 use std::sync::Arc;
 
@@ -48,6 +49,7 @@ use self::{
 use crate::{
     config::WriteOptions,
     core::Core,
+    databases::PolicyOptions,
     error::{Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, Receipt},
@@ -84,12 +86,28 @@ pub(crate) async fn write(
     options: &WriteOptions,
     full: Full,
 ) -> Result<Receipt, WriteError> {
-    let report = Report::begin(database, count_rows(batch, only), options.consistency);
-    let call = Call::new(core, database, batch, only, options, full);
-    let run = call.run(database, options.retention_policy.as_deref(), only);
-    let result = run.instrument(report.span.clone()).await;
-    report.end(&result);
-    result
+    Call::new(core, database, batch, only, options, full).reported(database, only, options).await
+}
+
+/// The error of a write that was dropped because its client was closed.
+pub(crate) fn interrupted(
+    batch: &Batch,
+    only: Option<&Selection>,
+    options: &WriteOptions,
+    certainty: Certainty,
+) -> WriteError {
+    let rows = only.map_or_else(|| all_rows(batch), row_ids);
+    let (code, detail) = Error::Closed.into_reason();
+    let receipt = Receipt {
+        version: options.version.unwrap_or(Version(0)),
+        meta_index: MetaIndex(0),
+        level: options.consistency,
+        parts: Vec::new(),
+        dropped: None,
+        history: None,
+    };
+    let failed = vec![FailedRows { rows, shard: None, code, certainty, detail }];
+    WriteError { receipt: Box::new(receipt), failed }
 }
 
 fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
@@ -103,6 +121,9 @@ struct Call<'a> {
     goal: Goal,
     retries: Retries,
     full: Full,
+    /// The settings with which a missing database is created, if it is.
+    create: Option<&'a PolicyOptions>,
+    started: Instant,
     version: Version,
     /// Whether the version stays as it is.
     stamped: bool,
@@ -122,7 +143,7 @@ impl<'a> Call<'a> {
         full: Full,
     ) -> Self {
         let (started, level) = (Instant::now(), options.consistency);
-        let retries = Retries::new(options, started);
+        let retries = Retries::new(options, started, core.pool.dialer().resumed());
         let deadline = retries.deadline(started);
         Self {
             core,
@@ -130,6 +151,8 @@ impl<'a> Call<'a> {
             goal: Goal { level, hint_copies: options.hint_copies(), deadline },
             retries,
             full,
+            create: None,
+            started,
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
             turn: options.version.is_none().then(|| core.versions.begin()),
@@ -138,6 +161,20 @@ impl<'a> Call<'a> {
             }),
             outcomes: Outcomes::default(),
         }
+    }
+
+    /// Runs the write in a span of its own, and counts it.
+    async fn reported(
+        self,
+        database: &str,
+        only: Option<&Selection>,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        let report = Report::begin(database, count_rows(self.batch, only), options.consistency);
+        let run = self.run(database, options.retention_policy.as_deref(), only);
+        let result = run.instrument(report.span.clone()).await;
+        report.end(&result);
+        result
     }
 
     async fn run(
@@ -213,6 +250,7 @@ impl<'a> Call<'a> {
             let why = why.unwrap_or_else(|| "no node has told what the cluster has".to_owned());
             return Err(Error::refused(Code::Unavailable, why));
         }
+        let map = self.create_database(map, database).await?;
         let (database, policy) = find(&map, database, policy)?;
         Ok((map, database, policy))
     }

@@ -2,11 +2,12 @@
 //!
 //! Reading order: [`Writer`] here, its [`WriterConfig`]; `key` says with which others a point travels, `lane`
 //! which batch of those goes when, `state` keeps the order between them, `open` waits, `send` brings a batch to its end, and
-//! `spooled` does where there is a folder for what the cluster does not take ([`crate::spool`]).
+//! `spooled` does where there is a folder for what the cluster does not take ([`crate::spool`]); `close` ends a writer.
 //! Invariants: every push gets exactly one outcome; memory is bounded by the budget,
 //! a share of which each point holds until then; of two pushes of one series and time that one task makes
 //! one after the other, the later wins; nothing is awaited under the lock.
 
+mod close;
 mod config;
 mod key;
 mod lane;
@@ -24,6 +25,8 @@ use std::{
     time::Duration,
 };
 
+pub use close::GivenUp;
+pub(crate) use close::Writers;
 pub use config::WriterConfig;
 use quorate_protocol::{
     batch::Batch,
@@ -43,6 +46,7 @@ use self::{
     lane::Lane,
     open::{Opening, linger, open},
     send::{Points, Push},
+    spooled::Stall,
     state::{Job, State},
     stats::Counters,
 };
@@ -50,14 +54,15 @@ use crate::{
     Client,
     config::WriteOptions,
     error::{Certainty, RowId},
-    spool::{Drain, Owner, Spool, SpoolError, SpoolStats, Store, Target},
+    spool::{Drain, Owner, Spool, SpoolError, SpoolStats, Store},
+    write::target::Target,
 };
 
 /// What a point takes in memory beside its own bytes: its rows, its outcome, its share of the budget.
 const OVERHEAD: usize = 256;
 
 /// Takes points from any number of tasks; clones share everything. When the last clone is dropped, the points
-/// that were pushed are still written, and the client stays alive until then.
+/// that were pushed are still written, and the client stays alive until then. [`Client::close`] waits for them too.
 #[derive(Clone)]
 pub struct Writer {
     shared: Arc<Shared>,
@@ -113,6 +118,11 @@ impl PushError {
         Self::definite(Code::ShuttingDown, "the writer is closed")
     }
 
+    fn runtime_stopped() -> Self {
+        let error = Self::definite(Code::ShuttingDown, "the runtime was stopped");
+        Self { certainty: Certainty::Indefinite, ..error }
+    }
+
     /// Whether pushing it again may succeed.
     #[must_use]
     pub fn retryable(&self) -> bool {
@@ -131,18 +141,14 @@ impl Future for Pending {
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let outcome = ready!(Pin::new(&mut self.0).poll(context));
         // Only a runtime that has stopped drops a push without an outcome.
-        Poll::Ready(outcome.unwrap_or_else(|_| {
-            let detail = "the runtime was stopped".into();
-            let (code, certainty) = (Code::ShuttingDown, Certainty::Indefinite);
-            Err(PushError { code, certainty, version: None, detail })
-        }))
+        Poll::Ready(outcome.unwrap_or_else(|_| Err(PushError::runtime_stopped())))
     }
 }
 
 /// What all handles and all batches of a writer share.
 struct Shared {
     client: Client,
-    database: String,
+    target: Arc<Target>,
     config: WriterConfig,
     /// Bytes of points that may still be taken in.
     budget: Arc<Semaphore>,
@@ -151,6 +157,7 @@ struct Shared {
     closed_at: OnceLock<Instant>,
     /// Where points go that the cluster does not take, if there is such a place.
     store: Option<Arc<Store>>,
+    stall: Stall,
     runtime: Handle,
 }
 
@@ -158,7 +165,8 @@ impl Client {
     /// A writer into a database. Must be called within a Tokio runtime, which its batches are sent on.
     #[must_use]
     pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
-        self.writer_with(database.into(), config, None)
+        let target = Target::new(&self.core, database.into(), config.create_database.clone());
+        self.writer_with(Arc::new(target), config, None)
     }
 
     /// A writer that keeps points in a folder while the cluster does not take them, also through a restart of the
@@ -186,29 +194,31 @@ impl Client {
         let (store, config) = (Arc::new(store), spool.writer);
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
-        let target = Target { core: Arc::clone(core), database: database.clone(), options };
-        core.tasks.spawn(Drain::new(target, Arc::clone(&store), found).run());
-        Ok(self.writer_with(database, config, Some(store)))
+        let target = Arc::new(Target::new(core, database, config.create_database.clone()));
+        core.tasks.spawn(Drain::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
+        Ok(self.writer_with(target, config, Some(store)))
     }
 
     fn writer_with(
         &self,
-        database: String,
+        target: Arc<Target>,
         config: WriterConfig,
         store: Option<Arc<Store>>,
     ) -> Writer {
         let budget = config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
             client: self.clone(),
-            database,
+            target,
             config,
             budget: Arc::new(Semaphore::new(budget)),
             state: Mutex::default(),
             counters: Counters::default(),
             closed_at: OnceLock::new(),
             store,
+            stall: Stall::new(),
             runtime: Handle::current(),
         });
+        self.core.writers.add(&shared);
         Writer { shared }
     }
 }
@@ -255,27 +265,16 @@ impl Writer {
 
     /// Sends all points that wait, and returns when everything that was pushed before has a result.
     pub async fn flush(&self) {
-        let (jobs, ends) = {
-            let mut state = self.shared.lock();
-            let jobs = state.send_all(&self.shared);
-            (jobs, state.ends())
-        };
-        self.shared.start(jobs);
+        let ends = self.shared.lock().ends();
+        self.send_all();
         for end in ends {
             end.cancelled().await;
         }
     }
 
-    /// Accepts no more points, in any clone of this writer, and returns when all have a result.
-    pub async fn close(&self) {
-        self.shared.lock().closed = true;
-        // The first call counts.
-        let _ = self.shared.closed_at.set(Instant::now());
-        self.shared.budget.close();
-        self.flush().await;
-        if let Some(store) = &self.shared.store {
-            store.finish().await;
-        }
+    fn send_all(&self) {
+        let jobs = self.shared.lock().send_all(&self.shared);
+        self.shared.start(jobs);
     }
 
     /// Counts since the writer was created.
@@ -299,7 +298,7 @@ impl Writer {
 
 impl fmt::Debug for Writer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let database = &self.shared.database;
+        let database = &self.shared.target.database;
         f.debug_struct("Writer").field("database", database).finish_non_exhaustive()
     }
 }
@@ -335,7 +334,7 @@ impl Shared {
             return Err(PushError::closed());
         }
         // Under the lock, so that nobody goes by an older map after somebody has gone by a newer.
-        let key = state.key(&self.client.map(), &self.database, policy, point, hash);
+        let key = state.key(&self.client.map(), &self.target.database, policy, point, hash);
         let new = || Points::new(Batch::new(), self.client.core.next_version(), begun);
         let (points, number) = state.fill(key, new);
         let (measurement, row) = points.batch.push_row(point);
@@ -369,6 +368,7 @@ impl Shared {
         if points == 0 {
             return;
         }
+        self.client.core.note_loss();
         let stats = self.counters.snapshot();
         let name = "quorate_client_writer_given_up_points_total";
         if Counters::add(&self.counters.given_up, name, points) == 0 {
@@ -376,7 +376,7 @@ impl Shared {
             let points = stats.under_way();
             tracing::warn!(
                 points,
-                db = self.database,
+                db = self.target.database,
                 "the runtime stopped before a writer's points had an outcome; await Writer::close before the end"
             );
         }

@@ -19,7 +19,6 @@ use tokio::{
 };
 use tokio_util::sync::DropGuard;
 
-pub(crate) use self::send::Target;
 use self::{
     refused::Refusals,
     send::{Sent, Way, send},
@@ -28,6 +27,7 @@ use super::{
     shelf::{Cursor, Handed},
     store::{Found, Store},
 };
+use crate::{config::WriteOptions, write::target::Target};
 
 /// Records that may be under way at once.
 const MOST: usize = 64;
@@ -56,10 +56,15 @@ pub(crate) struct Drain {
 }
 
 impl Drain {
-    pub(crate) fn new(target: Target, store: Arc<Store>, found: Found) -> Self {
+    pub(crate) fn new(
+        target: Arc<Target>,
+        options: WriteOptions,
+        store: Arc<Store>,
+        found: Found,
+    ) -> Self {
         let _drained = store.drained.clone().drop_guard();
         Self {
-            way: Arc::new(Way::new(target, store)),
+            way: Arc::new(Way::new(target, options, store)),
             cursor: found.cursor,
             open: found.first.iter().map(|handed| handed.sequence).collect(),
             ready: found.first.into(),

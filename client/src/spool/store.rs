@@ -128,16 +128,21 @@ impl Store {
         read.await.unwrap_or((before, Vec::new()))
     }
 
-    /// Sends what can be sent, for some time, and frees the folder. What is left stays there.
-    pub(crate) async fn finish(&self) {
+    /// Sends what can be sent, for at most the spool's `close_timeout`.
+    pub(crate) async fn send_rest(&self) {
         self.closing.cancel();
-        // Whatever it has come to by then.
+        // What is not sent by then stays in the folder.
         let _ = timeout(self.close_timeout, self.drained.cancelled()).await;
+    }
+
+    /// Stops sending and frees the folder. What is left stays there.
+    pub(crate) async fn finish(&self) {
+        let is_first = !self.stopped.is_cancelled();
         self.stopped.cancel();
         self.drained.cancelled().await;
         self.committer.close().await;
         let SpoolStats { points, .. } = self.stats();
-        if points > 0 {
+        if points > 0 && is_first {
             let folder = self.folder.path.display();
             tracing::warn!(points, %folder, "points stay in the spool; the next writer that opens it sends them");
         }

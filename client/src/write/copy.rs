@@ -252,9 +252,9 @@ impl CopyTask {
 
     /// Places hints until enough holders have one; goes back to the owner if it is up again.
     async fn hint(&self, mut holders: Vec<NodeId>, why: Code) {
-        let give_up = self.goal.deadline + self.core.config.abandon_after;
         let mut pause = RETRY_PAUSE;
         loop {
+            self.core.redialled(self.late().deadline).await;
             let candidates = self.candidates(&holders);
             let wanted = self.goal.hint_copies.saturating_sub(holders.len());
             if wanted == 0 || (candidates.is_empty() && !holders.is_empty()) {
@@ -293,10 +293,8 @@ impl CopyTask {
             if self.part.gate.closed() || self.not_needed() {
                 return;
             }
-            if Instant::now() >= give_up || self.core.cancel.is_cancelled() {
-                metrics::counter!("quorate_client_copies_abandoned_total").increment(1);
-                self.part.notes.of(self.owner, || Step::Abandoned);
-                return;
+            if self.is_overdue() || self.core.cancel.is_cancelled() {
+                return self.abandon();
             }
             sleep(pause).await;
             pause = (pause * 2).min(Duration::from_secs(1));
@@ -307,6 +305,20 @@ impl CopyTask {
             {
                 return;
             }
+        }
+    }
+
+    /// Whether no node has taken the copy for `abandon_after`. That time starts again after a pause of the client.
+    fn is_overdue(&self) -> bool {
+        self.core.or_resumed(self.goal.deadline).elapsed() >= self.core.config.abandon_after
+    }
+
+    fn abandon(&self) {
+        metrics::counter!("quorate_client_copies_abandoned_total").increment(1);
+        self.part.notes.of(self.owner, || Step::Abandoned);
+        // If no owner has the part, the write has failed, and its caller knows.
+        if (0..self.part.owners.len()).any(|owner| self.record.copy(owner).0.held) {
+            self.core.note_loss();
         }
     }
 

@@ -6,7 +6,7 @@
 //! work stays in proportion to the rows, whatever the number of steps. Rows for which something was not made fail for
 //! that, and not for what others lacked; and no fault that stays hides one that may pass.
 
-use std::{collections::VecDeque, mem};
+use std::{collections::VecDeque, mem, time::Duration};
 
 use quorate_protocol::{
     change::{Change, MAX_NEW_GROUPS, NewField, Outcome},
@@ -34,6 +34,9 @@ use crate::{
 /// Names of new fields that one command carries, in bytes: far below what a node takes, since every member
 /// must get it over its link, and other commands wait behind it.
 const STEP_BYTES: usize = 64 << 10;
+
+/// A command that had less time than this before the write's deadline says nothing about the leader.
+const MOMENT: Duration = Duration::from_millis(250);
 
 /// Rows that could not go, and what they lack.
 pub(super) struct Rest {
@@ -74,6 +77,9 @@ impl Call<'_> {
         let (database, policy) = (rest.lacks.database, rest.lacks.policy);
         let (mut step, mut unmade) = (Step::default(), Unmade::default());
         let mut lacked = rest.lacks.len();
+        if self.outcomes.many_groups.is_none() {
+            self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
+        }
         // How much was lacking when another write's question was last waited for.
         let mut heard = usize::MAX;
         loop {
@@ -155,7 +161,7 @@ impl Call<'_> {
                 Ok(_) => {}
                 Err(error) => {
                     lacks.times.clear();
-                    unmade.groups = Some(error.into_reason());
+                    unmade.groups = Some(self.why_no_groups(error, begun));
                 }
             }
         }
@@ -163,6 +169,21 @@ impl Call<'_> {
         self.notes.add(|| Note::MetaAnswered { refused });
         count(if refused.is_none() { "done" } else { "refused" }, begun);
         unmade
+    }
+
+    /// Why a command that was sent at `asked` created no groups. If earlier commands have used up most of the write's
+    /// time, the cause is their number, although an unanswered command looks like a missing leader.
+    fn why_no_groups(&self, error: Error, asked: Instant) -> Refusal {
+        let had = self.goal.deadline.saturating_duration_since(asked);
+        let was_short = had < (asked - self.started).max(MOMENT);
+        let is_over = Instant::now() + MOMENT >= self.goal.deadline;
+        if self.outcomes.many_groups.is_some() && error.retryable() && was_short && is_over {
+            return (
+                Code::DeadlineExceeded,
+                "not all shard groups were created in time".to_owned(),
+            );
+        }
+        error.into_reason()
     }
 
     /// Registers fields, in smaller commands if the nodes take no larger ones.
@@ -190,7 +211,7 @@ impl Call<'_> {
         Ok(())
     }
 
-    async fn propose(&self, change: Change) -> Result<Proposed, Error> {
+    pub(super) async fn propose(&self, change: Change) -> Result<Proposed, Error> {
         let deadline = self.goal.deadline.min(Instant::now() + self.core.config.meta_timeout);
         topology::propose(self.core, change, deadline).await
     }
@@ -237,6 +258,17 @@ impl Rest {
 impl Lacks {
     fn len(&self) -> usize {
         self.fields.len() + self.times.len()
+    }
+
+    /// What to tell a caller whose write times out, if it needs more groups than one command creates.
+    fn many_groups(&self, map: &ClusterMap) -> Option<String> {
+        let groups = Some(self.times.len()).filter(|groups| *groups > MAX_NEW_GROUPS)?;
+        let database = map.database(self.database)?;
+        let (name, policy) = (&database.name, &database.policy(self.policy)?.name);
+        Some(format!(
+            "the times of this write need {groups} new shard groups. If the times are right, send it again, or first \
+             make groups longer with 'quorate rp alter {name} {policy} --shard-duration D'"
+        ))
     }
 
     fn lacks_field(&self, map: &ClusterMap, new: &NewField) -> bool {

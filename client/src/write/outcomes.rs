@@ -4,7 +4,7 @@
 //! ([`super::sent`]).
 
 use quorate_protocol::{
-    code::Code,
+    code::{Class, Code},
     consistency::Level,
     id::{MetaIndex, ShardId, Version},
 };
@@ -35,6 +35,8 @@ pub(super) struct Outcomes {
     /// Rows that failed without a part.
     pub(super) failed: Vec<FailedRows>,
     pub(super) dropped: Option<Dropped>,
+    /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
+    pub(super) many_groups: Option<String>,
 }
 
 impl Outcomes {
@@ -91,11 +93,20 @@ impl Outcomes {
         level: Level,
         notes: &Notes,
     ) -> Result<Receipt, WriteError> {
-        let Self { parts: ended, mut failed, dropped, .. } = self;
+        let Self { parts: ended, mut failed, dropped, many_groups, .. } = self;
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
             parts.push(part);
             failed.extend(why);
+        }
+        if let Some(cause) = many_groups {
+            // Callers show the first reason that may pass, and there can be thousands.
+            let first = failed.iter_mut().find(|failed| failed.code.class() != Class::Never);
+            let is_late =
+                |it: &&mut FailedRows| matches!(it.code, Code::DeadlineExceeded | Code::Busy);
+            if let Some(first) = first.filter(is_late) {
+                first.detail = format!("{}: {cause}", first.detail);
+            }
         }
         notes.add(|| Step::Returned { reached: failed.is_empty() });
         let history = notes.history();

@@ -1,8 +1,8 @@
 //! Further attempts of a write that was given time for them.
 //!
 //! Invariants: only rows that may still succeed are sent again, with the version of the first attempt; what an
-//! earlier attempt may have stored is never called definitely failed; a write that was given no time draws no
-//! number and waits for nothing. Part of [`super::Call`].
+//! earlier attempt may have stored is never called definitely failed; a write that was given no time is tried
+//! again only if the client was paused during its attempt, and then within its first deadline. Part of [`super::Call`].
 
 use std::{collections::HashSet, mem, time::Duration};
 
@@ -28,16 +28,18 @@ pub(super) struct Retries {
     /// Of all attempts; none if there is one only.
     until: Option<Instant>,
     backoff: Backoff,
+    /// When the client's last pause before the present attempt ended.
+    resumed: Option<Instant>,
     /// Rows that an earlier attempt may have stored.
     doubtful: HashSet<RowId>,
 }
 
 impl Retries {
-    pub(super) fn new(options: &WriteOptions, started: Instant) -> Self {
+    pub(super) fn new(options: &WriteOptions, started: Instant, resumed: Option<Instant>) -> Self {
         let until =
             (!options.retry_for.is_zero()).then(|| started + options.retry_for.min(FOREVER));
         let backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
-        Self { timeout: options.timeout, until, backoff, doubtful: HashSet::new() }
+        Self { timeout: options.timeout, until, backoff, resumed, doubtful: HashSet::new() }
     }
 
     /// When an attempt is over that begins now.
@@ -62,10 +64,12 @@ impl Retries {
 impl Call<'_> {
     /// Rows that have failed and may still succeed, after a pause; none if there are none, or no time.
     pub(super) async fn once_more(&mut self) -> Option<Selection> {
-        let until = self.retries.until?;
         if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
             return None;
         }
+        let resumed = self.core.pool.dialer().resumed();
+        let was_paused = mem::replace(&mut self.retries.resumed, resumed) != resumed;
+        let until = self.retries.until.or(was_paused.then_some(self.goal.deadline))?;
         let next = Instant::now() + self.retries.backoff.failed(&*self.core.env.entropy);
         if next >= until {
             return None;
@@ -79,7 +83,7 @@ impl Call<'_> {
             () = self.core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }
-        self.goal.deadline = self.retries.deadline(Instant::now());
+        self.goal.deadline = self.retries.deadline(Instant::now()).min(until);
         Some(selection(self.batch, rows.iter()))
     }
 

@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use crate::config::{FOREVER, WriteOptions};
+use crate::{
+    config::{FOREVER, WriteOptions},
+    databases::PolicyOptions,
+};
 
 /// How long a writer tries by default: nodes restart within that, and a lost one is replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
@@ -12,7 +15,7 @@ const RETRY_FOR: Duration = Duration::from_secs(120);
 pub struct WriterConfig {
     /// How each batch is written. `timeout` limits one attempt. `retry_for` limits all attempts together, counted from
     /// the push. Its default here is 2 minutes, as in Kafka's producers; with 0, a writer stops trying after `timeout`.
-    /// `version` is not used.
+    /// That time starts again after the process was suspended. `version` is not used.
     pub options: WriteOptions,
     /// How long a point may wait for others while batches of its shard are under way. Default 1 ms. A
     /// shard with nothing under way sends at once; longer makes larger batches and later answers.
@@ -31,6 +34,10 @@ pub struct WriterConfig {
     pub attempts: u32,
     /// The wait before the second attempt, doubled each time up to 1 s, with jitter. Default 20 ms.
     pub backoff: Duration,
+    /// If set, the writer creates its database with these settings when its first points reach a cluster that lacks
+    /// it. That needs the role `admin`. An existing database stays as it is, and a database that is dropped later is not
+    /// created again. Default none.
+    pub create_database: Option<PolicyOptions>,
 }
 
 impl Default for WriterConfig {
@@ -43,6 +50,7 @@ impl Default for WriterConfig {
             budget_bytes: 64 << 20,
             attempts: u32::MAX,
             backoff: Duration::from_millis(20),
+            create_database: None,
         }
     }
 }

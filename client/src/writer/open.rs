@@ -2,7 +2,7 @@
 //!
 //! Invariant: whatever is waited for, a batch leaves in the end; or the runtime has stopped, and all is given up.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
@@ -28,7 +28,9 @@ pub(super) async fn open(opening: Opening) {
     let core = &shared.client.core;
     let patience = shared.config.options.timeout / 2;
     let patience = shared.store.as_ref().map_or(patience, |store| patience.min(store.patience));
-    let deadline = Instant::now() + patience;
+    // A spool takes the points at once if there is no node to wait for.
+    let is_in_vain = shared.store.is_some() && core.is_unreachable();
+    let deadline = Instant::now() + if is_in_vain { Duration::ZERO } else { patience };
     let heard = async {
         if core.first_dials(deadline).await {
             return;

@@ -19,7 +19,7 @@ use crate::{
     config::WriteOptions,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
-    write::{Full, route::Selection, selection},
+    write::{interrupted, route::Selection, selection},
 };
 
 /// Longest wait between attempts.
@@ -94,33 +94,26 @@ async fn write(place: &mut Place, points: Points) {
     let Points { batch, mut pushes, version, begun } = points;
     let shared = Arc::clone(&place.shared);
     let (core, config) = (&shared.client.core, &shared.config);
-    let last = begun + config.lasting();
-    // Whoever closes a writer may be killed soon: it waits no longer than for one attempt.
     let until = || {
+        // A pause of the client must not use up the time of points that could not be tried during it.
+        let last = core.or_resumed(begun) + config.lasting();
+        // A process that closes a writer may be killed soon: it waits no longer than for one attempt.
         let closed = shared.closed_at.get().map(|closed| *closed + config.options.timeout);
         closed.map_or(last, |closed| closed.min(last))
     };
     let mut backoff = Backoff::new(config.backoff, BACKOFF_MAX);
     let mut only: Option<Selection> = None;
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
-    for attempt in 1.. {
+    for attempts in 1.. {
         let left = until().saturating_duration_since(Instant::now());
         let options = attempt_options(&shared, version, left);
-        let result = crate::write::write(
-            core,
-            &shared.database,
-            &batch,
-            only.as_ref(),
-            &options,
-            Full::Wait,
-        );
-        let result = result.await;
+        let result = attempt(&shared, &batch, only.as_ref(), &options).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
         let failed = tell(&shared, pushes, &result, version);
         if failed.is_empty() {
             return;
         }
-        if attempt >= config.attempts || next >= until() || core.cancel.is_cancelled() {
+        if attempts >= config.attempts || next >= until() || core.cancel.is_cancelled() {
             return fail(&shared, failed);
         }
         place.waiting = failed.len();
@@ -134,6 +127,21 @@ async fn write(place: &mut Place, points: Points) {
             () = sleep_until(next) => {}
         }
     }
+}
+
+/// One attempt to write a batch, or these rows of it. It ends at once when the client is closed.
+pub(super) async fn attempt(
+    shared: &Shared,
+    batch: &Batch,
+    only: Option<&Selection>,
+    options: &WriteOptions,
+) -> Result<Receipt, WriteError> {
+    let core = &shared.client.core;
+    // Nothing is sent if the client is closed already.
+    let certainty =
+        if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
+    let result = core.cancel.run_until_cancelled(shared.target.write(batch, only, options)).await;
+    result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
 }
 
 /// The options of one attempt, of which so much time is left.
@@ -196,10 +204,19 @@ pub(super) fn tell(
 /// Tells these pushes that they have failed.
 pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
     let lost = failed.len() as u64;
-    for (push, error) in failed {
-        let _ = push.done.send(Err(error));
-    }
+    let Some((_, last)) = failed.last() else { return };
+    let is_closed = {
+        let mut state = shared.lock();
+        state.last_failure = Some(last.clone());
+        state.closed_with_client
+    };
     Counters::add(&shared.counters.failed, "quorate_client_writer_failed_points_total", lost);
+    for (push, error) in failed {
+        let is_unheard = push.done.send(Err(error)).is_err();
+        if is_unheard || is_closed {
+            shared.client.core.note_loss();
+        }
+    }
 }
 
 /// The failures of one attempt, by row.

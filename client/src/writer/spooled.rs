@@ -3,24 +3,49 @@
 //! Invariants: as for `send`; a point that is in the folder has its outcome at once, and what comes of an attempt that
 //! is still under way only decides whether it must be sent from there. Its share of the budget is held until then.
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use quorate_protocol::{batch::Batch, code::Code, id::Version};
 use tokio::{
-    sync::{OwnedSemaphorePermit, oneshot},
-    time::sleep_until,
+    sync::{OwnedSemaphorePermit, Semaphore, oneshot},
+    time::timeout_at,
 };
 
 use super::{
     PushError, Pushed, Shared,
-    send::{Place, Points, Push, attempt_options, fail, tell},
+    send::{Place, Points, Push, attempt, attempt_options, fail, tell},
     stats::Counters,
 };
 use crate::{
     error::Certainty,
     spool::{Entry, Store},
-    write::{Full, route::Selection, selection},
+    write::{route::Selection, selection},
 };
+
+/// Whether the cluster has let a batch wait in vain. Later batches then go to the folder at once, and one of them at a
+/// time is also sent, to find out when the cluster takes points again.
+pub(super) struct Stall {
+    is_on: AtomicBool,
+    probe: Semaphore,
+}
+
+impl Stall {
+    pub(super) const fn new() -> Self {
+        Self { is_on: AtomicBool::new(false), probe: Semaphore::const_new(1) }
+    }
+
+    fn set(&self, is_on: bool) {
+        self.is_on.store(is_on, Ordering::Relaxed);
+    }
+
+    /// An empty folder shows that the cluster has taken everything since.
+    fn is_on(&self, store: &Store) -> bool {
+        self.is_on.load(Ordering::Relaxed) && store.stats().points > 0
+    }
+}
 
 /// Writes these points, and keeps in the folder what has not reached its level in time.
 pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
@@ -29,17 +54,22 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
-    let core = &shared.client.core;
-    let attempt = crate::write::write(core, &shared.database, &batch, None, &options, Full::Wait);
-    tokio::pin!(attempt);
-    let in_time = tokio::select! {
-        biased;
-        result = &mut attempt => Some(result),
-        () = sleep_until(begun + store.patience) => None,
+    let (core, stall) = (&shared.client.core, &shared.stall);
+    let attempt = async {
+        let result = attempt(&shared, &batch, None, &options).await;
+        if result.is_ok() {
+            stall.set(false);
+        }
+        result
     };
+    tokio::pin!(attempt);
+    let is_stalled = stall.is_on(&store) || core.is_unreachable();
+    let in_time =
+        if is_stalled { None } else { timeout_at(begun + store.patience, &mut attempt).await.ok() };
     let result = match in_time {
         Some(result) => result,
         None => {
+            stall.set(true);
             let (written, under_way) = oneshot::channel();
             let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
             let kept = store.keep(entry, Some(under_way)).await;
@@ -47,8 +77,9 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
                 let shares = spooled(&shared, pushes, version);
                 // The next batch need not wait for a slow cluster.
                 place.end();
-                if !core.topology.is_known() {
-                    // No node was ever reached: nothing is on its way, and the memory is free.
+                let probe = is_stalled.then(|| stall.probe.try_acquire());
+                if !core.topology.is_known() || matches!(probe, Some(Err(_))) {
+                    // Nothing is on its way, so the memory is free, and the points are sent from the folder.
                     return;
                 }
                 if attempt.await.is_ok() {

@@ -16,7 +16,7 @@ use quorate_protocol::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Shared,
+    PushError, Shared,
     key::Key,
     lane::Lane,
     send::{Place, Points},
@@ -45,6 +45,9 @@ pub(super) struct State {
     policy: Option<Arc<Policy>>,
     pub(super) opened: Opened,
     pub(super) closed: bool,
+    /// Whether the client is being closed, and so answers for the points that fail from now on.
+    pub(super) closed_with_client: bool,
+    pub(super) last_failure: Option<PushError>,
 }
 
 impl State {

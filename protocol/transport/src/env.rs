@@ -25,6 +25,11 @@ pub trait Clock: Send + Sync {
     fn steady_ns(&self) -> u64 {
         system::steady_ns()
     }
+
+    /// Nanoseconds for which the machine was suspended while this process existed. Timers do not count that time.
+    fn suspended_ns(&self) -> u64 {
+        system::suspended_ns()
+    }
 }
 
 /// Draws numbers: ids, jitter, seeds of endpoints.

@@ -11,5 +11,6 @@ pub mod config;
 pub mod connection;
 pub mod env;
 pub mod lane;
+mod pauses;
 pub mod pool;
 pub mod usage;

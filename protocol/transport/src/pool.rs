@@ -232,6 +232,29 @@ impl Pool {
         self.changes.subscribe()
     }
 
+    /// After a pause of this side, waits until no connection from before it is shown any more, and a new one is up or
+    /// every dial has failed. See [`Dialer::redialling_after_pauses`].
+    pub async fn redialled(&self) {
+        let resumed = self.dialer.resumed();
+        if resumed.is_none() {
+            return;
+        }
+        let peers = self.peers();
+        for PeerHandle(peer) in &peers {
+            let mut known = peer.resumed.subscribe();
+            peer.stop
+                .run_until_cancelled(async { known.wait_for(|at| *at >= resumed).await.is_ok() })
+                .await;
+        }
+        let mut changes = self.changes();
+        let is_dialled = |peer: &PeerHandle| matches!(peer.state(), PeerState::Connecting);
+        while peers.iter().any(is_dialled) && self.up().is_empty() {
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
     /// Dials a node now if it is down: it was seen alive elsewhere.
     pub fn nudge(&self, node: NodeId) {
         if let Some(peer) = self.peer(node) {

@@ -32,7 +32,7 @@ use crate::{
         shelf::Handed,
         store::Store,
     },
-    write::{self, Full, route::Selection, selection},
+    write::{route::Selection, selection, target::Target},
 };
 
 /// The wait before something is tried again that has failed; it doubles.
@@ -40,17 +40,11 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// The longest such wait.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// Where the points go.
-pub(crate) struct Target {
-    pub(crate) core: Arc<Core>,
-    pub(crate) database: String,
-    /// How each record is written, but for its version and policy.
-    pub(crate) options: WriteOptions,
-}
-
 /// What all records of a spool share on their way.
 pub(super) struct Way {
-    target: Target,
+    target: Arc<Target>,
+    /// How each record is written, but for its version and policy.
+    options: WriteOptions,
     pub(super) store: Arc<Store>,
     /// The turn to try again.
     turn: Mutex<Backoff>,
@@ -72,9 +66,10 @@ pub(super) struct Sent {
 }
 
 impl Way {
-    pub(super) fn new(target: Target, store: Arc<Store>) -> Self {
+    pub(super) fn new(target: Arc<Target>, options: WriteOptions, store: Arc<Store>) -> Self {
         Self {
             target,
+            options,
             store,
             turn: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
             successes: AtomicU64::new(0),
@@ -82,7 +77,7 @@ impl Way {
         }
     }
 
-    pub(super) const fn core(&self) -> &Arc<Core> {
+    pub(super) fn core(&self) -> &Arc<Core> {
         &self.target.core
     }
 
@@ -102,13 +97,12 @@ impl Way {
         batch: &Batch,
         only: Option<&Selection>,
     ) -> Result<Receipt, WriteError> {
-        let Target { core, database, options } = &self.target;
         let options = WriteOptions {
             version: Some(entry.version),
             retention_policy: entry.policy.clone(),
-            ..options.clone()
+            ..self.options.clone()
         };
-        write::write(core, database, batch, only, &options, Full::Wait).await
+        self.target.write(batch, only, &options).await
     }
 
     /// Returns when the writer is being closed and no node was ever reached: then nothing is on its way.

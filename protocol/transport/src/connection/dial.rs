@@ -20,7 +20,10 @@ use quorate_protocol::{
     succession::Kin,
 };
 use rustls_pki_types::CertificateDer;
-use tokio::{sync::watch, time::timeout};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout},
+};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{ConnectError, Connection, canonical, close_code};
@@ -31,6 +34,7 @@ use crate::{
         LANES,
         framed::{FrameReader, FrameWriter, StreamError},
     },
+    pauses::Pauses,
 };
 
 /// Sees each new connection before anybody else can use it.
@@ -83,6 +87,8 @@ pub struct Dialer {
     introduction: ArcSwap<Introduction>,
     /// Takes note of what nodes have accepted, where this side writes.
     greeter: Option<Arc<dyn Greeter>>,
+    /// Notices that this side did not run, where that was asked for.
+    pauses: Option<Arc<Pauses>>,
     /// The cluster that goes on with ours, once a node of it was met.
     successor: watch::Sender<Option<ClusterId>>,
     tasks: TaskTracker,
@@ -108,6 +114,7 @@ impl Dialer {
             local: ArcSwap::default(),
             introduction: ArcSwap::default(),
             greeter: None,
+            pauses: None,
             successor: watch::Sender::new(None),
             tasks: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -118,6 +125,33 @@ impl Dialer {
     #[must_use]
     pub fn with_greeter(self, greeter: Arc<dyn Greeter>) -> Self {
         Self { greeter: Some(greeter), ..self }
+    }
+
+    /// Makes pools dial all peers again after this side did not run for half of `idle_timeout`, without counting the
+    /// lost connections against them. Must be called within a Tokio runtime.
+    #[must_use]
+    pub fn redialling_after_pauses(self) -> Self {
+        let pauses = Pauses::new(Arc::clone(&self.env.clock), self.config.idle_timeout / 2);
+        let pauses = Arc::new(pauses);
+        // The task ends with the dialler, also if nobody shuts that down.
+        self.tasks.spawn(
+            self.stop.clone().run_until_cancelled_owned(Pauses::tick(Arc::downgrade(&pauses))),
+        );
+        Self { pauses: Some(pauses), ..self }
+    }
+
+    /// When the last pause of this side ended; see [`Self::redialling_after_pauses`].
+    #[must_use]
+    pub fn resumed(&self) -> Option<Instant> {
+        self.pauses.as_ref()?.resumed()
+    }
+
+    /// Waits for the end of a later pause than `known`.
+    pub(crate) async fn resumed_after(&self, known: Option<Instant>) -> Option<Instant> {
+        match &self.pauses {
+            Some(pauses) => pauses.after(known).await,
+            None => std::future::pending().await,
+        }
     }
 
     /// Uses these credentials from the next dial on. Open connections to peers that they refuse are closed,

@@ -1,13 +1,13 @@
 //! The real clock, randomness and sockets.
 //!
-//! Invariant: no state; the only place in client and node that touches the system's own. Used by
+//! Invariant: this is the only place in client and node that touches the system's own. Used by
 //! [`super::Env::system`].
 
 use std::{
     io,
     net::SocketAddr,
-    sync::Arc,
-    time::{SystemTime, UNIX_EPOCH},
+    sync::{Arc, OnceLock},
+    time::{Instant, SystemTime, UNIX_EPOCH},
 };
 
 use quinn::Runtime;
@@ -44,6 +44,14 @@ pub(super) fn steady_ns() -> u64 {
     static BEGIN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
     let since = BEGIN.get_or_init(std::time::Instant::now).elapsed();
     u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
+}
+
+/// How far the steady clock has run ahead of the clock of timers, which stops while the machine is suspended.
+pub(super) fn suspended_ns() -> u64 {
+    static BEGIN: OnceLock<(u64, Instant)> = OnceLock::new();
+    let (steady, awake) = BEGIN.get_or_init(|| (steady_ns(), Instant::now()));
+    let passed = steady_ns().saturating_sub(*steady);
+    passed.saturating_sub(u64::try_from(awake.elapsed().as_nanos()).unwrap_or(u64::MAX))
 }
 
 pub(super) struct SystemEntropy;

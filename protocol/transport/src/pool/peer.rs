@@ -28,7 +28,7 @@ use crate::connection::{ConnectError, Connection, Lost};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum PeerState {
-    /// The first dial is in progress; it ends within `connect_timeout`.
+    /// The first dial is in progress, or the first after a pause of this side; it ends within `connect_timeout`.
     Connecting,
     /// There is a connection.
     Up(Arc<Connection>),
@@ -97,6 +97,8 @@ pub(super) struct Shared {
     /// When the pool began to look for it.
     pub(super) since: Instant,
     pub(super) state: watch::Sender<PeerState>,
+    /// The end of the last pause of this side that `state` takes into account.
+    pub(super) resumed: watch::Sender<Option<Instant>>,
     pub(super) nudge: Notify,
     breaker: Mutex<Breaker>,
     /// The trust in the node is another one.
@@ -118,6 +120,7 @@ impl Shared {
             astray: Mutex::default(),
             since: Instant::now(),
             state: watch::Sender::new(state),
+            resumed: watch::Sender::new(None),
             nudge: Notify::new(),
             breaker: Mutex::new(breaker),
             turned: Notify::new(),

@@ -4,7 +4,8 @@
 //! with failures and start over once a connection has held, or at once when the node was seen alive; a connection
 //! to a node that has failed lately is shown to nobody before it has answered a ping; when this side's certificate
 //! is renewed, the peer's CA is trusted no more, or the map gives the node another address, the new connection is up before the old one is let go,
-//! which ends when its last user is done. Started by [`super::Pool`], one per peer.
+//! which ends when its last user is done; after a pause of this side the worker starts over, and the node keeps the trust
+//! that it had. Started by [`super::Pool`], one per peer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -53,6 +54,7 @@ impl Worker {
         let shown = Shown::new(&state);
         let breaker = Breaker::new(config.breaker_failures, config.breaker_trials);
         let shared = Arc::new(Shared::new(peer, state, breaker, stop));
+        shared.resumed.send_replace(dialer.resumed());
         let worker = Self {
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
             addresses: shared.addresses.subscribe(),
@@ -66,12 +68,20 @@ impl Worker {
         PeerHandle(shared)
     }
 
-    async fn run(mut self, first: Option<Arc<Connection>>) {
-        let stop = self.shared.stop.clone();
-        tokio::select! {
-            biased;
-            () = stop.cancelled() => {}
-            () = self.keep(first) => {}
+    async fn run(mut self, mut first: Option<Arc<Connection>>) {
+        let (stop, dialer) = (self.shared.stop.clone(), Arc::clone(&self.dialer));
+        loop {
+            let known = *self.shared.resumed.borrow();
+            let resumed = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                resumed = dialer.resumed_after(known) => resumed,
+                () = self.keep(first.take()) => break,
+            };
+            // Whether the node was up or down before the pause says nothing about it now.
+            self.backoff.reset();
+            self.set(PeerState::Connecting);
+            self.shared.resumed.send_replace(resumed);
         }
         // The connection closes when its last user lets go of it.
         self.set(PeerState::Removed);

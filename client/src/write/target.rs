@@ -1,0 +1,81 @@
+//! The database of a writer and its spool, which the writer may have been asked to create.
+//!
+//! Invariant: the database is created only until a write has found it, so a running writer does not bring back a
+//! database that an operator has dropped.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
+
+use super::{Call, Full, route::Selection};
+use crate::{
+    config::WriteOptions,
+    core::Core,
+    databases::PolicyOptions,
+    error::{Error, WriteError},
+    receipt::Receipt,
+    topology,
+};
+
+pub(crate) struct Target {
+    pub(crate) core: Arc<Core>,
+    pub(crate) database: String,
+    /// The settings with which the database is created if it is missing.
+    create: Option<PolicyOptions>,
+    was_found: AtomicBool,
+}
+
+impl Target {
+    pub(crate) fn new(core: &Arc<Core>, database: String, create: Option<PolicyOptions>) -> Self {
+        Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
+    }
+
+    /// Writes a batch, or these rows of it.
+    pub(crate) async fn write(
+        &self,
+        batch: &Batch,
+        only: Option<&Selection>,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        let mut call = Call::new(&self.core, &self.database, batch, only, options, Full::Wait);
+        let create = self.create.as_ref().filter(|_| !self.was_found.load(Ordering::Relaxed));
+        call.create = create;
+        let result = call.reported(&self.database, only, options).await;
+        if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
+            self.was_found.store(true, Ordering::Relaxed);
+        }
+        result
+    }
+}
+
+impl Call<'_> {
+    /// Creates the database if `map` lacks it and this write may create it. Returns the map to go on with.
+    pub(super) async fn create_database(
+        &self,
+        map: Arc<ClusterMap>,
+        name: &str,
+    ) -> Result<Arc<ClusterMap>, Error> {
+        let Some(options) = self.create.filter(|_| map.database_named(name).is_none()) else {
+            return Ok(map);
+        };
+        match self.propose(options.new_database(name)).await {
+            Ok(_) => {}
+            // Another client was faster, with other settings.
+            Err(error) if error.code() == Code::AlreadyExists => {
+                topology::refresh(self.core, self.goal.deadline).await;
+            }
+            Err(error) if error.retryable() => return Err(error),
+            // With this code a spool keeps its points until an operator has created the database.
+            Err(error) => {
+                let detail = format!(
+                    "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {name}'"
+                );
+                return Err(Error::refused(Code::DatabaseNotFound, detail));
+            }
+        }
+        Ok(self.core.topology.map())
+    }
+}

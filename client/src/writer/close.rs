@@ -1,0 +1,122 @@
+//! The three ways in which a writer ends: [`Writer::close`], [`Writer::finish`], and [`Client::close`] for all
+//! writers of a client.
+//!
+//! Invariant: a client finds every writer that still has points, also one whose last handle was dropped, because the
+//! batches of such a writer keep it alive.
+//!
+//! [`Client::close`]: crate::Client::close
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use tokio::time::Instant;
+
+use super::{PushError, Shared, Writer};
+
+/// The points that a writer has given up. `{:?}` is the line that `{}` is.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{points} of {pushed} points were given up; the last one because of: {last}")]
+#[non_exhaustive]
+pub struct GivenUp {
+    /// How many points have failed since the writer was created.
+    pub points: u64,
+    /// How many points the writer has accepted in all.
+    pub pushed: u64,
+    /// Why the last one failed.
+    pub last: PushError,
+}
+
+impl Writer {
+    /// Accepts no more points, in any clone of this writer, and returns when all have a result.
+    ///
+    /// This is for a process that must end soon: from now on, points are tried for at most the `timeout` of the
+    /// writer's options (10 s), however much of their `retry_for` is left. [`Self::finish`] waits for all of it. A writer
+    /// with a folder then sends what is in the folder, for at most [`Spool::close_timeout`](crate::Spool::close_timeout).
+    pub async fn close(&self) {
+        // The first call counts.
+        let _ = self.shared.closed_at.set(Instant::now());
+        self.end().await;
+    }
+
+    /// Like [`Self::close`], but every point gets its whole `retry_for` (2 minutes from its push), as in an open
+    /// writer.
+    ///
+    /// # Errors
+    /// [`GivenUp`] if any point has failed since the writer was created. Points in the folder of a spool have not
+    /// failed; [`Self::spool`] counts them.
+    pub async fn finish(&self) -> Result<(), GivenUp> {
+        self.end().await;
+        let stats = self.stats();
+        match stats.failed + stats.given_up {
+            0 => Ok(()),
+            points => {
+                let last = self.shared.lock().last_failure.clone();
+                let last = last.unwrap_or_else(PushError::runtime_stopped);
+                Err(GivenUp { points, pushed: stats.pushed, last })
+            }
+        }
+    }
+
+    async fn end(&self) {
+        self.refuse_pushes();
+        self.flush().await;
+        if let Some(store) = &self.shared.store {
+            store.send_rest().await;
+            store.finish().await;
+        }
+    }
+
+    fn refuse_pushes(&self) {
+        self.shared.lock().closed = true;
+        self.shared.budget.close();
+    }
+}
+
+/// The writers of a client.
+#[derive(Default)]
+pub(crate) struct Writers(Mutex<Vec<Weak<Shared>>>);
+
+impl Writers {
+    fn lock(&self) -> MutexGuard<'_, Vec<Weak<Shared>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn add(&self, writer: &Arc<Shared>) {
+        let mut all = self.lock();
+        all.retain(|writer| writer.strong_count() > 0);
+        all.push(Arc::downgrade(writer));
+    }
+
+    /// Makes every writer refuse further points, and send those that wait.
+    pub(crate) fn close(&self) -> Closing {
+        let alive = self.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
+        let writers: Vec<Writer> = alive.into_iter().map(|shared| Writer { shared }).collect();
+        for writer in &writers {
+            writer.shared.lock().closed_with_client = true;
+            writer.refuse_pushes();
+            writer.send_all();
+        }
+        Closing(writers)
+    }
+}
+
+/// The writers of a client that is being closed.
+pub(crate) struct Closing(Vec<Writer>);
+
+impl Closing {
+    /// Waits until every point has a result, and the spools have sent what they can.
+    pub(crate) async fn flush(&self) {
+        for writer in &self.0 {
+            writer.flush().await;
+        }
+        for store in self.0.iter().filter_map(|writer| writer.shared.store.as_ref()) {
+            store.send_rest().await;
+        }
+    }
+
+    /// Frees the folders of the spools. Called when no batch is left that could need its folder.
+    pub(crate) async fn finish(self) {
+        for store in self.0.iter().filter_map(|writer| writer.shared.store.as_ref()) {
+            store.finish().await;
+        }
+    }
+}

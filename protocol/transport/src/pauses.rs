@@ -1,0 +1,81 @@
+//! Notices that this side did not run for a while: its runtime stood still between two calls of `block_on`, its
+//! container was frozen, or its machine was suspended. Peers drop a connection that is silent for that long.
+//!
+//! Invariants: a pause is noticed by the first task that asks after it, whichever that is, so no timeout that the pause
+//! has caused is blamed on a peer. Only the ticking task proves that the runtime runs; a caller may be polled alone.
+
+use std::{
+    future::poll_fn,
+    pin::pin,
+    sync::{Arc, Mutex, PoisonError, Weak},
+    task::Poll,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use crate::env::Clock;
+
+/// The shortest pause that can be told from the ordinary delays of a scheduler.
+const SHORTEST: Duration = Duration::from_millis(100);
+
+pub(crate) struct Pauses {
+    clock: Arc<dyn Clock>,
+    /// A longer time without a tick is a pause.
+    limit: Duration,
+    /// When the runtime was last seen running, and how long the machine had been suspended until then.
+    seen: Mutex<(Instant, u64)>,
+    /// When the last pause ended.
+    resumed: watch::Sender<Option<Instant>>,
+}
+
+impl Pauses {
+    pub(crate) fn new(clock: Arc<dyn Clock>, limit: Duration) -> Self {
+        let seen = Mutex::new((Instant::now(), clock.suspended_ns()));
+        Self { clock, limit: limit.max(SHORTEST), seen, resumed: watch::Sender::new(None) }
+    }
+
+    /// Records that the runtime runs, for as long as anybody else has `pauses`.
+    pub(crate) async fn tick(pauses: Weak<Self>) {
+        while let Some(limit) = pauses.upgrade().inspect(|it| it.check(true)).map(|it| it.limit) {
+            sleep(limit / 4).await;
+        }
+    }
+
+    /// When the last pause ended, if there was one.
+    pub(crate) fn resumed(&self) -> Option<Instant> {
+        self.check(false);
+        *self.resumed.borrow()
+    }
+
+    /// Waits for the end of a later pause than `known`. It checks the clocks whenever it is polled, so in a biased
+    /// `select!` it comes before anything else that the pause has made ready.
+    pub(crate) async fn after(&self, known: Option<Instant>) -> Option<Instant> {
+        let mut resumed = self.resumed.subscribe();
+        let mut told = pin!(async { resumed.wait_for(|at| *at != known).await.is_ok() });
+        poll_fn(|context| match self.resumed() {
+            at if at != known => Poll::Ready(at),
+            _ => told.as_mut().poll(context).map(|_| self.resumed()),
+        })
+        .await
+    }
+
+    fn check(&self, is_tick: bool) {
+        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let (now, suspended) = (Instant::now(), self.clock.suspended_ns());
+        let gap = (now - seen.0) + Duration::from_nanos(suspended.saturating_sub(seen.1));
+        if gap > self.limit {
+            tracing::debug!(
+                ?gap,
+                "this process did not run for a while, and dials its peers again"
+            );
+            self.resumed.send_replace(Some(now));
+        }
+        if is_tick || gap > self.limit {
+            *seen = (now, suspended);
+        }
+    }
+}
