@@ -24,6 +24,7 @@ mod deleting;
 mod deploy;
 mod determinism;
 mod digests;
+mod directories;
 mod drain;
 mod drops;
 mod durability;

@@ -28,7 +28,7 @@ use crate::{
     journal::Journal,
     losses::Losses,
     members::adopt::Writers,
-    members::{joiners::Joiners, older::Older, past::Past, rivals::Rivals},
+    members::{disowned::Relatives, joiners::Joiners, older::Older, past::Past, rivals::Rivals},
     meta::Meta,
     repair::{Refill, Told, Turns},
     service::{accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
@@ -79,6 +79,8 @@ pub(crate) struct Core {
     pub(crate) rivals: Rivals,
     /// Clusters that this node belonged to before it founded its own.
     pub(crate) older: Older,
+    /// Nodes of clusters that were recovered from this one, or this one from them.
+    pub(crate) relatives: Relatives,
     pub(crate) pool: Arc<Pool>,
     /// Who asks to become a member.
     pub(crate) joiners: Joiners,

@@ -3,7 +3,9 @@
 //! The node writes `identity.json` before it first contacts another node, and never changes its name or instance
 //! afterwards. It holds `LOCK` while it runs. `version` has the highest accepted version from the last time that
 //! the journal released records. Invariant: once a node has become a member with a directory, only this node can
-//! open it. Before that, any node may use it.
+//! open it. Before that, any node may use it. All of these files have a checksum ([`checked`]).
+
+pub(crate) mod checked;
 
 use std::{
     io,
@@ -11,7 +13,10 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use quorate_protocol::id::{ClusterId, NodeId, Version};
+use quorate_protocol::{
+    id::{ClusterId, NodeId, Version},
+    map::{ClusterMap, Node},
+};
 use quorate_segment::lock::{Lock, LockError};
 use rustix::{
     fs::{Access, access},
@@ -84,8 +89,8 @@ pub enum DataError {
         /// The format in it.
         found: u32,
     },
-    /// The identity cannot be read.
-    #[error("{path} cannot be read: {reason}; restore it from a backup of this node")]
+    /// A small file cannot be read.
+    #[error("{path} cannot be read: {reason}; restart the node, which writes it again")]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -122,6 +127,12 @@ pub(crate) struct Identity {
     /// Whether it has left the cluster, or was removed from it.
     #[serde(default)]
     pub(crate) left: bool,
+    /// Whether the node has not taken part in metadata under this id yet. At any other time, empty metadata was lost.
+    #[serde(default)]
+    pub(crate) fresh: bool,
+    /// Whether the directory has data of a cluster, and has lost its id in it. It must not found another one.
+    #[serde(default)]
+    pub(crate) rejoins: bool,
 }
 
 impl Identity {
@@ -139,7 +150,24 @@ impl Identity {
             first: None,
             next_instance: None,
             left: false,
+            fresh: false,
+            rejoins: false,
         }
+    }
+
+    /// The identity of a member, as its map has it. `journal` is the id in the files of its journal.
+    pub(crate) fn of_member(map: &ClusterMap, own: &Node, journal: Option<NodeId>) -> Self {
+        Self {
+            node: own.id,
+            cluster: format!("{:032x}", map.cluster.0),
+            first: journal.filter(|first| *first != own.id),
+            ..Self::new(map.name.clone(), own.name.clone(), own.instance)
+        }
+    }
+
+    /// Makes a new identity that of a directory which has data. `journal` is the id in the files of its journal.
+    pub(crate) fn rejoining(self, journal: Option<NodeId>) -> Self {
+        Self { first: journal, rejoins: true, ..self }
     }
 
     pub(crate) fn instance(&self) -> u128 {
@@ -167,8 +195,14 @@ impl Identity {
         if self.node != node && self.node != NodeId(0) {
             self.first.get_or_insert(self.node);
         }
-        self.node = node;
+        (self.node, self.fresh, self.rejoins) = (node, true, false);
     }
+}
+
+/// The file `version`.
+#[derive(Serialize, Deserialize)]
+struct Highest {
+    version: Version,
 }
 
 /// A locked data directory.
@@ -232,40 +266,58 @@ impl DataDir {
         struct Format {
             format: u32,
         }
-        let format: Format =
+        let Format { format } =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
-        if format.format > FORMAT {
-            return Err(DataError::NewerFormat { path: self.path.clone(), found: format.format });
+        // A later format may have another checksum. Only a number that one flipped bit explains must prove itself.
+        let may_be_flipped = (format ^ FORMAT).is_power_of_two();
+        if format > FORMAT && (!may_be_flipped || checked::decode::<Format>(&bytes).is_ok()) {
+            return Err(DataError::NewerFormat { path: self.path.clone(), found: format });
         }
         let mut identity: Identity =
-            serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
+            checked::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
         // Left behind by a node that no cluster let in.
         if identity.node == NodeId(0) {
             cluster.clone_into(&mut identity.cluster_name);
             name.clone_into(&mut identity.name);
         }
+        self.check_owner(&identity, cluster, name)?;
+        Ok(Some(identity))
+    }
+
+    /// Refuses an identity that is not this name's and cluster's.
+    pub(crate) fn check_owner(
+        &self,
+        identity: &Identity,
+        cluster: &str,
+        name: &str,
+    ) -> Result<(), DataError> {
         if identity.cluster_name != cluster {
             return Err(DataError::OtherCluster {
                 path: self.path.clone(),
-                found: identity.cluster_name,
+                found: identity.cluster_name.clone(),
                 expected: cluster.to_owned(),
             });
         }
         if identity.name != name {
             return Err(DataError::OtherNode {
                 path: self.path.clone(),
-                found: identity.name,
+                found: identity.name.clone(),
                 expected: name.to_owned(),
             });
         }
-        Ok(Some(identity))
+        Ok(())
     }
 
     pub(crate) fn save_identity(&self, identity: &Identity) -> Result<(), DataError> {
-        let path = self.join("identity.json");
-        let text = serde_json::to_vec_pretty(identity);
-        let text = text.map_err(|e| self.failed(io::Error::other(e)))?;
-        self.replace(&path, &text)
+        self.write_json("identity.json", identity)
+    }
+
+    /// Gives an identity that a released version wrote its checksum.
+    pub(crate) fn protect_identity(&self) -> Result<(), DataError> {
+        match self.read(&self.join("identity.json"))? {
+            Some(bytes) if !checked::has_checksum(&bytes) => self.update_identity(|_| {}),
+            _ => Ok(()),
+        }
     }
 
     /// Writes down for good that this node has left its cluster.
@@ -273,10 +325,20 @@ impl DataDir {
         self.update_identity(|identity| identity.left = true)
     }
 
-    /// The instance that the directory shall have from the node's next id on: drawn once, and written down.
-    pub(crate) fn next_instance(&self, draw: impl FnOnce() -> u128) -> Result<u128, DataError> {
+    /// The instance that the directory shall have from the node's next id on: drawn once, and written down. It is
+    /// drawn again if `map` shows that it was used and replaced since, as in a backup.
+    pub(crate) fn next_instance(
+        &self,
+        map: &ClusterMap,
+        draw: impl FnOnce() -> u128,
+    ) -> Result<u128, DataError> {
+        let is_spent = |next: &mut String| {
+            let has_it = |node: &Node| format!("{:032x}", node.instance) == *next;
+            map.nodes.iter().any(|node| !node.is_member() && has_it(node))
+        };
         let mut next = 0;
         self.update_identity(|identity| {
+            identity.next_instance.take_if(is_spent);
             let drawn = identity.next_instance.get_or_insert_with(|| format!("{:032x}", draw()));
             next = u128::from_str_radix(drawn, 16).unwrap_or(0);
         })?;
@@ -299,7 +361,7 @@ impl DataDir {
         let path = self.join("identity.json");
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
         let bytes = self.read(&path)?.unwrap_or_default();
-        let identity = serde_json::from_slice(&bytes);
+        let identity = checked::decode(&bytes);
         let mut identity: Identity = identity.map_err(|error| damaged(error.to_string()))?;
         change(&mut identity);
         self.save_identity(&identity)
@@ -310,11 +372,13 @@ impl DataDir {
         let bytes = self.read(&self.join("version"))?.unwrap_or_default();
         // Damage only means that fewer versions are known, which clocks make good.
         let text = std::str::from_utf8(&bytes).unwrap_or_default();
-        Ok(Version(text.trim().parse().unwrap_or(0)))
+        let checked = checked::decode(&bytes).map(|file: Highest| file.version);
+        // Released versions wrote the bare number.
+        Ok(checked.unwrap_or_else(|_| Version(text.trim().parse().unwrap_or(0))))
     }
 
     pub(crate) fn save_highest_version(&self, version: Version) -> Result<(), DataError> {
-        self.replace(&self.join("version"), format!("{version}\n").as_bytes())
+        self.write_json("version", &Highest { version })
     }
 
     /// Removes a small file, durably.
@@ -331,13 +395,13 @@ impl DataDir {
     ) -> Result<Option<T>, DataError> {
         let path = self.join(name);
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
-        let read = serde_json::from_slice(&bytes);
+        let read = checked::decode(&bytes);
         read.map(Some).map_err(|error| DataError::Damaged { path, reason: error.to_string() })
     }
 
     /// Writes a small file so that a crash leaves the old or the new one.
     pub(crate) fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<(), DataError> {
-        let text = serde_json::to_vec_pretty(value);
+        let text = checked::encode(value);
         self.replace(&self.join(name), &text.map_err(|e| self.failed(io::Error::other(e)))?)
     }
 

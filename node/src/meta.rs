@@ -5,7 +5,7 @@
 //! and `machine` keep both on disk; `feed` is what watchers of the map are told; `network`, `append` and `serve` carry Raft's messages; `membership` makes
 //! joined nodes members, `helm` asks who is up and `quorum` says what may be done with them, `election`
 //! replaces silent leaders, `handover` those that stop, `stall` waits for a full disk, `gate` holds back
-//! what not every member knows, `succeed` goes on without a majority,
+//! what not every member knows, `succeed` goes on without a majority, `inspect` and `pages` check the file before it is opened,
 //! `position` says when the map is current; `start` begins and ends a node's part, this file is the handle it uses.
 //!
 //! Invariants: whatever a node has shown in its map is committed and never taken back; one node
@@ -22,10 +22,12 @@ mod feed;
 mod gate;
 mod handover;
 mod helm;
+mod inspect;
 mod log;
 mod machine;
 mod membership;
 mod network;
+mod pages;
 mod position;
 mod quorum;
 pub(crate) mod raft;
@@ -44,7 +46,7 @@ mod vectors;
 
 use std::{
     path::Path,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -73,6 +75,7 @@ use store::Store;
 pub use config::MetaConfig;
 pub use error::{MetaError, StoreError};
 pub use feed::News;
+pub(crate) use inspect::{Intact, Stored, inspect};
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub use stall::Trouble;
 pub(crate) use succeed::{Gap, former_map};
@@ -114,6 +117,8 @@ pub struct Meta {
     heard: Arc<election::Heard>,
     gate: Arc<gate::Gate>,
     stall: Arc<stall::Stall>,
+    /// See [`Meta::has_forgotten`].
+    forgotten: AtomicBool,
     /// See [`helm::Helm`].
     proposals: Arc<RwLock<()>>,
     cancel: CancellationToken,
@@ -140,6 +145,7 @@ impl Meta {
         let gate = Arc::new(gate::Gate::load(&store)?);
         machine::Machine::open(store.clone(), Arc::clone(&feed), Arc::clone(&gate))?;
         let stall = Arc::clone(&store.stall);
+        let forgotten = AtomicBool::new(store.get(start::FORGOT)?.unwrap_or_default());
         Ok(Self {
             config: Arc::new(config),
             clock,
@@ -152,6 +158,7 @@ impl Meta {
             proposals: Arc::default(),
             cancel: stall.stop.clone(),
             stall,
+            forgotten,
             tasks: TaskTracker::new(),
         })
     }
@@ -277,15 +284,16 @@ impl Meta {
         }
     }
 
-    /// This node's part of the Raft group; a learner before it has started.
+    /// This node's part of the Raft group; a learner before it has started. A leader that no majority confirms
+    /// counts as a candidate.
     #[must_use]
     pub fn role(&self) -> RaftRole {
         use openraft::ServerState;
         let state = self.raft.get().map(|(_, r)| r.metrics().borrow().state);
         match state {
-            Some(ServerState::Leader) => RaftRole::Leader,
+            Some(ServerState::Leader) if !self.leads_in_vain() => RaftRole::Leader,
             Some(ServerState::Follower) => RaftRole::Follower,
-            Some(ServerState::Candidate) => RaftRole::Candidate,
+            Some(ServerState::Leader | ServerState::Candidate) => RaftRole::Candidate,
             Some(ServerState::Learner | ServerState::Shutdown) | None => RaftRole::Learner,
         }
     }

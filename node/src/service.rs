@@ -103,7 +103,12 @@ impl Service for NodeService {
         addr: SocketAddr,
     ) -> BoxFuture<'a, Result<(), String>> {
         self.core.sought(who, hello, addr);
-        Box::pin(std::future::ready(Ok(())))
+        let mut verdict = Ok(());
+        if who.is_node() {
+            addresses::call_back(&self.core, hello, addr);
+            verdict = self.core.meet_relative(hello, addr);
+        }
+        Box::pin(std::future::ready(verdict))
     }
 
     /// A node that is back comes to us before our next dial may be due.
@@ -129,6 +134,12 @@ impl Service for NodeService {
             }
             if core.rivals.is_taken() && !matches!(request.op, Ping::OP | Status::OP | Survey::OP) {
                 let why = core.rivals.taken().unwrap_or_default();
+                return reply.fail(core.failure(Code::NotReady, why)).await;
+            }
+            // With the map of an old copy, a client would read nothing of later shards and notice nothing.
+            if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP)
+                && let Some(why) = core.replaced()
+            {
                 return reply.fail(core.failure(Code::NotReady, why)).await;
             }
             // Answers of many frames.

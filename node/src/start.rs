@@ -1,6 +1,6 @@
 //! Starting and stopping a node.
 //!
-//! Order of a start: the data directory is locked and its owner checked; the port is bound; the
+//! Order of a start: the data directory is locked, its owner checked, and what is damaged there put aside; the port is bound; the
 //! node becomes a member if it is not one; the shards open, the journal is replayed into them, the
 //! hint queues open; metadata starts, and a founder makes the cluster; requests are answered. Invariants:
 //! nothing is answered before everything the journal holds is visible, and nobody joins a cluster before its
@@ -14,6 +14,7 @@ mod found;
 mod join;
 mod lobby;
 mod open;
+pub(crate) mod salvage;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -143,13 +144,10 @@ impl Node {
         let (cluster_name, name) = (owner.cluster.clone(), owner.name().to_owned());
         let data = DataDir::open(&config.data, Arc::clone(&world.disk))?;
         data.check_rights()?;
-        let known = data.identity(&cluster_name, &name)?;
-        if known.as_ref().is_some_and(|identity| identity.left) {
+        let mut identity = salvage::identity(&data, &world, &cluster_name, &name)?;
+        if identity.left {
             return Err(StartError::Left { name });
         }
-        let mut identity = known.unwrap_or_else(|| {
-            Identity::new(cluster_name.clone(), name.clone(), world.env.next_u128())
-        });
         succession::begin(&data, &mut identity)?;
 
         let key = ResetKey::open(&config.data, &*world.env.entropy)
@@ -201,7 +199,7 @@ impl Node {
         } else {
             [&further[..], &identity.members].concat()
         };
-        if outside && mode == StartMode::Restart {
+        if outside && mode == StartMode::Restart && !identity.rejoins {
             return Err(StartError::NoCluster);
         }
         let lobby = Arc::new(Lobby::new(Arc::clone(&dialer), outside));
@@ -224,9 +222,10 @@ impl Node {
                 enter(&config, &dialer, &lobby, &mut identity, &advertise, mode).await?;
                 data.save_identity(&identity)?;
             }
+            let has_forgotten = salvage::metadata(&config, &data, &identity, &dialer).await?;
             dialer.set_local(Local { minor, cluster: identity.cluster(), node: identity.node });
             let pool = Arc::new(Pool::new(Arc::clone(&dialer)));
-            open(config, world, data, &identity, pool).await
+            open(config, world, data, &identity, pool, has_forgotten).await
         };
         let core = match opened.await {
             Ok(core) => core,
@@ -241,7 +240,7 @@ impl Node {
         // Ends the tasks if this start is given up: they would keep the directory and the port for ever.
         let unfinished = core.cancel.clone().drop_guard();
         core.meta.note_minor(core.node, minor).await;
-        addresses::look_at(&core, further);
+        addresses::look_at(&core, further, &identity.members);
         core.hold_elections();
         rivals::wait(&core, &advertise).await;
         let server = early.unwrap_or_else(serve);
@@ -253,7 +252,8 @@ impl Node {
         }
         unfinished.disarm();
         lobby.open(NodeService::new(Arc::clone(&node.core)));
-        if !again.is_empty() && node.core.meta.map().node(identity.node).is_none() {
+        let is_unmet = node.core.meta.map().node(identity.node).is_none();
+        if !again.is_empty() && is_unmet && !node.core.meta.has_forgotten() {
             let core = Arc::clone(&node.core);
             node.core.tasks.spawn(join_again(core, identity, advertise, again));
         }
@@ -387,7 +387,7 @@ async fn become_member(
     identity: &Identity,
     advertise: &str,
 ) -> Result<(), StartError> {
-    if identity.founder && core.meta.identity()?.is_none() {
+    if identity.founder && core.meta.identity()?.is_none() && !core.meta.has_forgotten() {
         let me = NewNode {
             name: identity.name.clone(),
             addr: advertise.to_owned(),
@@ -398,6 +398,12 @@ async fn become_member(
         core.meta.bootstrap(identity.cluster(), &identity.cluster_name, me, deadline).await?;
     } else {
         core.meta.start(identity.node).await?;
+    }
+    if identity.fresh {
+        // Before the node answers anybody: from now on the cluster may count on its metadata.
+        core.data.update_identity(|identity| identity.fresh = false)?;
+    } else if let Err(error) = core.data.protect_identity() {
+        tracing::warn!(%error, "identity.json has no checksum yet");
     }
     tasks::spawn(core, addresses::announce(Arc::clone(core), advertise.to_owned()));
     Ok(())

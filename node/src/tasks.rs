@@ -25,7 +25,7 @@ use crate::{
     drain,
     health::notices,
     losses,
-    members::{adopt, cluster_file, contact, new_id, rivals, succession},
+    members::{adopt, catch_up, cluster_file, contact, disowned, new_id, rivals, succession},
     meta::Gap,
     repair,
     shard::retention::{self, LiveShards},
@@ -52,6 +52,8 @@ pub(crate) fn start(core: &Arc<Core>) {
     spawn(core, leaving::watch(Arc::clone(core)));
     spawn(core, rivals::watch(Arc::clone(core)));
     spawn(core, succession::watch(Arc::clone(core)));
+    spawn(core, disowned::watch(Arc::clone(core)));
+    spawn(core, catch_up::run(Arc::clone(core)));
     spawn(core, new_id::ask(Arc::clone(core)));
     spawn(core, adopt::watch(Arc::clone(core)));
     spawn(core, cluster_file::keep(Arc::clone(core)));

@@ -184,6 +184,7 @@ pub struct Marks {
     committer: Committer<MarksLog>,
     live: Live,
     wanted: Notify,
+    was_damaged: bool,
 }
 
 struct MarksLog {
@@ -211,7 +212,7 @@ impl Marks {
         if let Some(directory) = path.parent() {
             disk.create_directory(directory)?;
         }
-        let (number, marks) = read(&*disk, &path)?;
+        let (number, marks, was_damaged) = read(&*disk, &path)?;
         let live: Live = Arc::new(Mutex::new(Kept { marks, ..Kept::default() }));
         let mut log = MarksLog {
             disk,
@@ -229,7 +230,12 @@ impl Marks {
             Err(FlushError::Failed(error)) => return Err(error.into()),
         }
         let committer = Committer::start(log, executor, "marks", LIMITS)?;
-        Ok(Self { committer, live, wanted: Notify::new() })
+        Ok(Self { committer, live, wanted: Notify::new(), was_damaged })
+    }
+
+    /// Whether the file was damaged when it was opened, so that marks may be missing.
+    pub(crate) const fn was_damaged(&self) -> bool {
+        self.was_damaged
     }
 
     /// Adds a mark; answers when it is durable. A range that is marked already costs nothing.
@@ -301,15 +307,17 @@ fn widen(marks: &mut BTreeMap<Key, Mark>, mark: Mark) -> Mark {
     *known
 }
 
-fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>)> {
-    let mut marks = BTreeMap::new();
+/// The number of the file, its intact marks, and whether it is damaged.
+fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, bool)> {
+    let (mut marks, mut is_damaged) = (BTreeMap::new(), false);
     let file = match disk.open(path, Open::Read) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((0, marks)),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((0, marks, false)),
         other => other?,
     };
     let header = match Header::read(&*file)? {
         Parsed::Header(header) if header.kind == Kind::Marks => header,
-        Parsed::Blank => return Ok((0, marks)),
+        // The file gets its name only when its header is synced.
+        Parsed::Blank | Parsed::Damaged => return Ok((0, marks, true)),
         _ => {
             let text = format!("{} is not a file of repair marks; move it away", path.display());
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
@@ -325,8 +333,9 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>)> 
             }
             Found::Damaged(damage) => {
                 tracing::warn!(records = damage.records, "damaged repair marks were skipped");
+                is_damaged = true;
             }
-            Found::End { .. } => return Ok((header.number, marks)),
+            Found::End { .. } => return Ok((header.number, marks, is_damaged)),
         }
     }
 }

@@ -36,6 +36,8 @@ impl Core {
         all.extend(self.refill_notice());
         all.extend(self.rival_notice());
         all.extend(self.past_notice());
+        all.extend(self.forgotten_notice());
+        all.extend(self.disowned_notice());
         all.extend(self.address_notice());
         all.extend(self.alone_notice());
         all.extend(self.leaving_notice());

@@ -4,10 +4,11 @@
 //! leads; a node is looked for where it says that it is and where it comes from, by its own certificate alone; what is
 //! not where the map says is told. The pool dials; [`crate::members::contact`] tells what other members know.
 
-use std::{sync::Arc, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     change::Change,
+    hello::Hello,
     id::{MetaIndex, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, Propose},
@@ -29,13 +30,29 @@ const TIMEOUT_MS: u32 = 5_000;
 const ALONE: Duration = Duration::from_secs(10);
 
 /// Looks for other members at these addresses too. While this node has no map, it knows no others: whoever is there
-/// meets it by that, and brings the map.
-pub(crate) fn look_at(core: &Core, named: Vec<String>) {
-    let places = core.past.places(named);
-    if core.meta.map().node(core.node).is_none() {
+/// meets it by that, and brings the map. A node whose map is lost or old also tries the addresses that it remembers
+/// elsewhere: in its identity (`former`), and beside its certificates.
+pub(crate) fn look_at(core: &Core, named: Vec<String>, former: &[String]) {
+    let (map, mut places) = (core.meta.map(), core.past.places(named));
+    let is_new = |addr: &&String| map.nodes.iter().all(|node| node.addr != **addr);
+    places.extend(core.older.addresses().filter(is_new).cloned());
+    if core.meta.has_forgotten() {
+        places.extend_from_slice(former);
+    }
+    if map.node(core.node).is_none() {
         core.pool.seed(places.iter().cloned());
     }
     core.pool.further(places);
+}
+
+/// Dials a member back that knows more of the cluster than this node: the node has lost its metadata, or the member
+/// expects a later id at this address.
+pub(crate) fn call_back(core: &Core, hello: &Hello, addr: SocketAddr) {
+    let is_stranger = hello.node != NodeId(0) && core.pool.peer(hello.node).is_none();
+    let knows_more = core.meta.has_forgotten() || hello.expect > core.node;
+    if hello.cluster == core.cluster && is_stranger && knows_more {
+        core.pool.seed([addr.to_string()]);
+    }
 }
 
 /// Has the map say where this node is dialled, for as long as it runs.

@@ -125,7 +125,7 @@ impl Core {
 async fn adopt(core: &Core, writers: &dyn Writers, kept: &[ShardId]) -> Result<(), WriterError> {
     let mut former = Vec::new();
     for folder in fs::read_dir(core.data.join(FORMER))? {
-        former.push(former_map(&folder?.path(), &core.config.meta)?);
+        former.push(former_map(&folder?.path())?);
     }
     let seeds = core.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
     let credentials = core.pool.dialer().credentials();

@@ -21,7 +21,11 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
-use crate::core::Core;
+use crate::{
+    config::NodeConfig,
+    core::Core,
+    data::{Identity, checked},
+};
 
 /// Its name in a folder of certificates.
 pub const NAME: &str = "cluster.json";
@@ -51,7 +55,7 @@ pub(crate) struct ClusterFile {
 /// Another node of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Member {
-    name: String,
+    pub(crate) name: String,
     pub(crate) addr: String,
 }
 
@@ -74,11 +78,16 @@ impl ClusterFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let file: Self = serde_json::from_slice(&bytes)?;
+        let file: Self = checked::decode(&bytes)?;
         if file.format > FORMAT {
             return Err(Unread::Format(file.format));
         }
         Ok((file.cluster_name == cluster && file.node == node).then_some(file))
+    }
+
+    /// The file of a node, if it has one that can be read.
+    pub(crate) fn of_node(config: &NodeConfig, identity: &Identity) -> Option<Self> {
+        Self::read(config.cluster_file.as_ref()?, &identity.cluster_name, &identity.name).ok()?
     }
 
     /// What a member remembers by this map; nothing while the map does not have it.
@@ -121,8 +130,7 @@ impl ClusterFile {
     }
 
     fn write(&self, path: &Path) -> io::Result<()> {
-        let mut text = serde_json::to_vec_pretty(self)?;
-        text.push(b'\n');
+        let text = checked::encode(self)?;
         let temporary = path.with_extension("new");
         let mut file = File::create(&temporary)?;
         file.write_all(&text)?;
@@ -166,7 +174,8 @@ fn update(path: &Path, map: &ClusterMap, node: NodeId) -> io::Result<()> {
     // What cannot be read is written anew.
     let there = ClusterFile::read(path, &map.name, &me.name).ok().flatten();
     match ClusterFile::of(map, node, there.as_ref()) {
-        Some(file) if there.as_ref() != Some(&file) => file.write(path),
+        // The bytes differ also if a released version wrote them, without a checksum.
+        Some(file) if fs::read(path).ok() != Some(checked::encode(&file)?) => file.write(path),
         _ => Ok(()),
     }
 }

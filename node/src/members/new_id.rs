@@ -7,17 +7,21 @@
 //! and asks again gets the same id; the old id goes on following the log until its vote counts no more
 //! ([`crate::tasks::leaving`]), since the others might never agree without it; its metadata and its vote go then
 //! ([`crate::members::succession`]). Members that are silent and may have been put back too are waited for
-//! ([`crate::members::past`]).
+//! ([`crate::members::past`]). If the folder is from before the node's last id, the new id takes the place of that one
+//! ([`take_back`]), unless that one answers: then it runs on another machine, and this node leaves.
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Outcome},
+    code::Code,
     id::NodeId,
     map::Node,
-    message::Propose,
+    message::{Join, Propose},
 };
-use tokio::time::sleep;
+use quorate_transport::connection::RequestError;
+use tokio::time::{Instant, sleep};
 
 use crate::core::Core;
 
@@ -60,7 +64,7 @@ async fn take_place(core: &Core, instance: &mut Option<u128>) -> Result<NodeId, 
     let instance = match *instance {
         Some(drawn) => drawn,
         None => {
-            let drawn = core.data.next_instance(|| core.env.next_u128());
+            let drawn = core.data.next_instance(&map, || core.env.next_u128());
             *instance.insert(drawn.map_err(|error| error.to_string())?)
         }
     };
@@ -82,6 +86,41 @@ async fn take_place(core: &Core, instance: &mut Option<u128>) -> Result<NodeId, 
         Err(failure) if failure.detail.is_empty() => Err(failure.code.to_string()),
         Err(failure) => Err(failure.detail),
     }
+}
+
+/// Asks for the place of the member that has this node's name, for a node that is no member any more. Returns the new id,
+/// or none if the node is to leave.
+///
+/// # Errors
+/// Why that is not decided yet.
+pub(crate) async fn take_back(core: &Core) -> Result<Option<NodeId>, String> {
+    let map = Arc::clone(&core.directory.current().map);
+    let holder = map.node(core.node).and_then(|own| map.member_named(&own.name));
+    let Some(holder) = holder else { return Ok(None) };
+    core.past.supersede();
+    let dialer = core.pool.dialer();
+    let addr = dialer.introduction().addr.clone();
+    if holder.addr != addr
+        && dialer.dial_named(&holder.addr, holder.id, Some(&holder.name)).await.is_ok()
+    {
+        return Ok(None);
+    }
+    let instance = core.data.next_instance(&map, || core.env.next_u128());
+    let instance = instance.map_err(|error| error.to_string())?;
+    let zone = core.config.zone.clone().or_else(|| holder.zone.clone());
+    let request = Join { addr, zone, instance, forwarded_for: None, deadline_ms: COMMAND_MS };
+    let mut why = "no other member answers".to_owned();
+    for connection in core.pool.up().iter().filter(|it| it.node() != core.node) {
+        let deadline = Instant::now() + Duration::from_millis(COMMAND_MS.into());
+        match connection.request(&request, Bytes::new(), deadline).await {
+            Ok((joined, _)) => return Ok(Some(joined.node)),
+            Err(RequestError::Failure(left)) if left.code == Code::AlreadyExists => {
+                return Ok(None);
+            }
+            Err(error) => why = error.to_string(),
+        }
+    }
+    Err(why)
 }
 
 /// The id under which this folder goes on, if this node has asked for one and it is in the map.

@@ -38,6 +38,11 @@ impl Older {
         Self { founder, remembered, met: Mutex::default() }
     }
 
+    /// Where the other members were when the node last ran, also if its data directory is older.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &String> {
+        self.remembered.iter().flat_map(|file| &file.members).map(|member| &member.addr)
+    }
+
     fn met(&self) -> Option<String> {
         self.met.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

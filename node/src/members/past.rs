@@ -13,7 +13,10 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -94,6 +97,8 @@ pub(crate) struct Past {
     node: NodeId,
     /// Whether what outlives the folder says that another id has taken the place of this one.
     replaced: bool,
+    /// Whether the map of a member says so.
+    superseded: AtomicBool,
     /// Whether it was an old one in the cluster before this one.
     pub(crate) was_old: bool,
     /// When the folder was opened.
@@ -166,6 +171,7 @@ impl Past {
         Self {
             node,
             replaced: false,
+            superseded: AtomicBool::new(false),
             was_old: false,
             since: Instant::now(),
             opened: Sequence::default(),
@@ -191,6 +197,11 @@ impl Past {
     /// Whether this folder lacks something that the node had, whatever members say that have not spoken yet.
     pub(crate) fn has_lost(&self) -> bool {
         self.lacking().is_some() && *self.verdict.borrow() == Verdict::OldForGood
+    }
+
+    /// Takes note that the cluster has given this node's name to a later id.
+    pub(crate) fn supersede(&self) {
+        self.superseded.store(true, Ordering::Relaxed);
     }
 
     /// Says why the node has not got a new id yet.
@@ -313,6 +324,11 @@ impl Core {
         }
     }
 
+    /// Whether this node may have forgotten entries of the metadata log, or votes.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.past.is_old() || self.meta.has_forgotten()
+    }
+
     /// Refuses a vote of a folder that has forgotten earlier ones. What the member that asks knows of it is waited for.
     pub(crate) async fn may_vote(&self, asker: NodeId, introduced: bool) -> Result<(), Failure> {
         if introduced {
@@ -323,7 +339,7 @@ impl Core {
         // Of two voters every majority has both: the one that asks has everything that was agreed on, and had its part in
         // each election that was won. So a vote for it loses no entry and makes no second leader, whatever this folder has
         // forgotten; and this node never campaigns with it.
-        if !self.past.is_old() || introduced && recovery::are_all_voters(self, asker).await {
+        if !self.has_forgotten() || introduced && recovery::are_all_voters(self, asker).await {
             return Ok(());
         }
         Err(self.failure(Code::NotReady, "the folder of this node is an old copy"))
@@ -332,11 +348,12 @@ impl Core {
     /// Why this node answers nobody who reads or writes: its folder is that of an id in whose place another one is. If a
     /// leader has this id follow, all folders were put back.
     pub(crate) fn replaced(&self) -> Option<String> {
-        let is_replaced = self.past.replaced && !self.meta.has_been_led();
+        let is_replaced = self.past.superseded.load(Ordering::Relaxed)
+            || self.past.replaced && !self.meta.has_been_led();
         is_replaced.then(|| {
             format!(
-                "the data folder of this node is from when it had id {}, and it got a new id later: stop it, and \
-                 start it with its newest folder, or with an empty one",
+                "the data directory of this node is an old copy, from when it had id {}; it joins again under a new \
+                 id when it reaches the other members: start those that are down, or name one with --join HOST:PORT",
                 self.node
             )
         })
@@ -388,7 +405,8 @@ impl Core {
         if let Some(why) = self.replaced() {
             return Some(notice("replaced_folder", true, why));
         }
-        if !self.past.is_old() {
+        // Lost metadata has a notice of its own.
+        if !self.past.is_old() || self.meta.has_forgotten() && self.past.lacking().is_none() {
             return None;
         }
         let name = self.directory.current().map.node(self.node).map(|node| node.name.clone());

@@ -2,22 +2,30 @@
 //!
 //! Invariants: the node that goes on has the newest metadata of all that can be reached, and has asked them
 //! itself; nothing happens while a leader is known or a majority of the voters is up; a node that is up and
-//! cannot say how far it is holds it up, since its metadata may be newer. What is decided is written down
+//! cannot say how far it is holds it up, since its metadata may be newer. This node's map may be an old copy, so it also
+//! asks whichever node answers at an address that it knows. What is decided is written down
 //! before anybody hears of it, and carried out by a restart ([`crate::members::succession`]). [`judge`] is pure.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use quorate_protocol::{
     code::Code,
     id::{ClusterId, NodeId},
     map::ClusterMap,
     message::{Failure, Notice, RaftVoters, Recover, RecoverStep, Recovery, Standing},
 };
-use quorate_transport::pool::{PeerHandle, PeerState};
-use tokio::{task::JoinSet, time::Instant};
+use quorate_transport::{
+    connection::Connection,
+    pool::{PeerHandle, PeerState},
+};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, timeout_at},
+};
 
-use crate::{core::Core, health::notices::notice, service::survey::reach};
+use crate::{core::Core, health::notices::notice, members::disowned, service::survey::reach};
 
 /// The minor version from which on nodes can say how far their metadata is.
 const SINCE: u16 = 1;
@@ -36,15 +44,18 @@ impl Core {
         let deadline = Instant::now() + patience;
         let map = Arc::clone(&self.directory.current().map);
         let mut standings = vec![self.standing()];
+        let mut strangers = Vec::new();
         if request.step != RecoverStep::Tell {
             let mut asked = JoinSet::new();
             for node in map.active_nodes().filter(|node| node.id != self.node) {
                 asked.spawn(ask(self.pool.peer(node.id), node.id, deadline));
             }
+            strangers = self.strangers(&map, deadline).await;
             standings.extend(asked.join_all().await);
             standings.sort_by_key(|standing| standing.node);
         }
-        let (newest, mut refused) = judge(&standings, &map);
+        let (newest, refused) = judge(&standings, &map);
+        let mut refused = outdone(&standings, &strangers).or(refused);
         let mut cluster = ClusterId(0);
         if request.step == RecoverStep::Begin && refused.is_none() {
             if newest == self.node {
@@ -58,8 +69,39 @@ impl Core {
         Ok((Recovery { newest, refused, cluster }, list.into()))
     }
 
+    /// The names and standings of the nodes of this cluster that answer at a known address and are no members by `map`.
+    async fn strangers(&self, map: &ClusterMap, deadline: Instant) -> Vec<(String, Standing)> {
+        let mut addresses: BTreeSet<String> = self.past.places(Vec::new()).into_iter().collect();
+        addresses
+            .extend(map.nodes.iter().map(|node| &node.addr).chain(self.older.addresses()).cloned());
+        addresses.extend(self.pool.up().iter().map(|it| it.remote_addr().to_string()));
+        let dialer = self.pool.dialer();
+        addresses.remove(&dialer.introduction().addr);
+        let dialled_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
+        let ask = |addr| async move {
+            let connection =
+                timeout_at(dialled_by, dialer.dial(addr, NodeId(0))).await.ok()?.ok()?;
+            if map.active_nodes().any(|member| member.id == connection.node()) {
+                return None;
+            }
+            let who = format!("{} at {addr}", connection.identity().name());
+            Some((who, standing_of(&connection, deadline).await))
+        };
+        join_all(addresses.iter().map(String::as_str).map(ask))
+            .await
+            .into_iter()
+            .flatten()
+            .collect()
+    }
+
     /// How far this node's own metadata is.
     fn standing(&self) -> Standing {
+        if self.meta.has_forgotten() {
+            return mute(
+                self.node,
+                "it has lost its metadata, and does not vote: stop it and ask again",
+            );
+        }
         if self.past.is_old() && !self.pool.up().is_empty() {
             let why = "its data folder is an old copy, which does not vote: stop it and ask again";
             return mute(self.node, why);
@@ -111,7 +153,8 @@ impl Core {
     fn go_on_alone(&self) -> Result<ClusterId, Failure> {
         let seconds = self.env.clock.wall_ns() / 1_000_000_000;
         let since = u32::try_from(seconds).unwrap_or(u32::MAX);
-        let cluster = self.cluster.successor(since, self.env.entropy.next_u64() as u16);
+        let tail = disowned::tail(self.cluster.successor(since, 0), self.node);
+        let cluster = self.cluster.successor(since, tail);
         let begun = self.found_anew(cluster);
         begun.map_err(|error| self.failure(Code::Io, error.to_string()))?;
         tracing::warn!(
@@ -126,10 +169,15 @@ impl Core {
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Standing {
     let silent = |why: String| Standing { node, failure: Some(why), ..Standing::default() };
     let Some(peer) = peer else { return silent("it is not dialled yet".to_owned()) };
-    let connection = match reach(&peer, deadline).await {
-        Ok(connection) => connection,
-        Err(why) => return silent(why),
-    };
+    match reach(&peer, deadline).await {
+        Ok(connection) => standing_of(&connection, deadline).await,
+        Err(why) => silent(why),
+    }
+}
+
+/// How far the node at the other end of a connection is, or why it does not say so.
+pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> Standing {
+    let node = connection.node();
     if connection.welcome().minor < SINCE {
         return mute(node, "it runs an earlier version: upgrade it first");
     }
@@ -144,7 +192,7 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Stand
             own.unwrap_or_else(|| mute(node, "its answer cannot be read"))
         }
         // It has taken the connection, and may have failed since.
-        Err(error) => silent(error.to_string()),
+        Err(error) => Standing { node, failure: Some(error.to_string()), ..Standing::default() },
     }
 }
 
@@ -153,9 +201,15 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Stand
 pub(super) async fn are_all_voters(core: &Core, other: NodeId) -> bool {
     let deadline = Instant::now() + ANSWER;
     let two = if other < core.node { [other, core.node] } else { [core.node, other] };
-    let newest = ask(core.pool.peer(other), other, deadline).await.voters;
-    let connection = core.pool.peer(other).and_then(|peer| peer.connection());
-    let Some(connection) = connection.filter(|_| newest == [two]) else { return false };
+    // A node without a map has connections, but no peers.
+    let connection = match core.pool.peer(other) {
+        Some(peer) => reach(&peer, deadline).await.ok(),
+        None => core.pool.up().into_iter().find(|connection| connection.node() == other),
+    };
+    let Some(connection) = connection else { return false };
+    if standing_of(&connection, deadline).await.voters != [two] {
+        return false;
+    }
     let answer = connection.request(&RaftVoters {}, Bytes::new(), deadline).await;
     answer.is_ok_and(|(committed, _)| committed.voters.is_some_and(|voters| voters == two))
 }
@@ -167,6 +221,19 @@ fn mute(node: NodeId, why: &str) -> Standing {
 
 fn name(map: &ClusterMap, node: NodeId) -> String {
     map.node(node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
+}
+
+/// Why the members of this node's map must not go on, if a node outside that map has a leader or newer metadata.
+fn outdone(members: &[Standing], strangers: &[(String, Standing)]) -> Option<String> {
+    let end = |it: &Standing| (it.term, it.last);
+    let newest = members.iter().map(end).max();
+    let (who, it) =
+        strangers.iter().find(|(_, it)| it.leader.is_some() || Some(end(it)) > newest)?;
+    let has = if it.leader.is_some() { "a working majority" } else { "newer metadata" };
+    Some(format!(
+        "{who} has {has}, and the node that was asked does not know it as a member, so its data directory is an \
+         old copy: see 'quorate status' with --connect and that address"
+    ))
 }
 
 /// Who has the newest metadata, and why nobody may go on without a majority, if so.

@@ -278,10 +278,10 @@ pub(crate) async fn watch(core: Arc<Core>) {
 }
 
 impl Core {
-    /// An old folder, and a process that is not taken for the node, do not campaign. Nor do they vote, but for what
+    /// An old folder, a node without its metadata, and a process that is not taken for the node, do not campaign. Nor do they vote, but for what
     /// [`Core::may_vote`] says: the second answers nobody.
     pub(crate) fn hold_elections(&self) {
-        self.meta.hold_elections(self.past.is_old() || self.rivals.is_taken());
+        self.meta.hold_elections(self.has_forgotten() || self.rivals.is_taken());
     }
 
     /// Two processes that are one node.

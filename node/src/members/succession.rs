@@ -7,9 +7,12 @@
 //! is taken anew, since its log is another history, and the old one is put aside; its shards, journal and hints
 //! stay. A crash at any moment of it changes nothing.
 
-use std::{fs, io, path::Path, sync::Arc, time::Duration};
+use std::{fs, io, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
-use quorate_protocol::id::{ClusterId, NodeId};
+use quorate_protocol::{
+    id::{ClusterId, NodeId},
+    succession::Kin,
+};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -17,8 +20,9 @@ use crate::{
     Node,
     core::Core,
     data::{DataDir, DataError, Identity},
-    meta::Meta,
-    start::StartError,
+    members::disowned,
+    meta::{Meta, Stored},
+    start::{StartError, salvage},
 };
 
 /// Before what could not be written down is tried again.
@@ -61,13 +65,20 @@ impl Core {
         self.outlive(Succession::to(cluster, node))
     }
 
+    /// Writes down that this node belongs to a predecessor again, which has a node at `addr`, and stops answering.
+    pub(crate) fn go_back(&self, cluster: ClusterId, addr: SocketAddr) -> Result<(), DataError> {
+        self.go_over(cluster, self.node)?;
+        self.data.update_identity(|identity| identity.members.push(addr.to_string()))
+    }
+
     /// Writes down that this folder, an old copy, is that of another node of the same cluster, and stops answering.
     pub(crate) fn go_on_as(&self, node: NodeId) -> Result<(), DataError> {
         self.outlive(Succession { is_old: true, ..Succession::to(self.cluster, node) })
     }
 
     fn outlive(&self, succession: Succession) -> Result<(), DataError> {
-        let map = self.meta.map();
+        // A node that was replaced has its newest map from a peer, not from its log.
+        let map = &self.directory.current().map;
         let others = map.active_nodes().filter(|other| other.id != self.node);
         let others: Vec<String> = others.map(|other| other.addr.clone()).collect();
         self.data.update_identity(|identity| {
@@ -97,10 +108,14 @@ impl Node {
     }
 }
 
-/// Follows the first cluster that this node hears of and that goes on with its own.
+/// Follows the first cluster that this node hears of and that goes on with its own, unless a former member has
+/// founded it ([`disowned`]).
 pub(crate) async fn watch(core: Arc<Core>) {
     let mut told = core.pool.dialer().successor();
-    let Ok(Some(cluster)) = told.wait_for(Option::is_some).await.map(|told| *told) else { return };
+    let is_rightful = |told: &Option<ClusterId>| {
+        told.is_some_and(|cluster| disowned::founder(&core.meta.map(), cluster).is_none())
+    };
+    let Ok(Some(cluster)) = told.wait_for(is_rightful).await.map(|told| *told) else { return };
     while !core.is_outlived() {
         match core.go_over(cluster, core.node) {
             Ok(()) => tracing::warn!(
@@ -117,13 +132,20 @@ pub(crate) async fn watch(core: Arc<Core>) {
 }
 
 /// Does what the last life of this node has written down, apart from what needs its metadata.
-pub(crate) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), DataError> {
+pub(crate) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), StartError> {
     let Some(succession) = identity.succession.clone() else { return Ok(()) };
+    if succession.recovers && !matches!(salvage::inspect(data)?, Stored::Intact(_)) {
+        // Nobody has heard of the new cluster yet, and it would begin with nothing.
+        identity.succession = None;
+        return Ok(data.save_identity(identity)?);
+    }
     let former = identity.cluster();
     identity.founder = false;
     if succession.is_old {
         match fs::remove_dir_all(data.join("meta")) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(data.failed(error)),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(data.failed(error).into());
+            }
             _ => {}
         }
         identity.take_next_instance();
@@ -134,8 +156,10 @@ pub(crate) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), DataE
         identity.succession = None;
     }
     identity.set_member(succession.cluster(), succession.node);
+    // A node that goes back has voted there before.
+    identity.fresh = !succession.recovers && former.kin(succession.cluster()) != Kin::Predecessor;
     // Metadata that goes on does so first.
-    if succession.recovers { Ok(()) } else { data.save_identity(identity) }
+    if succession.recovers { Ok(()) } else { Ok(data.save_identity(identity)?) }
 }
 
 /// Does the rest: this node's metadata goes on, if it is the one to do so.
@@ -153,10 +177,13 @@ pub(crate) async fn complete(
     Ok(data.save_identity(&done)?)
 }
 
-/// Moves a folder, unless that was done before a crash.
-fn put_aside(from: &Path, to: &Path) -> io::Result<()> {
-    if !from.exists() || to.exists() {
+/// Moves a folder, unless that was done before a crash. It replaces one that was moved there earlier.
+pub(crate) fn put_aside(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.exists() {
         return Ok(());
+    }
+    if to.exists() {
+        fs::remove_dir_all(to)?;
     }
     let sync = |folder: Option<&Path>| folder.map_or(Ok(()), |it| fs::File::open(it)?.sync_all());
     if let Some(parent) = to.parent() {

@@ -135,7 +135,7 @@ pub enum StoreError {
     Directory(#[from] std::io::Error),
     /// A checksum or an invariant does not hold.
     #[error(
-        "corrupt {what}: start the node with an empty --data directory, and it gets back what the others have"
+        "corrupt {what}: restart the node, and it gets the metadata back from the other members"
     )]
     Corrupt {
         /// Which record.

@@ -26,7 +26,7 @@ use super::{
 };
 
 /// Record of the `state` database: the minor version of each node that has said one.
-const SPOKEN: &str = "spoken";
+pub(super) const SPOKEN: &str = "spoken";
 
 /// What the cluster's members speak.
 #[derive(Debug, Default)]

@@ -31,6 +31,8 @@ pub(super) struct Log {
     store: Store,
     /// Bytes of entries after which a limited read ends.
     read_bytes: usize,
+    /// See [`Log::resigned`].
+    resigned: Option<u64>,
 }
 
 fn read_error(error: StoreError) -> StorageError {
@@ -69,7 +71,13 @@ fn entries(
 
 impl Log {
     pub(super) fn new(store: Store, read_bytes: usize) -> Self {
-        Self { store, read_bytes }
+        Self { store, read_bytes, resigned: None }
+    }
+
+    /// Shows Raft a stored election that `node` has won as one that it has only begun. Raft would otherwise go on
+    /// leading without asking anybody, although the directory may be an old copy that lacks entries of that very term.
+    pub(super) fn resigned(self, node: u64) -> Self {
+        Self { resigned: Some(node), ..self }
     }
 
     /// Entries of `range` in order until `limit` bytes are reached; at least one if there is one.
@@ -141,7 +149,10 @@ impl RaftLogStorage<Types> for Log {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
-        self.store.get(VOTE).map_err(|error| StorageIOError::read_vote(&error).into())
+        let vote: Option<Vote> =
+            self.store.get(VOTE).map_err(|error| StorageIOError::read_vote(&error))?;
+        let is_won = |vote: &Vote| vote.committed && Some(vote.leader_id.node_id) == self.resigned;
+        Ok(vote.map(|vote| if is_won(&vote) { Vote { committed: false, ..vote } } else { vote }))
     }
 
     async fn append<I>(

@@ -75,49 +75,73 @@ pub(super) fn load(store: &Tables, txn: &RoTxn<'_>) -> Result<ClusterMap, StoreE
     let mut map = ClusterMap::default();
     for entry in store.map.iter(txn)? {
         let (key, record) = entry?;
-        if key == [HEAD] {
-            let head: Head = unseal("map head", record)?;
-            (map.index, map.next) = (head.index, head.next);
-            continue;
-        }
-        let change: MapChange = unseal("map row", record)?;
-        change.apply(&mut map).map_err(|_| StoreError::Corrupt { what: "map row" })?;
+        add(&mut map, key, record)?;
     }
     Ok(map)
 }
 
-fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), StoreError> {
-    let key = match change {
+/// Adds the next row to a map. The checksum does not cover the key, so the key is compared with the row.
+pub(super) fn add(map: &mut ClusterMap, key: &[u8], record: &[u8]) -> Result<(), StoreError> {
+    let corrupt = StoreError::Corrupt { what: "map row" };
+    if key == [HEAD] {
+        let head: Head = unseal("map head", record)?;
+        (map.index, map.next) = (head.index, head.next);
+        return Ok(());
+    }
+    // The head comes first, so before it this is the head under a damaged key.
+    if map.index == MetaIndex(0) {
+        return Err(corrupt);
+    }
+    let change: MapChange = unseal("map row", record)?;
+    if key_of(&change).as_deref() != Some(key) {
+        return Err(corrupt);
+    }
+    change.apply(map).map_err(|_| corrupt)
+}
+
+/// The key of a change that is stored as one row.
+fn key_of(change: &MapChange) -> Option<Vec<u8>> {
+    Some(match change {
         MapChange::Cluster { .. } => vec![CLUSTER],
         MapChange::Node(node) => [&[NODE], &node.id.0.to_be_bytes()[..]].concat(),
         MapChange::Database { id, .. } => of_database(DATABASE, *id),
         MapChange::Policy { database, policy } => of_policy(POLICY, *database, policy.id),
         MapChange::Group { database, policy, group } => {
-            let mut key = of_policy(GROUP, *database, *policy);
-            key.extend(group.id.0.to_be_bytes());
-            key
+            [&of_policy(GROUP, *database, *policy)[..], &group.id.0.to_be_bytes()].concat()
         }
+        MapChange::Fields { database, fields, .. } => {
+            [&of_database(FIELD, *database)[..], &fields.first()?.id.0.to_be_bytes()].concat()
+        }
+        MapChange::Grants(grants) => [&[GRANTS], grants.client.as_bytes()].concat(),
+        MapChange::NotWhole(known) => of_shard(known.shard),
+        MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
+        _ => return None,
+    })
+}
+
+fn put(store: &Tables, txn: &mut RwTxn<'_>, row: &MapChange) -> Result<(), StoreError> {
+    // Without a key it is a variant that was added to the protocol and forgotten here.
+    let key = key_of(row).ok_or(StoreError::Corrupt { what: "map change" })?;
+    Ok(store.map.put(txn, &key, &seal("map row", row)?)?)
+}
+
+fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), StoreError> {
+    match change {
         MapChange::Fields { database, measurement, fields } => {
             for field in fields {
-                let mut key = of_database(FIELD, *database);
-                key.extend(field.id.0.to_be_bytes());
                 let (measurement, fields) = (measurement.clone(), vec![field.clone()]);
-                let row = MapChange::Fields { database: *database, measurement, fields };
-                store.map.put(txn, &key, &seal("map row", &row)?)?;
+                put(store, txn, &MapChange::Fields { database: *database, measurement, fields })?;
             }
-            return Ok(());
         }
         MapChange::DatabaseGone(id) => {
             for kind in [DATABASE, POLICY, GROUP, FIELD] {
                 remove(store, txn, &of_database(kind, *id))?;
             }
-            return Ok(());
         }
         MapChange::PolicyGone { database, policy } => {
             for kind in [POLICY, GROUP] {
                 remove(store, txn, &of_policy(kind, *database, *policy))?;
             }
-            return Ok(());
         }
         MapChange::GroupsGone { database, policy, groups } => {
             for group in groups {
@@ -125,27 +149,19 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
                 key.extend(group.0.to_be_bytes());
                 store.map.delete(txn, &key)?;
             }
-            return Ok(());
         }
-        MapChange::Grants(grants) => [&[GRANTS], grants.client.as_bytes()].concat(),
         MapChange::GrantsGone(client) => {
             store.map.delete(txn, &[&[GRANTS], client.as_bytes()].concat())?;
-            return Ok(());
         }
-        MapChange::NotWhole(known) => of_shard(known.shard),
         MapChange::WholeAgain(shard) => {
             store.map.delete(txn, &of_shard(*shard))?;
-            return Ok(());
         }
-        MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
         MapChange::TokenGone(name) => {
             store.map.delete(txn, &[&[TOKEN], name.as_bytes()].concat())?;
-            return Ok(());
         }
-        // A variant that was added to the protocol and forgotten here.
-        _ => return Err(StoreError::Corrupt { what: "map change" }),
-    };
-    Ok(store.map.put(txn, &key, &seal("map row", change)?)?)
+        row => put(store, txn, row)?,
+    }
+    Ok(())
 }
 
 /// Removes all rows whose keys begin like this.

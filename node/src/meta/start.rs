@@ -1,10 +1,15 @@
 //! How a node's part of the group begins and ends: bootstrap, start, shutdown.
 //!
 //! Invariants: a directory belongs to one node id, written down before Raft writes anything; a
-//! cluster is initialised once, with one voter, and everybody else is added by the leader; after a
-//! shutdown the directory can be opened again.
+//! cluster is initialised once, with one voter, and everybody else is added by the leader; a node that
+//! starts leads only after an election, unless it is the only voter; after a shutdown the directory can be opened again.
 
-use std::{collections::BTreeMap, ops::RangeInclusive, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ops::RangeInclusive,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use openraft::{
     BasicNode,
@@ -20,23 +25,25 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    Meta, MetaError, NewNode, StoreError, command::Raft, election, log, machine, membership,
-    network, stall, stopped,
+    Meta, MetaError, NewNode, StoreError, command::Raft, election, inspect, log, machine,
+    membership, network, stall, stopped,
 };
 
 /// The id of the node that bootstraps a cluster.
 const FIRST_NODE: NodeId = NodeId(1);
 
 /// Record of the `state` database that says whose directory this is.
-const IDENTITY: &str = "identity";
+pub(super) const IDENTITY: &str = "identity";
+/// Record of the `state` database: see [`Meta::has_forgotten`].
+pub(super) const FORGOT: &str = "forgot";
 
 /// Who this directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Identity {
+pub(super) struct Identity {
     /// The node.
-    node: NodeId,
+    pub(super) node: NodeId,
     /// Whether its bootstrap or join was completed; until then it must be asked for again.
-    complete: bool,
+    pub(super) complete: bool,
 }
 
 impl Meta {
@@ -48,6 +55,22 @@ impl Meta {
     pub fn identity(&self) -> Result<Option<NodeId>, MetaError> {
         let identity: Option<Identity> = self.store()?.get(IDENTITY)?;
         Ok(identity.filter(|id| id.complete).map(|id| id.node))
+    }
+
+    /// Whether this store has replaced one that was lost, and the node has not caught up since. Such a node must not
+    /// vote or lead: the cluster may count on entries and promises that it no longer has.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.forgotten.load(Ordering::Relaxed)
+    }
+
+    /// Changes [`Meta::has_forgotten`], durably.
+    pub(crate) async fn set_forgotten(&self, forgotten: bool) -> Result<(), MetaError> {
+        let store = self.store()?;
+        store
+            .run(move |store| store.write(|store, txn| store.put(txn, FORGOT, &forgotten)))
+            .await?;
+        self.forgotten.store(forgotten, Ordering::Relaxed);
+        Ok(())
     }
 
     /// Makes this node the first of a new cluster, with id 1. May be called again after a crash
@@ -158,6 +181,8 @@ impl Meta {
             Some(_) | None => self.set_identity(node, complete).await?,
         }
         let entries = log.indexes()?;
+        let members = store.get(machine::MEMBERSHIP)?.unwrap_or_default();
+        let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
         let machine =
             machine::Machine::open(store.clone(), Arc::clone(&self.feed), Arc::clone(&self.gate))?;
         let patience = Duration::from_millis(self.config.snapshot_timeout_ms);

@@ -27,7 +27,11 @@ use crate::{
 };
 
 /// Version of the layout above.
-const FORMAT: u16 = 2;
+pub(super) const FORMAT: u16 = 2;
+/// The record of the `state` database that has it.
+pub(super) const FORMAT_KEY: &str = "format";
+/// The names of the databases.
+pub(super) const TABLES: [&str; 3] = ["log", "state", "map"];
 
 /// Reader slots; LMDB's own default.
 const READERS: u32 = 126;
@@ -88,7 +92,7 @@ impl Store {
         }
         let map = usize::try_from(config.map_size).unwrap_or(usize::MAX);
         let limits = EnvLimits { map_bytes: map, max_map_bytes: map, readers: READERS };
-        let env = Arc::new(Environment::open(dir, limits, ["log", "state", "map"])?);
+        let env = Arc::new(Environment::open(dir, limits, TABLES)?);
         let stall = Arc::new(Stall::new(dir, config.reserve_bytes));
         let store = Self { env, executor, reserve: config.reserve_bytes, stall };
         store.check_format()?;
@@ -96,13 +100,13 @@ impl Store {
     }
 
     fn check_format(&self) -> Result<(), StoreError> {
-        match self.get::<u16>("format")? {
+        match self.get::<u16>(FORMAT_KEY)? {
             Some(FORMAT) => {
                 self.take_reserve();
                 Ok(())
             }
             Some(found) => Err(StoreError::Format { found, expected: FORMAT }),
-            None => self.write(|store, txn| store.put(txn, "format", &FORMAT)),
+            None => self.write(|store, txn| store.put(txn, FORMAT_KEY, &FORMAT)),
         }
     }
 

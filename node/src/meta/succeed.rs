@@ -21,15 +21,15 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Meta, MetaConfig, MetaError,
+    Meta, MetaError, Stored,
     command::{Entry, LogId, Membership, Vote},
     error::StoreError,
+    inspect,
     log::{Log, PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP, Machine},
     rows, state,
-    store::{Store, Tables, unseal},
+    store::{Tables, unseal},
 };
-use crate::executor::Executor;
 
 /// Record of the `state` database: where ids were left out.
 pub(super) const GAPS: &str = "gaps";
@@ -117,9 +117,12 @@ impl Meta {
     }
 }
 
-/// The map in metadata that was put aside.
-pub(crate) fn former_map(dir: &Path, config: &MetaConfig) -> Result<ClusterMap, StoreError> {
-    Store::open(dir, config, Executor::Inline)?.read(rows::load)
+/// The map in metadata that was put aside; an empty one if that is damaged.
+pub(crate) fn former_map(dir: &Path) -> Result<ClusterMap, StoreError> {
+    match inspect(dir)? {
+        Stored::Intact(stored) => Ok(stored.map),
+        Stored::Nothing | Stored::Damaged(_) => Ok(ClusterMap::default()),
+    }
 }
 
 fn go_on(
@@ -207,9 +210,10 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
+    use crate::executor::Executor;
     use crate::meta::{
-        NewNode, Peer, RaftOp, RaftTransport, TransportError, TransportFuture, WallClock,
-        command::Command, store::seal,
+        MetaConfig, NewNode, Peer, RaftOp, RaftTransport, TransportError, TransportFuture,
+        WallClock, command::Command, store::seal,
     };
 
     #[test]

@@ -83,7 +83,7 @@ struct Net {
     /// Milliseconds that a message of more than 200 bytes takes longer.
     slow_ms: std::sync::atomic::AtomicU64,
     /// Whether nodes are too old to be asked to lead.
-    old: std::sync::atomic::AtomicBool,
+    old: AtomicBool,
 }
 
 /// One node's way out.

@@ -46,8 +46,8 @@ impl Core {
     /// How far this node's log reaches, if other nodes may rely on that.
     pub(crate) async fn meta_log(&self) -> Result<MetaLogEnd, Failure> {
         self.knows_past().await;
-        if self.past.is_old() || self.replaced().is_some() {
-            let detail = "the data directory of this node is an old copy";
+        if self.has_forgotten() || self.replaced().is_some() {
+            let detail = "the data directory of this node is an old copy, or has lost its metadata";
             return Err(self.failure(Code::NotReady, detail));
         }
         self.meta.durable_end().map_err(|error| self.failure(error.code(), error.to_string()))

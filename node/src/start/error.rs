@@ -63,6 +63,16 @@ pub enum StartError {
         /// Why it does not let the node in.
         reason: String,
     },
+    /// The directory has data, its identity and metadata are lost, and no member of its cluster answers.
+    #[error(
+        "the data directory {} has data of a cluster, but its identity.json and its metadata are lost, and no other \
+         member answers. Start the others, and this node with --join HOST:PORT. If there are none, restore the \
+         directory from a backup, or move it away to start a new cluster", data.display()
+    )]
+    IdentityLost {
+        /// The data directory.
+        data: PathBuf,
+    },
     /// The journal cannot be opened.
     #[error(transparent)]
     Journal(#[from] JournalOpenError),

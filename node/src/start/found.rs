@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{ClusterId, NodeId},
     message::Joined,
 };
-use quorate_transport::connection::Dialer;
+use quorate_transport::connection::{Connection, Dialer};
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep, sleep_until},
@@ -75,6 +75,9 @@ pub(super) async fn enter(
     mode: StartMode,
 ) -> Result<(), StartError> {
     let joined = match mode {
+        _ if identity.rejoins => {
+            Some(rejoin(config, dialer, lobby, identity, advertise, mode).await?)
+        }
         StartMode::Bootstrap => {
             look_for_cluster(config, dialer, lobby, identity, advertise).await?
         }
@@ -91,6 +94,30 @@ pub(super) async fn enter(
     identity.set_member(cluster, node);
     lobby.enter();
     Ok(())
+}
+
+/// Joins the cluster whose data the directory has, however the node was started.
+async fn rejoin(
+    config: &NodeConfig,
+    dialer: &Arc<Dialer>,
+    lobby: &Lobby,
+    identity: &Identity,
+    advertise: &str,
+    mode: StartMode,
+) -> Result<Joined, StartError> {
+    let mut through = Members::of(config, identity).addresses;
+    if let StartMode::Join(addresses) = mode {
+        through.extend(addresses);
+    }
+    let until = Instant::now() + config.join_timeout();
+    while Instant::now() < until {
+        if let Some(living) = search(dialer, lobby, &through, config.found_after()).await {
+            through.insert(0, living);
+            return come_back(config, dialer, identity, advertise, &through).await;
+        }
+        sleep(DIAL_PAUSE).await;
+    }
+    Err(StartError::IdentityLost { data: config.data.clone() })
 }
 
 /// Looks for a cluster that this node belongs to, and joins it again if it can. None if there is none, so that
@@ -142,7 +169,12 @@ async fn search(
     let until = Instant::now() + patience;
     let mut asked = JoinSet::new();
     for address in addresses {
-        asked.spawn(ask(Arc::clone(dialer), address.clone()));
+        let (dialer, address) = (Arc::clone(dialer), address.clone());
+        asked.spawn(async move {
+            let connection = ask(dialer, address.clone()).await;
+            connection.close(Close::Done, "");
+            (connection.welcome().cluster != ClusterId(0)).then_some(address)
+        });
     }
     let answers = async {
         while let Some(answer) = asked.join_next().await {
@@ -160,15 +192,11 @@ async fn search(
     }
 }
 
-/// Dials until a node answers; its address if it is in a cluster.
-async fn ask(dialer: Arc<Dialer>, address: String) -> Option<String> {
+/// Dials until a node answers.
+pub(super) async fn ask(dialer: Arc<Dialer>, address: String) -> Arc<Connection> {
     loop {
         match dialer.dial(&address, NodeId(0)).await {
-            Ok(connection) => {
-                let cluster = connection.welcome().cluster;
-                connection.close(Close::Done, "");
-                return (cluster != ClusterId(0)).then_some(address);
-            }
+            Ok(connection) => return connection,
             Err(error) => tracing::debug!("{error}"),
         }
         sleep(DIAL_PAUSE).await;

@@ -3,12 +3,9 @@
 //! Invariant: nothing is given out before everything the journal holds is visible; what was found damaged or gone is
 //! noted before anybody is answered.
 
-use std::{
-    path::Path,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, AtomicU64},
-    },
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64},
 };
 
 use quorate_protocol::id::{Sequence, Version};
@@ -30,38 +27,30 @@ use crate::{
     journal::{Journal, JournalHome, Recovery},
     losses::{Losses, Owner},
     members::{
-        cluster_file::ClusterFile, joiners::Joiners, older::Older, past::Past, rivals::Rivals,
-        succession,
+        cluster_file::ClusterFile, disowned::Relatives, joiners::Joiners, older::Older, past::Past,
+        rivals::Rivals, succession,
     },
     meta::{Meta, raft::Lanes},
     repair::{Refill, Told, Turns},
     service::{accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
-    shard::{ShardStore, env::read_through},
+    shard::ShardStore,
     sink::ShardSink,
 };
 
-/// Reads the metadata through, in a way that does not end the process where it cannot be read.
-fn read_metadata(path: &Path) -> Result<(), StartError> {
-    if !path.join("data.mdb").exists() {
-        return Ok(());
-    }
-    read_through(path, 0, u64::MAX).map(drop).map_err(StartError::LostMetadata)
-}
-
-/// Opens everything on disk.
+/// Opens everything on disk. `has_forgotten` says that the metadata was lost.
 pub(super) async fn open(
     config: NodeConfig,
     world: NodeEnv,
     data: DataDir,
     identity: &Identity,
     pool: Arc<Pool>,
+    has_forgotten: bool,
 ) -> Result<Arc<Core>, StartError> {
     let executor = if world.inline { Executor::Inline } else { Executor::Thread };
     let key = world.env.entropy.next_u64();
     let doubtful = ends::begin(&data, world.env.clock.wall_ns());
     if doubtful {
         tracing::warn!("this node ended twice in ten minutes without a stop; reading its files");
-        read_metadata(&data.join("meta"))?;
     }
     let (root, names) = (data.join("shards"), data.join("stored"));
     let shards = ShardStore::open_named(config.shard, [&root, &names], executor, key, doubtful)?;
@@ -137,9 +126,7 @@ pub(super) async fn open(
     highest_version = handoff.highest_version(highest_version, limit);
     let clocks = Arc::new(Clocks::new(Arc::clone(&world.env.clock)));
     let judged = Arc::clone(&clocks);
-    let remembered = config.cluster_file.as_ref().and_then(|path| {
-        ClusterFile::read(path, &identity.cluster_name, &identity.name).ok().flatten()
-    });
+    let remembered = ClusterFile::of_node(&config, identity);
     let meta = Meta::open(
         config.meta.clone(),
         &data.join("meta"),
@@ -148,6 +135,16 @@ pub(super) async fn open(
         executor,
     )
     .await?;
+    if has_forgotten {
+        meta.set_forgotten(true).await?;
+    }
+    if marks.was_damaged() {
+        // The lost marks may have been about any owner.
+        losses.note(Owner::Here, None, None);
+        for node in meta.map().active_nodes().filter(|node| node.id != identity.node) {
+            losses.note(Owner::At(node.id), None, None);
+        }
+    }
     succession::complete(&data, &meta, identity).await?;
     let member = (identity.cluster(), identity.node);
     let past = Past::open(&data, member, remembered.as_ref(), recovery.highest);
@@ -185,6 +182,7 @@ pub(super) async fn open(
         losses,
         meta,
         rivals: Rivals::default(),
+        relatives: Relatives::default(),
         data,
         pool,
         look_at_certificates: Notify::new(),

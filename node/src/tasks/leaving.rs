@@ -66,14 +66,15 @@ pub(crate) async fn watch(core: Arc<Core>) {
             _ = timer.tick() => {
                 let role = core.meta.role();
                 // One with an old folder never stands for election, whatever it does not hear.
-                if matches!(role, RaftRole::Candidate | RaftRole::Learner) || core.past.is_old() {
+                let is_unled = core.has_forgotten() || !core.meta.has_been_led();
+                if matches!(role, RaftRole::Candidate | RaftRole::Learner) || is_unled {
                     ask(&core).await;
                 }
             }
             changed = maps.changed() => if changed.is_err() { return },
         }
     }
-    let next = new_id::next_id(&core).await;
+    let next = next_id(&core, Duration::from_millis(config.ask_ms.max(1))).await;
     if next.is_none() {
         tracing::warn!(
             "this node is no longer a member of the cluster; it hands its hints to other nodes"
@@ -103,6 +104,21 @@ pub(crate) async fn watch(core: Arc<Core>) {
         }
     }
     core.left.send_replace(true);
+}
+
+/// The id under which this node goes on, or none if it leaves.
+async fn next_id(core: &Core, pause: Duration) -> Option<NodeId> {
+    loop {
+        if let Some(node) = new_id::next_id(core).await {
+            return Some(node);
+        }
+        match new_id::take_back(core).await {
+            Ok(next) => return next,
+            Err(why) => tracing::warn!("this node cannot join again under a new id yet: {why}"),
+        }
+        sleep(pause).await;
+        ask(core).await;
+    }
 }
 
 /// Whether the map knows this node as one that is no member any more.

@@ -1,0 +1,123 @@
+//! Brings the metadata log of a node that has just started up to the leader's.
+//!
+//! A leader sends only entries that it believes a follower to lack, so a node whose log was lost or put back asks for an
+//! empty command, which shows the leader the gap. Invariant: a node that has lost its metadata neither votes nor leads
+//! until it has the log of a leader, and so many other voters follow that leader that every majority which the node was
+//! part of includes one of them. Then it has again every entry and every promise that the cluster counted on.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_protocol::{
+    change::Change,
+    id::NodeId,
+    message::{Notice, Propose, Standing},
+};
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, sleep};
+
+use crate::{core::Core, health::notices::notice, members::recovery::standing_of};
+
+/// The time between two looks at the leader's log.
+const LOOK: Duration = Duration::from_millis(500);
+/// How long a member may take to answer, in ms.
+const ANSWER_MS: u32 = 2_000;
+
+fn deadline() -> Instant {
+    Instant::now() + Duration::from_millis(ANSWER_MS.into())
+}
+
+/// Runs until the node leads or has caught up.
+pub(crate) async fn run(core: Arc<Core>) {
+    // The leader and the end of this node's log: at the last look, and when it last asked for a command.
+    let (mut seen, mut asked) = (None, None);
+    while core.meta.leads().is_none() {
+        sleep(LOOK).await;
+        let Some(leader) = core.meta.known_leader() else { continue };
+        let mut members: BTreeMap<NodeId, Arc<Connection>> =
+            core.pool.up().into_iter().map(|member| (member.node(), member)).collect();
+        members.retain(|node, _| *node == leader || core.meta.has_forgotten());
+        let standings = join_all(members.values().map(|it| standing_of(it, deadline()))).await;
+        let lead = standings.iter().find(|it| it.node == leader && it.failure.is_none());
+        let (Some(lead), Some(own)) = (lead, core.meta.end()) else { continue };
+        if (own.term, own.last) < (lead.term, lead.last) {
+            let now = Some((leader, own.last));
+            let is_stuck = std::mem::replace(&mut seen, now) == now && asked != now;
+            if is_stuck && ask_for_command(&core, &members[&leader]).await {
+                asked = now;
+            }
+        } else if !core.meta.has_forgotten() {
+            return;
+        } else if is_confirmed(core.node, lead, &standings) {
+            match core.meta.set_forgotten(false).await {
+                Ok(()) => {
+                    tracing::info!("this node has its metadata back, and votes again");
+                    return core.hold_elections();
+                }
+                Err(error) => tracing::warn!(%error, "this node cannot vote again yet"),
+            }
+        }
+    }
+}
+
+/// Has the leader append a command that changes nothing. Returns whether it did.
+async fn ask_for_command(core: &Core, leader: &Arc<Connection>) -> bool {
+    let Ok(change) = Change::PrecreateGroups { wanted: Vec::new() }.encode() else { return false };
+    let request =
+        Propose { deadline_ms: ANSWER_MS, forwarded: false, after: core.directory.index() };
+    let most = core.config.transport.max_message as usize;
+    leader.exchange(&request, change, deadline(), most).await.is_ok()
+}
+
+/// Whether no other leader can have been elected, and nothing else committed, with the vote that `own` has forgotten.
+/// If all other voters have answered, nobody has a better log, even if some of them have lost theirs too.
+fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Standing]) -> bool {
+    let said = |voter: &NodeId| standings.iter().find(|it| it.node == *voter && it.alive);
+    let follows = |voter: &NodeId| said(voter).is_some_and(|it| it.leader == Some(lead.node));
+    let cannot_tell = |voter: &NodeId| said(voter).is_some_and(|it| it.failure.is_some());
+    let confirms = |voters: &Vec<NodeId>| {
+        let mut others = voters.iter().filter(|voter| **voter != own);
+        2 * others.clone().filter(|voter| follows(voter)).count() >= voters.len()
+            || others.all(|voter| follows(voter) || cannot_tell(voter))
+    };
+    follows(&lead.node) && lead.voters.iter().all(confirms)
+}
+
+impl Core {
+    /// Says that the metadata was lost, and what the node waits for.
+    pub(crate) fn forgotten_notice(&self) -> Option<Notice> {
+        let detail = "the metadata of this node was damaged or missing; the node keeps its data, and does not vote \
+                      until it has the metadata back from the other members: start those that are down, or name one \
+                      with --join HOST:PORT. If the cluster has no other node, restore the data directory from a \
+                      backup, or move it away to start a new cluster";
+        let has_no_map = self.meta.map().node(self.node).is_none();
+        self.meta.has_forgotten().then(|| notice("metadata_lost", has_no_map, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Whether node 1, one of so many voters, may vote again when node 2 leads.
+    fn confirmed(voters: u64, following: &[u64], without_a_log: &[u64]) -> bool {
+        let up = |node: &u64| Standing { node: NodeId(*node), alive: true, ..Standing::default() };
+        let follower = |node| Standing { leader: Some(NodeId(2)), ..up(node) };
+        let lost = |node| Standing { failure: Some("lost".to_owned()), ..up(node) };
+        let all = following.iter().map(follower).chain(without_a_log.iter().map(lost));
+        let lead = Standing { voters: vec![(1..=voters).map(NodeId).collect()], ..up(&2) };
+        is_confirmed(NodeId(1), &lead, &all.collect::<Vec<_>>())
+    }
+
+    #[test]
+    fn a_node_votes_again_once_every_majority_has_a_witness() {
+        assert!(confirmed(2, &[2], &[]));
+        assert!(!confirmed(3, &[2], &[]), "nodes 1 and 3 may have elected node 3");
+        assert!(confirmed(3, &[2, 3], &[]));
+        assert!(!confirmed(5, &[2, 3], &[]));
+        assert!(confirmed(5, &[2, 3, 4], &[]));
+        assert!(!confirmed(5, &[3, 4, 5], &[]), "the leader has no majority any more");
+        assert!(confirmed(3, &[2], &[3]), "nobody has another log");
+        assert!(!confirmed(5, &[2, 3], &[4]));
+    }
+}

@@ -1,0 +1,127 @@
+//! Refuses a recovery that was made from the directory of a node which the cluster has replaced or removed.
+//!
+//! Such a directory is an old copy: a cluster that followed it would lose everything since. The id of a recovered
+//! cluster names its founder in its last bits ([`tail`]). Invariants: a node follows no successor whose founder its map
+//! has as a former member. A node of such a successor goes back to the cluster that refuses it, unless the successor
+//! has created a database, policy, shard or field, which would be lost.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    hello::Hello,
+    id::{ClusterId, MetaIndex, NodeId},
+    map::{ClusterMap, NextIds, apply_updates},
+    message::{MetaGet, Notice},
+    succession::Kin,
+};
+use quorate_transport::connection::Dialer;
+use tokio::time::{Instant, sleep};
+
+use crate::{core::Core, health::notices::notice};
+
+/// How long a refused node counts as running after its last dial. It dials every few seconds.
+const RECENT: Duration = Duration::from_secs(20);
+/// The time between two questions to a predecessor, and for its answer.
+const ASK: Duration = Duration::from_secs(5);
+
+/// The nodes of related clusters that have dialled this one.
+#[derive(Debug, Default)]
+pub(crate) struct Relatives {
+    /// Why a successor was refused last, and when.
+    refused: Mutex<Option<(String, Instant)>>,
+    /// Where a node of a predecessor is that has not been asked yet.
+    predecessor: Mutex<Option<SocketAddr>>,
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The last 16 bits of the id of a cluster that `founder` has recovered, whatever they are in `cluster`.
+pub(super) fn tail(cluster: ClusterId, founder: NodeId) -> u16 {
+    let bytes = [&(cluster.0 >> 16).to_le_bytes()[..], &founder.0.to_le_bytes()].concat();
+    crc32fast::hash(&bytes) as u16
+}
+
+/// The name and id of the former member that has founded `successor`, if one has.
+pub(super) fn founder(map: &ClusterMap, successor: ClusterId) -> Option<(&str, NodeId)> {
+    if map.cluster.kin(successor) != Kin::Successor {
+        return None;
+    }
+    let named = map.nodes.iter().filter(|node| tail(successor, node.id) == successor.0 as u16);
+    // If two ids have the same tail, a member is believed.
+    let founder = named.max_by_key(|node| node.is_member())?;
+    (!founder.is_member()).then_some((&founder.name, founder.id))
+}
+
+impl Core {
+    /// Takes note of the cluster of a node that dials this one. Refuses the node if its cluster is not to be followed.
+    pub(crate) fn meet_relative(&self, hello: &Hello, addr: SocketAddr) -> Result<(), String> {
+        if self.cluster.kin(hello.cluster) == Kin::Predecessor {
+            *locked(&self.relatives.predecessor) = Some(addr);
+        }
+        let map = self.meta.map();
+        let Some((name, id)) = founder(&map, hello.cluster) else { return Ok(()) };
+        let why = format!(
+            "the node at {addr} belongs to a cluster that was recovered from an old data directory of {name} (id \
+             {id}, which was replaced or removed), and this cluster does not follow it; if this stays, export what \
+             was written to that node, stop it, empty its data directory, and start it with --join"
+        );
+        *locked(&self.relatives.refused) = Some((why.clone(), Instant::now()));
+        Err(why)
+    }
+
+    /// Says that a refused successor still runs.
+    pub(crate) fn disowned_notice(&self) -> Option<Notice> {
+        let (why, at) = locked(&self.relatives.refused).clone()?;
+        (at.elapsed() < RECENT).then(|| notice("refused_recovery", false, why))
+    }
+}
+
+/// Asks the predecessors that dial this node whether they refuse its cluster, and goes back to the first that does.
+pub(crate) async fn watch(core: Arc<Core>) {
+    while !core.is_outlived() {
+        sleep(ASK).await;
+        let Some(addr) = locked(&core.relatives.predecessor).take() else { continue };
+        let Some(map) = map_at(&core, addr).await else { continue };
+        let is_known = map.node(core.node).is_some();
+        if founder(&map, core.cluster).is_none() || !is_known || has_created_something(&core) {
+            continue;
+        }
+        tracing::warn!(
+            "this cluster was recovered from an old data directory, and the real one runs at {addr}; the node goes \
+             back to it with all its data"
+        );
+        if let Err(error) = core.go_back(map.cluster, addr) {
+            tracing::error!(%error, "this node cannot go back to its cluster yet");
+        }
+    }
+}
+
+fn has_created_something(core: &Core) -> bool {
+    let next = core.meta.map().next;
+    core.meta.gaps().last().is_some_and(|gap| gap.to != NextIds { node: gap.to.node, ..next })
+}
+
+/// The map of a node of another cluster, which answers only dials that name no cluster.
+async fn map_at(core: &Core, addr: SocketAddr) -> Option<Arc<ClusterMap>> {
+    let (own, config) = (core.pool.dialer(), core.config.transport.clone());
+    let most = config.max_message as usize;
+    let dialer =
+        Dialer::new(core.env.clone(), own.endpoint().clone(), own.credentials(), config).ok()?;
+    let dialer = Arc::new(dialer);
+    let ask = async {
+        let connection = dialer.dial(&addr.to_string(), NodeId(0)).await.ok()?;
+        let request = MetaGet { after: MetaIndex(0) };
+        let answer = connection.exchange(&request, Bytes::new(), Instant::now() + ASK, most).await;
+        apply_updates(&Arc::default(), &answer.ok()?.1).ok()?
+    };
+    let map = ask.await;
+    dialer.shutdown().await;
+    map
+}

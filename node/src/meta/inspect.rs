@@ -1,0 +1,129 @@
+//! Finds out what a metadata directory holds, before LMDB opens it.
+//!
+//! Invariant: a directory is [`Stored::Intact`] only if the structure of its file holds ([`super::pages`]), every value
+//! matches its checksum, and every key belongs to its value. Nothing is changed. Called at every start of a node.
+
+use std::{collections::BTreeMap, path::Path};
+
+use quorate_protocol::{id::NodeId, map::ClusterMap};
+use serde::de::DeserializeOwned;
+
+use super::{
+    command::{LogId, Membership},
+    error::StoreError,
+    gate::SPOKEN,
+    log::{PURGED, VOTE},
+    machine::{APPLIED, LEVEL, MEMBERSHIP},
+    pages, rows,
+    start::{FORGOT, IDENTITY, Identity},
+    store::{FORMAT, FORMAT_KEY, TABLES, unseal},
+    succeed::GAPS,
+};
+use crate::shard::env::is_stillborn;
+
+/// The keys of the table `state`.
+const RECORDS: [&str; 10] =
+    [FORMAT_KEY, IDENTITY, VOTE, PURGED, APPLIED, MEMBERSHIP, LEVEL, GAPS, SPOKEN, FORGOT];
+
+/// What a metadata directory holds.
+#[derive(Debug)]
+pub(crate) enum Stored {
+    /// It is missing or empty, or no node has taken part in a cluster with it.
+    Nothing,
+    /// This part of its file is damaged.
+    Damaged(&'static str),
+    /// The metadata of a node.
+    Intact(Box<Intact>),
+}
+
+/// The metadata of a node, as far as a start needs it.
+#[derive(Debug, PartialEq)]
+pub(crate) struct Intact {
+    pub(crate) node: NodeId,
+    pub(crate) map: ClusterMap,
+    /// Whether the node needs no other vote to lead.
+    pub(crate) votes_alone: bool,
+}
+
+/// Reads the whole directory.
+///
+/// # Errors
+/// The file cannot be read, or a later version wrote it.
+pub(crate) fn inspect(dir: &Path) -> Result<Stored, StoreError> {
+    let file = dir.join("data.mdb");
+    if !file.try_exists()? || is_stillborn(&file) {
+        return Ok(Stored::Nothing);
+    }
+    let mut records = Records::default();
+    let read = pages::read(&file, |table, key, value| records.take(table, key, value));
+    match read.and_then(|()| records.judge()) {
+        Err(StoreError::Corrupt { what }) => Ok(Stored::Damaged(what)),
+        other => other,
+    }
+}
+
+/// Whether a node is the only voter.
+pub(super) fn votes_alone(members: &Membership, node: NodeId) -> bool {
+    members.voter_ids().eq([node.0])
+}
+
+/// The records of a file.
+#[derive(Default)]
+struct Records {
+    state: BTreeMap<Vec<u8>, Vec<u8>>,
+    rows: Vec<(Vec<u8>, Vec<u8>)>,
+    has_log: bool,
+    /// Damage that counts only if the file has this version's format.
+    doubt: Option<&'static str>,
+}
+
+impl Records {
+    fn take(&mut self, table: &[u8], key: &[u8], value: &[u8]) -> Result<(), StoreError> {
+        unseal::<()>("checksum of a record", value)?;
+        match TABLES.iter().position(|name| name.as_bytes() == table) {
+            Some(0) => {
+                self.has_log = true;
+                // An entry begins with its id.
+                let id = unseal::<LogId>("log entry", value);
+                if !id.is_ok_and(|id| id.index.to_be_bytes() == key) {
+                    self.doubt = Some("key of a log entry");
+                }
+            }
+            Some(1) => drop(self.state.insert(key.to_vec(), value.to_vec())),
+            Some(_) => self.rows.push((key.to_vec(), value.to_vec())),
+            None => self.doubt = Some("name of a table"),
+        }
+        Ok(())
+    }
+
+    fn get<T: DeserializeOwned>(&self, key: &'static str) -> Result<Option<T>, StoreError> {
+        self.state.get(key.as_bytes()).map(|value| unseal(key, value)).transpose()
+    }
+
+    fn judge(self) -> Result<Stored, StoreError> {
+        if let Some(found) = self.get::<u16>(FORMAT_KEY)?.filter(|found| *found != FORMAT) {
+            return Err(StoreError::Format { found, expected: FORMAT });
+        }
+        let misspelt = self.state.keys().any(|key| is_misspelt(key)).then_some("name of a record");
+        if let Some(what) = self.doubt.or(misspelt) {
+            return Err(StoreError::Corrupt { what });
+        }
+        let Some(Identity { node, .. }) = self.get(IDENTITY)? else {
+            let is_used = self.has_log || !self.rows.is_empty();
+            return Ok(if is_used { Stored::Damaged(IDENTITY) } else { Stored::Nothing });
+        };
+        let mut map = ClusterMap::default();
+        self.rows.iter().try_for_each(|(key, row)| rows::add(&mut map, key, row))?;
+        let votes_alone = votes_alone(&self.get(MEMBERSHIP)?.unwrap_or_default(), node);
+        Ok(Stored::Intact(Box::new(Intact { node, map, votes_alone })))
+    }
+}
+
+/// Whether a key is a known one with one damaged byte. Other unknown keys may be those of a later version.
+fn is_misspelt(key: &[u8]) -> bool {
+    let differences = |known: &str| known.bytes().zip(key).filter(|(a, b)| a != *b).count();
+    RECORDS.iter().any(|known| known.len() == key.len() && differences(known) == 1)
+}
+
+#[cfg(test)]
+mod tests;
