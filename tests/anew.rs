@@ -1,11 +1,19 @@
 //! A node whose files of a shard are damaged or gone never passes for a whole owner, and has everything back by itself.
 
-use std::{fs, path::PathBuf, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use quorate_client::{Client, RepairRange, WriteOptions};
 use quorate_protocol::{
+    batch::Batch,
+    consistency::Level,
     id::NodeId,
     message::{HintAction, HintsDo, RepairMode},
+    point::Point,
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
@@ -146,6 +154,58 @@ fn f54_damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() 
         assert!(detail.contains(aside.to_str().unwrap()) && detail.contains("delete"), "{detail}");
         fs::remove_dir_all(aside).unwrap();
         told(&client, THREE, "damaged_aside", false).await;
+        cluster.finish().await;
+    });
+}
+
+/// Changes the lowest bit of the last byte of a text, wherever a shard's file has it.
+fn flip(folder: &Path, text: &[u8]) {
+    let path = folder.join("data.mdb");
+    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+    let places: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at..].starts_with(text)).collect();
+    assert!(!places.is_empty(), "the text is not stored as it is");
+    for at in places.into_iter().map(|at| at + text.len() - 1) {
+        file.as_ref().unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap();
+    }
+}
+
+/// Damage in a block and damage in a table, one after the other, while the node runs or while it is stopped.
+#[test]
+fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(plan(3), 3401).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let point = Point::builder("m").tag("host", "alpha").field("text", "in a block");
+        let mut batch = Batch::new();
+        batch.push(&point.at(1_700_000_000_000_000_000).unwrap());
+        client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
+        let written = export(&client, "db", None).await.unwrap();
+        let folder = folder(&cluster, &client, THREE);
+        let shard = client.map().shards().next().unwrap().shard.id;
+        let (block, key) = (&b"in a block"[..], &b"alpha"[..]);
+        for (text, is_stopped) in [(block, false), (key, false), (block, true), (key, true)] {
+            sleep(TRIMMED).await;
+            if is_stopped {
+                cluster.stop(THREE).await;
+                flip(&folder, text);
+                cluster.restart(THREE).await;
+                cluster.wait_up(&client, &cluster.ids()).await;
+            } else {
+                flip(&folder, text);
+                let verified = client.shard_verify(shard, THREE, PATIENCE).await;
+                assert!(verified.unwrap().found > 0);
+            }
+            assert_eq!(export(&client, "db", None).await.unwrap(), written);
+            // No read and no command looks at this copy meanwhile.
+            sleep(2 * TRIMMED).await;
+            told(&client, THREE, "damaged", false).await;
+            wait_healthy(&client, &cluster.ids()).await;
+            for node in cluster.ids() {
+                assert_eq!(export(&client, "db", Some(node)).await.unwrap(), written);
+                assert_eq!(client.shard_verify(shard, node, PATIENCE).await.unwrap().found, 0);
+            }
+        }
         cluster.finish().await;
     });
 }

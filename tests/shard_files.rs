@@ -3,7 +3,7 @@
 
 use std::{
     fs,
-    os::unix::{fs::symlink, process::ExitStatusExt},
+    os::unix::fs::symlink,
     path::Path,
     process::{Command, Output},
 };
@@ -65,8 +65,6 @@ struct Outcomes {
     whole: usize,
     /// Damage was reported, or the scan refused.
     told: usize,
-    /// LMDB took the process with it.
-    ended: usize,
     /// Something is missing or wrong and nobody said so.
     silent: usize,
 }
@@ -101,15 +99,7 @@ fn bytes_changed_anywhere_in_the_file_are_never_served_as_values() {
             }
             fs::write(copy.path().join(data), &file).unwrap();
             let output = run(&["scan", copy.path().to_str().unwrap(), "7"]);
-            if !output.status.success() {
-                // Only by LMDB: this software does not panic.
-                let stderr = String::from_utf8_lossy(&output.stderr);
-                let own = stderr.contains("panicked") && !stderr.contains("/heed-");
-                assert!(!own, "a change at {at}: {stderr}");
-                assert!(output.status.signal().is_some(), "{output:?}");
-                outcomes.ended += 1;
-                continue;
-            }
+            assert!(output.status.success(), "a change at {at}: {output:?}");
             let found: Value = serde_json::from_slice(&output.stdout).unwrap();
             if found.get("error").is_some() {
                 outcomes.told += 1;
@@ -171,7 +161,7 @@ fn a_disk_with_any_little_room_left_never_ends_the_process() {
 }
 
 #[test]
-fn f41_a_node_that_an_unreadable_sector_has_ended_lives_at_the_next_start() {
+fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
     let Some(disk) = BadDisk::mount() else { return };
     const THREE: NodeId = NodeId(3);
     real(async {
@@ -199,9 +189,6 @@ fn f41_a_node_that_an_unreadable_sector_has_ended_lives_at_the_next_start() {
         // All but what LMDB looks at first.
         disk.lose(disk.forget(&data, 8 << 10));
 
-        cluster.respawn(THREE);
-        cluster.gone(THREE).await;
-        assert!(!cluster.log(THREE).contains("cannot be read at byte"), "nothing has ended it");
         cluster.respawn(THREE);
         cluster.wait_ready(THREE).await;
         assert!(cluster.log(THREE).contains("cannot be read at byte"), "{}", cluster.log(THREE));

@@ -271,6 +271,11 @@ impl Meta {
         self.gate.said(node)
     }
 
+    /// Whether every member has said that it speaks this minor version.
+    pub(crate) fn all_speak(&self, map: &ClusterMap, minor: u16) -> bool {
+        map.index.0 > 0 && self.gate.check_minor(map, minor, None).is_ok()
+    }
+
     /// Whether this is not known yet; see [`Meta::note_minor`].
     pub(crate) fn is_news(&self, node: NodeId, minor: u16) -> bool {
         self.gate.is_news(node, minor)

@@ -3,10 +3,10 @@
 //! Reading order:
 //!
 //! - a shard in memory: `fresh`, `slot`;
-//! - a shard on disk: `directory`, `env`, `open`, `state`, `series`, `run`, `block`;
+//! - a shard on disk: `directory`, `env`, `open`, `state`, `series`, `run`, `block`, `checksum`;
 //! - writing: `fold` (with `gather` and `enrol`), `ingest` for rows of another owner, `merge` and `dense` (with `cursor` and `weave`),
 //!   all through `assemble` and `writer`; `background` decides when;
-//! - the start: `recovery`, and `anew` for shards whose files are damaged or gone;
+//! - the start: `recovery`; `anew` for shards whose files are damaged or gone, and `excise` for damaged blocks;
 //! - reading: `read` and `filter` for scans, `aggregate` and `digest` for summaries, `verify` for checks; `retention` deletes.
 //!
 //! Formats: `SPEC.md`, section 17.
@@ -47,6 +47,7 @@ mod assemble;
 mod background;
 mod block;
 mod cardinality;
+mod checksum;
 mod config;
 mod counters;
 mod cursor;
@@ -56,6 +57,7 @@ mod directory;
 mod enrol;
 pub(crate) mod env;
 mod error;
+mod excise;
 pub mod fault;
 mod filter;
 mod fold;
@@ -131,6 +133,10 @@ struct Inner {
     counters: Counters,
     /// What could not be read, or is in quarantine.
     losses: Losses,
+    /// Counts the times that a shard has lost data since the store was opened.
+    lost: watch::Sender<u64>,
+    /// Notified when damaged files or blocks were found.
+    damage_found: Notify,
     /// Damaged folders that were moved away.
     aside: Mutex<Vec<(ShardId, PathBuf)>>,
     /// Shards whose dense pass has ended, until [`ShardStore::take_finished`] takes them.
@@ -397,7 +403,7 @@ impl ShardStore {
         self.inner.slots_snapshot().iter().map(|slot| slot.id).collect()
     }
 
-    /// The shards of which the disk has lost a part: nothing of them is read or written here.
+    /// The shards whose files are damaged or unreadable: nothing of them is read or written here.
     #[must_use]
     pub fn unreadable(&self) -> Vec<ShardId> {
         self.inner.open.unreadable()

@@ -5,6 +5,7 @@
 
 pub(crate) mod cardinality;
 pub(crate) mod certificates;
+pub(crate) mod checksums;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;
 pub(crate) mod truncate;
@@ -46,6 +47,7 @@ pub(crate) fn start(core: &Arc<Core>) {
     spawn(core, repair::anew::begin(Arc::clone(core)));
     spawn(core, repair::lost::tell(Arc::clone(core)));
     spawn(core, repair::whole::restore(Arc::clone(core)));
+    spawn(core, checksums::keep(Arc::clone(core)));
     spawn(core, keep_synced(Arc::clone(core)));
     spawn(core, notices::watch(Arc::clone(core)));
     spawn(core, drain::run(Arc::clone(core)));

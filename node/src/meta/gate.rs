@@ -98,7 +98,7 @@ impl Gate {
         self.check_minor(map, change.minor(), lost)
     }
 
-    fn check_minor(
+    pub(super) fn check_minor(
         &self,
         map: &ClusterMap,
         minor: u16,

@@ -3,7 +3,8 @@
 //! Invariants: damaged files are put aside only once every other owner of the shard has answered that it owns it, and
 //! one that it can read it, so that there is somebody to get everything from; an only owner's stay where they are, and
 //! the shard stays stopped. A shard that has begun anew answers no reads that another owner can answer, until a repair mark for all of it has
-//! ended ([`super::marks`]). What is found damaged later than at the start waits for the next start.
+//! ended ([`super::marks`]). Damaged blocks are removed under the same conditions, and their shard then counts as
+//! one that has begun anew.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,33 +24,63 @@ use crate::{
 
 /// How often it is looked whether the other owners are there, and what was put aside still is.
 const LOOK: Duration = Duration::from_secs(1);
+/// How long damaged blocks stay after the first was found. Removing them reads the whole shard and interrupts its reads,
+/// so the read or verification that found them may finish first.
+const BLOCKS_STAY: Duration = Duration::from_secs(5);
 /// How long another owner may take to answer, and how much it may say.
 const ANSWER: Duration = Duration::from_secs(10);
 const ANSWER_BYTES: usize = 1024;
 
-/// Begins shards anew that the start has found damaged, until there are none, and nothing is aside.
+/// Gets damaged files and blocks out of the way, for as long as the node runs.
 pub(crate) async fn begin(core: Arc<Core>) {
     loop {
-        for shard in core.shards.damaged() {
-            if !have_others(&core, shard).await {
-                continue;
-            }
-            match core.shards.begin_anew(shard).await {
-                Ok(aside) => tracing::warn!(
-                    %shard,
-                    aside = %aside.display(),
-                    "the damaged files of a shard were put aside; it gets what it had from its other owners"
-                ),
-                Err(error) => {
-                    tracing::debug!(%shard, %error, "damaged files could not be put aside");
-                }
-            }
-        }
-        core.shards.look_aside().await;
-        if core.shards.damaged().is_empty() && core.shards.aside().is_empty() {
-            return;
+        move_files(&core).await;
+        remove_blocks(&core).await;
+        let shards = &core.shards;
+        shards.look_aside().await;
+        let is_done = shards.damaged().is_empty() && shards.with_damaged_blocks().is_empty();
+        if is_done && shards.aside().is_empty() {
+            shards.damage_found().await;
         }
         sleep(LOOK).await;
+    }
+}
+
+async fn remove_blocks(core: &Core) {
+    let shards = core.shards.with_damaged_blocks();
+    if !shards.is_empty() {
+        sleep(BLOCKS_STAY).await;
+    }
+    for shard in shards {
+        if !have_others(core, shard).await {
+            continue;
+        }
+        match core.shards.excise(shard).await {
+            Ok(blocks) => tracing::warn!(
+                %shard,
+                blocks,
+                "damaged blocks were moved to quarantine; the shard gets their rows from its other owners"
+            ),
+            Err(error) => tracing::warn!(%shard, %error, "damaged blocks could not be removed"),
+        }
+    }
+}
+
+async fn move_files(core: &Core) {
+    for shard in core.shards.damaged() {
+        if !have_others(core, shard).await {
+            continue;
+        }
+        match core.shards.begin_anew(shard).await {
+            Ok(aside) => tracing::warn!(
+                %shard,
+                aside = %aside.display(),
+                "the damaged files of a shard were put aside; it gets what it had from its other owners"
+            ),
+            Err(error) => {
+                tracing::debug!(%shard, %error, "damaged files could not be put aside");
+            }
+        }
     }
 }
 

@@ -2,13 +2,13 @@
 //!
 //! Invariants: such a shard is made whole as after a lost disk ([`super::whole`]), since the other owners alone cannot
 //! tell whether only lost copies had something. Until the cluster knows, this node vouches for nothing
-//! ([`crate::service::fence`]), and marks about itself do not end ([`super::marks`]). Each start tells it anew: the files
-//! may be lost again. While a member runs an earlier version, the marks are all there is.
+//! ([`crate::service::fence`]), and marks about itself do not end ([`super::marks`]). Each start tells it anew, and so
+//! does each further loss. While a member runs an earlier version, the marks are all there is.
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -29,22 +29,39 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// How long it waits for members that nobody has heard of since this version was installed: they may be gone for good.
 const UNHEARD: Duration = Duration::from_secs(60);
 
-/// Whether the cluster knows what this node has lost, or need not.
+/// How many of this node's losses the cluster knows, or need not know. Those that the start has found count as one.
 #[derive(Debug, Default)]
-pub(crate) struct Told(AtomicBool);
+pub(crate) struct Told(AtomicU64);
 
-/// Tells the cluster, and takes note of what is whole again.
+/// Tells the cluster of each loss, for as long as the node runs.
 pub(crate) async fn tell(core: Arc<Core>) {
+    let mut later = core.shards.lost();
+    loop {
+        let losses = *later.borrow_and_update() + 1;
+        let tell = async {
+            tell_once(&core, losses).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            biased;
+            changed = later.changed() => if changed.is_err() { return },
+            () = tell => {}
+        }
+    }
+}
+
+/// Tells the cluster of the first `losses`, and takes note of what is whole again.
+async fn tell_once(core: &Arc<Core>, losses: u64) {
     let begun = Instant::now();
     let index = loop {
         let snapshot = core.directory.current();
         // A node whose metadata begins anew sees maps from before its time.
         if snapshot.map.node(core.node).is_some() {
-            let lost = lost(&core, &snapshot);
+            let lost = lost(core, &snapshot);
             if lost.is_empty() {
                 break None;
             }
-            match propose(&core, Change::Lose { node: core.node, shards: lost }).await {
+            match propose(core, Change::Lose { node: core.node, shards: lost }).await {
                 Ok(index) => break Some(index),
                 Err(Failure { code, detail: why, .. })
                     if code == Code::Unsupported
@@ -61,9 +78,9 @@ pub(crate) async fn tell(core: Arc<Core>) {
         sleep(AGAIN).await;
     };
     if let Some(index) = index {
-        follow(&core, index).await;
+        follow(core, index, losses).await;
     } else {
-        core.told.0.store(true, Ordering::Release);
+        core.told.0.store(losses, Ordering::Release);
     }
 }
 
@@ -78,11 +95,11 @@ fn lost(core: &Core, snapshot: &Snapshot) -> Vec<ShardId> {
 }
 
 /// Once the map of this index has come, shards are whole as soon as it says so.
-async fn follow(core: &Core, index: MetaIndex) {
+async fn follow(core: &Core, index: MetaIndex, losses: u64) {
     let mut maps = core.directory.changes();
     // The sender is in the core, so it cannot be gone.
     let _ = maps.wait_for(|current| *current >= index).await;
-    core.told.0.store(true, Ordering::Release);
+    core.told.0.store(losses, Ordering::Release);
     loop {
         maps.borrow_and_update();
         let snapshot = core.directory.current();
@@ -91,7 +108,9 @@ async fn follow(core: &Core, index: MetaIndex) {
             return;
         }
         for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, core.node)) {
-            core.has_all_back(shard).await;
+            if !core.has_untold_losses() {
+                core.has_all_back(shard).await;
+            }
         }
         if maps.changed().await.is_err() {
             return;
@@ -102,6 +121,7 @@ async fn follow(core: &Core, index: MetaIndex) {
 impl Core {
     /// Whether shards have lost their files here, and the cluster does not know it yet.
     pub(crate) fn has_untold_losses(&self) -> bool {
-        !self.told.0.load(Ordering::Acquire) && !self.shards.lacking().is_empty()
+        let later = *self.shards.lost().borrow();
+        self.told.0.load(Ordering::Acquire) <= later && !self.shards.lacking().is_empty()
     }
 }

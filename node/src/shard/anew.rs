@@ -2,9 +2,8 @@
 //!
 //! Invariants: such a shard says that it lacks data ([`ShardStore::lacks`]), from before anybody can read it
 //! until everything is back, also after restarts. It takes writes meanwhile. Damaged files are moved away only
-//! if they were found at the start, before anything was written to them, and only if the caller knows that other
-//! owners have the shard ([`crate::repair::anew`]). The journal's records that were replayed for them go into
-//! the new file.
+//! if the caller knows that other owners have the shard ([`crate::repair::anew`]). The journal's records that were
+//! not folded go into the new file.
 
 use std::{
     path::PathBuf,
@@ -12,8 +11,9 @@ use std::{
 };
 
 use quorate_protocol::id::ShardId;
+use tokio::sync::watch;
 
-use super::{Inner, ShardStore, directory, error::ShardError, outside};
+use super::{Inner, ShardStore, directory, error::ShardError, outside, slot::Slot};
 use crate::losses::Owner;
 
 impl ShardStore {
@@ -28,7 +28,17 @@ impl ShardStore {
         slots.iter().filter(|slot| slot.is_lacking()).map(|slot| slot.id).collect()
     }
 
-    /// Shards whose files the start has found damaged, and which are stopped for it.
+    /// Counts the times that a shard has begun to lack data since the store was opened.
+    pub(crate) fn lost(&self) -> watch::Receiver<u64> {
+        self.inner.lost.subscribe()
+    }
+
+    /// Waits until damaged files or blocks were found. Only one task may wait.
+    pub(crate) async fn damage_found(&self) {
+        self.inner.damage_found.notified().await;
+    }
+
+    /// Shards whose files were found damaged, and which are stopped for it.
     pub(crate) fn damaged(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         slots.iter().filter(|slot| slot.is_damaged()).map(|slot| slot.id).collect()
@@ -49,7 +59,11 @@ impl ShardStore {
     /// That could not be written down: it goes on as one that lacks something.
     pub(crate) async fn made_whole(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
-        self.inner.executor.run(move || inner.made_whole(shard)).await?
+        let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
+            return Ok(());
+        };
+        let losses = slot.losses();
+        self.inner.executor.run(move || inner.made_whole(&slot, losses)).await?
     }
 
     /// The folders that were moved away, as far as was known when somebody last looked.
@@ -73,6 +87,21 @@ impl ShardStore {
 impl Inner {
     pub(super) fn aside(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
         self.aside.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The shard lacks data from now on.
+    pub(super) fn note_lacking(&self, slot: &Slot) {
+        slot.set_lacking(true);
+        self.lost.send_modify(|count| *count += 1);
+    }
+
+    /// Marks a shard in which a damaged block was found, and asks for the removal of such blocks ([`super::excise`]).
+    pub(super) fn note_damaged_blocks(&self, shard: ShardId) {
+        self.losses.note(Owner::Here, Some(shard), None);
+        if let Some(slot) = self.slot(shard) {
+            slot.set_damaged_blocks(true);
+            self.damage_found.notify_one();
+        }
     }
 
     /// Names shards that have stored rows and are not named yet, as those of an earlier version. If that cannot be,
@@ -101,6 +130,8 @@ impl Inner {
     fn begin_anew(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let slot = self.slot(shard).filter(|slot| slot.is_damaged());
         let slot = slot.ok_or(ShardError::Gone(shard))?;
+        // A merge that has the shard pinned may need the right to write before it ends. No other merge can begin.
+        drop(slot.merging());
         // Whoever drops the shard waits.
         let _writer = slot.last_writer();
         if slot.fresh().is_gone() {
@@ -115,12 +146,14 @@ impl Inner {
         Ok(aside)
     }
 
-    fn made_whole(&self, shard: ShardId) -> Result<(), ShardError> {
-        let Some(slot) = self.slot(shard).filter(|slot| slot.is_lacking()) else {
-            return Ok(());
-        };
+    /// Does nothing if the shard has lost more since it had counted `losses`.
+    fn made_whole(&self, slot: &Slot, losses: u64) -> Result<(), ShardError> {
+        let shard = slot.id;
         // No run becomes live meanwhile.
         let _writer = slot.folding()?;
+        if !slot.is_lacking() || slot.losses() != losses {
+            return Ok(());
+        }
         let pin = self.open.pin(shard)?;
         let stores = pin.map_or(Ok(false), |open| open.state().map(|state| !state.runs.is_empty()));
         outside::note_whole(&self.open.name(shard), stores?)?;

@@ -213,6 +213,7 @@ impl Pool {
             Job::Merge(slot) => (slot, store.merge(slot)),
             Job::Dense(slot) => (slot, store.densify(slot, store.config.dense_ratio_percent)),
         };
+        let done = done.map_err(|error| store.stop_if_damaged(slot, error));
         let failed = done.is_err();
         let more = note(slot.id, done);
         match &job {

@@ -160,6 +160,7 @@ fn densify(
         return Ok(false);
     }
     store.probe.at(Step::DenseBegins)?;
+    shard.check_again()?;
     let path = shard.path.clone();
     remove_draft(&path)?;
     let draft = path.join(DRAFT);
@@ -287,8 +288,8 @@ fn write(
     let mut dense = State { runs: Vec::new(), ..state.clone() };
     dense.add(finished.run);
     let record = dense.encode();
-    work.commit(Step::Commit, |txn, [runs, .., states]| {
-        writer::store(&work, txn, runs, &finished.blocks)?;
+    work.commit(Step::Commit, |txn, tables @ [.., states]| {
+        writer::store(&work, txn, tables, &finished.blocks)?;
         if let Some(digests) = &digests {
             states.put(txn, stored::KEY, digests)?;
         }
@@ -364,7 +365,7 @@ impl Roll<'_> {
         let mut from = 0;
         while from < tags.len() {
             let to = tags.fitting(from, self.work.shard.config.txn_bytes);
-            self.work.commit(Step::Commit, |txn, tables| tags.put(txn, &tables[4], from..to))?;
+            self.work.commit(Step::Commit, |txn, tables| tags.enter(txn, tables, from..to))?;
             self.work.at(Step::Committed)?;
             from = to;
         }

@@ -7,7 +7,7 @@
 use std::{
     fs::{self, File},
     io::{self, Write},
-    os::unix::fs::MetadataExt,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -79,7 +79,8 @@ pub(super) fn check(path: &Path) -> Result<bool, ShardError> {
         .map(|format| u32::from_le_bytes(*format));
     match format {
         Some(1..=FORMAT) => Ok(true),
-        Some(found) if found > FORMAT => {
+        // With the checksum of this format's marker behind it, another number is a flipped bit.
+        Some(found) if found > FORMAT && !bytes[MAGIC.len() + 4..].starts_with(&filled_note()) => {
             Err(ShardError::NewerFormat { path: path.to_owned(), found, supported: FORMAT })
         }
         _ => {
@@ -92,12 +93,19 @@ pub(super) fn check(path: &Path) -> Result<bool, ShardError> {
 /// Behind the marker: something was stored in `data.mdb`.
 const FILLED: u8 = b'+';
 
+/// What stands behind the format once something is stored: [`FILLED`], and the checksum of the marker before it.
+fn filled_note() -> Vec<u8> {
+    let checksum = crc32fast::hash(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat());
+    [&[FILLED][..], &checksum.to_le_bytes()].concat()
+}
+
 /// Notes in the marker that something is stored: from then on a `data.mdb` that is missing was lost.
 /// Without the note, which a full disk may prevent, a loss only goes unnoticed.
 pub(super) fn note_filled(path: &Path) {
-    if !is_filled(path) {
-        let marker = File::options().append(true).open(path.join(MARKER));
-        let _ = marker.and_then(|mut marker| marker.write_all(&[FILLED]));
+    let (marker, note, at) = (path.join(MARKER), filled_note(), MAGIC.len() + 4);
+    if fs::read(&marker).is_ok_and(|bytes| bytes.get(at..).is_some_and(|found| found != note)) {
+        let file = File::options().write(true).open(marker);
+        let _ = file.and_then(|file| file.write_all_at(&note, at as u64));
     }
 }
 

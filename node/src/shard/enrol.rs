@@ -108,7 +108,7 @@ impl Enrolment {
         let mut from = 0;
         while from < self.tags.len() {
             let to = self.tags.fitting(from, max);
-            commit(&mut |txn, tables| self.tags.put(txn, &tables[4], from..to))?;
+            commit(&mut |txn, tables| self.tags.enter(txn, tables, from..to))?;
             from = to;
         }
         self.tags = Postings::default();
@@ -140,7 +140,7 @@ impl Enrolment {
             series::take_ids(txn, tables, last.id)?;
         }
         series::insert_hashes(txn, tables, self.hashes(&self.by_hash))?;
-        self.tags.put(txn, &tables[4], 0..self.tags.len())?;
+        self.tags.enter(txn, tables, 0..self.tags.len())?;
         series::insert_keys(txn, tables, &self.new)
     }
 }

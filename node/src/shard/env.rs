@@ -3,12 +3,14 @@
 //! Invariants: only default flags, so that every commit is synced (no writable map, no `NO_SYNC`). heed refuses
 //! to open a path twice in one process. The map changes only while this process has no transaction: every
 //! transaction holds a shared lock in [`Environment`]. If the map of an environment could not grow, the
-//! environment is closed, and the next transaction opens it again. Used by the shard store and the metadata
-//! store.
+//! environment is closed, and the next transaction opens it again. LMDB maps only files that have passed an
+//! [`Audit`]. Used by the shard store and the metadata store.
 #![allow(unsafe_code)]
 
+mod audit;
 mod error;
 mod files;
+mod page;
 
 use std::{
     path::{Path, PathBuf},
@@ -24,7 +26,10 @@ use heed::{
 };
 
 pub use self::error::EnvError;
-pub(crate) use self::files::{is_stillborn, read_through};
+pub(crate) use self::{
+    audit::Audit,
+    files::{is_stillborn, read_through},
+};
 use crate::disk::is_full;
 
 /// A database of raw keys and values; named databases live as long as their environment.
@@ -106,9 +111,7 @@ impl<const N: usize> Opened<N> {
         }
     }
 
-    /// Makes a file that ends before its last page longer. Where such a page is read, the end of the file would
-    /// be the end of the process; zeros are damage that LMDB and the checksums find. Pages that were never
-    /// written, because nothing is in them, may well lie there.
+    /// Extends a file that ends before its last page. The audit has shown that the missing pages are free.
     fn lengthen(&self) -> heed::Result<()> {
         let (file, used) = (self.env.try_clone_inner_file()?, self.used_bytes());
         if file.metadata()?.len() < used {
@@ -149,8 +152,22 @@ fn opening(path: &Path, source: heed::Error) -> EnvError {
 }
 
 impl<const N: usize> Environment<N> {
-    /// Opens or creates the environment and its databases; the directory must exist.
+    /// Opens or creates the environment and its databases; the directory must exist. A file that is truncated, whose
+    /// pages are damaged or that lacks a database is refused with [`EnvError::Damaged`].
     pub(crate) fn open(
+        path: &Path,
+        limits: EnvLimits,
+        names: [&'static str; N],
+    ) -> Result<Self, EnvError> {
+        let data = path.join(files::DATA);
+        if data.exists() && !is_stillborn(&data) {
+            Audit::begin(path)?.run(&names)?.check_large(|_| true)?;
+        }
+        Self::open_audited(path, limits, names)
+    }
+
+    /// As [`Self::open`], for a new file or one that the caller has audited.
+    pub(crate) fn open_audited(
         path: &Path,
         limits: EnvLimits,
         names: [&'static str; N],
@@ -250,6 +267,17 @@ impl<const N: usize> Environment<N> {
         })
     }
 
+    /// Audits the open file. Writes wait only while the free list is read; a snapshot keeps the other pages in place.
+    pub(crate) fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
+        self.with(|Opened { env, .. }| {
+            let no_commits = env.write_txn().map_err(|error| self.wrap(error))?;
+            let _snapshot = env.read_txn().map_err(|error| self.wrap(error))?;
+            let audit = Audit::begin(&self.path)?;
+            drop(no_commits);
+            audit.run(&self.names)?.check_large(may_delete)
+        })
+    }
+
     /// Runs `body` in a write transaction and commits it, synced. `body` runs again, from nothing,
     /// when the map had to grow.
     pub(crate) fn write<T>(
@@ -312,7 +340,7 @@ impl<const N: usize> Environment<N> {
         }
     }
 
-    /// Opens an environment that nobody else has open, to read it; nothing in the directory is
+    /// Opens an audited environment that nobody else has open, to read it; nothing in the directory is
     /// changed, not even the lock file.
     pub(crate) fn open_read_only(
         path: &Path,

@@ -58,6 +58,11 @@ pub enum ShardError {
         /// The first failure, and what helps.
         cause: Arc<str>,
     },
+    /// Damaged data was removed from the shard during a read, which may therefore be incomplete.
+    #[error(
+        "damaged data was removed from shard {0} during the read; read from another owner, or try again"
+    )]
+    LostRows(ShardId),
     /// More rows than one ingest takes.
     #[error("rows of {bytes} bytes are too many for one ingest; give it {limit} bytes at a time")]
     TooManyRows {

@@ -65,9 +65,9 @@ pub(super) fn make_live(
     state.add(finished.run);
     let record = state.encode();
     work.commit(Step::Flip, |txn, tables| {
-        let [runs, .., states] = tables;
+        let [.., states] = tables;
         enrolment.finish(txn, tables)?;
-        writer::store(&work, txn, runs, &finished.blocks)?;
+        writer::store(&work, txn, tables, &finished.blocks)?;
         states.put(txn, state::KEY, &record)
     })?;
     work.at(Step::Flipped)?;

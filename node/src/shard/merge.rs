@@ -159,8 +159,8 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
         state.add(finished.run);
         let record = state.encode();
         let at_once = work.at_once();
-        at_once.commit(Step::Flip, |txn, [runs, .., states]| {
-            writer::store(&at_once, txn, runs, &finished.blocks)?;
+        at_once.commit(Step::Flip, |txn, tables @ [.., states]| {
+            writer::store(&at_once, txn, tables, &finished.blocks)?;
             states.put(txn, state::KEY, &record)
         })?;
     }

@@ -11,10 +11,11 @@ use std::{
     },
 };
 
-use heed::RoTxn;
+use heed::{RoTxn, RwTxn};
 
 use super::{
     block::VersionTable,
+    checksum,
     config::Config,
     dense, directory,
     env::{EnvError, EnvLimits, Environment, Table, is_stillborn},
@@ -80,7 +81,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl OpenShard {
-    /// Opens the environment of a directory that has its marker. `is_stored`: it is known that there are rows in it.
+    /// Opens the environment of a directory that has passed [`super::verify::check_closed`]. `is_stored`: it is known
+    /// that there are rows in it.
     pub(super) fn open(
         path: PathBuf,
         is_stored: bool,
@@ -129,7 +131,7 @@ impl OpenShard {
             max_map_bytes: bytes(config.max_map_bytes),
             readers: config.readers,
         };
-        let env = Environment::open(&path, limits, NAMES)?;
+        let env = Environment::open_audited(&path, limits, NAMES)?;
         let shard = Self {
             env,
             path,
@@ -161,6 +163,9 @@ impl OpenShard {
                 runs: state.runs.len() as u64,
                 bytes: state.runs.iter().map(|run| run.bytes).sum(),
                 damaged: state.runs.iter().any(|run| run.damaged),
+                has_checksum: checksum::stored(txn, tables)
+                    .map_err(|e| self.env.wrap(e))?
+                    .is_some(),
             })
         })
     }
@@ -208,10 +213,21 @@ impl OpenShard {
         is_other || state.is_live(run) || self.is_building(run)
     }
 
-    /// Deletes blocks of such runs, one transaction full.
+    /// Commits a transaction, and keeps the checksum valid. `body` must record its changes in it.
+    pub(super) fn write<T>(
+        &self,
+        mut body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<T>,
+    ) -> Result<T, EnvError> {
+        self.env.write(|txn, tables| {
+            checksum::carry_over(txn, tables)?;
+            body(txn, tables)
+        })
+    }
+
+    /// Deletes blocks of dead runs, one transaction full.
     pub(super) fn delete_dead(&self, among: Option<&[Run]>) -> Result<(), EnvError> {
         let max = self.config.txn_bytes;
-        self.env.write(|txn, tables| {
+        self.write(|txn, tables| {
             let [runs, .., states] = tables;
             // Read here: nobody can make a run live before this transaction is over.
             let record = states.get(txn, state::KEY)?;
@@ -222,7 +238,7 @@ impl OpenShard {
                 Some(None) => return Ok(()),
             };
             let is_kept = |run| self.is_kept(&state, among, run);
-            run::delete_dead(txn, runs, &is_kept, max)
+            run::delete_dead(txn, runs, &is_kept, max)?.record(txn, tables)
         })
     }
 

@@ -2,7 +2,8 @@
 //!
 //! Invariant: a shard is pinned while it is used, and closed only when nobody has it pinned. A thread that has
 //! pinned a shard must not wait for another one, because with few environments it might wait for itself; only
-//! [`OpenShards::pin_at_once`] is safe.
+//! [`OpenShards::pin_at_once`] is safe. A shard's files are checked before this process opens them for the first time.
+//! Other shards do not wait for that check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +17,7 @@ use quorate_protocol::id::ShardId;
 
 use super::{
     config::Config, directory, error::ShardError, open::OpenShard, outside, series_cache::Caches,
-    summary,
+    summary, verify,
 };
 
 /// How long, and how often, somebody waits who wants a shard that others use to be closed. Reads use
@@ -34,9 +35,19 @@ struct Opened {
     distrusted: BTreeSet<ShardId>,
     /// Shards that are opened no more, and why: to read them may end the process.
     shut: BTreeMap<ShardId, Arc<str>>,
+    /// Shards whose files have passed their check.
+    checked: BTreeSet<ShardId>,
+    /// Shards whose files a thread is checking.
+    checking: BTreeSet<ShardId>,
 }
 
 impl Opened {
+    /// Whether a thread reads or writes the files of the shard.
+    fn is_in_use(&self, id: ShardId) -> bool {
+        let is_pinned = self.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) > 1);
+        is_pinned || self.checking.contains(&id)
+    }
+
     /// Closes a shard that nobody has pinned.
     fn close(&mut self, id: ShardId) {
         if let Some((shard, _)) = self.shards.remove(&id)
@@ -103,6 +114,28 @@ impl OpenShards {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Takes the lock, after checking the files of the shard if that is still to be done.
+    fn lock_checked(&self, id: ShardId) -> Result<MutexGuard<'_, Opened>, ShardError> {
+        let mut opened = self.lock();
+        while opened.checking.contains(&id) {
+            opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+        }
+        if opened.checked.contains(&id) || opened.closed || opened.shut.contains_key(&id) {
+            return Ok(opened);
+        }
+        opened.checking.insert(id);
+        drop(opened);
+        let is_stored = outside::is_stored(&self.name(id));
+        let checked =
+            verify::check_closed(&self.path(id), is_stored, self.config.merge_limit_bytes);
+        let mut opened = self.lock();
+        opened.checking.remove(&id);
+        self.unpinned.notify_all();
+        checked?;
+        opened.checked.insert(id);
+        Ok(opened)
+    }
+
     /// The shard, created if it does not exist.
     pub(super) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
         match self.pin(id)? {
@@ -117,7 +150,7 @@ impl OpenShards {
 
     /// The shard, or `None` if nothing of it is stored. Waits while too many are in use.
     pub(super) fn pin(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
-        let mut opened = self.lock();
+        let mut opened = self.lock_checked(id)?;
         loop {
             match self.try_pin(&mut opened, id)? {
                 Try::Done(pin) => return Ok(pin),
@@ -130,7 +163,7 @@ impl OpenShards {
 
     /// The shard, or `None` if nothing of it is stored or too many are in use.
     pub(super) fn pin_at_once(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
-        match self.try_pin(&mut self.lock(), id)? {
+        match self.try_pin(&mut *self.lock_checked(id)?, id)? {
             Try::Done(pin) => Ok(pin),
             Try::InUse => Ok(None),
         }
@@ -173,10 +206,11 @@ impl OpenShards {
     /// Closes a shard as soon as nobody has it pinned, and removes its directory.
     pub(super) fn remove(&self, id: ShardId) -> Result<(), ShardError> {
         let mut opened = self.lock();
-        while opened.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) > 1) {
+        while opened.is_in_use(id) {
             opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
         }
         drop(opened.shards.remove(&id));
+        opened.checked.remove(&id);
         outside::forget(&self.name(id))?;
         let condemned = directory::condemn(&self.root, &self.path(id))?;
         // Nobody finds it any more; deleting it may take its time.
@@ -189,7 +223,7 @@ impl OpenShards {
     /// Closes a shard whose files are damaged, and puts them aside; where they are now.
     pub(super) fn move_away(&self, id: ShardId) -> Result<PathBuf, ShardError> {
         let mut opened = self.lock();
-        while opened.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) > 1) {
+        while opened.is_in_use(id) {
             opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
         }
         drop(opened.shards.remove(&id));
@@ -208,7 +242,7 @@ impl OpenShards {
     ) -> Result<bool, ShardError> {
         let mut opened = self.lock();
         let mut waits = 0;
-        while opened.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) > 1) {
+        while opened.is_in_use(id) {
             waits += 1;
             if waits > WAITS {
                 return Ok(false);
@@ -224,7 +258,7 @@ impl OpenShards {
     pub(super) fn close(&self) {
         let mut opened = self.lock();
         opened.closed = true;
-        while opened.shards.values().any(|(shard, _)| Arc::strong_count(shard) > 1) {
+        while opened.shards.keys().chain(&opened.checking).any(|id| opened.is_in_use(*id)) {
             opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
         }
         while let Some(id) = opened.shards.first_key_value().map(|(id, _)| *id) {
@@ -240,7 +274,7 @@ impl OpenShards {
         summary::remove(&directory::path(&self.root, id));
     }
 
-    /// The shard's file cannot be read: nobody gets it any more.
+    /// The shard's file is damaged or cannot be read: nobody gets it any more.
     pub(super) fn shut(&self, id: ShardId, cause: &str) {
         self.lock().shut.insert(id, cause.into());
     }

@@ -36,9 +36,9 @@ use super::{
     pieces::{Collector, FreshSeries, Pieces},
     quarantine,
     run::{BlockKey, cuts},
+    series,
     slot::Slot,
 };
-use crate::losses::Owner;
 
 mod cache;
 mod slicing;
@@ -108,6 +108,10 @@ pub struct Scan {
     read_bytes: usize,
     /// Held by whoever waits for a page.
     awaited: Option<Weak<()>>,
+    /// How often the shard had lost data when the scan began.
+    losses: u64,
+    /// Each series key is looked up in both tables that have it.
+    confirms_keys: bool,
 }
 
 impl Scan {
@@ -123,6 +127,8 @@ impl Scan {
             walk: Walk::new(&filter, config.scan_series),
             cache: Cache::new(config.scan_cache_bytes),
             kept: Kept::new(),
+            losses: slot.as_ref().map_or(0, |slot| slot.losses()),
+            confirms_keys: false,
             store,
             slot,
             filter,
@@ -137,6 +143,11 @@ impl Scan {
             read_bytes: config.scan_bytes,
             awaited: None,
         }
+    }
+
+    /// Makes the scan fail rather than yield a series key that the shard's tables disagree about.
+    pub(super) const fn confirm_keys(&mut self) {
+        self.confirms_keys = true;
     }
 
     /// Copies the wanted fresh rows, so that the scan sees all records up to `last`. If they take more than `most` bytes,
@@ -215,16 +226,20 @@ impl Scan {
             return Err(ShardError::Gone(slot.id).into());
         }
         let store = Arc::clone(&self.store);
-        match store.open.pin(slot.id)? {
-            Some(shard) => self.page(&shard)?,
+        let stop = |error| store.stop_if_damaged(&slot, error);
+        match store.open.pin(slot.id).map_err(stop)? {
+            Some(shard) => self.page(&shard).map_err(stop)?,
             // Nothing was ever folded, so all there was when the scan began is in `fresh`.
             None => self.walk.at = At::End,
+        }
+        if slot.losses() != self.losses {
+            return Err(ShardError::LostRows(slot.id).into());
         }
         Ok(())
     }
 
     /// Reads some windows, in one read transaction.
-    fn page(&mut self, shard: &OpenShard) -> Result<(), ScanError> {
+    fn page(&mut self, shard: &OpenShard) -> Result<(), ShardError> {
         let max = self.read_bytes;
         // Whoever wants little may have to look far for it.
         self.read_bytes = max.saturating_mul(2).min(shard.config.scan_bytes);
@@ -233,13 +248,18 @@ impl Scan {
             self.cache.clear();
             self.kept.clear();
         }
-        let Self { filter, windows, walk, cache, kept, fresh, pieces, found, .. } = self;
+        let Self {
+            filter, windows, walk, cache, kept, fresh, pieces, found, confirms_keys, ..
+        } = self;
         let decoded = shard.env.read(|txn, tables| {
             let mut runs = shard.state_in(txn, tables)?.runs;
             runs.retain(|run| run.min_time < filter.to && run.max_time >= filter.from);
             let wanted = Wanted { filter, windows: *windows };
             let mut reader = Reader::new(shard, txn, tables, runs, wanted, cache, kept);
             let page = walk.page(txn, tables, environment, filter, |key, id, mut from| {
+                if *confirms_keys {
+                    series::confirm(txn, tables, key, id)?;
+                }
                 reader.enter(id);
                 let touched = match windows {
                     Some(_) => fresh.get(key).and_then(|(series, _)| pieces.time_range(series)),
@@ -264,7 +284,7 @@ impl Scan {
                 }
             });
             let page = page.map(|()| reader.decoded);
-            page.map_err(|error| ScanError::from(shard.env.wrap(error)))
+            page.map_err(|error| ShardError::from(shard.env.wrap(error)))
         })?;
         metrics::counter!("quorate_shard_decoded_blocks_total").increment(decoded);
         Ok(())
@@ -418,7 +438,7 @@ pub(super) fn report_damage(
     bytes: &[u8],
 ) -> Result<(), ShardError> {
     // Every time: the mark may not have been durable when the node was killed.
-    store.losses.note(Owner::Here, Some(id), None);
+    store.note_damaged_blocks(id);
     let name = format!("{:010}-{:020}-{}.block", key.run, key.series, key.start);
     if quarantine::keep(shard, &name, bytes, "its checksum or its form is wrong")? {
         tracing::error!(shard = %shard.display(), name, "a stored block is damaged");

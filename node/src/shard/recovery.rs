@@ -132,12 +132,14 @@ impl ShardStore {
         for id in ids {
             let slot = Slot::new(id, Arc::clone(&budget));
             let mut lacks = named.get(&id).copied();
+            slot.set_suspect(summary::is_outdated(&open.path(id)));
             match find(&open, dir, id, doubtful) {
                 Ok(Some(found)) => {
                     highest = highest.max(found.highest_version);
                     found_applied = found_applied.max(found.applied);
                     slot.fresh().folded(found.applied);
                     slot.set_stored(found.stored);
+                    slot.set_damaged_blocks(found.stored.damaged);
                     if lacks.is_none() && found.stored.runs > 0 {
                         unnamed.push(id);
                     }
@@ -150,15 +152,8 @@ impl ShardStore {
                 }
                 // Its damage costs no other shard anything, and the journal keeps its records.
                 Err(error) if error.lasts() => {
-                    open.distrust(id);
-                    losses.note(Owner::Here, Some(id), None);
-                    let cause = broken(&error, &directory::path(dir, id));
-                    if error.is_unreadable() {
-                        open.shut(id, &cause);
-                    }
-                    slot.set_poison(&cause);
+                    stop(&open, &losses, &slot, &error);
                     if error.is_damage() {
-                        slot.set_damaged();
                         unnamed.push(id);
                     }
                 }
@@ -184,6 +179,8 @@ impl ShardStore {
             budget,
             counters: Counters::default(),
             losses,
+            lost: watch::Sender::new(0),
+            damage_found: Notify::new(),
             aside: Mutex::new(aside),
             finished: Mutex::default(),
             accepted: AtomicU64::new(0),
@@ -198,6 +195,20 @@ impl ShardStore {
         inner.name_stored(&unnamed);
         Ok(Self { inner: Arc::new(inner) })
     }
+}
+
+/// Stops a shard because of an error that lasts, and notes that it may lack anything.
+fn stop(open: &OpenShards, losses: &Losses, slot: &Slot, error: &ShardError) -> ShardError {
+    let cause = broken(error, &open.path(slot.id));
+    losses.note(Owner::Here, Some(slot.id), None);
+    open.distrust(slot.id);
+    let stopped = slot.set_poison(&cause);
+    if error.is_damage() {
+        // Reading it may end the process, or give rows that nobody wrote.
+        open.shut(slot.id, &cause);
+        slot.set_damaged();
+    }
+    stopped
 }
 
 /// Why a shard whose files are damaged takes no writes, and what helps.
@@ -222,6 +233,10 @@ fn find(
 ) -> Result<Option<Summary>, ShardError> {
     let path = directory::path(dir, id);
     if let Some(found) = summary::read(&path) {
+        directory::check(&path)?;
+        if found.stored.runs > 0 {
+            directory::note_filled(&path);
+        }
         return Ok(Some(found));
     }
     if doubtful && path.join("data.mdb").exists() {
@@ -266,14 +281,17 @@ impl Inner {
 
     /// Stops a shard whose files are damaged, and notes that it may lack anything.
     pub(super) fn give_up(&self, slot: &Slot, error: &ShardError) -> ShardError {
-        let cause = broken(error, &self.open.path(slot.id));
-        self.losses.note(Owner::Here, Some(slot.id), None);
-        self.open.distrust(slot.id);
-        if error.is_unreadable() {
-            // To touch it in memory may end the process.
-            self.open.shut(slot.id, &cause);
-        }
-        slot.set_poison(&cause)
+        let stopped = stop(&self.open, &self.losses, slot, error);
+        self.lost.send_modify(|count| *count += 1);
+        self.damage_found.notify_one();
+        stopped
+    }
+
+    /// Stops the shard if an error shows that its files are damaged. Returns the error for the caller.
+    pub(super) fn stop_if_damaged(&self, slot: &Slot, error: ShardError) -> ShardError {
+        // After a failed sync, LMDB reports errors about files that the next start recovers.
+        let is_news = slot.poisoned().is_none() || error.is_unreadable();
+        if error.is_damage() && is_news { self.give_up(slot, &error) } else { error }
     }
 
     /// What a shard holds, its `applied` not beyond what the store was offered.

@@ -2,7 +2,8 @@
 //!
 //! Invariants: digests, pulls and ingests run on threads of low priority, so they are as fast as a thread can be while a
 //! processor is free, and take about as much as folds do while none is. Many fresh rows are folded before they are read
-//! ([`super::fold_first`]).
+//! ([`super::fold_first`]). A scan for another owner confirms each series key in a second table, so damage that arose
+//! after the shard was opened does not spread.
 
 use quorate_protocol::id::ShardId;
 
@@ -28,7 +29,8 @@ impl ShardStore {
         filter: ScanFilter,
     ) -> Result<RepairScan, ShardError> {
         let mut worker = self.repair_worker();
-        let scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
+        let mut scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
+        scan.confirm_keys();
         Ok(RepairScan { scan, worker })
     }
 }

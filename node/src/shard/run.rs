@@ -12,6 +12,7 @@ use quorate_protocol::rows::Rows;
 
 use super::{
     block::{RowGroup, VersionTable, View},
+    checksum::{Of, Sum},
     env::Table,
     series::SeriesId,
 };
@@ -125,14 +126,14 @@ pub(super) fn cuts(rows: &Rows, max_rows: usize, max_bytes: usize) -> Vec<Range<
     ranges
 }
 
-/// Deletes blocks of runs that are not kept, up to about `max_bytes` of them.
+/// Deletes blocks of runs that are not kept, up to about `max_bytes` of them. Returns the change of the checksum.
 pub(super) fn delete_dead(
     txn: &mut RwTxn<'_>,
     runs: &Table,
     is_kept: &dyn Fn(u32) -> bool,
     max_bytes: usize,
-) -> heed::Result<()> {
-    let mut doomed = Vec::new();
+) -> heed::Result<Sum> {
+    let (mut doomed, mut change) = (Vec::new(), Sum::default());
     let (mut run, mut bytes) = (0, 0);
     'runs: loop {
         let at = BlockKey { run, series: 0, start: i64::MIN }.encode();
@@ -148,6 +149,7 @@ pub(super) fn delete_dead(
                     break;
                 }
                 doomed.push(key.to_vec());
+                change.remove(Of::Runs, key, block);
                 bytes += block.len();
                 if bytes >= max_bytes {
                     break 'runs;
@@ -162,7 +164,7 @@ pub(super) fn delete_dead(
     for key in &doomed {
         runs.delete(txn, key)?;
     }
-    Ok(())
+    Ok(change)
 }
 
 /// Whether any block belongs to a run that is not kept.

@@ -12,7 +12,12 @@ use bytes::Bytes;
 use heed::{PutFlags, RoRange, RoTxn, RwTxn, types};
 use quorate_protocol::hash::Slice;
 
-use super::{env::Table, open::Tables, state};
+use super::{
+    checksum::{Of, Sum},
+    env::Table,
+    open::Tables,
+    state,
+};
 
 /// An id of a series, given in order of arrival, from 1.
 pub(super) type SeriesId = u64;
@@ -106,6 +111,18 @@ pub(super) fn key_of<'txn>(
     ids.get(txn, &id.to_be_bytes())
 }
 
+/// Fails unless both tables that store the key of a series give it this id.
+pub(super) fn confirm(
+    txn: &RoTxn<'_>,
+    tables @ [_, _, _, keys, ..]: &Tables,
+    key: &[u8],
+    id: SeriesId,
+) -> heed::Result<()> {
+    let (ordered, value) = ordered_entry(key, id);
+    let agree = key_of(txn, tables, id)? == Some(key) && keys.get(txn, &ordered)? == Some(value);
+    if agree { Ok(()) } else { Err(heed::MdbError::Corrupted.into()) }
+}
+
 /// The id the next new series gets.
 pub(super) fn next_id(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<SeriesId> {
     let stored = states.get(txn, state::NEXT_SERIES)?;
@@ -116,17 +133,20 @@ pub(super) fn next_id(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Se
 /// together with, their keys.
 pub(super) fn insert_hashes(
     txn: &mut RwTxn<'_>,
-    [_, series, ..]: &Tables,
+    tables @ [_, series, ..]: &Tables,
     new: impl Iterator<Item = (u64, SeriesId)>,
 ) -> heed::Result<()> {
+    let mut change = Sum::default();
     for (hash, id) in new {
         let mut ordinal = 0;
         while series.get(txn, &series_key(hash, ordinal))?.is_some() {
             ordinal += 1;
         }
-        series.put(txn, &series_key(hash, ordinal), &id.to_le_bytes())?;
+        let (key, id) = (series_key(hash, ordinal), id.to_le_bytes());
+        series.put(txn, &key, &id)?;
+        change.add(Of::Series, &key, &id);
     }
-    Ok(())
+    change.record(txn, tables)
 }
 
 /// Gives new series their ids, by which and by their keys they ascend, and which follow the last
@@ -137,13 +157,17 @@ pub(super) fn insert_keys(
     new: &[NewSeries],
 ) -> heed::Result<()> {
     let [_, _, ids, keys, ..] = tables;
+    let mut change = Sum::default();
     for new in new {
         ids.put_with_flags(txn, PutFlags::APPEND, &new.id.to_be_bytes(), &new.key)?;
+        change.add(Of::Ids, &new.id.to_be_bytes(), &new.key);
     }
     for new in new {
         let (ordered, value) = ordered_entry(&new.key, new.id);
         keys.put(txn, &ordered, value)?;
+        change.add(Of::Keys, &ordered, value);
     }
+    change.record(txn, tables)?;
     new.last().map_or(Ok(()), |last| take_ids(txn, tables, last.id))
 }
 
@@ -151,7 +175,13 @@ pub(super) fn insert_keys(
 pub(super) fn take_ids(txn: &mut RwTxn<'_>, tables: &Tables, last: SeriesId) -> heed::Result<()> {
     let next = next_id(txn, tables)?.max(last.saturating_add(1));
     let [.., states] = tables;
-    states.put(txn, state::NEXT_SERIES, &next.to_le_bytes())
+    let mut change = Sum::default();
+    if let Some(before) = states.get(txn, state::NEXT_SERIES)? {
+        change.remove(Of::State, state::NEXT_SERIES, before);
+    }
+    change.add(Of::State, state::NEXT_SERIES, &next.to_le_bytes());
+    states.put(txn, state::NEXT_SERIES, &next.to_le_bytes())?;
+    change.record(txn, tables)
 }
 
 /// What the `keys` table has of a series: its key and its value there.

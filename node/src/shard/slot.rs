@@ -8,7 +8,7 @@
 
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
 };
 
 use quorate_protocol::id::ShardId;
@@ -30,6 +30,8 @@ pub(super) struct Stored {
     pub(super) bytes: u64,
     /// A block was found damaged.
     pub(super) damaged: bool,
+    /// Its tables have a checksum.
+    pub(super) has_checksum: bool,
 }
 
 /// A shard's state in memory.
@@ -44,8 +46,14 @@ pub(super) struct Slot {
     /// Threads that wait for `folding`, or for a fold.
     waiting: AtomicUsize,
     poison: Mutex<Option<Arc<str>>>,
-    /// It is poisoned because the start has found its files damaged.
+    /// It is poisoned because its files are damaged.
     damaged: AtomicBool,
+    /// Damaged blocks were found, and are still in their runs.
+    damaged_blocks: AtomicBool,
+    /// Its file has changed while the node was stopped, and was not verified since.
+    suspect: AtomicBool,
+    /// How often it has lost data since the start.
+    losses: AtomicU64,
     /// It lacks what it had.
     lacking: AtomicBool,
     /// What is stored could not be looked at yet, see [`super::recovery`].
@@ -97,6 +105,9 @@ impl Slot {
             next: Mutex::default(),
             poison: Mutex::default(),
             damaged: AtomicBool::new(false),
+            damaged_blocks: AtomicBool::new(false),
+            suspect: AtomicBool::new(false),
+            losses: AtomicU64::new(0),
             lacking: AtomicBool::new(false),
             unread: AtomicBool::new(false),
             merging: Mutex::default(),
@@ -199,7 +210,7 @@ impl Slot {
         self.poison.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The start has found its files damaged. It counts as lacking from now on, so that nobody who asks before it
+    /// Its files are damaged. It counts as lacking from now on, so that nobody who asks before it
     /// begins anew reads the empty shard.
     pub(super) fn set_damaged(&self) {
         self.set_lacking(true);
@@ -212,12 +223,37 @@ impl Slot {
 
     /// Its damaged files are out of the way.
     pub(super) fn begin_anew(&self) {
+        self.set_stored(Stored::default());
+        self.set_mergeable(0);
+        self.set_damaged_blocks(false);
         self.damaged.store(false, Ordering::Release);
         *self.lock_poison() = None;
     }
 
+    pub(super) fn set_damaged_blocks(&self, found: bool) {
+        self.damaged_blocks.store(found, Ordering::Release);
+    }
+
+    pub(super) fn has_damaged_blocks(&self) -> bool {
+        self.damaged_blocks.load(Ordering::Acquire)
+    }
+
+    pub(super) fn set_suspect(&self, suspect: bool) {
+        self.suspect.store(suspect, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_suspect(&self) -> bool {
+        self.suspect.load(Ordering::Relaxed)
+    }
+
     pub(super) fn set_lacking(&self, lacking: bool) {
         self.lacking.store(lacking, Ordering::Release);
+        self.losses.fetch_add(lacking.into(), Ordering::AcqRel);
+    }
+
+    /// How often it has lost data. Work that sees this number change has seen an incomplete shard.
+    pub(super) fn losses(&self) -> u64 {
+        self.losses.load(Ordering::Acquire)
     }
 
     pub(super) fn is_lacking(&self) -> bool {

@@ -105,9 +105,14 @@ impl State {
         self.runs.sort_unstable_by_key(|run| run.id);
     }
 
+    /// The live run with this id.
+    pub(super) fn run(&self, id: u32) -> Option<&Run> {
+        self.runs.get(self.runs.binary_search_by_key(&id, |live| live.id).ok()?)
+    }
+
     /// Whether a run is live.
     pub(super) fn is_live(&self, run: u32) -> bool {
-        self.runs.binary_search_by_key(&run, |live| live.id).is_ok()
+        self.run(run).is_some()
     }
 }
 

@@ -52,6 +52,11 @@ pub(super) fn read(shard: &Path) -> Option<Summary> {
     (Stamp::of(shard).ok()? == stamp).then_some(summary)
 }
 
+/// Whether the file of a shard that is not open has changed since it was closed.
+pub(super) fn is_outdated(shard: &Path) -> bool {
+    shard.join(NAME).exists() && read(shard).is_none()
+}
+
 /// The shard is being opened.
 pub(super) fn remove(shard: &Path) {
     // If it stays, the time of change tells sooner or later.
@@ -81,6 +86,8 @@ fn encode(summary: Summary, stamp: Stamp) -> Vec<u8> {
     out.extend(u64::from(summary.stored.damaged).to_le_bytes());
     out.extend(stamp.len.to_le_bytes());
     out.extend(stamp.changed.to_le_bytes());
+    // Earlier releases ignore a summary with this byte, and open the shard instead.
+    out.extend(summary.stored.has_checksum.then_some(1));
     let crc = crc32fast::hash(&out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
     out
@@ -88,14 +95,14 @@ fn encode(summary: Summary, stamp: Stamp) -> Vec<u8> {
 
 fn decode(mut bytes: &[u8]) -> Option<(Summary, Stamp)> {
     let crc = bytes.try_get_u32_le().ok()?;
-    if bytes.len() != 64 || crc32fast::hash(bytes) != crc {
+    if !matches!(bytes.len(), 64 | 65) || crc32fast::hash(bytes) != crc {
         return None;
     }
-    let mut rest = bytes;
+    let (mut rest, has_checksum) = (bytes, bytes.len() == 65);
     let mut next = || rest.try_get_u64_le().ok();
     let (applied, highest_version) = (Sequence(next()?), Version(next()?));
     let (series, runs, bytes, damaged) = (next()?, next()?, next()?, next()? != 0);
-    let stored = Stored { series, runs, bytes, damaged };
+    let stored = Stored { series, runs, bytes, damaged, has_checksum };
     let summary = Summary { applied, highest_version, stored };
     Some((summary, Stamp { len: next()?, changed: next()? }))
 }
@@ -110,7 +117,7 @@ mod tests {
         let shard = dir.path();
         let data = shard.join("data.mdb");
         fs::write(&data, "rows").unwrap();
-        let stored = Stored { series: 3, runs: 2, bytes: 99, damaged: true };
+        let stored = Stored { series: 3, runs: 2, bytes: 99, damaged: true, has_checksum: true };
         let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored };
         assert_eq!(read(shard), None);
         write(shard, summary, None).unwrap();

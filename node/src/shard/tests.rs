@@ -13,6 +13,7 @@ mod faults;
 mod first;
 mod images;
 mod ingest;
+mod integrity;
 mod life;
 mod many;
 mod model;

@@ -1,9 +1,11 @@
 //! Verification: checks every checksum and every invariant of a shard's stored data.
 //!
 //! Invariants: the file is read through before its pages are read in memory, where a bad sector would end the
-//! process. Nothing changes, neither in an open store nor in a directory. Read transactions live for a page.
+//! process. No file changes, neither in an open store nor in a directory. Read transactions live for a page, except
+//! for the audit and the checksum, which need one snapshot of all keys and read no blocks.
 //! Folds and merges may go on: a run that is merged away does not count, and the verification begins again if
-//! the shard is rewritten. Reading order: [`report`], [`runs`], [`tables`].
+//! the shard is rewritten. Reading order: [`report`], [`runs`], [`tables`]; then [`trust`] for the checks before a
+//! shard is used, and [`certify`] for shards without a checksum.
 
 use std::path::Path;
 
@@ -14,21 +16,22 @@ use self::{
     tables::{IdsCheck, IndexCheck, SeriesCheck},
 };
 use super::{
-    ShardStore, directory,
-    env::{Environment, ReadOnly, is_stillborn, read_through},
+    ShardStore, checksum, directory,
+    env::{Environment, read_through},
     error::ShardError,
     index::set::IdSet,
-    open::{GONE, NAMES, Tables},
+    open::{NAMES, Tables},
     state::{self, State},
 };
 
+mod certify;
 pub(super) mod report;
 mod runs;
 mod tables;
-
-use crate::losses::Owner;
+mod trust;
 
 pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};
+pub(super) use self::trust::check_closed;
 
 /// Stored bytes looked at in one read transaction.
 const PAGE_BYTES: usize = 1 << 20;
@@ -59,6 +62,7 @@ enum Phase {
     Ids(IdsCheck),
     Series(SeriesCheck, IdSet, tables::Postings),
     Index(IndexCheck),
+    Checksum,
     Done,
 }
 
@@ -106,7 +110,13 @@ impl Progress {
                     }
                 }
                 Phase::Index(check) => {
-                    check.page(txn, tables, report).map_err(wrap)?.then_some(Phase::Done)
+                    check.page(txn, tables, report).map_err(wrap)?.then_some(Phase::Checksum)
+                }
+                Phase::Checksum => {
+                    if checksum::matches(txn, tables).map_err(wrap)? == Some(false) {
+                        report.problem(ProblemKind::Checksum, || trust::MISMATCH.into());
+                    }
+                    Some(Phase::Done)
                 }
                 Phase::Done => None,
             })
@@ -120,10 +130,16 @@ impl Progress {
 
 /// The state record; `None` if it is damaged.
 fn read_state(txn: &heed::RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<State>> {
-    Ok(match states.get(txn, state::KEY)? {
-        None => Some(State::default()),
-        Some(record) => State::decode(record),
-    })
+    if let Some(record) = states.get(txn, state::KEY)? {
+        return Ok(State::decode(record));
+    }
+    // Before the first run there is no record. Any other key is that of the record, damaged.
+    for entry in states.iter(txn)? {
+        if ![state::NEXT_SERIES, checksum::KEY].contains(&entry?.0) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(State::default()))
 }
 
 impl Verification {
@@ -142,13 +158,27 @@ impl Verification {
         let environment = shard.opening();
         if self.environment.replace(environment) != Some(environment) {
             self.progress = Progress::default();
+            shard.audit().inspect_err(|_| self.environment = None)?;
         }
         let done = self.progress.step(&shard.env, &|run| shard.is_building(run))?;
         Ok(done.then(|| std::mem::take(&mut self.progress.report)))
     }
-}
 
-impl Verification {
+    /// As [`Self::step`], and starts the repair of the damage that it finds.
+    fn step_and_act(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
+        let (done, inner) = (self.step(store), &store.inner);
+        let Some(slot) = inner.slot(self.shard) else { return done };
+        let done = done.map_err(|error| inner.stop_if_damaged(&slot, error))?;
+        let problems = done.as_ref().map_or(&[][..], |report| &report.problems);
+        if problems.iter().any(|problem| problem.kind.is_of_tables()) {
+            let path = inner.open.path(self.shard);
+            inner.stop_if_damaged(&slot, trust::damaged(&path, trust::DISAGREE));
+        } else if !problems.is_empty() {
+            inner.note_damaged_blocks(self.shard);
+        }
+        Ok(done)
+    }
+
     /// Reads another part of the file, before its pages are looked at in memory.
     fn read_file(&self, store: &ShardStore, at: u64) -> Result<Option<u64>, ShardError> {
         let Some(path) = store.inner.open.pin(self.shard)?.map(|shard| shard.path.clone()) else {
@@ -186,7 +216,8 @@ impl ShardStore {
         self.verifying(shard)
     }
 
-    /// Goes on for about a page, for tasks; the report comes with the last call.
+    /// Goes on for about a page, for tasks; the report comes with the last call. Damage gets a repair mark, and a
+    /// shard whose tables are damaged is stopped.
     ///
     /// # Errors
     /// As [`Self::verify`], or the runtime is stopping.
@@ -196,15 +227,10 @@ impl ShardStore {
     ) -> Result<(Verification, Option<VerifyReport>), ShardError> {
         let store = self.clone();
         let next = self.inner.executor.run(move || {
-            let done = verification.step(&store);
+            let done = verification.step_and_act(&store);
             (verification, done)
         });
         let (verification, done) = next.await?;
-        if let Ok(Some(report)) = &done
-            && !report.problems.is_empty()
-        {
-            self.losses().note(Owner::Here, Some(verification.shard), None);
-        }
         Ok((verification, done?))
     }
 }
@@ -214,29 +240,19 @@ impl ShardStore {
 /// # Errors
 /// It is not the directory of a shard, of a newer format, or cannot be read at all.
 pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
-    let bad = |why| ShardError::BadDirectory { path: path.to_owned(), why };
     // A crash may have cut the making of it short anywhere; nothing was ever stored then.
     if !directory::check(path)? {
         return if directory::is_unborn(path)? {
             Ok(VerifyReport::default())
         } else {
-            Err(bad("its format marker is missing"))
+            Err(trust::damaged(path, "its format marker is missing"))
         };
     }
-    let data = path.join("data.mdb");
-    if !data.exists() || is_stillborn(&data) {
-        return if directory::is_filled(path) {
-            Err(bad(GONE))
-        } else {
-            Ok(VerifyReport::default())
-        };
-    }
-    read_through(path, 0, u64::MAX)?;
-    let env = match Env::open_read_only(path, NAMES)? {
-        ReadOnly::Whole(env) => env,
-        ReadOnly::Unwritten => return Ok(VerifyReport::default()),
-        ReadOnly::Incomplete => return Err(bad("a table is missing")),
+    let Some((env, audit)) = trust::open_closed(path, false)? else {
+        return Ok(VerifyReport::default());
     };
+    read_through(path, 0, u64::MAX)?;
+    audit.check_large(|_| true)?;
     let mut progress = Progress::default();
     while !progress.step(&env, &|_| false)? {}
     Ok(progress.report)

@@ -152,7 +152,7 @@ impl<'a> Work<'a> {
             Err(stop) => return Err(stop.into()),
         }
         let began = Instant::now();
-        let done = self.shard.env.write(body).map_err(|error| self.judge(error))?;
+        let done = self.shard.write(body).map_err(|error| self.judge(error))?;
         self.end(began);
         Ok(done)
     }

@@ -10,10 +10,10 @@ use quorate_protocol::id::Version;
 use super::{
     assemble::{EncodedGroup, SOLO_ROWS, Sink},
     block::{self, Density, MAX_SHARED_VERSIONS, RowGroup, Scratch, VersionTable},
-    env::Table,
+    checksum::{Of, Sum},
     error::ShardError,
     fault::Step,
-    open::Building,
+    open::{Building, Tables},
     run::{BlockKey, KEY_LEN},
     series::SeriesId,
     state::Run,
@@ -109,7 +109,7 @@ impl<'a> Writer<'a> {
         let blocks = std::mem::take(&mut self.pending);
         self.pending_bytes = 0;
         let work = &self.work;
-        work.commit(Step::Commit, |txn, [runs, ..]| store(work, txn, runs, &blocks))?;
+        work.commit(Step::Commit, |txn, tables| store(work, txn, tables, &blocks))?;
         self.work.at(Step::Committed)
     }
 
@@ -150,7 +150,7 @@ impl Sink for Writer<'_> {
 pub(super) fn store(
     work: &Work<'_>,
     txn: &mut RwTxn<'_>,
-    runs: &Table,
+    tables @ [runs, ..]: &Tables,
     blocks: &[NewBlock],
 ) -> heed::Result<()> {
     let Some((first, _)) = blocks.first() else {
@@ -159,9 +159,11 @@ pub(super) fn store(
     // Later runs may stand behind this one already: folds go on during a merge.
     let last = runs.last(txn)?.is_none_or(|(last, _)| last < &first[..]);
     let flags = if last { PutFlags::APPEND } else { PutFlags::empty() };
+    let mut change = Sum::default();
     for (key, block) in blocks {
         work.step_aside();
         runs.put_with_flags(txn, flags, key, block)?;
+        change.add(Of::Runs, key, block);
     }
-    Ok(())
+    change.record(txn, tables)
 }

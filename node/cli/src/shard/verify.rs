@@ -35,7 +35,8 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 
 const ABOUT: &str = "\
 Reads all stored data of the shards and checks it: checksums, the order of rows, the statistics of
-blocks, the tables of series and the index of tags. It changes nothing.
+blocks, the tables of series and the index of tags. A running node repairs the damage that is found;
+with --data, nothing is changed.
 
   quorate shard verify                             all shards, on all of their owners
   quorate shard verify 7 8 --json
@@ -176,5 +177,5 @@ const HEADER: [&str; 9] =
     [">shard", "node", ">series", ">runs", ">blocks", ">size", ">rows", ">values", ">problems"];
 
 /// What to do about damage. There is one way: an owner that is sound has the points.
-const ADVICE: &str = "stop the node, move the shard's directory away and start it: 'quorate repair \
-                      SHARD' brings what the other owners have";
+const ADVICE: &str = "the running node repairs the shard by itself once its other owners are up; 'quorate \
+                      repair SHARD' compares the copies afterwards";

@@ -1,7 +1,7 @@
 //! The digests that a dense pass stores, so that finished shards compare without reading their values.
 //!
-//! Invariants: the record describes one dense run, and counts only while the state record lists exactly that run. No
-//! release changes a run in place, and every dense pass writes a new file, so an outdated record never matches. A
+//! Invariants: the record describes one dense run, and counts only while the state record lists exactly that run. A
+//! run changes only by losing blocks, and every dense pass writes a new file, so an outdated record never matches. A
 //! bucket counts only while no other run and no fresh batch reaches into it. A shard with known damage uses no
 //! stored digest. Format: `SPEC.md`, section 17.
 

@@ -52,6 +52,14 @@ pub enum EnvError {
         /// The system's word.
         source: io::Error,
     },
+    /// The file is truncated, or its pages are not as LMDB wrote them.
+    #[error("{} is damaged: {why}", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
     /// Anything else.
     #[error("LMDB failed in {}: {source}", path.display())]
     Lmdb {
@@ -68,7 +76,7 @@ impl EnvError {
     pub(crate) const fn lasts(&self) -> bool {
         match self {
             Self::Full { .. } | Self::ReadersFull { .. } => false,
-            Self::Sync { .. } | Self::Unreadable { .. } => true,
+            Self::Sync { .. } | Self::Unreadable { .. } | Self::Damaged { .. } => true,
             Self::Open { source, .. } | Self::Lmdb { source, .. } => matches!(
                 source,
                 heed::Error::Mdb(

@@ -14,7 +14,12 @@ use quorate_protocol::point::key::{measurement_of, tags_of};
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{chunk, chunk_key, tag_prefix, unescaped, value_prefix};
-use crate::shard::{env::Table, series::SeriesId};
+use crate::shard::{
+    checksum::{Of, Sum},
+    env::Table,
+    open::Tables,
+    series::SeriesId,
+};
 
 /// What a posting costs in a transaction beyond its prefix, roughly.
 const POSTING_BYTES: usize = 64;
@@ -191,17 +196,28 @@ impl Postings {
         end
     }
 
-    /// Writes the lists of a range.
-    pub(in crate::shard) fn put(
+    /// Writes the lists of a range to a shard's index.
+    pub(in crate::shard) fn enter(
+        &self,
+        txn: &mut RwTxn<'_>,
+        tables @ [.., index, _]: &Tables,
+        range: Range<usize>,
+    ) -> heed::Result<()> {
+        self.put(txn, index, range)?.record(txn, tables)
+    }
+
+    /// Writes the lists of a range, and returns the change of the checksum.
+    pub(super) fn put(
         &self,
         txn: &mut RwTxn<'_>,
         index: &Table,
         range: Range<usize>,
-    ) -> heed::Result<()> {
+    ) -> heed::Result<Sum> {
+        let mut change = Sum::default();
         for list in self.lists.get(range).unwrap_or_default() {
-            list.put(txn, index, &self.ids[list.ids.clone()])?;
+            list.put(txn, index, &self.ids[list.ids.clone()], &mut change)?;
         }
-        Ok(())
+        Ok(change)
     }
 }
 
@@ -213,28 +229,35 @@ impl List {
     }
 
     /// Appends the ids behind those that are there.
-    fn put(&self, txn: &mut RwTxn<'_>, index: &Table, ids: &[SeriesId]) -> heed::Result<()> {
+    fn put(
+        &self,
+        txn: &mut RwTxn<'_>,
+        index: &Table,
+        ids: &[SeriesId],
+        change: &mut Sum,
+    ) -> heed::Result<()> {
         let end = chunk_key(&self.prefix, SeriesId::MAX);
         let last = index.get_lower_than_or_equal_to(txn, &end)?;
         let last = last.and_then(|(key, value)| {
             let first =
                 SeriesId::from_be_bytes(key.strip_prefix(&self.prefix[..])?.try_into().ok()?);
             // A damaged chunk is left alone; a verification will tell.
-            Some((chunk::decode(first, value)?, chunk::has_room(value)))
+            Some((chunk::decode(first, value)?, key, value))
         });
-        let Some((mut known, has_room)) = last else {
-            return put_all(txn, index, &self.prefix, ids);
+        let Some((mut known, key, value)) = last else {
+            return put_all(txn, index, &self.prefix, ids, change);
         };
         let behind = known.last().copied().unwrap_or(0);
         let new = &ids[ids.partition_point(|id| *id <= behind)..];
         if new.is_empty() {
             return Ok(());
         }
-        if has_room {
+        if chunk::has_room(value) {
+            change.remove(Of::Index, key, value);
             known.extend(new);
-            return put_all(txn, index, &self.prefix, &known);
+            return put_all(txn, index, &self.prefix, &known, change);
         }
-        put_all(txn, index, &self.prefix, new)
+        put_all(txn, index, &self.prefix, new, change)
     }
 }
 
@@ -243,10 +266,13 @@ fn put_all(
     index: &Table,
     prefix: &[u8],
     mut ids: &[SeriesId],
+    change: &mut Sum,
 ) -> heed::Result<()> {
     while let Some(first) = ids.first() {
         let (value, count) = chunk::encode(ids);
-        index.put(txn, &chunk_key(prefix, *first), &value)?;
+        let key = chunk_key(prefix, *first);
+        index.put(txn, &key, &value)?;
+        change.add(Of::Index, &key, &value);
         ids = ids.get(count.max(1)..).unwrap_or_default();
     }
     Ok(())

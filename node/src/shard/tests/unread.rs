@@ -150,8 +150,8 @@ fn what_turns_out_to_be_damaged_is_poisoned_sooner_or_later() {
     let obstacle = Obstacle::put(dir.path());
     let data = dir.path().join("7/data.mdb");
     let intact = fs::read(&data).unwrap();
-    fs::write(&data, vec![0x5a; intact.len()]).unwrap();
     let store = open(tiny(), dir.path());
+    fs::write(&data, vec![0x5a; intact.len()]).unwrap();
     journal.replay(&store, Sequence(0));
     assert_eq!((store.stats().poisoned, store.stats().unread), (0, 1));
     obstacle.clear();

@@ -25,6 +25,8 @@ pub enum ProblemKind {
     Series,
     /// The index of tags does not agree with the series.
     Index,
+    /// The tables do not match their checksum.
+    Checksum,
 }
 
 impl ProblemKind {
@@ -40,7 +42,13 @@ impl ProblemKind {
             Self::Run => "run",
             Self::Series => "series",
             Self::Index => "index",
+            Self::Checksum => "checksum",
         }
+    }
+
+    /// Whether the problem makes all of the shard untrustworthy, rather than some blocks.
+    pub(super) const fn is_of_tables(self) -> bool {
+        !matches!(self, Self::Block | Self::Versions | Self::Statistics)
     }
 }
 

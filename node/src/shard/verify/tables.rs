@@ -59,7 +59,6 @@ impl IdsCheck {
                 continue;
             };
             (self.after, self.count) = (id, self.count + 1);
-            self.ids.insert(id);
             let mut bad = |why: &str| {
                 report.problem(ProblemKind::Series, || {
                     format!("series {id}, {}: {why}", key.escape_ascii())
@@ -67,6 +66,8 @@ impl IdsCheck {
             };
             if id >= next {
                 bad("its id was never given");
+            } else {
+                self.ids.insert(id);
             }
             let mut lookup = [Lookup { hash: series_hash(key), key, id: 0 }];
             series::find(txn, tables, &mut lookup)?;

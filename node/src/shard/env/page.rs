@@ -1,0 +1,172 @@
+//! The layout of LMDB's pages (data format 1), as far as [`super::audit`] needs it.
+//!
+//! Invariant: parsing accepts any bytes, and returns `None` for bytes that LMDB would not have written. Nothing here
+//! reads a file.
+#![expect(clippy::host_endian_bytes, reason = "LMDB's files have the byte order of their machine")]
+
+/// Page numbers, transaction ids and counts have the size of a pointer.
+const WORD: usize = size_of::<usize>();
+/// Each page begins with its number, two unused bytes, its flags, and the bounds of its free space.
+pub(super) const HEADER: usize = WORD + 8;
+/// The number of meta pages at the start of the file.
+pub(super) const METAS: usize = 2;
+/// The used part of a meta page: header, magic, version, address, map size, two trees, last page, transaction id.
+pub(super) const META_BYTES: usize = TREES + 2 * TREE + 2 * WORD;
+const TREES: usize = HEADER + 8 + 2 * WORD;
+/// A tree is described by a page size, flags, its depth, three counts of pages, its entries and its root.
+const TREE: usize = 8 + 5 * WORD;
+/// A node begins with the size of its value, its flags, and the size of its key.
+const NODE: usize = 8;
+
+const MAGIC: u32 = 0xbeef_c0de;
+const VERSION: u32 = 1;
+
+// Flags of pages.
+const BRANCH: u16 = 1;
+const LEAF: u16 = 2;
+const OVERFLOW: u16 = 4;
+const META: u16 = 8;
+
+// Flags of the nodes of a leaf: the value is in the node, has pages of its own, or describes a named table.
+pub(super) const INLINE: u16 = 0;
+pub(super) const LARGE: u16 = 1;
+pub(super) const TABLE: u16 = 2;
+
+// Flags of trees. The tree of free pages also records how the environment was created.
+const INTEGER_KEYS: u16 = 8;
+const NO_SUBDIRECTORY: u16 = 0x4000;
+
+fn short(bytes: &[u8], at: usize) -> Option<u16> {
+    Some(u16::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn long(bytes: &[u8], at: usize) -> Option<u32> {
+    Some(u32::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+pub(super) fn word(bytes: &[u8], at: usize) -> Option<usize> {
+    Some(usize::from_ne_bytes(*bytes.get(at..)?.first_chunk()?))
+}
+
+fn is_page(bytes: &[u8], number: usize, flags: u16) -> bool {
+    word(bytes, 0) == Some(number) && short(bytes, WORD + 2) == Some(flags)
+}
+
+/// The description of a B-tree.
+#[derive(Clone, Copy)]
+pub(super) struct Tree {
+    flags: u16,
+    pub(super) depth: usize,
+    pub(super) entries: usize,
+    /// `None` if the tree is empty.
+    pub(super) root: Option<usize>,
+}
+
+impl Tree {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let tree = Self {
+            flags: short(bytes, 4)?,
+            depth: short(bytes, 6)?.into(),
+            entries: word(bytes, 8 + 3 * WORD)?,
+            root: Some(word(bytes, 8 + 4 * WORD)?).filter(|root| *root != usize::MAX),
+        };
+        (bytes.len() == TREE).then_some(tree)
+    }
+
+    /// Whether it has the flags of the tree of free pages, or else those of a plain table.
+    pub(super) const fn has_flags_of(&self, free_pages: bool) -> bool {
+        if free_pages { self.flags & !NO_SUBDIRECTORY == INTEGER_KEYS } else { self.flags == 0 }
+    }
+}
+
+/// A commit, as a meta page describes it.
+#[derive(Clone, Copy)]
+pub(super) struct Meta {
+    pub(super) page_bytes: usize,
+    pub(super) free: Tree,
+    pub(super) main: Tree,
+    pub(super) last_page: usize,
+    pub(super) transaction: usize,
+}
+
+impl Meta {
+    pub(super) fn parse(bytes: &[u8]) -> Option<Self> {
+        let tree = |at| Tree::parse(bytes.get(at..at + TREE)?);
+        let meta = Self {
+            page_bytes: long(bytes, TREES)? as usize,
+            free: tree(TREES)?,
+            main: tree(TREES + TREE)?,
+            last_page: word(bytes, TREES + 2 * TREE)?,
+            transaction: word(bytes, TREES + 2 * TREE + WORD)?,
+        };
+        let kind = (short(bytes, WORD + 2)?, long(bytes, HEADER)?, long(bytes, HEADER + 4)?);
+        let has_size =
+            meta.page_bytes.is_power_of_two() && (512..=65_536).contains(&meta.page_bytes);
+        (kind == (META, MAGIC, VERSION) && has_size).then_some(meta)
+    }
+}
+
+/// An entry of a leaf, or a child of a branch.
+pub(super) struct Node<'a> {
+    /// The size of the value.
+    pub(super) size: usize,
+    pub(super) flags: u16,
+    pub(super) key: &'a [u8],
+    /// The value, or the number of its first page if it is [`LARGE`].
+    pub(super) data: &'a [u8],
+}
+
+impl<'a> Node<'a> {
+    fn parse(bytes: &'a [u8], is_leaf: bool) -> Option<Self> {
+        let (size, flags) = (long(bytes, 0)? as usize, short(bytes, 4)?);
+        let (key, rest) = bytes.get(NODE..)?.split_at_checked(short(bytes, 6)?.into())?;
+        let data = match (is_leaf, flags) {
+            (false, _) => &[],
+            (true, LARGE) => rest.get(..WORD)?,
+            (true, _) => rest.get(..size)?,
+        };
+        Some(Self { size, flags, key, data })
+    }
+
+    /// The page that a node of a branch points to. Its number takes the place of size and flags.
+    pub(super) const fn child(&self) -> usize {
+        (self.size as u64 | (self.flags as u64) << 32) as usize
+    }
+}
+
+/// The nodes of a branch or a leaf, in the order of their keys. LMDB packs them at the end of the page without gaps,
+/// so a wrong offset, size or count shows as a gap or an overlap.
+pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Node<'_>>> {
+    let lower = usize::from(short(page, WORD + 4)?);
+    let upper = usize::from(short(page, WORD + 6)?);
+    let has_nodes = HEADER < lower && lower <= upper && lower % 2 == 0;
+    if !is_page(page, number, if is_leaf { LEAF } else { BRANCH }) || !has_nodes {
+        return None;
+    }
+    let (mut nodes, mut places) = (Vec::new(), Vec::new());
+    for pointer in (HEADER..lower).step_by(2) {
+        let at = usize::from(short(page, pointer)?);
+        let node = Node::parse(page.get(at..)?, is_leaf)?;
+        places.push((at, (NODE + node.key.len() + node.data.len()).next_multiple_of(2)));
+        nodes.push(node);
+    }
+    places.sort_unstable();
+    let end = places.iter().try_fold(upper, |next, (at, size)| (*at == next).then_some(at + size));
+    (end == Some(page.len())).then_some(nodes)
+}
+
+/// The pages that a large value of `size` bytes needs.
+pub(super) const fn pages_for(size: usize, page_bytes: usize) -> usize {
+    size.saturating_add(HEADER).div_ceil(page_bytes)
+}
+
+/// The pages that a large value has, according to the header of its first page.
+pub(super) fn large_pages(header: &[u8], number: usize) -> Option<usize> {
+    let pages = long(header, WORD + 4)? as usize;
+    is_page(header, number, OVERFLOW).then_some(pages)
+}
+
+/// The page numbers in a value of the free list, which begins with their count.
+pub(super) fn free_pages(list: &[u8]) -> Option<Vec<usize>> {
+    (1..=word(list, 0)?).map(|at| word(list, at * WORD)).collect()
+}

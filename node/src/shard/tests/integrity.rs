@@ -1,0 +1,282 @@
+//! Any byte of a shard's files may change, and any file may be cut: the shard answers correctly or reports the damage.
+
+use std::{fs, path::Path};
+
+use quorate_protocol::id::Sequence;
+
+use super::support::*;
+use crate::shard::{
+    Config, EnvError, ScanFilter, ShardError, ShardStore, checksum,
+    env::{EnvLimits, Environment},
+    open::{NAMES, Tables},
+    run::BlockKey,
+    verify_dir,
+};
+
+const PAGE: usize = 4096;
+const LIMITS: EnvLimits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 16 };
+
+fn config() -> Config {
+    Config { merge_runs: 3, max_open_shards: 2, map_bytes: 1 << 20, ..Config::default() }
+}
+
+/// A shard with branches, large values, free pages and two runs, whose process died.
+fn filled(root: &Path) -> Journal {
+    let (store, mut journal) = (open(config(), root), Journal::default());
+    for number in 1..=4_i64 {
+        let few = (0..8).map(|series| cell(series * 5 + number as u16 % 2, number, 0, number));
+        let noise = |time: i64| cell(2, number * 1000 + time, 0, time.pow(6).wrapping_mul(0x9e37));
+        let cells: Vec<Cell> = few.chain((0..400).map(noise)).collect();
+        journal.append(&store, SHARD, batch(SHARD, number as u64, &cells));
+        fold(&store, SHARD).unwrap();
+        settle(&store, SHARD).unwrap();
+    }
+    assert_eq!(runs(&store, SHARD), 2);
+    journal
+}
+
+/// Commits to a closed shard as an earlier release would, which knows nothing of the checksum.
+fn as_earlier_release(root: &Path, change: impl Fn(&mut heed::RwTxn<'_>, &Tables)) {
+    let env = Environment::open(&root.join("7"), LIMITS, NAMES).unwrap();
+    let commit = env.write(|txn, tables| {
+        change(txn, tables);
+        Ok(())
+    });
+    commit.unwrap();
+}
+
+fn without_checksum(root: &Path) {
+    as_earlier_release(root, |txn, [.., states]| {
+        assert!(states.delete(txn, checksum::KEY).unwrap())
+    });
+}
+
+fn has_checksum(store: &ShardStore) -> bool {
+    store.inner.open.pin(SHARD).unwrap().unwrap().stored().unwrap().has_checksum
+}
+
+/// Replaces a text wherever a shard's file has it as part of `context`, also while the shard is open.
+fn replace(root: &Path, context: &[u8], at: usize, byte: u8) {
+    let path = root.join("7/data.mdb");
+    let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+    let places: Vec<usize> =
+        (0..bytes.len()).filter(|place| bytes[*place..].starts_with(context)).collect();
+    assert!(!places.is_empty());
+    for place in places {
+        let file = file.as_ref().unwrap();
+        std::os::unix::fs::FileExt::write_all_at(file, &[byte], (place + at) as u64).unwrap();
+    }
+}
+
+/// Opens a copy of a shard with these files. Returns whether the damage was reported; if not, it must be harmless.
+fn is_reported(what: &str, files: [&[u8]; 2], records: &Journal, model: &Content) -> bool {
+    let dir = scratch();
+    fs::create_dir(dir.path().join("7")).unwrap();
+    fs::write(dir.path().join("7.stored"), "").unwrap();
+    fs::write(dir.path().join("7/format"), files[0]).unwrap();
+    fs::write(dir.path().join("7/data.mdb"), files[1]).unwrap();
+    let store = open(config(), dir.path());
+    assert_eq!(store.stats().unread, 0, "{what}: it waits for an error to pass");
+    if store.damaged() == [SHARD] {
+        assert!(store.lacks(SHARD) && scan_with(&store, SHARD, ScanFilter::default()).is_err());
+        return true;
+    }
+    if !has_checksum(&store) {
+        now(store.certify(SHARD, true)).unwrap();
+    }
+    let found = scan_with(&store, SHARD, ScanFilter::default());
+    if store.damaged() == [SHARD] || store.with_damaged_blocks() == [SHARD] {
+        assert!(found.is_err() || found.as_ref() == Ok(model), "{what}: a wrong answer");
+        return true;
+    }
+    assert!(found.as_ref() == Ok(model), "{what}: a wrong answer, and no report");
+    // Damage to the free list, or to what only a deletion reads, would show in the next merge.
+    let again = records.records[3].1.clone();
+    store.accept(SHARD, Sequence(9), again).unwrap();
+    fold(&store, SHARD).and_then(|()| settle(&store, SHARD)).expect(what);
+    assert!(store.verify(SHARD).expect(what).is_good() && has_checksum(&store), "{what}");
+    false
+}
+
+/// Flips bits, mostly where LMDB describes its pages and trees: at the start and at the end of each page.
+fn flips_are_reported_or_harmless(root: &Path, journal: &Journal) {
+    let [marker, intact] =
+        ["7/format", "7/data.mdb"].map(|name| fs::read(root.join(name)).unwrap());
+    let model = journal.content(SHARD);
+    assert!(!is_reported("no change", [&marker, &intact], journal, &model));
+    let (mut reported, mut harmless) = (0, 0);
+    for at in 0..intact.len() {
+        let luck = xxhash_rust::xxh3::xxh3_64(&at.to_le_bytes()) as usize;
+        let one_in = match (at / PAGE, at % PAGE) {
+            _ if soak() => 1,
+            (0 | 1, ..152) | (_, ..20) => 6,
+            (2.., 3800..) => 60,
+            _ => 2000,
+        };
+        if luck.is_multiple_of(one_in) {
+            let (mut file, bit) = (intact.clone(), luck >> 32 & 7);
+            file[at] ^= 1 << bit;
+            let what = format!("bit {bit} of byte {} in page {}", at % PAGE, at / PAGE);
+            let is_reported = is_reported(&what, [&marker, &file], journal, &model);
+            *(if is_reported { &mut reported } else { &mut harmless }) += 1;
+        }
+    }
+    assert!(reported > 50 && harmless > 50, "{reported} reported, {harmless} harmless");
+}
+
+#[test]
+fn a_flipped_bit_anywhere_in_the_file_is_reported_or_harmless() {
+    let dir = scratch();
+    let journal = filled(dir.path());
+    flips_are_reported_or_harmless(dir.path(), &journal);
+}
+
+#[test]
+fn old_damage_is_reported_and_gets_no_checksum() {
+    let dir = scratch();
+    let journal = filled(dir.path());
+    without_checksum(dir.path());
+    flips_are_reported_or_harmless(dir.path(), &journal);
+}
+
+#[test]
+fn no_flipped_transaction_id_brings_an_older_commit_back() {
+    let dir = scratch();
+    let mut journal = filled(dir.path());
+    // Four commits give the last two ids all values of their lowest two bits.
+    for number in 5..9 {
+        let store = open(Config { merge_runs: 50, ..config() }, dir.path());
+        journal.append(&store, SHARD, batch(SHARD, number, &[cell(2, number as i64, 0, 1)]));
+        fold(&store, SHARD).unwrap();
+        drop(store);
+        let read = |name| fs::read(dir.path().join(name)).unwrap();
+        let (marker, model) = (read("7/format"), journal.content(SHARD));
+        for (page, bit) in (0..2).flat_map(|page| (0..8).map(move |bit| (page, bit))) {
+            let mut file = read("7/data.mdb");
+            file[page * PAGE + 144] ^= 1 << bit;
+            let what = format!("bit {bit} of the id in page {page}, after batch {number}");
+            is_reported(&what, [&marker, &file], &journal, &model);
+        }
+    }
+}
+
+#[test]
+fn a_cut_file_or_a_changed_marker_is_reported_or_harmless() {
+    let dir = scratch();
+    let journal = filled(dir.path());
+    let model = journal.content(SHARD);
+    let read = |name| fs::read(dir.path().join(name)).unwrap();
+    let (marker, data) = (read("7/format"), read("7/data.mdb"));
+    for length in (0..data.len()).step_by(PAGE / 2) {
+        let what = format!("a file of {length} bytes");
+        let is_reported = is_reported(&what, [&marker, &data[..length]], &journal, &model);
+        assert!(is_reported || length > data.len() / 2, "{what}");
+    }
+    for at in 0..marker.len() {
+        let mut flipped = marker.clone();
+        flipped[at] ^= 2;
+        for changed in [&flipped, &marker[..at]] {
+            let what = format!("the marker {changed:?}");
+            assert_eq!(is_reported(&what, [changed, &data], &journal, &model), at < 12, "{what}");
+        }
+    }
+}
+
+#[test]
+fn a_cut_file_is_refused_by_a_verification_and_by_any_environment() {
+    let dir = scratch();
+    filled(dir.path());
+    let path = dir.path().join("7");
+    let file = fs::File::options().write(true).open(path.join("data.mdb")).unwrap();
+    file.set_len(3 * PAGE as u64).unwrap();
+    let error = verify_dir(&path).unwrap_err();
+    assert!(error.to_string().contains("truncated"), "{error}");
+    assert!(matches!(Environment::open(&path, LIMITS, NAMES), Err(EnvError::Damaged { .. })));
+    assert_eq!(file.metadata().unwrap().len(), 3 * PAGE as u64, "the evidence was changed");
+}
+
+#[test]
+fn a_flipped_name_of_a_table_or_a_record_does_not_empty_the_shard() {
+    for name in NAMES.iter().chain(&["next_series"]) {
+        for old in [false, true] {
+            let dir = scratch();
+            filled(dir.path());
+            if old {
+                without_checksum(dir.path());
+            }
+            let last = name.len() - 1;
+            replace(dir.path(), name.as_bytes(), last, name.as_bytes()[last] ^ 1);
+            assert_eq!(open(config(), dir.path()).damaged(), [SHARD], "{name}");
+        }
+    }
+}
+
+#[test]
+fn a_shard_that_an_earlier_release_has_written_to_gets_its_checksum_only_when_that_is_allowed() {
+    let dir = scratch();
+    let mut journal = filled(dir.path());
+    as_earlier_release(dir.path(), |txn, [runs, ..]| {
+        runs.put(txn, &BlockKey { run: 99, series: 1, start: 0 }.encode(), b"left over").unwrap();
+    });
+    let store = open(config(), dir.path());
+    journal.append(&store, SHARD, batch(SHARD, 9, &[cell(77, 1, 0, 1)]));
+    fold(&store, SHARD).unwrap();
+    now(store.certify(SHARD, false)).unwrap();
+    assert!(!has_checksum(&store) && store.doubted(false).is_empty());
+    now(store.close());
+    // The summary tells, without opening the shard.
+    let store = open(config(), dir.path());
+    assert_eq!((store.doubted(true), store.stats().open), (vec![SHARD], 0));
+    now(store.certify(SHARD, true)).unwrap();
+    now(store.close());
+    let store = open(config(), dir.path());
+    assert!(store.doubted(true).is_empty() && has_checksum(&store));
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+}
+
+#[test]
+fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() {
+    type Work = fn(&ShardStore) -> bool;
+    let pull: Work = |store| {
+        let scan = now(store.repair_scan(SHARD, ScanFilter::default())).unwrap();
+        let (_, items) = now(scan.page(|item| item)).unwrap();
+        items.iter().all(Result::is_err)
+    };
+    let dense: Work =
+        |store| matches!(now(store.densify(SHARD)), Err(ShardError::BadDirectory { .. }));
+    for is_refused in [pull, dense] {
+        let dir = scratch();
+        filled(dir.path());
+        let store = open(config(), dir.path());
+        replace(dir.path(), b"cpu,host=2\0\x01", 9, b'3');
+        assert!(is_refused(&store));
+    }
+}
+
+#[test]
+fn removing_damaged_blocks_keeps_all_others_and_fails_reads_that_are_under_way() {
+    let dir = scratch();
+    let journal = filled(dir.path());
+    let store = open(config(), dir.path());
+    let block = {
+        let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+        let last = |txn: &heed::RoTxn<'_>, [runs, ..]: &Tables| {
+            Ok::<_, EnvError>(runs.last(txn).unwrap().unwrap().1.to_vec())
+        };
+        shard.env.read(last).unwrap()
+    };
+    replace(dir.path(), &block, 9, block[9] ^ 1);
+    assert!(scan_with(&store, SHARD, ScanFilter::default()).is_err());
+    assert_eq!((store.with_damaged_blocks(), store.lacks(SHARD)), (vec![SHARD], false));
+
+    let mut under_way = store.scan(SHARD, ScanFilter::default()).unwrap();
+    assert_eq!(now(store.excise(SHARD)).unwrap(), 1);
+    assert!(under_way.next().unwrap().is_err());
+    drop((under_way, store));
+    let store = open(config(), dir.path());
+    assert!(store.lacks(SHARD) && store.with_damaged_blocks().is_empty() && has_checksum(&store));
+    assert_whole(&store);
+    let (left, model) = (scan(&store, SHARD), journal.content(SHARD));
+    assert!(left.len() < model.len() && left.len() >= model.len() * 3 / 4, "{}", left.len());
+    assert!(left.iter().all(|(at, value)| model.get(at) == Some(value)));
+}

@@ -1,0 +1,54 @@
+//! Verifies shards that have no checksum, or whose file was changed while the node was stopped.
+//!
+//! Invariant: a shard gets a checksum only after a complete verification without a problem. Writes go on meanwhile.
+//! [`crate::tasks::checksums`] decides when this happens.
+
+use std::sync::Arc;
+
+use quorate_protocol::id::ShardId;
+
+use crate::shard::{ShardStore, checksum, error::ShardError, fault::Step, slot::Slot, work::Work};
+
+impl ShardStore {
+    /// The shards that need [`Self::certify`]. Those with known damage wait for their repair.
+    pub(crate) fn doubted(&self, migrate: bool) -> Vec<ShardId> {
+        let is_doubted = |slot: &&Arc<Slot>| {
+            let stored = slot.stored();
+            let is_old = migrate && stored.runs > 0 && !stored.has_checksum;
+            (is_old || slot.is_suspect()) && slot.poisoned().is_none() && !slot.has_damaged_blocks()
+        };
+        self.inner.slots_snapshot().iter().filter(is_doubted).map(|slot| slot.id).collect()
+    }
+
+    /// Verifies a shard on a thread of low priority. With `migrate`, an intact shard gets a checksum if it has none.
+    ///
+    /// # Errors
+    /// The shard cannot be read or written.
+    pub(crate) async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
+        let store = self.clone();
+        self.repair_worker().run(move || store.certify_now(shard, migrate)).await?
+    }
+
+    fn certify_now(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
+        let inner = &*self.inner;
+        let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
+        let mut verification = self.verify_begin(shard);
+        let report = loop {
+            if inner.cancel.is_cancelled() {
+                return Err(ShardError::Closed);
+            }
+            if let Some(report) = verification.step_and_act(self)? {
+                break report;
+            }
+        };
+        slot.set_suspect(false);
+        if !migrate || !report.is_good() || slot.stored().has_checksum {
+            return Ok(());
+        }
+        let _writer = slot.folding()?;
+        let Some(open) = inner.open.pin(shard)? else { return Ok(()) };
+        Work::new(inner, &slot, &open).at_once().commit(Step::Flip, checksum::create)?;
+        tracing::info!(%shard, "the shard was verified, and its tables have a checksum now");
+        inner.note_stored(&slot, &open)
+    }
+}

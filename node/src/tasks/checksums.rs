@@ -1,0 +1,29 @@
+//! Verifies the shards that the node has reason to doubt, and gives checksums to shards of earlier releases.
+//!
+//! Invariants: the node adds a checksum to an existing shard only once every member speaks minor version 3, so a
+//! rolling upgrade does not have to share the disks with this work. A shard with damage gets a repair mark and no
+//! checksum. One shard is verified at a time.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+
+use crate::core::Core;
+
+/// The minor version that introduced the checksum of a shard's tables.
+const MINOR: u16 = 3;
+/// The pause before each round. After a start, comparing replicas comes first.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// Runs for as long as the node does.
+pub(crate) async fn keep(core: Arc<Core>) {
+    loop {
+        sleep(PAUSE).await;
+        let migrate = core.meta.all_speak(&core.directory.current().map, MINOR);
+        for shard in core.shards.doubted(migrate) {
+            if let Err(error) = core.shards.certify(shard, migrate).await {
+                tracing::warn!(%shard, %error, "the shard could not be verified");
+            }
+        }
+    }
+}
