@@ -19,7 +19,7 @@ use super::{
     store::{FORMAT, FORMAT_KEY, TABLES, unseal},
     succeed::GAPS,
 };
-use crate::shard::env::is_stillborn;
+use crate::shard::env::{Audit, EnvError, is_stillborn};
 
 /// The keys of the table `state`.
 const RECORDS: [&str; 10] =
@@ -56,9 +56,18 @@ pub(crate) fn inspect(dir: &Path) -> Result<Stored, StoreError> {
     }
     let mut records = Records::default();
     let read = pages::read(&file, |table, key, value| records.take(table, key, value));
-    match read.and_then(|()| records.judge()) {
+    match read.and_then(|()| records.judge()).and_then(|stored| audit(dir).map(|()| stored)) {
         Err(StoreError::Corrupt { what }) => Ok(Stored::Damaged(what)),
         other => other,
+    }
+}
+
+/// Runs the audit that opening the environment runs, so that a file which it refuses counts as damaged here.
+fn audit(dir: &Path) -> Result<(), StoreError> {
+    let audit = Audit::begin(dir).and_then(|audit| audit.run(&TABLES));
+    match audit.and_then(|audit| audit.check_large(|_| true)) {
+        Err(EnvError::Damaged { .. }) => Err(StoreError::Corrupt { what: "page layout" }),
+        other => other.map_err(StoreError::Env),
     }
 }
 
