@@ -97,6 +97,7 @@ mod transport;
 mod truncate;
 mod unsound;
 mod upgrade;
+mod upkeep;
 mod versions;
 mod votes;
 mod watchers;

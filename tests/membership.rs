@@ -98,7 +98,17 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
             if let (Some(change), Some(asked)) = (change, asked) {
                 // What is not known to be done may be asked for again.
                 let _ = asked.await.unwrap();
-                client.change(change).await.unwrap();
+                // The guest has become an owner, and cannot leave before the owners have agreed.
+                wait_for("the change", PATIENCE, async || {
+                    match client.change(change.clone()).await {
+                        Err(error) if error.to_string().contains("cannot be spared") => {
+                            Err(error.to_string())
+                        }
+                        done => Ok(done),
+                    }
+                })
+                .await
+                .unwrap();
             }
             if leaves {
                 members.pop();

@@ -5,6 +5,7 @@
 //! long its map stays valid.
 
 pub(crate) mod copies;
+mod folds;
 pub(crate) mod notices;
 pub(crate) mod space;
 

@@ -76,6 +76,14 @@ impl Losses {
         self.suspects().get(&shard).copied()
     }
 
+    /// A verification has found the shard intact. It stays suspect if it was reported again since `suspicion` was read.
+    pub(crate) fn clear_suspicion(&self, shard: ShardId, suspicion: u64) {
+        let mut suspects = self.suspects();
+        if suspects.get(&shard) == Some(&suspicion) {
+            suspects.remove(&shard);
+        }
+    }
+
     fn suspects(&self) -> MutexGuard<'_, BTreeMap<ShardId, u64>> {
         self.0.suspects.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -8,6 +8,7 @@
 //! works repair marks off, [`include`] serves [`crate::anti_entropy`], [`anew`] begins shards anew whose files are
 //! damaged, [`lost`] tells the cluster of them, [`whole`] makes them whole, beginning with [`bulk`].
 
+pub(crate) mod add_owners;
 mod agree;
 pub(crate) mod anew;
 mod bulk;

@@ -88,6 +88,7 @@ mod source;
 mod span;
 mod splice;
 mod stack;
+mod stall;
 mod state;
 mod summary;
 mod verify;
@@ -110,7 +111,11 @@ pub use self::{
     verify::{MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport, verify_dir},
 };
 use self::{counters::Counters, fault::Probe, fresh::Budget, opened::OpenShards, slot::Slot};
-pub(crate) use self::{repairs::RepairScan, span::Progress};
+pub(crate) use self::{
+    repairs::RepairScan,
+    span::Progress,
+    verify::background::{Pass, Place, Walk},
+};
 use crate::{executor::Executor, losses::Losses};
 
 /// The shards of a node. Clones are the same store.
@@ -130,6 +135,7 @@ struct Inner {
     /// shards each time. None after each change of `slots`.
     in_order: Mutex<Option<Arc<[Arc<Slot>]>>>,
     budget: Arc<Budget>,
+    stalls: stall::Stalls,
     counters: Counters,
     /// What could not be read, or is in quarantine.
     losses: Losses,
@@ -220,14 +226,14 @@ impl ShardStore {
         bytes: u64,
         percent: u64,
     ) -> Result<Admission, AdmitError> {
-        self.takes_writes(shard)?;
+        self.takes_writes(shard, bytes)?;
         self.inner.budget.admit(bytes, percent).ok_or_else(|| {
             self.inner.work_wanted.notify_one();
-            AdmitError::Busy { retry_after_ms: self.inner.config.busy_retry_ms }
+            self.inner.no_room(bytes)
         })
     }
 
-    fn takes_writes(&self, shard: ShardId) -> Result<(), AdmitError> {
+    fn takes_writes(&self, shard: ShardId, bytes: u64) -> Result<(), AdmitError> {
         if self.inner.is_dropped(shard) {
             return Err(AdmitError::Gone(shard));
         }
@@ -240,7 +246,7 @@ impl ShardStore {
                 return Err(AdmitError::Unread { shard, retry_after_ms });
             }
         }
-        Ok(())
+        self.inner.check_stall(shard, bytes)
     }
 
     /// Takes in a batch that is durable in the journal: the sink of the journal calls this in order
@@ -536,6 +542,10 @@ impl Inner {
     }
 
     fn fold(&self, slot: &Slot) -> Result<bool, ShardError> {
+        self.stalls.watch(slot.id, || self.try_fold(slot))
+    }
+
+    fn try_fold(&self, slot: &Slot) -> Result<bool, ShardError> {
         if self.read_late(slot)? {
             self.publish_released();
             return Ok(true);

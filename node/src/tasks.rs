@@ -9,6 +9,7 @@ pub(crate) mod checksums;
 pub(crate) mod leaving;
 pub(crate) mod lifecycle;
 pub(crate) mod truncate;
+mod verify;
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -63,6 +64,8 @@ pub(crate) fn start(core: &Arc<Core>) {
     spawn(core, lifecycle::precreate(Arc::clone(core)));
     spawn(core, truncate::answer(Arc::clone(core)));
     spawn(core, truncate::reopen(Arc::clone(core)));
+    spawn(core, repair::add_owners::run(Arc::clone(core)));
+    spawn(core, verify::run(Arc::clone(core)));
     core.shards.start();
 }
 

@@ -316,6 +316,13 @@ pub enum Change {
         /// Names of databases, with what it may do in each besides; not nothing.
         databases: Vec<(String, Access)>,
     },
+    /// Gives shards that have fewer owners than their policy wants one more owner each. The new owner takes writes
+    /// at once, and lacks the shard until the others have agreed with it. The leader proposes this after a member has
+    /// left, once the remaining owners have answered a fence.
+    AddOwners {
+        /// Each shard, the epoch in which its owners answered, and its new owner.
+        shards: Vec<(ShardId, Epoch, NodeId)>,
+    },
 }
 
 impl Change {
@@ -351,7 +358,7 @@ impl Change {
             | Self::ForgetGrants { .. } => 0,
             Self::Replace { .. } | Self::Whole { .. } | Self::Leave { .. } => 1,
             Self::CreateToken { .. } | Self::RevokeToken { .. } | Self::Lose { .. } => 2,
-            Self::GrantToken { .. } => 3,
+            Self::GrantToken { .. } | Self::AddOwners { .. } => 3,
         }
     }
 

@@ -32,6 +32,7 @@ impl Core {
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());
+        all.extend(self.folds_notice());
         all.extend(self.copies_notice());
         all.extend(self.refill_notice());
         all.extend(self.rival_notice());

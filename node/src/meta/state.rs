@@ -5,6 +5,7 @@
 //! it; nothing else changes a map. The limits here are part of the state machine, not settings: all
 //! nodes must agree on them.
 
+mod add_owners;
 mod databases;
 mod fields;
 mod grants;
@@ -98,6 +99,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::GrantToken { name, all, databases } => tokens::grant(map, name, *all, databases),
         Change::RevokeToken { name } => tokens::revoke(map, name),
         Change::Lose { node, shards } => lose::lose(map, *node, shards),
+        Change::AddOwners { shards } => Ok(add_owners::add_owners(map, shards)),
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

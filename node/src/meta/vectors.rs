@@ -199,6 +199,10 @@ fn changes() -> Vec<(&'static str, Change)> {
                 databases: vec![("db".to_owned(), Access::WRITE)],
             },
         ),
+        (
+            "change-add-owners",
+            Change::AddOwners { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
+        ),
     ]
 }
 

@@ -359,7 +359,7 @@ impl Round<'_> {
 }
 
 /// Has an owner end the writes that maps before this one have let in.
-async fn fence(core: &Arc<Core>, owner: NodeId, index: MetaIndex) -> Result<(), String> {
+pub(super) async fn fence(core: &Arc<Core>, owner: NodeId, index: MetaIndex) -> Result<(), String> {
     if owner == core.node {
         return core.fence(index).await.map(drop).map_err(|failure| failure.detail);
     }

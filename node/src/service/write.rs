@@ -286,6 +286,8 @@ impl Core {
             AdmitError::Busy { retry_after_ms } | AdmitError::Unread { retry_after_ms, .. } => {
                 Refusal { code: Code::Busy, retry_after_ms }
             }
+            AdmitError::Stalled { is_full: true, .. } => Code::DiskFull.into(),
+            AdmitError::Stalled { .. } => Code::Io.into(),
             AdmitError::Gone(_) => Code::ShardGone.into(),
             _ => Code::Poisoned.into(),
         })?;

@@ -135,6 +135,7 @@ pub const CHANGES: &[Rule] = &[
     change(29, "RevokeToken", ADMIN, Grant::None),
     change(30, "Lose", Who::Nodes, Grant::None),
     change(31, "GrantToken", ADMIN, Grant::None),
+    change(32, "AddOwners", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

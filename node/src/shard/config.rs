@@ -23,7 +23,8 @@ pub struct Config {
     pub max_open_shards: usize,
     /// LMDB map size of a new shard, in bytes; default 64 MiB. It takes only address space.
     pub map_bytes: u64,
-    /// Largest LMDB map size of a shard, in bytes; default 64 GiB. A full map doubles its size.
+    /// Largest LMDB map size of a shard, in bytes; default 0, which lets only the disk limit a shard. A full
+    /// map doubles its size, but grows by 16 GiB at most. A shard that reaches the limit soon refuses writes.
     pub max_map_bytes: u64,
     /// Read transactions open at once in one shard; default 512. Each takes 64 bytes.
     pub readers: u32,
@@ -32,7 +33,7 @@ pub struct Config {
     pub fresh_bytes: u64,
     /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds make room;
     /// default 75. Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when
-    /// there is no room.
+    /// there is no room. Below 100, a shard whose folds fail refuses writes above this percentage.
     pub slow_fresh_percent: u64,
     /// How long a live write waits for room before the node answers "busy", in milliseconds; default 1,000. A
     /// write that waits counts against the limits of requests; a client sends a refused write again.
@@ -140,6 +141,12 @@ pub struct Config {
     pub aggregate_partials: usize,
     /// Most buckets in a digest; default 100,000, about 100 bytes each.
     pub digest_buckets: usize,
+    /// How often the node verifies all stored data in the background, in seconds; default 604,800, a week. With
+    /// less, damage is found and repaired sooner. 0 turns background verification off.
+    pub verify_interval_s: u64,
+    /// Bytes per second that background verification reads; default 4 MiB. A pass reads each file twice, so the
+    /// default covers 1.2 TB in a week. If a pass takes longer than the interval, the next one follows at once.
+    pub verify_rate_bytes: u64,
     /// How long "busy" tells the sender to wait, in milliseconds; default 50.
     pub busy_retry_ms: u32,
 }
@@ -149,7 +156,7 @@ impl Default for Config {
         Self {
             max_open_shards: 64,
             map_bytes: 64 << 20,
-            max_map_bytes: 64 << 30,
+            max_map_bytes: 0,
             readers: 512,
             fresh_bytes: 192 << 20,
             slow_fresh_percent: 75,
@@ -185,6 +192,8 @@ impl Default for Config {
             scan_series: 16_384,
             aggregate_partials: 16_384,
             digest_buckets: 100_000,
+            verify_interval_s: 7 * 24 * 3600,
+            verify_rate_bytes: 4 << 20,
             busy_retry_ms: 50,
         }
     }

@@ -307,7 +307,7 @@ impl<const N: usize> Environment<N> {
 
     fn grow(&self) -> Result<(), EnvError> {
         let now = self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size))?;
-        let next = round_up(now.saturating_mul(2).min(self.limits.max_map_bytes));
+        let next = round_up(grown(now).min(self.limits.max_map_bytes));
         if next <= now {
             return Err(self.full("max_map_bytes is reached"));
         }
@@ -438,6 +438,13 @@ fn no_room(path: &Path) -> bool {
 
 fn disk_full(error: &heed::Error) -> bool {
     matches!(error, heed::Error::Io(error) if is_full(error))
+}
+
+/// The next size of a full map. The step is limited so that the open shards, and only those have maps, take little
+/// more address space than their files take disk.
+fn grown(bytes: usize) -> usize {
+    let step = usize::try_from(16_u64 << 30).unwrap_or(usize::MAX);
+    bytes.saturating_add(bytes.min(step))
 }
 
 /// Map sizes are multiples of 64 KiB, which every page size divides.

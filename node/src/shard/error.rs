@@ -143,6 +143,14 @@ pub enum AdmitError {
         /// When to come back, in milliseconds.
         retry_after_ms: u32,
     },
+    /// Folds of a shard fail, so its fresh data cannot leave memory.
+    #[error("shard {shard} cannot be written to its file; 'quorate status' says why")]
+    Stalled {
+        /// The shard whose folds fail.
+        shard: ShardId,
+        /// Whether the cause is a full disk, or `max_map_bytes`.
+        is_full: bool,
+    },
     /// A sync of the shard's environment failed, or its files are damaged.
     #[error("shard {0} takes no writes; its node's log and 'quorate status' say what helps")]
     Poisoned(ShardId),

@@ -128,7 +128,10 @@ impl OpenShard {
         let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
         let limits = EnvLimits {
             map_bytes: bytes(config.map_bytes),
-            max_map_bytes: bytes(config.max_map_bytes),
+            max_map_bytes: match config.max_map_bytes {
+                0 => usize::MAX,
+                limit => bytes(limit),
+            },
             readers: config.readers,
         };
         let env = Environment::open_audited(&path, limits, NAMES)?;

@@ -87,6 +87,11 @@ impl OpenShards {
         directory::path(&self.names, id)
     }
 
+    /// The folder of these names.
+    pub(super) fn names(&self) -> &Path {
+        &self.names
+    }
+
     /// Makes these names durable.
     pub(super) fn sync_names(&self) -> Result<(), ShardError> {
         directory::sync(&self.names)
@@ -282,6 +287,18 @@ impl OpenShards {
     /// The shards whose files cannot be read.
     pub(super) fn unreadable(&self) -> Vec<ShardId> {
         self.lock().shut.keys().copied().collect()
+    }
+
+    pub(super) fn is_open(&self, id: ShardId) -> bool {
+        self.lock().shards.contains_key(&id)
+    }
+
+    /// Closes a shard, unless it is pinned.
+    pub(super) fn close_idle(&self, id: ShardId) {
+        let mut opened = self.lock();
+        if opened.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) == 1) {
+            opened.close(id);
+        }
     }
 
     /// How many environments are open.

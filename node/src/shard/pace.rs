@@ -159,13 +159,13 @@ impl ShardStore {
     /// takes no writes any more.
     pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         let inner = &self.inner;
-        self.takes_writes(shard)?;
+        self.takes_writes(shard, bytes)?;
         let slow = share(inner.budget.limit(), inner.config.slow_fresh_percent);
         let wait = Duration::from_millis(inner.config.fresh_wait_ms);
         match timeout(wait, inner.budget.pace().admit(&inner.budget, bytes, slow)).await {
             Ok(room) => {
                 // Things may have changed meanwhile.
-                self.takes_writes(shard)?;
+                self.takes_writes(shard, bytes)?;
                 Ok(room)
             }
             // Room without a turn is better than none.

@@ -24,6 +24,7 @@ use super::{
     state::{self, State},
 };
 
+pub(super) mod background;
 mod certify;
 pub(super) mod report;
 mod runs;

@@ -401,6 +401,21 @@ const METRICS: &[(&str, Kind, &str)] = &[
         "Live writes that waited because folds were behind.",
     ),
     (
+        "quorate_shard_verifications_total",
+        Counter,
+        "Shards that background verification has read, by result: intact, damaged or unreadable.",
+    ),
+    (
+        "quorate_shard_verified_bytes_total",
+        Counter,
+        "Bytes that background verification has read, roughly.",
+    ),
+    (
+        "quorate_shard_verify_pass_timestamp_seconds",
+        Gauge,
+        "When background verification last finished all shards, in seconds since 1970; 0 before that.",
+    ),
+    (
         "quorate_tls_certificate_expiry_timestamp_seconds",
         Gauge,
         "When this node's certificate expires, in seconds since 1970.",

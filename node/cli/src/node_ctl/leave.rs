@@ -4,7 +4,7 @@
 //! member. Then one command removes it from the owners and the members. Before the node stops, it hands on the hints
 //! that have arrived in between.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use indicatif::ProgressBar;
@@ -17,7 +17,7 @@ use quorate_protocol::{
     message::Repaired,
 };
 use serde_json::json;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::{
     connect::Connect,
@@ -32,6 +32,8 @@ use crate::{
 /// How often the other owners of a shard are asked to copy what only the node has, and the pause in between.
 const TRIES: u32 = 3;
 const PAUSE: Duration = Duration::from_secs(1);
+/// How long the command waits for the shards to get new owners.
+const NEW_OWNERS: Duration = Duration::from_secs(5);
 
 const ABOUT: &str = "\
 The other owners of its shards compare their copies with the node's, and fetch what only it has. The
@@ -39,7 +41,8 @@ node gives the hints that it keeps to other nodes. Then its shards continue with
 and the node stops for good:
   quorate node-ctl leave n3
 
-Data that is already written then has one copy less: no other node gets a new copy.
+Each of its shards gets a new owner, if another member is up. The new owner takes writes at once, and
+copies the existing data in the background, so the other nodes need the room for it.
 
 The command is refused:
 - if the node is the only owner of a shard;
@@ -107,8 +110,26 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
             args.node
         )));
     }
-    client.change(Change::LeaveNode { node }).await?;
+    take_out(client, node).await?;
     Ok((node, handed.moved))
+}
+
+/// Takes a node out of the cluster, and waits briefly for the new owners of its shards, so that the next write has all
+/// its copies. If they cannot be added now, the leader adds them later, and `status` shows the missing copies.
+pub(super) async fn take_out(client: &Client, node: NodeId) -> Result<(), Fail> {
+    let owned: BTreeSet<ShardId> = shared(&client.map(), node).into_iter().map(|it| it.0).collect();
+    client.change(Change::LeaveNode { node }).await?;
+    let deadline = Instant::now() + NEW_OWNERS;
+    while Instant::now() < deadline {
+        let map = client.map();
+        let members = map.active_nodes().count();
+        let mut shards = map.shards().filter(|place| owned.contains(&place.shard.id));
+        if !shards.any(|place| place.shard.owners.len() < members && map.wants_owner(&place)) {
+            break;
+        }
+        sleep(Duration::from_millis(20)).await;
+    }
+    Ok(())
 }
 
 /// Has the other owners of a node's shards fetch what only the node has.

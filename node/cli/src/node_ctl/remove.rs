@@ -4,14 +4,14 @@
 
 use clap::Args;
 use quorate_client::{Client, Env};
-use quorate_protocol::{change::Change, id::NodeId};
+use quorate_protocol::id::NodeId;
 use serde_json::json;
 
 use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, survey::PATIENCE};
 
 const ABOUT: &str = "\
 Use this for a dead node that does not come back. Its shards continue with their other owners, who also
-get the hints that other nodes keep for it:
+get the hints that other nodes keep for it. Each shard gets a new owner, if another member is up:
   quorate node-ctl remove n3 --yes
 
 What only this node had is lost: writes that it alone acknowledged (level 'one'), and the hints on its
@@ -66,6 +66,6 @@ async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
             args.node
         )));
     }
-    client.change(Change::LeaveNode { node }).await?;
+    super::leave::take_out(client, node).await?;
     Ok(node)
 }

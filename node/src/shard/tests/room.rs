@@ -82,6 +82,19 @@ fn a_map_grows_under_scans_that_see_everything_all_the_time() {
 }
 
 #[test]
+fn by_default_a_map_grows_beyond_64_gib() {
+    let dir = scratch();
+    let store = open(Config { map_bytes: 64 << 30, ..Config::default() }, dir.path());
+    let shard = store.inner.open.pin_or_create(SHARD).unwrap();
+    // The file need not be that large: LMDB says that the map is full, twice.
+    let mut full = 0..2;
+    let write =
+        shard.env.write(|_, _| full.next().map_or(Ok(()), |_| Err(heed::MdbError::MapFull.into())));
+    write.unwrap();
+    assert_eq!(shard.env.map_bytes(), 96 << 30);
+}
+
+#[test]
 fn a_map_at_its_largest_is_a_typed_error_that_costs_no_other_shard_anything() {
     let dir = scratch();
     let small = Config { map_bytes: 128 << 10, max_map_bytes: 256 << 10, ..Config::default() };

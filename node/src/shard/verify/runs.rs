@@ -21,6 +21,9 @@ use crate::shard::{
 pub(super) struct RunsCheck {
     done: BTreeSet<u32>,
     current: Option<OfRun>,
+    /// If set, only the blocks behind this one are checked, and only in the runs that exist at the first page.
+    behind: Option<BlockKey>,
+    last_run: Option<u32>,
 }
 
 /// What was seen of a run so far.
@@ -37,9 +40,33 @@ struct OfRun {
     values: u64,
     times: (i64, i64),
     report: VerifyReport,
+    /// Its first blocks were skipped, so the counts say nothing.
+    is_partial: bool,
 }
 
 impl RunsCheck {
+    /// Continues an earlier check. Runs that are written later are left out: their rows have just been checked.
+    pub(super) fn behind(block: BlockKey) -> Self {
+        Self { behind: Some(block), ..Self::default() }
+    }
+
+    /// The last block that was checked in the current run, if that run has shown no problem.
+    pub(super) fn last_intact(&self) -> Option<BlockKey> {
+        self.current.as_ref().filter(|run| run.report.is_good()).map(|run| run.after)
+    }
+
+    fn next_run(&mut self, state: &State) -> Option<u32> {
+        let newest = state.runs.last()?.id;
+        let last_run = &mut self.last_run;
+        let wanted =
+            self.behind.map_or(0..=u32::MAX, |it| it.run..=*last_run.get_or_insert(newest));
+        state
+            .runs
+            .iter()
+            .map(|run| run.id)
+            .find(|id| wanted.contains(id) && !self.done.contains(id))
+    }
+
     /// Looks at some blocks; whether all live runs are done.
     pub(super) fn page(
         &mut self,
@@ -54,10 +81,14 @@ impl RunsCheck {
         let mut current = match self.current.take() {
             Some(current) => current,
             None => {
-                let Some(run) = state.runs.iter().find(|run| !self.done.contains(&run.id)) else {
+                let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
-                OfRun::new(txn, tables, run.id)?
+                let new = OfRun::new(txn, tables, run)?;
+                match self.behind.filter(|block| block.run == run) {
+                    Some(after) => OfRun { after, is_partial: true, ..new },
+                    None => new,
+                }
             }
         };
         if !current.page(txn, tables, state)? {
@@ -65,7 +96,7 @@ impl RunsCheck {
             return Ok(false);
         }
         self.done.insert(current.run);
-        let recorded = state.runs.iter().find(|run| run.id == current.run);
+        let recorded = state.runs.iter().find(|run| run.id == current.run && !current.is_partial);
         recorded.into_iter().for_each(|run| current.compare(run));
         current.add_to(report);
         Ok(false)
@@ -95,6 +126,7 @@ impl OfRun {
             values: 0,
             times: (i64::MAX, i64::MIN),
             report,
+            is_partial: false,
         })
     }
 

@@ -276,3 +276,56 @@ fn old_logs_move_no_epoch_when_a_node_leaves() {
     assert_eq!(cluster.apply(Change::LeaveNode { node: NodeId(2) }), Outcome::Done);
     assert_eq!((cluster.shard().epoch, cluster.map.not_whole.len()), (before, 0));
 }
+
+impl Cluster {
+    /// Applies what the leader proposes if these members have answered its fence.
+    fn add_owners(&mut self, fenced: &[u64]) {
+        let fenced = fenced.iter().copied().map(NodeId).collect();
+        let shards = crate::repair::add_owners::choose(&self.map, &fenced);
+        assert_eq!(self.apply(Change::AddOwners { shards }), Outcome::Done);
+    }
+}
+
+#[test]
+fn a_shard_gets_a_new_owner_once_the_owners_that_stay_are_fenced() {
+    let mut cluster = owned_by(3);
+    for id in [4_u64, 5] {
+        cluster.apply(add_node(&format!("n{id}"), id.into()));
+    }
+    for node in [1, 4].map(NodeId) {
+        cluster.apply(Change::SetZone { node, zone: Some("a".to_owned()) });
+    }
+    let old = cluster.shard();
+    assert_eq!(cluster.apply(leave(3)), Outcome::Done);
+    cluster.add_owners(&[1, 4, 5]);
+    assert_eq!(cluster.owners(), [1, 2], "node 2 may still serve the old epoch");
+    let (id, epoch) = (old.id, cluster.shard().epoch);
+    for (epoch, node) in [(old.epoch, 4), (epoch, 3), (epoch, 2), (epoch, 9)] {
+        cluster.apply(Change::AddOwners { shards: vec![(id, epoch, NodeId(node))] });
+        assert_eq!(cluster.owners(), [1, 2], "epoch {epoch}, node {node}");
+    }
+    cluster.add_owners(&[1, 2, 4, 5]);
+    assert_eq!((cluster.owners(), cluster.lacking()), (vec![1, 2, 5], vec![5]), "another zone");
+    assert_eq!(cluster.shard().epoch, Epoch(epoch.0 + 1));
+    assert!(matches!(cluster.agree(&[1, 5], false), Outcome::Refused { .. }));
+    assert_eq!(cluster.agree(&[1, 2, 5], false), Outcome::Done);
+    cluster.add_owners(&[1, 2, 4, 5]);
+    assert_eq!((cluster.owners(), cluster.map.not_whole.len()), (vec![1, 2, 5], 0));
+}
+
+#[test]
+fn after_a_new_owner_no_leave_lets_majorities_miss_each_other_and_the_shard_can_become_whole() {
+    for owners in 2..=7 {
+        let mut cluster = owned_by(owners);
+        cluster.apply(add_node("new", 99));
+        assert_eq!(cluster.apply(leave(owners)), Outcome::Done);
+        let before = cluster.owners();
+        cluster.add_owners(&[&before[..], &[owners + 1]].concat());
+        assert_eq!(cluster.lacking(), [owners + 1], "{owners} owners");
+        // Without node 1, each majority has one member at most that the other epoch lacks.
+        let meet = 2 * (before.len() / 2) > before.len() - 1;
+        assert!(meet || !cluster.map.can_spare(&cluster.shard(), NodeId(1)), "{owners} owners");
+        assert_eq!(cluster.agree(&cluster.owners(), false), Outcome::Done);
+        assert!(cluster.map.not_whole.is_empty());
+    }
+}

@@ -1,0 +1,236 @@
+//! The store's part of background verification: a verification that can continue after a restart, and the file that
+//! says how far the pass is.
+//!
+//! Invariants: the saved place never passes a problem that was not reported yet. Only what a shard held when its
+//! verification began is read, so the verification ends however fast the shard grows. A shard that was closed before
+//! is closed afterwards. [`crate::tasks::verify`] sets the pace. Format: `SPEC.md`, section 17.
+
+use std::{fs, io::Write, sync::Arc};
+
+use bytes::Buf;
+use quorate_protocol::id::ShardId;
+
+use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
+use crate::shard::{ShardStore, error::ShardError, run::BlockKey};
+
+/// The name of the file, beside the names of the shards.
+const FILE: &str = "verification";
+
+/// How far the verification of one shard is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Place {
+    pub(crate) shard: ShardId,
+    /// The bytes of the file that were read through.
+    offset: u64,
+    /// The last block that was found intact.
+    block: BlockKey,
+}
+
+impl Place {
+    pub(crate) const fn start_of(shard: ShardId) -> Self {
+        Self { shard, offset: 0, block: BlockKey::versions(0) }
+    }
+}
+
+/// How far background verification is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pass {
+    /// When the last pass began, in ns since the Unix epoch.
+    pub(crate) began_ns: u64,
+    /// When the last complete pass ended; 0 if there was none.
+    pub(crate) ended_ns: u64,
+    /// `None` between two passes.
+    pub(crate) place: Option<Place>,
+}
+
+impl Pass {
+    fn encode(&self) -> Vec<u8> {
+        let place = self.place.unwrap_or(Place::start_of(ShardId(u64::MAX)));
+        let numbers = [self.began_ns, self.ended_ns, place.shard.0, place.offset];
+        let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
+        let body: Vec<u8> = numbers.chain(place.block.encode()).collect();
+        [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat()
+    }
+
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        if bytes.try_get_u32_le().ok()? != crc32fast::hash(bytes) {
+            return None;
+        }
+        let mut next = || bytes.try_get_u64_le().ok();
+        let (began_ns, ended_ns, shard, offset) = (next()?, next()?, ShardId(next()?), next()?);
+        let place = Place { shard, offset, block: BlockKey::decode(bytes)? };
+        Some(Self { began_ns, ended_ns, place: (shard.0 != u64::MAX).then_some(place) })
+    }
+}
+
+/// The background verification of one shard.
+pub(crate) struct Walk {
+    verification: Verification,
+    pub(crate) place: Place,
+    /// The length of the shard's file at the beginning.
+    file_bytes: u64,
+    was_open: bool,
+    /// The suspicion that a good report clears. A verification that has skipped a part clears none.
+    suspicion: Option<u64>,
+}
+
+impl ShardStore {
+    /// The saved state of the pass; `None` if there is no file. A damaged file makes a pass due.
+    pub(crate) async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
+        let path = self.inner.open.names().join(FILE);
+        let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
+        let due = Pass { began_ns: 0, ended_ns: 0, place: None };
+        Ok(bytes.map(|bytes| Pass::decode(&bytes).unwrap_or(due)))
+    }
+
+    /// Saves the state in place and without a sync: if it is lost, some data is only verified twice.
+    pub(crate) async fn save_pass(&self, pass: Pass) {
+        let path = self.inner.open.names().join(FILE);
+        let save = move || {
+            let file = fs::File::options().write(true).create(true).truncate(false).open(path);
+            let (mut file, bytes) = (file?, pass.encode());
+            file.write_all(&bytes).and_then(|()| file.set_len(bytes.len() as u64))
+        };
+        if let Ok(Err(error)) = self.inner.executor.run(save).await {
+            tracing::debug!(%error, "the progress of verification could not be saved");
+        }
+    }
+
+    /// Begins or continues the verification of a shard.
+    pub(crate) async fn walk_begin(&self, place: Place) -> Result<Walk, ShardError> {
+        let (inner, shard) = (Arc::clone(&self.inner), place.shard);
+        let look = move || {
+            let file = fs::metadata(inner.open.path(shard).join("data.mdb"));
+            (file.map_or(0, |file| file.len()), inner.open.is_open(shard))
+        };
+        let (file_bytes, was_open) = self.inner.executor.run(look).await?;
+        let verification = Verification { unread: Some(place.offset), ..self.verify_begin(shard) };
+        let suspicion = self.losses().suspicion(shard).filter(|_| place == Place::start_of(shard));
+        Ok(Walk { verification, place, file_bytes, was_open, suspicion })
+    }
+
+    /// Verifies another page, as [`Self::verify_page`] does. Returns about how many bytes that has read.
+    pub(crate) async fn walk_on(
+        &self,
+        walk: &mut Walk,
+    ) -> Result<(u64, Option<VerifyReport>), ShardError> {
+        let shard = walk.place.shard;
+        let before = std::mem::replace(&mut walk.verification, self.verify_begin(shard));
+        let (unread, environment) = (before.unread, before.environment);
+        let (after, report) = self.verify_page(before).await?;
+        walk.verification = after;
+        if let (Some(report), Some(suspicion)) = (&report, walk.suspicion)
+            && report.is_good()
+        {
+            self.losses().clear_suspicion(shard, suspicion);
+        }
+        let bytes = match unread {
+            Some(offset) => walk.note_file(offset),
+            None => walk.note_page(environment),
+        };
+        Ok((bytes, report))
+    }
+
+    /// Closes the shard again, unless it was open before or is being written.
+    pub(crate) async fn walk_end(&self, walk: Walk) -> Result<(), ShardError> {
+        let (inner, shard) = (Arc::clone(&self.inner), walk.place.shard);
+        let is_written = inner.slot(shard).is_some_and(|slot| slot.fresh().first().is_some());
+        if !walk.was_open && !is_written {
+            self.inner.executor.run(move || inner.open.close_idle(shard)).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Walk {
+    /// Notes that the file was read from `offset` on, and returns the number of bytes.
+    fn note_file(&mut self, offset: u64) -> u64 {
+        let unread = &mut self.verification.unread;
+        *unread = unread.filter(|next| *next < self.file_bytes);
+        self.place.offset = unread.unwrap_or(self.file_bytes);
+        self.file_bytes.saturating_sub(offset).min(FILE_BYTES)
+    }
+
+    /// Notes that a page was verified, and returns about the number of its bytes.
+    fn note_page(&mut self, environment: Option<u64>) -> u64 {
+        let progress = &mut self.verification.progress;
+        if environment != self.verification.environment {
+            // The verification has started over, as it does each time that the shard was opened.
+            progress.phase = Phase::Runs(RunsCheck::behind(self.place.block));
+        } else if let (Phase::Runs(check), true) = (&progress.phase, progress.report.is_good()) {
+            self.place.block = check.last_intact().unwrap_or(self.place.block);
+        }
+        // Each phase takes a page at least, however small the shard is.
+        (self.file_bytes / 8).min(PAGE_BYTES as u64)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        losses::Owner,
+        shard::{Config, tests::support::*},
+    };
+
+    /// Makes a closed shard with one run of about four pages.
+    fn fill(dir: &std::path::Path) {
+        let store = open(Config::default(), dir);
+        let noise = |at: i64| at.wrapping_mul(0x9e37_79b9_7f4a_7c15_u64.cast_signed()) | 7;
+        let cells: Vec<Cell> = (0..60_000).map(|time| cell(2, time, 2, noise(time))).collect();
+        Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
+        fold(&store, SHARD).unwrap();
+        now(store.close());
+    }
+
+    #[test]
+    fn a_store_that_restarts_every_few_pages_still_verifies_a_large_shard() {
+        let dir = scratch();
+        fill(dir.path());
+        let (mut places, mut starts) = (Vec::new(), 0);
+        let report = 'starts: loop {
+            starts += 1;
+            assert!(starts < 20, "it makes no progress: {places:?}");
+            let store = open(Config::default(), dir.path());
+            let saved = now(store.load_pass()).unwrap().and_then(|pass| pass.place);
+            assert_eq!(saved, places.last().copied());
+            let mut walk = now(store.walk_begin(saved.unwrap_or(Place::start_of(SHARD)))).unwrap();
+            while saved.unwrap_or(Place::start_of(SHARD)) == walk.place {
+                if let (_, Some(report)) = now(store.walk_on(&mut walk)).unwrap() {
+                    break 'starts report;
+                }
+            }
+            places.push(walk.place);
+            now(store.save_pass(Pass { began_ns: 1, ended_ns: 0, place: Some(walk.place) }));
+            now(store.close());
+        };
+        assert!(report.is_good(), "{:?}", report.problems);
+        assert!(
+            starts >= 4 && report.rows < 30_000,
+            "{starts} starts, the last read {}",
+            report.rows
+        );
+    }
+
+    #[test]
+    fn a_good_shard_is_cleared_of_suspicion_and_closed_again() {
+        let dir = scratch();
+        let store = open(tiny(), dir.path());
+        Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+        fold(&store, SHARD).unwrap();
+        now(store.close());
+        let store = open(tiny(), dir.path());
+        for is_suspected_again in [true, false] {
+            store.losses().note(Owner::Here, Some(SHARD), None);
+            let mut walk = now(store.walk_begin(Place::start_of(SHARD))).unwrap();
+            if is_suspected_again {
+                store.losses().suspect(SHARD);
+            }
+            while now(store.walk_on(&mut walk)).unwrap().1.is_none() {}
+            assert_eq!(store.stats().open, 1);
+            now(store.walk_end(walk)).unwrap();
+            assert_eq!(store.stats().open, 0);
+            assert_eq!(store.losses().suspicion(SHARD).is_some(), is_suspected_again);
+        }
+    }
+}
