@@ -93,7 +93,6 @@ impl ShardStore {
     }
 
     /// The shards whose dense pass has ended since the last call, ascending.
-    #[allow(dead_code, reason = "the scheduler of comparisons calls it")]
     pub(crate) fn take_finished(&self) -> Vec<ShardId> {
         let mut finished = self.inner.finished.lock().unwrap_or_else(PoisonError::into_inner);
         std::mem::take(&mut *finished).into_iter().collect()
