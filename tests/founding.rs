@@ -489,6 +489,9 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
     real(async {
         let mut cluster = Processes::start_with(BINARY, 3, "found_after_s = 1\n").await;
+        // Until the last node has its vote, the others cannot elect a leader without the first.
+        let formed = cluster.quorate(&["status", "--wait", "healthy", "--members", "3"]).await;
+        assert_eq!(formed.code, Some(0), "{}", formed.stderr);
         cluster.kill_all(&ALL).await;
         fs::remove_dir_all(cluster.data(NodeId(1))).unwrap();
         cluster.restart(NodeId(1)).await;
