@@ -4,9 +4,12 @@
 //! one node, a minority, a majority or all. Invariants that are checked once everything that survives is up again
 //! and an operator has done what `status` asks for (room on disks, clocks, the network): within [`HEALTHY`] of
 //! virtual time every member follows one leader, has its vote and can do its work, or `status` names a command that
-//! makes it so; and every write that was acknowledged is read at quorum. `QUORATE_SEED=N` runs one sequence alone.
+//! makes it so; within [`CONVERGENCE`] all replicas are equal; and every write that was acknowledged is read at quorum.
+//! After each event a new client reads at quorum, and gets everything or fails. `QUORATE_SEED=N` runs one sequence alone.
 
+mod damage;
 mod draw;
+mod visitors;
 
 use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, sync::Arc, time::Duration};
 
@@ -20,16 +23,16 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Image, Plan},
+    dice::{Dice, Story},
     disk::Keep,
     history::Ledger,
     limit::{simulated, soak},
     load::{Writer, sample, write},
-    observe::{PATIENCE, create_database, export, wait_for},
-    seams::Seeded,
+    observe::{CONVERGENCE, PATIENCE, create_database, equal, export, wait_for},
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use self::draw::{Dice, Event, Story};
+use self::{damage::Losses, draw::Event, visitors::Visitors};
 
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
@@ -41,7 +44,9 @@ const TELLING: [u64; 2] = [3_000_760, 4_000_256];
 const WIPES: u64 = 5;
 /// The part of those with a folder that is put back from an old copy.
 const COPIES: u64 = 6;
-/// Events of a sequence.
+/// The first of two parts whose nodes lose data again and again, and whose clients are killed.
+const DAMAGE: u64 = 7;
+/// Events of a sequence; one with damage has twice as many.
 const EVENTS: u64 = 6;
 /// How long an operator waits for a command.
 const COMMAND: Duration = Duration::from_secs(15);
@@ -61,6 +66,9 @@ struct World {
     wiped: bool,
     /// How many times a node has got another address.
     moved: u8,
+    losses: Losses,
+    visitors: Visitors,
+    ledger: Arc<Ledger>,
     story: Story,
 }
 
@@ -137,7 +145,7 @@ impl World {
     }
 
     async fn happen(&mut self, event: Event) {
-        self.story.events.push(event.clone());
+        self.story.tell(format!("{event:?}"));
         match event {
             Event::Stop(nodes) => {
                 for node in nodes {
@@ -191,6 +199,12 @@ impl World {
             Event::Vote(node, votes) => {
                 self.command(Change::SetVoting { node, votes }).await;
             }
+            Event::Harm(node, is_clean, harm) => self.harm(node, is_clean, harm).await,
+            Event::Restore(node, before) => self.restore(node, Some(before)).await,
+            Event::Erase(node) => self.restore(node, None).await,
+            Event::Recover => self.recover().await,
+            Event::KillClient(unreached) => self.kill_client(unreached).await,
+            Event::Backfill => self.backfill().await,
         }
     }
 
@@ -205,10 +219,11 @@ impl World {
 
     async fn start_all(&mut self) {
         for node in self.members() {
-            if !self.cluster.runs(node) {
+            if !self.cluster.runs(node) && Some(node) != self.lost() {
                 self.start(node).await;
             }
         }
+        self.start_lost().await;
     }
 
     async fn start(&mut self, node: NodeId) {
@@ -292,68 +307,101 @@ async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     }
 }
 
+impl World {
+    async fn new(seed: u64) -> Self {
+        let (dice, part) = (Dice::new(seed), seed / 1_000_000);
+        let nodes = 3 + dice.below(if part >= DAMAGE { 3 } else { 2 });
+        // A crash copies the files of a node: small ones, for speed.
+        let plan = Plan::of(nodes).configured(move |_, config| {
+            config.journal.segment_bytes = 64 << 10;
+            config.handoff.segment_bytes = 64 << 10;
+            if part >= DAMAGE {
+                damage::configure(config);
+            }
+        });
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let ledger = Arc::new(Ledger::new());
+        write(&client, "db", &[sample(0, 0)], &WriteOptions::default(), &ledger).await.unwrap();
+        let mut copy = None;
+        if part == COPIES
+            && let Some(node) = dice.one(&cluster.ids())
+        {
+            cluster.stop(node).await;
+            copy = Some((node, cluster.image(node)));
+            cluster.restart(node).await;
+        }
+        let (losses, visitors, story) = (Losses::default(), Visitors::new(seed), Story::new(seed));
+        let (left, wiped, moved) = (None, false, 0);
+        Self { cluster, client, dice, copy, left, wiped, moved, losses, visitors, ledger, story }
+    }
+
+    /// Lets the events of a sequence happen.
+    async fn suffer(&mut self, part: u64) {
+        // One disk is lost or old in these: of two, writes may have been on both.
+        let losing = [WIPES, COPIES].contains(&part).then(|| self.dice.below(EVENTS));
+        for at in 0..if part >= DAMAGE { 2 * EVENTS } else { EVENTS } {
+            let loss = if losing == Some(at) { self.loss() } else { None };
+            let event = match loss.filter(|_| self.can_lose_one()) {
+                Some(loss) => loss,
+                None if part >= DAMAGE => self.draw_damage(at).await,
+                None => self.draw(),
+            };
+            self.happen(event).await;
+            // An old folder may run here while another owner is away. No read can make up for both.
+            if !(self.wiped && self.copy.is_some()) {
+                self.send_reader(at);
+            }
+            sleep(Duration::from_millis(self.dice.below(4_000))).await;
+        }
+    }
+
+    /// Does what an operator does who reads what `status` says: the disk, the clock, the network. Returns a client of
+    /// the healthy cluster.
+    async fn mend(&mut self) -> Client {
+        self.heal();
+        self.make_room();
+        self.members().iter().for_each(|node| self.cluster.set_clock(*node, 0));
+        let asked = self.left;
+        self.start_all().await;
+        if self.left.is_some_and(|node| !self.has_left(node)) {
+            self.left = None;
+            self.start_all().await;
+        }
+        // Whoever comes with addresses of today; nodes may have moved from all that the first one knows.
+        let client = self.cluster.client().await;
+        let mut healthy = self.healthy(&client, asked).await;
+        if healthy.is_err() && self.obey(&client).await {
+            healthy = self.healthy(&client, asked).await;
+        }
+        assert_eq!(healthy, Ok(()), "not within {HEALTHY:?}");
+        client
+    }
+}
+
 /// One sequence; what has happened is in the message of whatever fails.
 async fn sequence(seed: u64) {
-    let dice = Dice(Seeded::new(seed));
-    // A crash copies the files of a node: small ones, for speed.
-    let plan = Plan::of(3 + dice.below(2)).configured(|_, config| {
-        config.journal.segment_bytes = 64 << 10;
-        config.handoff.segment_bytes = 64 << 10;
-    });
-    let mut cluster = Cluster::simulated_with(plan, seed).await;
-    let client = cluster.client().await;
-    create_database(&client, "db", 3).await;
-    let (options, ledger) = (WriteOptions::default(), Arc::new(Ledger::new()));
-    write(&client, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
-    let (part, mut copy) = (seed / 1_000_000, None);
-    if part == COPIES
-        && let Some(node) = dice.one(&cluster.ids())
-    {
-        cluster.stop(node).await;
-        copy = Some((node, cluster.image(node)));
-        cluster.restart(node).await;
-    }
-    let pause = Duration::from_millis(300);
-    let start = |number| Writer::start(&client, "db", number, 2, pause, options.clone(), &ledger);
+    let mut world = World::new(seed).await;
+    let (pause, options) = (Duration::from_millis(300), WriteOptions::default());
+    let start = |number| {
+        Writer::start(&world.client, "db", number, 2, pause, options.clone(), &world.ledger)
+    };
     let writers: Vec<Writer> = (1..=2).map(start).collect();
-    let story = Story { seed, events: Vec::new() };
-    let mut world =
-        World { cluster, client, dice, copy, left: None, wiped: false, moved: 0, story };
-    // One disk is lost or old in these: of two, writes may have been on both.
-    let losing = [WIPES, COPIES].contains(&part).then(|| world.dice.below(EVENTS));
-    for at in 0..EVENTS {
-        let loss = if losing == Some(at) { world.loss() } else { None };
-        let event = loss.filter(|_| world.can_lose_one()).unwrap_or_else(|| world.draw());
-        world.happen(event).await;
-        sleep(Duration::from_millis(world.dice.below(4_000))).await;
-    }
-    // What an operator does who reads what `status` says: the disk, the clock, the network.
-    world.heal();
-    world.make_room();
-    let members = world.members();
-    members.iter().for_each(|node| world.cluster.set_clock(*node, 0));
-    let asked = world.left;
-    world.start_all().await;
-    if world.left.is_some_and(|node| !world.has_left(node)) {
-        world.left = None;
-        world.start_all().await;
-    }
-    // Whoever comes with addresses of today; nodes may have moved from all that the first one knows.
-    let client = world.cluster.client().await;
-    let mut healthy = world.healthy(&client, asked).await;
-    if healthy.is_err() && world.obey(&client).await {
-        healthy = world.healthy(&client, asked).await;
-    }
-    assert_eq!(healthy, Ok(()), "not within {HEALTHY:?}");
+    world.suffer(seed / 1_000_000).await;
+    let client = world.mend().await;
+    world.wait_verified().await;
+    let end = Instant::now() + CONVERGENCE;
     for writer in writers {
         writer.stop().await;
     }
     assert!(world.client.settle(PATIENCE).await, "writes do not end");
+    world.check_readers().await;
+    wait_for("equal replicas", end - Instant::now(), async || equal(&client).await).await;
     let read = wait_for("everything read at quorum", PATIENCE, async || {
         export(&client, "db", None).await.map_err(|error| error.to_string())
     });
-    let verdict = ledger.check(&[(NodeId(0), read.await)]);
-    assert!(verdict.missing.is_empty() && verdict.invented.is_empty(), "{verdict}");
+    world.ledger.check(&[(NodeId(0), read.await)]).assert_whole();
     world.cluster.finish().await;
 }
 
@@ -364,7 +412,11 @@ fn sequences(part: u64) {
             simulated(sequence(seed))
         };
     }
-    let count = if [WIPES, COPIES].contains(&part) { SEQUENCES / 3 } else { SEQUENCES };
+    let count = match part {
+        WIPES | COPIES => SEQUENCES / 3,
+        DAMAGE.. => SEQUENCES / 10,
+        _ => SEQUENCES,
+    };
     let count = count * if soak(1) > 1 { 25 } else { 1 };
     let telling = TELLING.into_iter().filter(|seed| seed / 1_000_000 == part);
     let seeds = (part * 1_000_000..part * 1_000_000 + count).chain(telling);
@@ -401,4 +453,14 @@ fn whatever_happens_beside_a_lost_disk_the_cluster_is_whole_afterwards() {
 #[test]
 fn whatever_happens_beside_an_old_folder_the_cluster_is_whole_afterwards() {
     sequences(COPIES);
+}
+
+#[test]
+fn whatever_happens_beside_damaged_and_restored_disks_nothing_is_lost_1() {
+    sequences(DAMAGE);
+}
+
+#[test]
+fn whatever_happens_beside_damaged_and_restored_disks_nothing_is_lost_2() {
+    sequences(DAMAGE + 1);
 }

@@ -5,6 +5,8 @@
 
 pub mod bad_disk;
 pub mod cluster;
+pub mod damage;
+pub mod dice;
 pub mod disk;
 pub mod fuzz;
 pub mod gauges;

@@ -12,6 +12,7 @@ mod budgets;
 mod bulk;
 mod cancel;
 mod cardinality;
+mod chaos;
 mod client_metrics;
 mod clocks;
 mod closing;

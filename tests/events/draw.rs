@@ -1,8 +1,7 @@
-//! What can happen to the nodes of a cluster, and the numbers that it is drawn by.
+//! What can happen to the nodes of a cluster.
 
-use quorate_client::env::Entropy;
 use quorate_protocol::id::NodeId;
-use quorate_tests::harness::seams::Seeded;
+use quorate_tests::harness::damage::Harm;
 
 /// What can happen.
 #[derive(Clone, Debug)]
@@ -35,47 +34,16 @@ pub(super) enum Event {
     Wipe(NodeId),
     /// It is started with a copy of its folder from before all events.
     PutBack(NodeId),
-}
-
-/// Draws from a seed.
-pub(super) struct Dice(pub(super) Seeded);
-
-impl Dice {
-    pub(super) fn below(&self, end: u64) -> u64 {
-        self.0.next_u64() % end.max(1)
-    }
-
-    /// One node, a minority, a majority or all of them.
-    pub(super) fn some(&self, nodes: &[NodeId]) -> Vec<NodeId> {
-        let all = nodes.len() as u64;
-        let count = match self.below(8) {
-            0..4 => 1,
-            4 => all.saturating_sub(1) / 2,
-            5 | 6 => all / 2 + 1,
-            _ => all,
-        };
-        let mut left = nodes.to_vec();
-        let draw = |_| left.swap_remove(self.below(left.len() as u64) as usize);
-        let mut drawn: Vec<NodeId> = (0..count.clamp(1, all)).map(draw).collect();
-        drawn.sort_unstable();
-        drawn
-    }
-
-    pub(super) fn one(&self, nodes: &[NodeId]) -> Option<NodeId> {
-        nodes.get(self.below(nodes.len() as u64) as usize).copied()
-    }
-}
-
-/// What has happened so far, told if the test fails.
-pub(super) struct Story {
-    pub(super) seed: u64,
-    pub(super) events: Vec<Event>,
-}
-
-impl Drop for Story {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("seed {}: {:?}", self.seed, self.events);
-        }
-    }
+    /// A node is killed, or stopped if the flag is set, and one of its files is cut or gets a flipped bit.
+    Harm(NodeId, bool, Harm),
+    /// A node is killed and gets the disks that it had before the event of this number.
+    Restore(NodeId, u64),
+    /// A node is killed and gets an empty disk in the same machine.
+    Erase(NodeId),
+    /// All nodes are started and have room, until the lost node has been compared.
+    Recover,
+    /// A client that does not reach this node is killed as soon as its write has reached its level.
+    KillClient(NodeId),
+    /// A point is written that needs a new shard group and a new field.
+    Backfill,
 }

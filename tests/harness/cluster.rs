@@ -5,6 +5,8 @@
 //! memory (LMDB excepted), so that [`Cluster::crash`] can take away what was not synced. Every node
 //! has a [`FaultDisk`]. Used within [`super::limit::real`] or [`super::limit::simulated`].
 
+mod disks;
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -26,7 +28,9 @@ use quorate_protocol::{hello::MINOR, id::NodeId};
 use tempfile::TempDir;
 use tokio::{task::JoinHandle, time::sleep};
 
+pub use self::disks::Image;
 use super::{
+    damage::copy,
     net::SimNet,
     observe,
     seams::{Seeded, Skewed},
@@ -119,6 +123,8 @@ struct Member {
     data: PathBuf,
     credentials: Credentials,
     addr: SocketAddr,
+    /// The host of its first start, which it keeps when it gets another id.
+    host: Ipv4Addr,
     memory: MemoryDisk,
     disk: FaultDisk,
     running: Option<Node>,
@@ -126,28 +132,8 @@ struct Member {
     first: Option<StartMode>,
     /// A crashed node that is still being torn down.
     dying: Option<JoinHandle<()>>,
-    /// Its folder was put back from an old copy, so that it may come up as another node.
+    /// Its folder was put back from an old copy or damaged, so that it may come up as another node.
     was_put_back: bool,
-}
-
-/// A node's disks at one moment.
-pub struct Image {
-    /// Its durable files.
-    pub memory: MemoryDisk,
-    files: TempDir,
-}
-
-fn copy(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).unwrap();
-    for entry in std::fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let to = to.join(entry.file_name());
-        if entry.file_type().unwrap().is_dir() {
-            copy(&entry.path(), &to);
-        } else {
-            std::fs::copy(entry.path(), to).unwrap();
-        }
-    }
 }
 
 /// Where a simulated node lives.
@@ -286,6 +272,7 @@ impl Cluster {
             data: self.root.path().join(format!("n{id}")),
             credentials,
             addr,
+            host: host(id),
             memory,
             disk: FaultDisk::new(disk),
             running: None,
@@ -448,34 +435,6 @@ impl Cluster {
         sum
     }
 
-    /// Everything a simulated node that is down has on its disks.
-    #[must_use]
-    pub fn image(&self, id: NodeId) -> Image {
-        let member = &self.members[&id];
-        assert!(member.running.is_none(), "node {id} uses its disk");
-        let files = directory(true);
-        copy(&member.data, files.path());
-        Image { memory: member.memory.crash(Keep::All), files }
-    }
-
-    /// Gives a simulated node that is down the disks of an image, which stays as it is.
-    pub fn restore(&mut self, id: NodeId, image: &Image) {
-        let member = self.members.get_mut(&id).unwrap();
-        assert!(member.running.is_none(), "node {id} uses its disk");
-        std::fs::remove_dir_all(&member.data).unwrap();
-        copy(image.files.path(), &member.data);
-        member.memory = image.memory.crash(Keep::All);
-        member.disk = FaultDisk::new(Arc::new(member.memory.clone()));
-    }
-
-    /// Gives a simulated node that was stopped or has crashed the disks of an image: its next start finds an old copy
-    /// of its folder, and may make it another node, whose id is its own from then on.
-    pub async fn put_back(&mut self, id: NodeId, image: &Image) {
-        self.bury(id).await;
-        self.restore(id, image);
-        self.members.get_mut(&id).unwrap().was_put_back = true;
-    }
-
     /// The simulated network.
     #[must_use]
     pub fn net(&self) -> &SimNet {
@@ -626,18 +585,19 @@ impl Cluster {
 
     /// Cuts a simulated node off from everybody, silently.
     pub fn isolate(&self, id: NodeId) {
-        self.others(id, |net, other| net.partition(host(id), other));
+        self.others(id, SimNet::partition);
     }
 
     /// Ends [`Self::isolate`], and every other partition of this node.
     pub fn rejoin(&self, id: NodeId) {
-        self.others(id, |net, other| net.heal(host(id), other));
+        self.others(id, SimNet::heal);
     }
 
-    fn others(&self, id: NodeId, act: impl Fn(&SimNet, Ipv4Addr)) {
-        let nodes = self.members.keys().filter(|other| **other != id).map(|other| host(*other));
+    fn others(&self, id: NodeId, act: impl Fn(&SimNet, Ipv4Addr, Ipv4Addr)) {
+        let own = self.members.get(&id).map_or(host(id), |member| member.host);
+        let nodes = self.members.values().map(|member| member.host).filter(|other| *other != own);
         let clients = (1..=32).map(client_host);
-        nodes.chain(clients).for_each(|other| act(self.net(), other));
+        nodes.chain(clients).for_each(|other| act(self.net(), own, other));
     }
 
     /// Makes a node another version from its next start on, as far as it says so.

@@ -23,12 +23,16 @@ pub fn soak(count: usize) -> usize {
 
 /// Runs a test on real time, with worker threads.
 pub fn real<T>(test: impl Future<Output = T>) -> T {
+    real_within(REAL * u32::try_from(soak(1)).unwrap(), test)
+}
+
+/// As [`real`], for a test that knows how long it may take.
+pub fn real_within<T>(limit: Duration, test: impl Future<Output = T>) -> T {
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let factor = u32::try_from(soak(1)).unwrap();
-    watched(REAL * factor + Duration::from_secs(30), || {
-        let done = runtime.block_on(async { timeout(REAL * factor, test).await });
+    watched(limit + Duration::from_secs(30), || {
+        let done = runtime.block_on(async { timeout(limit, test).await });
         runtime.shutdown_timeout(Duration::from_secs(5));
-        done.unwrap_or_else(|_| panic!("the test did not end within {:?}", REAL * factor))
+        done.unwrap_or_else(|_| panic!("the test did not end within {limit:?}"))
     })
 }
 

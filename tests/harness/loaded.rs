@@ -5,7 +5,7 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use quorate_client::{Client, DigestRange, WriteOptions};
+use quorate_client::{Client, WriteOptions};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, ShardId},
@@ -20,7 +20,7 @@ use super::{
     cluster::{Cluster, Plan},
     history::Ledger,
     load::{Done, Writer, sample, write},
-    observe::{PATIENCE, create_database, export, wait_drained, wait_for, wait_healthy},
+    observe::{PATIENCE, create_database, equal, export, wait_drained, wait_for, wait_healthy},
     shard::take_away,
 };
 
@@ -165,19 +165,7 @@ impl Loaded {
 
     /// Waits until all owners of all shards have the same.
     pub async fn wait_equal(&self) {
-        for place in self.client.map().shards() {
-            wait_for("equal copies", PATIENCE, async || {
-                let mut digests = Vec::new();
-                for owner in &place.shard.owners {
-                    let (shard, all) = (place.shard.id, DigestRange::default());
-                    let digest = self.client.shard_digest(shard, *owner, all, PATIENCE).await;
-                    digests.push(digest.map_err(|error| error.to_string())?);
-                }
-                let equal = digests.windows(2).all(|pair| pair[0] == pair[1]);
-                if equal { Ok(()) } else { Err(format!("{digests:?}")) }
-            })
-            .await;
-        }
+        wait_for("equal copies", PATIENCE, async || equal(&self.client).await).await;
     }
 
     /// Waits until all nodes are healthy and have the same, which is everything, and closes the cluster.

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use quorate_client::{Client, Error, Query};
+use quorate_client::{Client, DigestRange, Error, Query};
 use quorate_protocol::{
     change::{Change, PolicySpec},
     id::NodeId,
@@ -19,6 +19,8 @@ use tokio::time::{Instant, sleep};
 pub const PATIENCE: Duration = Duration::from_secs(60);
 /// Time between two looks.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How soon after the last fault all replicas must be equal, without a command.
+pub const CONVERGENCE: Duration = Duration::from_secs(120);
 
 /// Asks until the answer is `Ok`.
 ///
@@ -95,6 +97,52 @@ pub async fn healthy(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     }
     if let Some(learner) = all.values().find(|status| status.role == RaftRole::Learner) {
         return Err(format!("node {} has no vote", learner.node));
+    }
+    Ok(())
+}
+
+/// Whether every member answers, has compared its replicas with all other owners, and knows of nothing that is
+/// missing or damaged. The cluster can lose a node again from then on.
+///
+/// # Errors
+/// What is not so.
+pub async fn compared(client: &Client) -> Result<(), String> {
+    const NOT_WHOLE: [&str; 3] = ["damaged", "metadata_lost", "refilling"];
+    let report = client.survey(Duration::from_secs(2)).await.map_err(|error| error.to_string())?;
+    for (node, said) in report.members {
+        let said = said.map_err(|why| format!("node {node}: {why}"))?;
+        let mut notices = said.notices.iter().flatten();
+        if let Some(notice) = notices.find(|it| it.stops || NOT_WHOLE.contains(&&it.kind[..])) {
+            return Err(format!("node {node}: {}", notice.detail));
+        }
+        if said.status.leader.is_none() || !said.lacking.is_empty() {
+            let leader = said.status.leader;
+            return Err(format!("node {node} follows {leader:?}, and reports {:?}", said.lacking));
+        }
+        match said.comparisons {
+            Some(all) if all.unheard.is_empty() && all.shards.iter().all(|it| !it.pending) => {}
+            open => return Err(format!("node {node} has not compared everything: {open:?}")),
+        }
+    }
+    Ok(())
+}
+
+/// Whether all owners of every shard have the same values.
+///
+/// # Errors
+/// The first shard whose replicas differ, or cannot be read.
+pub async fn equal(client: &Client) -> Result<(), String> {
+    for place in client.map().shards() {
+        let (shard, owners) = (place.shard.id, &place.shard.owners);
+        let mut digests = Vec::new();
+        for owner in owners {
+            let digest = client.shard_digest(shard, *owner, DigestRange::default(), PATIENCE).await;
+            digests
+                .push(digest.map_err(|error| format!("shard {shard} on node {owner}: {error}"))?);
+        }
+        if digests.windows(2).any(|pair| pair[0] != pair[1]) {
+            return Err(format!("shard {shard} differs on {owners:?}: {digests:?}"));
+        }
     }
     Ok(())
 }

@@ -19,7 +19,7 @@ use quorate_certs::{
 };
 use quorate_client::Client;
 use quorate_protocol::id::NodeId;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use tempfile::TempDir;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
@@ -27,7 +27,7 @@ use tokio::{
     time::timeout,
 };
 
-use super::{cluster::NAME, observe};
+use super::{cluster::NAME, damage::copy, observe};
 
 /// How long a process may take to be ready, or to end.
 const PATIENCE: Duration = Duration::from_secs(40);
@@ -381,6 +381,17 @@ impl Processes {
     /// Ends [`Self::freeze`].
     pub fn thaw(&self, id: NodeId) {
         self.signal(id, Signal::CONT);
+    }
+
+    /// Copies the data directory of a running node while it is frozen, as a backup is made.
+    pub fn back_up(&self, id: NodeId, to: &Path) {
+        self.freeze(id);
+        // The signal stops the threads some time after it was sent.
+        let node = WaitId::Pid(self.member(id).process.as_ref().unwrap().node);
+        let stopped = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        rustix::io::retry_on_intr(|| waitid(node.clone(), stopped)).unwrap();
+        copy(&self.data(id), to);
+        self.thaw(id);
     }
 
     /// Runs a client command as somebody with every role.

@@ -1,0 +1,281 @@
+//! Seeded faults on real processes: nodes and a gateway are killed, stopped and frozen, and data directories are cut,
+//! flipped, restored and erased, while registers are overwritten through the client library and through the gateway.
+//!
+//! Invariants: every read at quorum agrees with the model of [`registers`], or fails. After the last fault the cluster
+//! becomes healthy and all replicas become equal, without a command. A node that has lost data counts as lost until it
+//! has been compared, and no other node fails while it runs. A seed decides the faults, but not the timing of the
+//! processes. Odd seeds have three nodes and even seeds five. `tests/README.md` says how to run many seeds.
+
+mod registers;
+
+use std::{
+    collections::BTreeSet,
+    env, fs,
+    panic::catch_unwind,
+    path::PathBuf,
+    sync::Mutex,
+    thread,
+    time::{Duration, SystemTime},
+};
+
+use quorate_client::Client;
+use quorate_protocol::id::NodeId;
+use quorate_tests::harness::{
+    damage::{Harm, copy},
+    dice::{Dice, Story},
+    disk::MemoryDisk,
+    limit::real_within,
+    observe::{CONVERGENCE, compared, equal, wait_for},
+    process::Processes,
+};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use self::registers::{DATABASE, Load};
+use crate::gateway::process::{BINARY, GatewayProcess};
+
+/// The seed that always runs, and its rounds: all nodes fail, one is restored, the gateway is killed, a file is cut.
+const SHORT: (u64, u64) = (39, 2);
+/// The rounds of a seed that was asked for.
+const ROUNDS: u64 = 8;
+/// Small files, and folds, dense passes and verifications that happen within a run.
+const CONFIG: &str = "
+[journal]
+segment_bytes = 262144
+spare_segments = 2
+[handoff]
+segment_bytes = 262144
+[shard]
+fold_age_ms = 1000
+dense_idle_ms = 3000
+verify_interval_s = 4
+";
+/// A pass of verification begins and ends within this time.
+const VERIFIED: Duration = Duration::from_secs(6);
+
+/// A fault that loses no data.
+#[derive(Clone, Debug)]
+enum Outage {
+    Kill(Vec<NodeId>),
+    Stop(Vec<NodeId>),
+    Freeze(Vec<NodeId>),
+    /// The gateway is killed with the copies that it still had to send, and started again.
+    KillGateway,
+}
+
+/// What happens to the data directory of a node that is down.
+#[derive(Clone, Debug)]
+enum Loss {
+    Harm(Harm),
+    /// The backup from before the round of this number takes its place.
+    Restore(u64),
+    Erase,
+}
+
+struct Scene {
+    load: Load,
+    gateway: GatewayProcess,
+    cluster: Processes,
+    client: Client,
+    dice: Dice,
+    down: BTreeSet<NodeId>,
+    frozen: BTreeSet<NodeId>,
+    story: Story,
+}
+
+impl Scene {
+    async fn start(seed: u64) -> Self {
+        let mut root = TempDir::with_prefix(format!("quorate-chaos-{seed}-")).unwrap();
+        root.disable_cleanup(true);
+        let mut story = Story::new(seed);
+        let nodes = if seed % 2 == 1 { 3 } else { 5 };
+        story.tell(format!("{nodes} nodes; logs and data are kept in {}", root.path().display()));
+        let cluster = Processes::start_in(root, BINARY, nodes, CONFIG).await;
+        let made = cluster.quorate(&["db", "create", DATABASE, "--replication", "3"]).await;
+        assert_eq!(made.code, Some(0), "{}", made.stderr);
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        let client = cluster.client().await;
+        let load = Load::start(&cluster, &client, gateway.addr(), seed);
+        let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
+        Self { load, gateway, cluster, client, dice, down, frozen, story }
+    }
+
+    fn tell(&mut self, event: &str) {
+        self.story.tell(format!("{} {event}", time_of_day()));
+    }
+
+    fn backup(&self, node: NodeId, round: u64) -> PathBuf {
+        self.cluster.root().join(format!("backup-n{node}-{round}"))
+    }
+
+    /// Backs all nodes up, lets up to three outages overlap, mostly takes data from one node, and starts all again.
+    async fn round(&mut self, round: u64) {
+        self.tell(&format!("round {round}"));
+        self.load.progress().await;
+        let nodes = self.cluster.ids();
+        nodes.iter().for_each(|node| self.cluster.back_up(*node, &self.backup(*node, round)));
+        for _ in 0..=self.dice.below(3) {
+            let Some(outage) = self.draw_outage() else { break };
+            self.tell(&format!("{outage:?}"));
+            self.suffer(outage).await;
+            sleep(Duration::from_millis(self.dice.below(3_000))).await;
+        }
+        let loss = match self.dice.below(8) {
+            0..3 => Loss::Harm(Harm::draw(&self.dice)),
+            3 | 4 => Loss::Restore(self.dice.below(round + 1)),
+            5 => Loss::Erase,
+            _ => return self.start_all(&nodes).await,
+        };
+        self.lose(self.dice.one(&nodes).unwrap(), loss).await;
+    }
+
+    fn draw_outage(&self) -> Option<Outage> {
+        let mut up = self.cluster.ids();
+        up.retain(|node| !self.down.contains(node) && !self.frozen.contains(node));
+        let nodes = (!up.is_empty()).then(|| self.dice.some(&up))?;
+        Some(match self.dice.below(8) {
+            0..4 => Outage::Kill(nodes),
+            4 => Outage::Stop(nodes),
+            5 => Outage::Freeze(nodes),
+            _ => Outage::KillGateway,
+        })
+    }
+
+    async fn suffer(&mut self, outage: Outage) {
+        match outage {
+            Outage::Kill(nodes) => {
+                self.cluster.kill_all(&nodes).await;
+                self.down.extend(nodes);
+            }
+            Outage::Stop(nodes) => {
+                for node in nodes {
+                    self.cluster.terminate(node).await;
+                    self.down.insert(node);
+                }
+            }
+            Outage::Freeze(nodes) => {
+                nodes.iter().for_each(|node| self.cluster.freeze(*node));
+                self.frozen.extend(nodes);
+            }
+            Outage::KillGateway => {
+                self.gateway.kill().await;
+                self.gateway.restart().await;
+            }
+        }
+    }
+
+    /// Takes data from a node, starts it after all others, and waits until it has been compared.
+    async fn lose(&mut self, node: NodeId, loss: Loss) {
+        self.tell(&format!("{loss:?} on n{node}"));
+        if self.down.insert(node) {
+            self.frozen.remove(&node);
+            self.cluster.kill(node).await;
+        }
+        let data = self.cluster.data(node);
+        if let Loss::Harm(harm) = loss {
+            self.tell(&harm.apply(&data, &MemoryDisk::new()));
+        } else {
+            fs::remove_dir_all(&data).unwrap();
+        }
+        if let Loss::Restore(round) = loss {
+            copy(&self.backup(node, round), &data);
+        }
+        let others: Vec<NodeId> = self.cluster.ids().into_iter().filter(|it| *it != node).collect();
+        self.start_all(&others).await;
+        self.start_all(&[node]).await;
+        self.wait_compared().await;
+        if matches!(loss, Loss::Harm(Harm::Flip(_))) {
+            sleep(VERIFIED).await;
+            self.wait_compared().await;
+        }
+    }
+
+    /// Thaws or starts those of these nodes that need it, all at once.
+    async fn start_all(&mut self, nodes: &[NodeId]) {
+        nodes.iter().filter(|it| self.frozen.remove(it)).for_each(|it| self.cluster.thaw(*it));
+        let down: Vec<NodeId> = nodes.iter().copied().filter(|it| self.down.remove(it)).collect();
+        self.tell(&format!("Start({down:?})"));
+        down.iter().for_each(|node| self.cluster.respawn(*node));
+        for node in down {
+            self.cluster.wait_ready(node).await;
+        }
+    }
+
+    async fn wait_compared(&mut self) {
+        wait_for("a compared cluster", CONVERGENCE, async || {
+            sleep(Duration::from_millis(200)).await;
+            self.load.check();
+            compared(&self.client).await
+        })
+        .await;
+        self.tell("all replicas are compared");
+    }
+
+    /// Checks the end state, and says what was tested.
+    async fn finish(mut self) -> String {
+        self.load.progress().await;
+        self.tell("the writers stop");
+        self.load.stop().await;
+        wait_for("equal replicas", CONVERGENCE, async || equal(&self.client).await).await;
+        let members = self.cluster.ids().len().to_string();
+        let wait = ["status", "--wait", "healthy", "--timeout", "30s", "--members", &members];
+        let status = self.cluster.quorate(&wait).await;
+        assert_eq!(status.code, Some(0), "{}{}", status.stdout, status.stderr);
+        let summary = self.load.check_all(&self.client).await;
+        for log in self.cluster.ids().into_iter().map(|node| self.cluster.log(node)) {
+            assert!(!log.contains("panicked at"), "a node has panicked:\n{log}");
+        }
+        self.client.close().await;
+        let root = self.cluster.root().to_owned();
+        drop((self.gateway, self.cluster));
+        fs::remove_dir_all(root).unwrap();
+        summary
+    }
+}
+
+/// The time as the logs of the nodes have it.
+fn time_of_day() -> String {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap();
+    let (s, ms) = (now.as_secs(), now.subsec_millis());
+    format!("{:02}:{:02}:{:02}.{ms:03}", s / 3_600 % 24, s / 60 % 60, s % 60)
+}
+
+fn run(seed: u64, rounds: u64) {
+    let limit = CONVERGENCE * (u32::try_from(rounds).unwrap() + 2);
+    let summary = real_within(limit, async {
+        let mut scene = Scene::start(seed).await;
+        for round in 0..rounds {
+            scene.round(round).await;
+        }
+        scene.finish().await
+    });
+    eprintln!("seed {seed} has passed: {summary}");
+}
+
+/// The numbers in a variable of the environment: `7`, or `1-30`.
+fn numbers(name: &str) -> Option<(u64, u64)> {
+    let text = env::var(name).ok()?;
+    let (first, last) = text.split_once('-').unwrap_or((&text, &text));
+    let numbers = first.parse().ok().zip(last.parse().ok()).filter(|(first, last)| first <= last);
+    Some(
+        numbers
+            .unwrap_or_else(|| panic!("{name} is {text:?}, not a number or a range such as 1-30")),
+    )
+}
+
+#[test]
+fn registers_keep_their_values_whatever_happens_to_the_processes() {
+    let number = |name, default| numbers(name).map_or(default, |(first, _)| first);
+    let Some((first, last)) = numbers("QUORATE_SEED") else { return run(SHORT.0, SHORT.1) };
+    let (rounds, seeds) = (number("QUORATE_ROUNDS", ROUNDS), Mutex::new(first..=last));
+    let work = || -> Vec<u64> {
+        let next = std::iter::from_fn(|| seeds.lock().unwrap().next());
+        next.filter(|seed| catch_unwind(|| run(*seed, rounds)).is_err()).collect()
+    };
+    let failed: BTreeSet<u64> = thread::scope(|scope| {
+        let jobs: Vec<_> =
+            (0..number("QUORATE_JOBS", 1).max(1)).map(|_| scope.spawn(work)).collect();
+        jobs.into_iter().flat_map(|job| job.join().unwrap()).collect()
+    });
+    assert!(failed.is_empty(), "seeds {failed:?} have failed; the events of each are above");
+}

@@ -1,0 +1,108 @@
+//! Clients that come for one read or one write during a sequence.
+//!
+//! Invariants: each visitor is a new client with a host of its own, which reaches also the nodes that are cut off from
+//! the others. A read at quorum that succeeds has everything that was acknowledged before it began, and nothing that was
+//! never written. Visitors have their own dice, so they do not change the events of a seed.
+
+use std::{net::Ipv4Addr, sync::Arc, time::Duration};
+
+use quorate_client::{Client, ClientBuilder, ClientConfig, WriteOptions};
+use quorate_protocol::{id::NodeId, point::Point};
+use quorate_tests::harness::{
+    cluster::client_host,
+    dice::Dice,
+    history::Ledger,
+    load::{EPOCH, sample, write},
+    observe::export,
+};
+use tokio::{task::JoinHandle, time::sleep};
+
+use super::World;
+
+/// The length of a shard group, in ns.
+const WEEK: i64 = 7 * 24 * 3_600 * 1_000_000_000;
+
+/// What was acknowledged when a read began, and what the read returned.
+type Read = (Ledger, String);
+
+pub(super) struct Visitors {
+    dice: Dice,
+    count: u8,
+    /// Each reader, with the words that name it in a failure.
+    readers: Vec<(String, JoinHandle<Option<Read>>)>,
+}
+
+impl Visitors {
+    pub(super) fn new(seed: u64) -> Self {
+        Self { dice: Dice::new(!seed), count: 0, readers: Vec::new() }
+    }
+}
+
+impl World {
+    /// The host of the next visitor, and its client.
+    fn visitor(&mut self) -> (Ipv4Addr, ClientBuilder) {
+        self.visitors.count += 1;
+        let host = client_host(100 + usize::from(self.visitors.count));
+        let client = Client::builder().credentials(self.cluster.client_credentials("visitor"));
+        (host, client.env(self.cluster.net().env(host)))
+    }
+
+    /// Lets a new client of one node read everything at quorum, at once or within two seconds.
+    pub(super) fn send_reader(&mut self, after: u64) {
+        let dice = &self.visitors.dice;
+        let Some(seed) = dice.one(&self.cluster.seeds()) else { return };
+        let delay = Duration::from_millis(dice.below(2) * dice.below(2_000));
+        let name = format!("the client of {seed} that read {delay:?} after event {after}");
+        let (client, ledger) = (self.visitor().1.seed(seed), Arc::clone(&self.ledger));
+        let reader = tokio::spawn(async move {
+            sleep(delay).await;
+            let client = client.connect().await.ok()?;
+            let acknowledged = ledger.now();
+            let read = export(&client, "db", None).await;
+            client.close().await;
+            Some((acknowledged, read.ok()?))
+        });
+        self.visitors.readers.push((name, reader));
+    }
+
+    /// Checks all reads. The ledger must know the outcome of every write by now.
+    pub(super) async fn check_readers(&mut self) {
+        for (name, reader) in std::mem::take(&mut self.visitors.readers) {
+            let Some((acknowledged, read)) = reader.await.unwrap() else { continue };
+            let read = [(NodeId(0), read)];
+            let mut verdict = acknowledged.check(&read);
+            verdict.invented = self.ledger.check(&read).invented;
+            assert!(verdict.missing.is_empty() && verdict.invented.is_empty(), "{name}: {verdict}");
+        }
+    }
+
+    /// The client believes that its copy for one node is on its way, so it leaves neither a hint nor a mark.
+    pub(super) async fn kill_client(&mut self, unreached: NodeId) {
+        let (host, client) = self.visitor();
+        let config = ClientConfig { close_timeout: Duration::ZERO, ..ClientConfig::default() };
+        let Ok(client) = client.seeds(self.cluster.seeds()).config(config).connect().await else {
+            return;
+        };
+        sleep(Duration::from_millis(100)).await;
+        let block = |node: &NodeId| {
+            let addr = self.cluster.runs(*node).then(|| self.cluster.node(*node).addr());
+            if let Some(std::net::SocketAddr::V4(addr)) = addr {
+                self.cluster.net().block(host, *addr.ip());
+            }
+        };
+        block(&unreached);
+        let writer = 100 + u64::from(self.visitors.count);
+        let points: Vec<Point> = (0..8).map(|n| sample(writer, n)).collect();
+        drop(write(&client, "db", &points, &WriteOptions::default(), &self.ledger).await);
+        self.cluster.ids().iter().for_each(block);
+        client.close().await;
+    }
+
+    /// Writes a point that a client with an older map cannot find.
+    pub(super) async fn backfill(&mut self) {
+        self.visitors.count += 1;
+        let n = i64::from(self.visitors.count);
+        let point = Point::builder("past").field(format!("f{n}"), n).at(EPOCH - n * WEEK).unwrap();
+        drop(write(&self.client, "db", &[point], &WriteOptions::default(), &self.ledger).await);
+    }
+}
