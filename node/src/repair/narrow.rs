@@ -6,7 +6,7 @@
 //! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided;
 //! a region that is divided is smaller than the one it came from, so narrowing ends. Pure; [`super::agree`] asks and fetches.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{aggregate::Windows, hash::Slice, message::Spanned};
 
@@ -120,14 +120,23 @@ impl Grid {
         lacking += few.iter().map(|(region, _)| less(region)).sum::<u64>();
         missing.extend(few);
         let regions = |all: Vec<Cell>| all.into_iter().map(|(region, _)| region).collect();
-        Found { fetch: along_times(along_slices(missing)), divide: regions(many), lacking }
+        // Each fetch costs a round trip and a commit, so times at which the other copy has nothing do not split one.
+        let filled: BTreeSet<i64> = there.iter().map(|cell| cell.start).collect();
+        let is_empty = |from, to| from <= to && filled.range(from..to).next().is_none();
+        Found {
+            fetch: along_times(along_slices(missing), is_empty),
+            divide: regions(many),
+            lacking,
+        }
     }
 
     /// The ways to join neighbours in one direction only: in both, or where there is one time or one slice, they could
     /// become the region that they came from.
     fn joined(&self, cells: &[Cell]) -> impl Iterator<Item = Vec<Cell>> + use<> {
-        let (whole, ways) =
-            (self.region, [along_slices(cells.to_vec()), along_times(cells.to_vec())]);
+        let (whole, ways) = (
+            self.region,
+            [along_slices(cells.to_vec()), along_times(cells.to_vec(), |end, next| end == next)],
+        );
         ways.into_iter().filter(move |all| all.iter().all(|(region, _)| *region != whole))
     }
 }
@@ -177,10 +186,11 @@ fn along_slices(mut cells: Vec<Cell>) -> Vec<Cell> {
     cells
 }
 
-fn along_times(mut cells: Vec<Cell>) -> Vec<Cell> {
+/// Joins cells of the same series where `may_join` accepts the end of one and the beginning of the next.
+fn along_times(mut cells: Vec<Cell>, may_join: impl Fn(i64, i64) -> bool) -> Vec<Cell> {
     cells.sort_by_key(|(cell, _)| (cell.slice.first, cell.slice.last, cell.from));
     cells.dedup_by(|(next, values), (last, all)| {
-        let joins = next.slice == last.slice && last.to == next.from;
+        let joins = next.slice == last.slice && may_join(last.to, next.from);
         if joins {
             last.to = next.to;
             *all += *values;

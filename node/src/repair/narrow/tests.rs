@@ -141,3 +141,17 @@ proptest! {
         prop_assert!(here.is_superset(&there));
     }
 }
+
+#[test]
+fn sparse_times_are_fetched_at_once_up_to_those_that_are_equal() {
+    let from = Windows::new(10).bounds(0).0;
+    let grid = Grid::over_times(Region { from, to: from + 2_560, slice: Slice::ALL });
+    let cell = |at: i64| BucketDigest { part: 0, start: from + 50 * at, cells: 2, digest: 7 };
+    let there: Vec<BucketDigest> = (0..50).map(cell).collect();
+    let fetched = |here: &[BucketDigest]| -> Vec<(i64, i64, u64)> {
+        let all = grid.compare(here, &there).fetch.into_iter();
+        all.map(|(region, values)| (region.from - from, region.to - from, values)).collect()
+    };
+    assert_eq!(fetched(&[]), [(0, 2_460, 100)]);
+    assert_eq!(fetched(&[cell(20)]), [(0, 960, 40), (1_050, 2_460, 58)]);
+}
