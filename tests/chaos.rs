@@ -38,7 +38,8 @@ use crate::gateway::process::{BINARY, GatewayProcess};
 const SHORT: (u64, u64) = (39, 2);
 /// The rounds of a seed that was asked for.
 const ROUNDS: u64 = 8;
-/// Small files, and folds, dense passes and verifications that happen within a run.
+/// Small files, and folds, dense passes and verifications that happen within a run. Folds and repairs have the usual
+/// priority, or the other tests would starve them.
 const CONFIG: &str = "
 [journal]
 segment_bytes = 262144
@@ -47,6 +48,8 @@ spare_segments = 2
 segment_bytes = 262144
 [shard]
 fold_age_ms = 1000
+fold_nice = 0
+repair_nice = 0
 dense_idle_ms = 3000
 verify_interval_s = 4
 ";

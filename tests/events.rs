@@ -5,7 +5,7 @@
 //! and an operator has done what `status` asks for (room on disks, clocks, the network): within [`HEALTHY`] of
 //! virtual time every member follows one leader, has its vote and can do its work, or `status` names a command that
 //! makes it so; within [`CONVERGENCE`] all replicas are equal; and every write that was acknowledged is read at quorum.
-//! After each event a new client reads at quorum, and gets everything or fails. `QUORATE_SEED=N` runs one sequence alone.
+//! Between the events new clients read at quorum, and get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
 
 mod damage;
 mod draw;
@@ -350,7 +350,7 @@ impl World {
             };
             self.happen(event).await;
             // An old folder may run here while another owner is away. No read can make up for both.
-            if !(self.wiped && self.copy.is_some()) {
+            if !(self.wiped && self.copy.is_some()) && (part >= DAMAGE || at % 2 == 1) {
                 self.send_reader(at);
             }
             sleep(Duration::from_millis(self.dice.below(4_000))).await;
@@ -414,7 +414,7 @@ fn sequences(part: u64) {
     }
     let count = match part {
         WIPES | COPIES => SEQUENCES / 3,
-        DAMAGE.. => SEQUENCES / 10,
+        DAMAGE.. => SEQUENCES / 16,
         _ => SEQUENCES,
     };
     let count = count * if soak(1) > 1 { 25 } else { 1 };

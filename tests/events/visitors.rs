@@ -69,6 +69,7 @@ impl World {
     pub(super) async fn check_readers(&mut self) {
         for (name, reader) in std::mem::take(&mut self.visitors.readers) {
             let Some((acknowledged, read)) = reader.await.unwrap() else { continue };
+            self.story.tell(format!("{name} got {} rows", read.lines().count()));
             let read = [(NodeId(0), read)];
             let mut verdict = acknowledged.check(&read);
             verdict.invented = self.ledger.check(&read).invented;
