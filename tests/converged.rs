@@ -311,7 +311,9 @@ fn a_holder_that_is_silent_does_not_hold_up_what_another_one_says() {
 fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
     simulated(async {
         let ledger = Ledger::new();
-        let mut cluster = Cluster::simulated(5, 709).await;
+        // A comparison would bring the batch without a resend.
+        let plan = Plan::of(5).configured(|_, config| config.compare_s = 0);
+        let mut cluster = Cluster::simulated_with(plan, 709).await;
         let client = cluster.client().await;
         create_database(&client, "db", 5).await;
         let all = WriteOptions::at(Level::All);

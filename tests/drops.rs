@@ -18,7 +18,9 @@ const THREE: NodeId = NodeId(3);
 fn names(cluster: &Cluster, node: NodeId) -> Vec<String> {
     let folders = ["shards", "stored"].map(|name| cluster.data(node).join(name));
     let entries = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
-    entries.map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect()
+    let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    // The progress of the background verification belongs to no shard.
+    names.filter(|name| name != "verification").collect()
 }
 
 async fn gone(cluster: &Cluster, nodes: &[NodeId]) {

@@ -27,7 +27,6 @@ mod log;
 mod machine;
 mod membership;
 mod network;
-mod pages;
 mod position;
 mod quorum;
 pub(crate) mod raft;

@@ -1,6 +1,6 @@
 //! Finds out what a metadata directory holds, before LMDB opens it.
 //!
-//! Invariant: a directory is [`Stored::Intact`] only if the structure of its file holds ([`super::pages`]), every value
+//! Invariant: a directory is [`Stored::Intact`] only if the structure of its file holds ([`Audit`]), every value
 //! matches its checksum, and every key belongs to its value. Nothing is changed. Called at every start of a node.
 
 use std::{collections::BTreeMap, path::Path};
@@ -14,7 +14,7 @@ use super::{
     gate::SPOKEN,
     log::{PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP},
-    pages, rows,
+    rows,
     start::{FORGOT, IDENTITY, Identity},
     store::{FORMAT, FORMAT_KEY, TABLES, unseal},
     succeed::GAPS,
@@ -54,21 +54,22 @@ pub(crate) fn inspect(dir: &Path) -> Result<Stored, StoreError> {
     if !file.try_exists()? || is_stillborn(&file) {
         return Ok(Stored::Nothing);
     }
-    let mut records = Records::default();
-    let read = pages::read(&file, |table, key, value| records.take(table, key, value));
-    match read.and_then(|()| records.judge()).and_then(|stored| audit(dir).map(|()| stored)) {
+    match read(dir) {
         Err(StoreError::Corrupt { what }) => Ok(Stored::Damaged(what)),
+        Err(StoreError::Env(EnvError::Damaged { .. })) => Ok(Stored::Damaged("page layout")),
         other => other,
     }
 }
 
-/// Runs the audit that opening the environment runs, so that a file which it refuses counts as damaged here.
-fn audit(dir: &Path) -> Result<(), StoreError> {
-    let audit = Audit::begin(dir).and_then(|audit| audit.run(&TABLES));
-    match audit.and_then(|audit| audit.check_large(|_| true)) {
-        Err(EnvError::Damaged { .. }) => Err(StoreError::Corrupt { what: "page layout" }),
-        other => other.map_err(StoreError::Env),
+fn read(dir: &Path) -> Result<Stored, StoreError> {
+    let mut records = Records::default();
+    for (table, entries) in Audit::begin(dir)?.read_all()? {
+        entries.iter().try_for_each(|(key, value)| records.take(&table, key, value))?;
     }
+    let stored = records.judge()?;
+    // Only now, because a file of a later format may have other tables.
+    Audit::begin(dir)?.run(&TABLES)?.check_large(|_| true)?;
+    Ok(stored)
 }
 
 /// Whether a node is the only voter.

@@ -14,23 +14,22 @@ use crate::{
     time::format_time,
 };
 
-const SECOND: i64 = 1_000_000_000;
+/// How long ago a time was, in its largest whole unit.
+fn ago(now_ns: u64, then_ns: i64) -> String {
+    let seconds = now_ns.saturating_sub(then_ns.unsigned_abs()) / 1_000_000_000;
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (length, unit) =
+        units.into_iter().find(|(length, _)| seconds >= *length).unwrap_or((1, 's'));
+    format!("{}{unit} ago", seconds / length)
+}
 
 pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
     let (survey, kept) = Survey::with_replicas(&client, PATIENCE).await;
     client.close().await;
-    let mut out = Output::new();
+    let (mut out, now) = (Output::new(), env.clock.wall_ns());
     let header = [
-        ">id",
-        "database",
-        "policy",
-        "from",
-        "owners",
-        ">series",
-        ">runs",
-        ">size",
-        "proved equal",
+        ">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", ">proved",
         "state",
     ];
     let mut table = Table::new(&header);
@@ -86,13 +85,12 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             shard.id.to_string(),
             place.database.name.clone(),
             place.policy.name.clone(),
-            format_time(group.start),
+            format_time(group.start).trim_end_matches("T00:00:00Z").to_owned(),
             owners.join(","),
             grouped(most(|state| state.series)),
             grouped(most(|state| state.runs)),
             bytes(most(|state| state.bytes)),
-            kept.proved_equal(shard)
-                .map_or_else(|| "-".to_owned(), |ns| format_time(ns - ns % SECOND)),
+            kept.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
             if odd.is_empty() { "ok".to_owned() } else { odd.join(", ") },
         ]);
     }

@@ -43,6 +43,9 @@ struct Large {
     pages: usize,
 }
 
+/// A key and its value.
+pub(crate) type Record = (Vec<u8>, Vec<u8>);
+
 /// An audit of the commit that was the newest when the audit began.
 pub(crate) struct Audit {
     file: File,
@@ -58,6 +61,8 @@ pub(crate) struct Audit {
     last_freed: usize,
     tables: Vec<(Vec<u8>, Tree)>,
     large: Vec<Large>,
+    /// The entries that the audit has passed, if they are wanted.
+    records: Option<Vec<Record>>,
 }
 
 impl Audit {
@@ -90,7 +95,18 @@ impl Audit {
     fn of(file: File, path: PathBuf, meta: Meta, length: u64) -> Self {
         let in_file = usize::try_from(length / meta.page_bytes as u64).unwrap_or(usize::MAX);
         let (used, tables, large) = (vec![0; in_file.div_ceil(64)], Vec::new(), Vec::new());
-        Self { file, path, meta, in_file, used, unwritten: 0, last_freed: 0, tables, large }
+        Self {
+            file,
+            path,
+            meta,
+            in_file,
+            used,
+            unwritten: 0,
+            last_freed: 0,
+            tables,
+            large,
+            records: None,
+        }
     }
 
     /// Checks all tables. If anything was ever committed, the tables `names` must be among them.
@@ -108,6 +124,21 @@ impl Audit {
             self.tree(tree, Holds::Entries)?;
         }
         Ok(self)
+    }
+
+    /// Checks all tables, and returns their names and entries. This is for small files.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
+    pub(crate) fn read_all(mut self) -> Result<Vec<(Vec<u8>, Vec<Record>)>, EnvError> {
+        self.tree(self.meta.main, Holds::Tables)?;
+        let mut all = Vec::new();
+        for (name, tree) in std::mem::take(&mut self.tables) {
+            self.records = Some(Vec::new());
+            self.tree(tree, Holds::Entries)?;
+            all.push((name, self.records.take().unwrap_or_default()));
+        }
+        Ok(all)
     }
 
     /// Checks the page headers of the large values whose keys `may_delete` accepts. LMDB looks at such a header only
@@ -172,10 +203,21 @@ impl Audit {
     fn entry(&mut self, leaf: usize, node: &Node<'_>, holds: Holds) -> Result<(), EnvError> {
         let pages = page::pages_for(node.size, self.meta.page_bytes);
         match (holds, node.flags, page::word(node.data, 0)) {
-            (Holds::Entries, page::INLINE, _) => Ok(()),
+            (Holds::Entries, page::INLINE, _) => {
+                if let Some(records) = &mut self.records {
+                    records.push((node.key.to_vec(), node.data.to_vec()));
+                }
+                Ok(())
+            }
             (Holds::Entries, page::LARGE, Some(page)) => {
                 self.large.push(Large { key: node.key.to_vec(), page, pages });
-                self.claim(page, pages)
+                self.claim(page, pages)?;
+                if let Some(mut records) = self.records.take() {
+                    let value = self.read(page, page::HEADER + node.size)?.split_off(page::HEADER);
+                    records.push((node.key.to_vec(), value));
+                    self.records = Some(records);
+                }
+                Ok(())
             }
             (Holds::Tables, page::TABLE, _) => {
                 let tree = Tree::parse(node.data).ok_or_else(|| self.malformed(leaf))?;
