@@ -155,7 +155,7 @@ fn who_is_asked_answers_for_itself_or_says_why_not() {
 #[test]
 fn the_commands_compare_and_verify() {
     real(async {
-        let settings = "[shard]\nfold_age_ms = 100\n";
+        let settings = "compare_s = 0\n[shard]\nfold_age_ms = 100\n";
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start_with(binary, 3, settings).await;
         let client = cluster.client().await;

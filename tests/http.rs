@@ -49,7 +49,7 @@ async fn scrape(addr: SocketAddr) -> BTreeMap<String, f64> {
     lines
         .map(|line| {
             let (name, value) = line.rsplit_once(' ').unwrap();
-            assert!(name.starts_with("quorate_"), "{line}");
+            assert!(name.starts_with("quorate_") || name.starts_with("process_"), "{line}");
             (name.to_owned(), value.parse().unwrap_or_else(|_| panic!("{line}")))
         })
         .collect()

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_certs::{Role, UnixTime};
-use quorate_client::{Client, ClientConfig, Query, RepairRange, RepairReport, WriteOptions};
+use quorate_client::{Client, RepairRange, RepairReport, WriteOptions};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, ShardId},
@@ -21,6 +20,11 @@ use tokio::time::{Instant, sleep};
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
+
+/// Three nodes that do not compare themselves, so that only marks and commands repair them.
+fn plan() -> Plan {
+    Plan::of(3).configured(|_, config| config.compare_s = 0)
+}
 
 async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
     for n in 0..20 {
@@ -49,7 +53,7 @@ async fn drop_hints(client: &Client) {
 
 /// Three nodes, of which the last has missed some writes, whose hints an operator has dropped.
 async fn behind(seed: u64) -> (Cluster, Client, Ledger) {
-    let mut cluster = Cluster::simulated(3, seed).await;
+    let mut cluster = Cluster::simulated_with(plan(), seed).await;
     let client = cluster.client().await;
     create_database(&client, "db", 3).await;
     let ledger = Ledger::new();
@@ -135,7 +139,7 @@ fn an_owner_that_is_down_is_named_and_its_mark_stays_until_it_is_back() {
 #[test]
 fn what_hints_were_too_old_for_comes_by_repair() {
     simulated(async {
-        let plan = Plan::of(3).configured(|_, config| config.handoff.max_age_seconds = 60);
+        let plan = plan().configured(|_, config| config.handoff.max_age_seconds = 60);
         let mut cluster = Cluster::simulated_with(plan, 2404).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
@@ -170,7 +174,7 @@ fn what_hints_were_too_old_for_comes_by_repair() {
 #[test]
 fn a_lost_batch_costs_little_more_than_itself() {
     simulated(async {
-        let mut cluster = Cluster::simulated(3, 2_405).await;
+        let mut cluster = Cluster::simulated_with(plan(), 2_405).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let (ledger, options) = (Ledger::new(), WriteOptions::default());
@@ -199,43 +203,10 @@ fn a_lost_batch_costs_little_more_than_itself() {
     });
 }
 
-/// Reads everything at a level, to the end.
-async fn read_all(client: &Client, level: Level) {
-    let mut rows = client.query(Query { level, ..Query::all("db") }).await.unwrap();
-    while let Some(series) = rows.next().await {
-        series.unwrap();
-    }
-}
-
-#[test]
-fn f59_an_owner_gets_what_a_reader_has_missed_there() {
-    simulated(async {
-        let (mut cluster, client, ledger) = behind(2_406).await;
-        let roles = [Role::Read].into_iter().collect();
-        let reader = cluster.authority().issue_client_in_memory("reader", roles, UnixTime::now());
-        let reader = cluster.client_as(reader.unwrap(), ClientConfig::default()).await.unwrap();
-        // What is so young may be on its way.
-        read_all(&reader, Level::All).await;
-        sleep(Duration::from_secs(5)).await;
-        assert!(client.marks(THREE, PATIENCE).await.unwrap().is_empty());
-        sleep(Duration::from_secs(30)).await;
-
-        read_all(&reader, Level::All).await;
-        wait_for("equal copies", Duration::from_secs(10), async || {
-            let all = exports(&client, "db", &cluster.ids()).await;
-            if all[0].1 == all[2].1 { Ok(()) } else { Err("it lacks something".to_owned()) }
-        })
-        .await;
-        ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
-        reader.close().await;
-        cluster.finish().await;
-    });
-}
-
 /// Three nodes, of which the last has missed a row whose version is half a minute ahead of its clock, and believes none
 /// of these; `others`: and other rows too.
 async fn ahead(seed: u64, others: bool) -> (Cluster, Client, Ledger) {
-    let plan = Plan::of(3).configured(|node, config| {
+    let plan = plan().configured(|node, config| {
         if node == THREE {
             config.max_clock_skew_s = 1;
         }

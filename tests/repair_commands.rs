@@ -36,7 +36,8 @@ fn copies(ended: &Ended) -> Vec<Value> {
 #[test]
 fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
     real(async {
-        let mut cluster = Processes::start(BINARY, 3).await;
+        // The comparison after a start would leave nothing to repair.
+        let mut cluster = Processes::start_with(BINARY, 3, "compare_s = 0\n").await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));

@@ -233,6 +233,7 @@ fn any_value() -> impl Strategy<Value = Value> {
             prop::num::f64::NORMAL
                 | prop::num::f64::ZERO
                 | prop::num::f64::SUBNORMAL
+                | prop::num::f64::POSITIVE
                 | prop::num::f64::NEGATIVE,
             (-1_000_000_i64..1_000_000).prop_map(|i| i as f64 / 100.0)
         ]
