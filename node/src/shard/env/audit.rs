@@ -46,6 +46,9 @@ struct Large {
 /// A key and its value.
 pub(crate) type Record = (Vec<u8>, Vec<u8>);
 
+/// The name of a table, and its entries.
+pub(crate) type Table = (Vec<u8>, Vec<Record>);
+
 /// An audit of the commit that was the newest when the audit began.
 pub(crate) struct Audit {
     file: File,
@@ -130,7 +133,7 @@ impl Audit {
     ///
     /// # Errors
     /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
-    pub(crate) fn read_all(mut self) -> Result<Vec<(Vec<u8>, Vec<Record>)>, EnvError> {
+    pub(crate) fn read_all(mut self) -> Result<Vec<Table>, EnvError> {
         self.tree(self.meta.main, Holds::Tables)?;
         let mut all = Vec::new();
         for (name, tree) in std::mem::take(&mut self.tables) {
