@@ -152,7 +152,13 @@ impl Visitor<'_> for Name {
     }
 
     fn visit_str<E>(self, name: &str) -> Result<Self::Value, E> {
-        Ok(self.0.iter().find(|field| field.name == name))
+        // Protobuf's JSON also has the names of the .proto file, such as `data_points`.
+        let letters = || name.bytes().filter(|byte| *byte != b'_');
+        let is_snake_case = |field: &&Field| {
+            name.contains('_') && field.name.bytes().map(|it| it.to_ascii_lowercase()).eq(letters())
+        };
+        let exact = self.0.iter().find(|field| field.name == name);
+        Ok(exact.or_else(|| self.0.iter().find(is_snake_case)))
     }
 }
 

@@ -57,10 +57,12 @@ pub(super) fn of(encoding: Encoding, outcome: Result<Intake, Refusal>) -> Answer
         if intake.left_out > 0 {
             rejected += intake.left_out;
             reasons = format!("{} data points have no finite value\n{reasons}", intake.left_out);
+        } else if rejected == 0 {
+            reasons = "the request has no data points under resourceMetrics".to_owned();
         }
         reasons = format!("nothing is stored: {}", reasons.trim_end());
     }
-    if rejected == 0 {
+    if rejected == 0 && intake.stored > 0 {
         return encoded(encoding, StatusCode::OK, &Response::default(), &json!({}));
     }
     let rejected_data_points = i64::try_from(rejected).unwrap_or(i64::MAX);

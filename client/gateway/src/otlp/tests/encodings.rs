@@ -74,6 +74,18 @@ fn what_is_no_otlp_is_refused_with_its_place() {
 }
 
 #[test]
+fn json_may_have_the_names_of_the_proto_file() {
+    let camel = r#"{"resourceMetrics": [{"scopeMetrics": [{"metrics": [{"name": "m", "gauge":
+        {"dataPoints": [{"timeUnixNano": "5", "asDouble": 1.5}]}}]}]}]}"#;
+    let lower = |it: char| match it.is_ascii_uppercase() {
+        true => format!("_{}", it.to_ascii_lowercase()),
+        false => it.to_string(),
+    };
+    assert_ne!(map_json(camel), Ok(Outcome::default()));
+    assert_eq!(map_json(&camel.chars().map(lower).collect::<String>()), map_json(camel));
+}
+
+#[test]
 fn room_is_taken_for_what_json_becomes() {
     let text = "{\"resourceMetrics\":[{}]}";
     // The status in a room of which another request holds some.
