@@ -7,7 +7,8 @@ use quorate_client::{Client, Query, WriteOptions};
 use quorate_protocol::{
     consistency::Level,
     id::{NodeId, Version},
-    message::ShardProof,
+    message::{HintAction, HintsDo, ShardProof},
+    point::Point,
 };
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
@@ -282,6 +283,36 @@ fn owners_of_the_released_protocol_are_compared_in_both_directions() {
             world.cluster.finish().await;
         });
     }
+}
+
+#[test]
+fn an_upgraded_node_compares_shards_that_were_created_while_it_was_down() {
+    simulated(async {
+        let mut world = begin(11).await;
+        for node in [ONE, TWO] {
+            world.cluster.stop(node).await;
+            world.cluster.set_minor(node, 2);
+            world.cluster.restart(node).await;
+            world.cluster.wait_up(&world.client, &ALL).await;
+        }
+        world.cluster.stop(THREE).await;
+        let earlier = |n| {
+            let time = sample(0, n).time() - 30 * 86_400_000_000_000;
+            Point::builder("cpu").field("usage", 1.0).at(time).unwrap()
+        };
+        let points: Vec<Point> = (0..MORE as u64).map(earlier).collect();
+        let options = WriteOptions::default();
+        write(&world.client, DATABASE, &points, &options, &world.ledger).await.unwrap();
+        assert!(world.client.settle(seconds(30)).await);
+        for holder in [ONE, TWO] {
+            let drop =
+                HintsDo { target: THREE, action: HintAction::Drop, shard: None, force_any: false };
+            world.client.hints_do(holder, drop, seconds(30)).await.unwrap();
+        }
+        world.cluster.restart(THREE).await;
+        wait_for_all_points(&world.client, THREE, seconds(15)).await;
+        world.cluster.finish().await;
+    });
 }
 
 #[test]

@@ -18,14 +18,17 @@ use tokio::time::{Instant, sleep};
 /// The default `patience` of a spool.
 const PATIENCE: Duration = Duration::from_millis(500);
 
-fn creating() -> WriterConfig {
-    let options = PolicyOptions { replication: Some(1), ..PolicyOptions::default() };
-    WriterConfig { create_database: Some(options), ..WriterConfig::default() }
+fn one_copy() -> PolicyOptions {
+    PolicyOptions { replication: Some(1), ..PolicyOptions::default() }
 }
 
-fn spooled(client: &Client, config: WriterConfig) -> Writer {
+fn creating(client: &Client) -> Writer {
+    client.creating_writer("db", one_copy(), WriterConfig::default())
+}
+
+fn spooled(client: &Client) -> Writer {
     let spool = Spool::at("/spool").files(Arc::new(MemoryDisk::new()), Executor::Inline);
-    client.spooled_writer("db", spool.writer(config)).unwrap()
+    client.spooled_writer("db", spool.create_database(one_copy())).unwrap()
 }
 
 /// How long it takes to spool 50 points, one after the other.
@@ -44,7 +47,7 @@ fn a_spool_that_starts_in_an_outage_waits_once_and_creates_its_database_later() 
         let builder = Client::builder().seeds(cluster.seeds()).env(cluster.client_env());
         cluster.stop(NodeId(1)).await;
         let client = builder.credentials(cluster.client_credentials("app")).connect_lazy().unwrap();
-        let (early, late) = (spooled(&client, creating()), spooled(&client, creating()));
+        let (early, late) = (spooled(&client), spooled(&client));
         assert!(spool_points(&early, 1).await < 2 * PATIENCE);
         sleep(Duration::from_secs(5)).await;
         assert!(spool_points(&late, 2).await < PATIENCE, "the seed is known to be down by now");
@@ -67,7 +70,7 @@ fn a_spool_waits_once_for_a_cluster_without_a_leader() {
         create_database(&client, "db", 3).await;
         cluster.stop(NodeId(2)).await;
         cluster.stop(NodeId(3)).await;
-        let writer = spooled(&client, WriterConfig::default());
+        let writer = spooled(&client);
         assert!(spool_points(&writer, 1).await < 2 * PATIENCE);
         cluster.restart(NodeId(2)).await;
         wait_until("an empty spool", async || writer.spool().points == 0).await;
@@ -83,12 +86,12 @@ fn a_writer_creates_its_database_only_once_and_only_as_an_admin() {
         let authority = cluster.authority();
         let app = authority.issue_client_in_memory("app", Role::Write.into(), UnixTime::now());
         let app = cluster.client_as(app.unwrap(), ClientConfig::default()).await.unwrap();
-        let error = app.writer("db", creating()).write(&sample(1, 0)).await.unwrap_err();
+        let error = creating(&app).write(&sample(1, 0)).await.unwrap_err();
         assert!(error.detail.contains("cannot create it"), "{error}");
         let admin = cluster.client().await;
-        let writer = admin.writer("db", creating());
+        let writer = creating(&admin);
         writer.write(&sample(1, 0)).await.unwrap();
-        app.writer("db", creating()).write(&sample(1, 1)).await.unwrap();
+        creating(&app).write(&sample(1, 1)).await.unwrap();
         admin.drop_database("db").await.unwrap();
         assert_eq!(writer.write(&sample(1, 2)).await.unwrap_err().code, Code::DatabaseNotFound);
         app.close().await;

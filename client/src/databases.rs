@@ -96,7 +96,7 @@ impl Client {
 
     /// Creates a database whose default policy has these settings. If the database exists, checks that its default
     /// policy has them. It needs the role `admin` only if the database is missing. It fails while the cluster is
-    /// down; an application that must start then sets [`WriterConfig::create_database`](crate::WriterConfig) instead.
+    /// down; an application that must start then uses [`Spool::create_database`](crate::Spool::create_database) instead.
     ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {

@@ -47,7 +47,7 @@ use quorate_segment::{
 };
 
 pub(crate) use self::{drain::Drain, entry::Entry, folder::Owner, store::Store};
-use crate::{config::FOREVER, writer::WriterConfig};
+use crate::{config::FOREVER, databases::PolicyOptions, writer::WriterConfig};
 
 /// The folder of a writer, for points that the cluster does not take at once.
 ///
@@ -60,6 +60,7 @@ pub struct Spool {
     patience: Duration,
     close_timeout: Duration,
     pub(crate) writer: WriterConfig,
+    pub(crate) create_database: Option<PolicyOptions>,
     disk: Arc<dyn Disk>,
     executor: Executor,
     /// Whether the disk is the system's.
@@ -75,6 +76,7 @@ impl Spool {
             patience: Duration::from_millis(500),
             close_timeout: Duration::from_secs(5),
             writer: WriterConfig::default(),
+            create_database: None,
             disk: Arc::new(SystemDisk),
             executor: Executor::Thread,
             is_real: true,
@@ -106,6 +108,12 @@ impl Spool {
     /// used: points that fail and may still succeed go to the folder, and are sent from there until they succeed.
     pub fn writer(self, writer: WriterConfig) -> Self {
         Self { writer, ..self }
+    }
+
+    /// Has the writer create its database with these settings when it first reaches a cluster that lacks it, as
+    /// [`Client::creating_writer`](crate::Client::creating_writer) does. That needs the role `admin`.
+    pub fn create_database(self, policy: PolicyOptions) -> Self {
+        Self { create_database: Some(policy), ..self }
     }
 
     /// Sets what the files are made with and where blocking work runs, for simulations. The folder is not locked then.

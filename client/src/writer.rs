@@ -53,6 +53,7 @@ use self::{
 use crate::{
     Client,
     config::WriteOptions,
+    databases::PolicyOptions,
     error::{Certainty, RowId},
     spool::{Drain, Owner, Spool, SpoolError, SpoolStats, Store},
     write::target::Target,
@@ -165,7 +166,21 @@ impl Client {
     /// A writer into a database. Must be called within a Tokio runtime, which its batches are sent on.
     #[must_use]
     pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
-        let target = Target::new(&self.core, database.into(), config.create_database.clone());
+        let target = Target::new(&self.core, database.into(), None);
+        self.writer_with(Arc::new(target), config, None)
+    }
+
+    /// As [`Self::writer`], but the writer creates its database with these settings when its first points reach a
+    /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
+    /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.
+    #[must_use]
+    pub fn creating_writer(
+        &self,
+        database: impl Into<String>,
+        policy: PolicyOptions,
+        config: WriterConfig,
+    ) -> Writer {
+        let target = Target::new(&self.core, database.into(), Some(policy));
         self.writer_with(Arc::new(target), config, None)
     }
 
@@ -194,7 +209,7 @@ impl Client {
         let (store, config) = (Arc::new(store), spool.writer);
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
-        let target = Arc::new(Target::new(core, database, config.create_database.clone()));
+        let target = Arc::new(Target::new(core, database, spool.create_database));
         core.tasks.spawn(Drain::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
         Ok(self.writer_with(target, config, Some(store)))
     }

@@ -2,10 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
-    config::{FOREVER, WriteOptions},
-    databases::PolicyOptions,
-};
+use crate::config::{FOREVER, WriteOptions};
 
 /// How long a writer tries by default: nodes restart within that, and a lost one is replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
@@ -34,10 +31,6 @@ pub struct WriterConfig {
     pub attempts: u32,
     /// The wait before the second attempt, doubled each time up to 1 s, with jitter. Default 20 ms.
     pub backoff: Duration,
-    /// If set, the writer creates its database with these settings when its first points reach a cluster that lacks
-    /// it. That needs the role `admin`. An existing database stays as it is, and a database that is dropped later is not
-    /// created again. Default none.
-    pub create_database: Option<PolicyOptions>,
 }
 
 impl Default for WriterConfig {
@@ -50,7 +43,6 @@ impl Default for WriterConfig {
             budget_bytes: 64 << 20,
             attempts: u32::MAX,
             backoff: Duration::from_millis(20),
-            create_database: None,
         }
     }
 }

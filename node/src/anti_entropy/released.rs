@@ -4,7 +4,10 @@
 //! nothing arrives here. Otherwise this node's own log says which times are being written, and these are compared by
 //! values, with everything that lies later. The cursors are positions in that log.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -49,7 +52,10 @@ pub(super) async fn arrivals(
     }
     let map = &core.directory.current().map;
     let shared = map.shards().filter(|place| place.shard.owners.contains(&owner));
-    let whole = shared.map(|place| place.shard.id).filter(|shard| !cursors.contains_key(shard));
+    // The co-owner may have shards that this node's map does not have yet.
+    let all: BTreeSet<ShardId> =
+        shared.map(|it| it.shard.id).chain(sizes.keys().copied()).collect();
+    let whole = all.into_iter().filter(|shard| !cursors.contains_key(shard));
     list.extend(whole.map(|shard| (shard, vec![Extent::ALL.at(position)])));
     backlog.sizes = sizes;
     Ok((ArrivalList { position, hints: core.intake.has_hints().into() }, list))

@@ -128,7 +128,14 @@ impl Core {
             ShardProof { shard: shard.id, pending, proved_ms }
         };
         let mut shards: Vec<ShardProof> = own.map(proof).collect();
+        // After a start, the map may not have caught up with shards that other owners have told of.
+        for backlog in backlogs.values() {
+            let unknown = backlog.debts().keys().copied().filter(|it| it.0 >= map.next.shard);
+            let pending = unknown.filter(|shard| backlog.is_pending(*shard));
+            shards.extend(pending.map(|shard| ShardProof { shard, pending: true, proved_ms: 0 }));
+        }
         shards.sort_unstable_by_key(|proof| proof.shard);
+        shards.dedup_by_key(|proof| proof.shard);
         Some(Comparisons { unheard, shards })
     }
 

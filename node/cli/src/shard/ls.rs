@@ -28,10 +28,8 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let (survey, kept) = Survey::with_replicas(&client, PATIENCE).await;
     client.close().await;
     let (mut out, now) = (Output::new(), env.clock.wall_ns());
-    let header = [
-        ">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", ">proved",
-        "state",
-    ];
+    let header =
+        [">id", "database", "policy", "from", "owners", ">series", ">size", ">proved", "state"];
     let mut table = Table::new(&header);
     let name = |id| survey.name(id);
     for place in survey.map.shards() {
@@ -88,7 +86,6 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             format_time(group.start).trim_end_matches("T00:00:00Z").to_owned(),
             owners.join(","),
             grouped(most(|state| state.series)),
-            grouped(most(|state| state.runs)),
             bytes(most(|state| state.bytes)),
             kept.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
             if odd.is_empty() { "ok".to_owned() } else { odd.join(", ") },
