@@ -101,7 +101,7 @@ async fn comes_back(cluster: &mut Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
-fn f54_a_shard_whose_folder_is_gone_refuses_reads_until_everything_is_back() {
+fn a_shard_whose_folder_is_gone_refuses_reads_until_everything_is_back() {
     simulated(async {
         let harm = |folder| fs::remove_dir_all(folder).unwrap();
         let (mut cluster, client, ledger) = lost(5401, harm).await;
@@ -121,7 +121,7 @@ fn f54_a_shard_whose_folder_is_gone_refuses_reads_until_everything_is_back() {
 }
 
 #[test]
-fn f58_when_the_folder_of_all_shards_is_gone_each_is_known_to_lack_what_it_had() {
+fn when_the_folder_of_all_shards_is_gone_each_is_known_to_lack_what_it_had() {
     simulated(async {
         let harm = |folder: PathBuf| fs::remove_dir_all(folder.parent().unwrap()).unwrap();
         let (mut cluster, client, ledger) = lost(5801, harm).await;
@@ -133,7 +133,7 @@ fn f58_when_the_folder_of_all_shards_is_gone_each_is_known_to_lack_what_it_had()
 }
 
 #[test]
-fn f54_damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() {
+fn damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() {
     simulated(async {
         let harm = |folder: PathBuf| {
             fs::write(folder.join("data.mdb"), vec![0xa5; 64 << 10]).unwrap();
@@ -212,7 +212,7 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
 
 /// Two of three owners lose what they alone had acknowledged: the third is equal to them soon, and proves nothing.
 #[test]
-fn f66_two_lost_folders_of_three_need_somebody_who_says_so() {
+fn two_lost_folders_of_three_need_somebody_who_says_so() {
     simulated(async {
         let mut cluster = Cluster::simulated_with(plan(3), 6601).await;
         let client = cluster.client().await;

@@ -44,7 +44,7 @@ async fn wins(client: &Client) -> String {
 }
 
 #[test]
-fn f36_nodes_with_wrong_clocks_take_every_write() {
+fn nodes_with_wrong_clocks_take_every_write() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3601).await;
         let client = cluster.client().await;
@@ -84,7 +84,7 @@ fn f36_nodes_with_wrong_clocks_take_every_write() {
 }
 
 #[test]
-fn f36_an_owner_that_refuses_by_its_clock_gets_a_hint() {
+fn an_owner_that_refuses_by_its_clock_gets_a_hint() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3602).await;
         // It speaks minor 0, so it knows no clock but its own.
@@ -114,7 +114,7 @@ fn f36_an_owner_that_refuses_by_its_clock_gets_a_hint() {
 
 /// Nodes whose clocks are behind refuse a copy and keep the hint that came with it.
 #[test]
-fn f49_a_write_that_was_refused_but_hinted_may_appear() {
+fn a_write_that_was_refused_but_hinted_may_appear() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 4901).await;
         let client = cluster.client().await;
@@ -143,7 +143,7 @@ fn f49_a_write_that_was_refused_but_hinted_may_appear() {
 }
 
 #[test]
-fn f36_a_leader_a_month_ahead_deletes_nothing_live() {
+fn a_leader_a_month_ahead_deletes_nothing_live() {
     const HOUR: u64 = 3_600_000_000_000;
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
@@ -189,7 +189,7 @@ fn f36_a_leader_a_month_ahead_deletes_nothing_live() {
 }
 
 #[test]
-fn f37_a_later_write_wins_behind_a_fast_clock() {
+fn a_later_write_wins_behind_a_fast_clock() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3701).await;
         let first = cluster.client().await;
@@ -217,7 +217,7 @@ fn f37_a_later_write_wins_behind_a_fast_clock() {
 }
 
 #[test]
-fn f37_a_new_client_hears_a_quorum_before_it_stamps() {
+fn a_new_client_hears_a_quorum_before_it_stamps() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3702).await;
         let first = cluster.client().await;
@@ -243,7 +243,7 @@ fn f37_a_new_client_hears_a_quorum_before_it_stamps() {
 
 /// All of them wait for a group and a field, and most for connections.
 #[test]
-fn f50_of_writes_that_wait_the_one_that_began_last_wins() {
+fn of_writes_that_wait_the_one_that_began_last_wins() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 5001).await;
         let admin = cluster.client().await;
@@ -275,7 +275,7 @@ fn f50_of_writes_that_wait_the_one_that_began_last_wins() {
 }
 
 #[test]
-fn f37_versions_outlive_restarts_also_those_of_hints() {
+fn versions_outlive_restarts_also_those_of_hints() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 3703).await;
         let first = cluster.client().await;

@@ -88,7 +88,7 @@ async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {
 }
 
 #[test]
-fn f29_a_copy_that_is_started_beside_its_node_waits_for_its_end() {
+fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
     for nodes in [1, 3] {
         simulated(async {
             let (mut cluster, client, ledger) = begin(nodes, 910 + nodes).await;
@@ -125,7 +125,7 @@ fn f29_a_copy_that_is_started_beside_its_node_waits_for_its_end() {
 }
 
 #[test]
-fn f29_nobody_waits_for_a_process_that_has_ended() {
+fn nobody_waits_for_a_process_that_has_ended() {
     simulated(async {
         let (mut cluster, client, _) = begin(3, 915).await;
         // An ordinary restart asks nobody.
@@ -155,7 +155,7 @@ fn f29_nobody_waits_for_a_process_that_has_ended() {
 }
 
 #[test]
-fn f30_an_old_copy_in_the_place_of_a_folder_is_known_and_does_no_harm() {
+fn an_old_copy_in_the_place_of_a_folder_is_known_and_does_no_harm() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(3, 920).await;
         assert!(client.settle(PATIENCE).await);
@@ -241,7 +241,7 @@ async fn count(client: &Client, query: Query) -> Result<usize, String> {
 }
 
 #[test]
-fn f30_copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
+fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
     for restored in [&[ONE, TWO, THREE][..], &[ONE, TWO]] {
         simulated(async {
             let (mut cluster, client, ledger) = begin(3, 930 + restored.len() as u64).await;
@@ -349,7 +349,7 @@ async fn goes_on(mut cluster: Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
-fn f57_an_old_folder_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
+fn an_old_folder_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
     simulated(async {
         let (cluster, client, ledger) = put_back(940).await;
         goes_on(cluster, &client, &ledger).await;
@@ -358,7 +358,7 @@ fn f57_an_old_folder_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
 
 /// Neither can lead without the other.
 #[test]
-fn f74_two_voters_go_on_although_one_has_an_old_folder() {
+fn two_voters_go_on_although_one_has_an_old_folder() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(2, 945).await;
         assert!(client.settle(PATIENCE).await);
@@ -402,7 +402,7 @@ fn f74_two_voters_go_on_although_one_has_an_old_folder() {
 }
 
 #[test]
-fn f57_a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
+fn a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
     for (seed, after) in (950..).zip([0, 30, 100, 300, 1_000, 1_050, 1_100, 1_200, 1_500, 2_500]) {
         simulated(async {
             let (mut cluster, client, ledger) = put_back(seed).await;
@@ -421,7 +421,7 @@ fn f57_a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
 
 /// While nobody can bring back what it lacks, the others do not say again and again that they have agreed.
 #[test]
-fn f96_a_member_that_is_away_and_lacks_shards_costs_no_commands() {
+fn a_member_that_is_away_and_lacks_shards_costs_no_commands() {
     simulated(async {
         let (mut cluster, client, ledger) = put_back(980).await;
         wait_for("a new id in the map", PATIENCE, async || {
@@ -496,7 +496,7 @@ async fn hears(net: SimNet) {
 }
 
 #[test]
-fn f70_an_old_folder_that_has_just_started_vouches_for_nothing() {
+fn an_old_folder_that_has_just_started_vouches_for_nothing() {
     simulated(async {
         let (mut cluster, client) = begins_old(971).await;
         let raw = Raw::new(cluster.client_env(), cluster.node_credentials("n9"));
@@ -515,7 +515,7 @@ fn f70_an_old_folder_that_has_just_started_vouches_for_nothing() {
 }
 
 #[test]
-fn f61_who_has_just_started_answers_no_read_before_others_have_spoken() {
+fn who_has_just_started_answers_no_read_before_others_have_spoken() {
     simulated(async {
         let (mut cluster, client) = begins_old(970).await;
         let (map, hears) = (client.map(), hears(cluster.net().clone()));
@@ -533,7 +533,7 @@ fn f61_who_has_just_started_answers_no_read_before_others_have_spoken() {
 }
 
 #[test]
-fn f61_the_folder_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off() {
+fn the_folder_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off() {
     simulated(async {
         let beside = tempfile::tempdir().unwrap();
         let file = beside.path().join("cluster.json");

@@ -87,7 +87,7 @@ fn a_host_is_set_up_as_the_guide_says() {
 }
 
 #[test]
-fn f44_a_hangup_before_a_node_serves_does_not_end_it() {
+fn a_hangup_before_a_node_serves_does_not_end_it() {
     real(async {
         let cluster = Processes::start(BINARY, 1).await;
         cluster.issue_node("early");
@@ -114,7 +114,7 @@ fn f44_a_hangup_before_a_node_serves_does_not_end_it() {
 }
 
 #[test]
-fn f44_a_file_that_the_node_may_not_use_is_named() {
+fn a_file_that_the_node_may_not_use_is_named() {
     const NOBODY: u32 = 65_534;
     real(async {
         let mut cluster = Processes::start(BINARY, 1).await;

@@ -146,7 +146,7 @@ fn holders_that_drain_at_once_find_a_node_busy_and_lose_nothing() {
 }
 
 #[test]
-fn f11_a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
+fn a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
     simulated(async {
         let slow = |_: NodeId, config: &mut quorate_node::NodeConfig| config.drain.rate_limit = 100;
         let ledger = Ledger::new();
@@ -176,7 +176,7 @@ fn f11_a_limit_that_is_changed_while_the_node_runs_counts_at_once() {
 }
 
 #[test]
-fn f11_sighup_makes_a_node_read_its_file_again() {
+fn sighup_makes_a_node_read_its_file_again() {
     real(async {
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start_with(binary, 3, "[drain]\nrate_limit = 50\n").await;

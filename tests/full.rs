@@ -32,7 +32,7 @@ const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
 #[test]
-fn f22_a_mute_node_costs_bounded_memory_and_nobody_s_time() {
+fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 101).await;
         // A budget of a few writes: if a mute node kept its share, the fifth would wait for it.
@@ -80,7 +80,7 @@ fn f22_a_mute_node_costs_bounded_memory_and_nobody_s_time() {
 }
 
 #[test]
-fn f24_a_busy_owner_gets_back_pressure_and_a_mark_but_no_hints() {
+fn a_busy_owner_gets_back_pressure_and_a_mark_but_no_hints() {
     simulated(async {
         // Node 3 is busy before long.
         let tight = Arc::new(AtomicBool::new(true));
@@ -130,7 +130,7 @@ fn f24_a_busy_owner_gets_back_pressure_and_a_mark_but_no_hints() {
 }
 
 #[test]
-fn f04_a_hint_larger_than_a_segment_is_kept_and_delivered() {
+fn a_hint_larger_than_a_segment_is_kept_and_delivered() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
             config.handoff.segment_bytes = 16 << 10;
@@ -158,7 +158,7 @@ fn f04_a_hint_larger_than_a_segment_is_kept_and_delivered() {
 }
 
 #[test]
-fn f13_everything_closes_in_the_middle_of_writes_and_drains() {
+fn everything_closes_in_the_middle_of_writes_and_drains() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| config.drain.rate_limit = 2_000);
         let mut cluster = Cluster::simulated_with(plan, 104).await;
@@ -215,7 +215,7 @@ fn f13_everything_closes_in_the_middle_of_writes_and_drains() {
 }
 
 #[test]
-fn f12_hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() {
+fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 105).await;
         let client = cluster.client().await;

@@ -80,7 +80,7 @@ fn a_hint_is_delivered_after_its_holder_was_killed_and_restarted() {
 }
 
 #[test]
-fn f14_a_late_hint_never_overwrites_what_is_newer() {
+fn a_late_hint_never_overwrites_what_is_newer() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 31).await;
         let client = cluster.client().await;
@@ -166,7 +166,7 @@ fn the_books_balance_through_crashes_of_holder_and_target() {
 }
 
 #[test]
-fn f09_any_is_accepted_while_the_queue_drains() {
+fn any_is_accepted_while_the_queue_drains() {
     simulated(async {
         // A kilobyte a second: the drain takes minutes.
         let plan = Plan::of(3).configured(|_, config| {
@@ -219,7 +219,7 @@ fn f09_any_is_accepted_while_the_queue_drains() {
 }
 
 #[test]
-fn f08_a_hint_whose_sync_fails_is_not_acknowledged() {
+fn a_hint_whose_sync_fails_is_not_acknowledged() {
     disk_fails_under_a_hint(34, |cluster| {
         for node in [ONE, TWO] {
             cluster.disk(node).fail_sync(1);
@@ -228,7 +228,7 @@ fn f08_a_hint_whose_sync_fails_is_not_acknowledged() {
 }
 
 #[test]
-fn f07_a_full_disk_under_a_hint_is_reported_and_passes() {
+fn a_full_disk_under_a_hint_is_reported_and_passes() {
     disk_fails_under_a_hint(35, |cluster| {
         for node in [ONE, TWO] {
             cluster.disk(node).set_room(Some(0));

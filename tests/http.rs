@@ -135,7 +135,7 @@ fn metrics_move_with_writes_and_hints() {
 }
 
 #[test]
-fn f42_what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status() {
+fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status() {
     real(async {
         // No disk has as much.
         let config = "http = \"127.0.0.1:0\"\nlow_space_bytes = 9000000000000000000\n";

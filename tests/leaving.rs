@@ -375,7 +375,7 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
 }
 
 #[test]
-fn f69_a_node_that_leaves_takes_no_last_copy_with_it() {
+fn a_node_that_leaves_takes_no_last_copy_with_it() {
     real(async {
         let mut cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 3).await;
         let client = cluster.client().await;

@@ -31,7 +31,7 @@ async fn warm_up(client: &Client, database: &str, replication: u32, ledger: &Led
 }
 
 #[test]
-fn f23_levels_are_reached_or_refused_at_once_with_nodes_down() {
+fn levels_are_reached_or_refused_at_once_with_nodes_down() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 11).await;
         let client = cluster.client().await;
@@ -210,7 +210,7 @@ fn an_unknown_database_is_refused_definitely() {
 }
 
 #[test]
-fn f10_a_type_conflict_costs_only_its_own_point() {
+fn a_type_conflict_costs_only_its_own_point() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 15).await;
         let client = cluster.client().await;
@@ -241,7 +241,7 @@ fn f10_a_type_conflict_costs_only_its_own_point() {
 }
 
 #[test]
-fn f15_racing_writers_agree_on_one_type_per_field() {
+fn racing_writers_agree_on_one_type_per_field() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 16).await;
         let one = cluster.client().await;
@@ -339,7 +339,7 @@ fn racing_numbers_of_many_clients_become_one_type_and_every_point_has_one_fate()
 }
 
 #[test]
-fn f21_every_shard_is_awaited_and_reported() {
+fn every_shard_is_awaited_and_reported() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 17).await;
         let client = cluster.client().await;
@@ -368,7 +368,7 @@ fn f21_every_shard_is_awaited_and_reported() {
 }
 
 #[test]
-fn f18_a_blank_line_costs_nothing() {
+fn a_blank_line_costs_nothing() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 18).await;
         let client = cluster.client().await;

@@ -40,7 +40,7 @@ async fn short_lived(seed: u64) -> (Cluster, Client, Ledger) {
 }
 
 #[test]
-fn f01_old_hints_expire_while_appends_and_retries_go_on() {
+fn old_hints_expire_while_appends_and_retries_go_on() {
     simulated(async {
         let (cluster, client, ledger) = short_lived(111).await;
         // A target that lets itself be found and then says nothing keeps the retries busy.
@@ -79,7 +79,7 @@ fn f01_old_hints_expire_while_appends_and_retries_go_on() {
 }
 
 #[test]
-fn f01_hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
+fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
             config.handoff.max_age_seconds = 60;
@@ -148,7 +148,7 @@ fn f01_hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts(
 }
 
 #[test]
-fn f02_a_queue_purged_to_the_last_hint_takes_and_delivers_the_next() {
+fn a_queue_purged_to_the_last_hint_takes_and_delivers_the_next() {
     simulated(async {
         let (mut cluster, client, ledger) = short_lived(112).await;
         cluster.stop(THREE).await;
@@ -213,7 +213,7 @@ async fn drain_at(rate: u64, seed: u64) -> (Duration, u64) {
 }
 
 #[test]
-fn f11_the_drain_keeps_to_the_rate_limit_that_was_set() {
+fn the_drain_keeps_to_the_rate_limit_that_was_set() {
     let (slow, bytes) = simulated(drain_at(2_000, 113));
     let (fast, _) = simulated(drain_at(20_000, 113));
     // Two holders, each at its own rate. What is sent at once before the first look is at most one message.
@@ -223,7 +223,7 @@ fn f11_the_drain_keeps_to_the_rate_limit_that_was_set() {
 }
 
 #[test]
-fn f11_an_unknown_or_wrong_setting_is_refused_by_name() {
+fn an_unknown_or_wrong_setting_is_refused_by_name() {
     real(async {
         let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
         let certs = cluster.issue_node("n2");
@@ -248,7 +248,7 @@ fn f11_an_unknown_or_wrong_setting_is_refused_by_name() {
 }
 
 #[test]
-fn f25_no_code_looks_at_the_text_of_an_error() {
+fn no_code_looks_at_the_text_of_an_error() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..").canonicalize().unwrap();
     let looks = ["contains(", "starts_with(", "ends_with(", "find(", "=="];
     let mut looked_at = 0;

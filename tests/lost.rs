@@ -50,7 +50,7 @@ fn damage(disk: &MemoryDisk, path: &Path, at: usize, length: usize) {
 }
 
 #[test]
-fn f39_what_a_node_has_lost_of_its_own_is_marked() {
+fn what_a_node_has_lost_of_its_own_is_marked() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| config.shard.fold_age_ms = 3_600_000);
         let mut cluster = Cluster::simulated_with(plan, 391).await;
@@ -129,7 +129,7 @@ fn f39_what_a_node_has_lost_of_its_own_is_marked() {
 }
 
 #[test]
-fn f39_hints_that_are_lost_are_marked_for_their_target() {
+fn hints_that_are_lost_are_marked_for_their_target() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 392).await;
         let client = cluster.client().await;

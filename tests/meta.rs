@@ -147,7 +147,7 @@ fn writes_that_lack_the_same_ask_once_and_others_ask_for_what_is_theirs() {
 }
 
 #[test]
-fn f75_a_time_too_far_in_the_future_is_told_and_costs_no_other_row_its_group() {
+fn a_time_too_far_in_the_future_is_told_and_costs_no_other_row_its_group() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 26).await;
         let client = cluster.client().await;
@@ -169,7 +169,7 @@ fn f75_a_time_too_far_in_the_future_is_told_and_costs_no_other_row_its_group() {
 }
 
 #[test]
-fn f35_a_command_of_nearly_a_mebibyte_gets_through_ten_megabits_a_second() {
+fn a_command_of_nearly_a_mebibyte_gets_through_ten_megabits_a_second() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 25).await;
         let client = cluster.client().await;
@@ -199,7 +199,7 @@ fn f35_a_command_of_nearly_a_mebibyte_gets_through_ten_megabits_a_second() {
 }
 
 #[test]
-fn f20_no_node_is_idle_whatever_the_replication() {
+fn no_node_is_idle_whatever_the_replication() {
     simulated(async {
         let mut cluster = Cluster::simulated(5, 22).await;
         let client = cluster.client().await;

@@ -64,7 +64,7 @@ async fn begin(plan: Plan, seed: u64) -> (Cluster, Client, Ledger) {
 }
 
 #[test]
-fn f28_all_nodes_move_and_are_told_of_each_other() {
+fn all_nodes_move_and_are_told_of_each_other() {
     simulated(async {
         let (mut cluster, _, ledger) = begin(Plan::of(3), 900).await;
         let ids = cluster.ids();
@@ -87,7 +87,7 @@ fn f28_all_nodes_move_and_are_told_of_each_other() {
 
 /// Each of those that moved is told of one other, in a ring: nobody knows all.
 #[test]
-fn f28_nodes_that_moved_hear_of_each_other_through_others() {
+fn nodes_that_moved_hear_of_each_other_through_others() {
     simulated(async {
         let (mut cluster, _, ledger) = begin(Plan::of(5), 901).await;
         let ids = cluster.ids();
@@ -110,7 +110,7 @@ fn f28_nodes_that_moved_hear_of_each_other_through_others() {
 
 /// The first node keeps its command line, which has `--bootstrap` and, by `members`, the others.
 #[test]
-fn f93_the_first_node_looks_for_the_others_where_its_settings_say() {
+fn the_first_node_looks_for_the_others_where_its_settings_say() {
     simulated(async {
         let others = [TWO, THREE].map(|id| addr(elsewhere(id))).join(", ");
         let plan = Plan::of(3).configured(move |id, config| {
@@ -136,7 +136,7 @@ fn f93_the_first_node_looks_for_the_others_where_its_settings_say() {
 }
 
 #[test]
-fn f28_two_of_three_move_at_once_and_find_each_other_through_the_third() {
+fn two_of_three_move_at_once_and_find_each_other_through_the_third() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(Plan::of(3), 902).await;
         for stays in [ONE, TWO, THREE] {
@@ -160,7 +160,7 @@ fn f28_two_of_three_move_at_once_and_find_each_other_through_the_third() {
 
 /// Its own map is old, and the leader that it knew leads no more.
 #[test]
-fn f28_a_node_that_moved_while_the_leader_changed_comes_back() {
+fn a_node_that_moved_while_the_leader_changed_comes_back() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(Plan::of(3), 903).await;
         let lead = leader(&client, &cluster.ids()).await;
@@ -192,7 +192,7 @@ fn advertising(nodes: u64) -> (Plan, Advertised) {
 }
 
 #[test]
-fn f28_a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts() {
+fn a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts() {
     simulated(async {
         let (plan, advertised) = advertising(3);
         let (mut cluster, client, ledger) = begin(plan, 904).await;
@@ -224,7 +224,7 @@ fn f28_a_mistyped_address_is_named_and_costs_nothing_and_its_correction_counts()
 }
 
 #[test]
-fn f28_a_node_that_joins_with_a_mistyped_address_is_a_member_and_can_be_corrected() {
+fn a_node_that_joins_with_a_mistyped_address_is_a_member_and_can_be_corrected() {
     simulated(async {
         let (plan, advertised) = advertising(3);
         let (mut cluster, client, _) = begin(plan, 906).await;
@@ -248,7 +248,7 @@ fn f28_a_node_that_joins_with_a_mistyped_address_is_a_member_and_can_be_correcte
 }
 
 #[test]
-fn f28_names_that_lead_elsewhere_than_before_are_followed() {
+fn names_that_lead_elsewhere_than_before_are_followed() {
     simulated(async {
         let (plan, advertised) = advertising(3);
         let (mut cluster, client, ledger) = begin(plan, 905).await;

@@ -63,7 +63,7 @@ fn quorum_writes_do_not_wait_for_a_node_that_fell_silent() {
 }
 
 #[test]
-fn f17_any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
+fn any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 42).await;
         let client = cluster.client().await;
@@ -98,7 +98,7 @@ fn f17_any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
 }
 
 #[test]
-fn f16_a_dead_node_is_dialled_by_its_worker_and_not_by_writes() {
+fn a_dead_node_is_dialled_by_its_worker_and_not_by_writes() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 43).await;
         let client = cluster.client().await;

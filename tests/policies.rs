@@ -41,7 +41,7 @@ fn policy<'m>(map: &'m ClusterMap, database: &str) -> &'m Policy {
 }
 
 #[test]
-fn f19_points_written_while_group_durations_change_are_all_found_again() {
+fn points_written_while_group_durations_change_are_all_found_again() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 521).await;
         let ledger = Arc::new(Ledger::new());

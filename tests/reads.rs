@@ -189,7 +189,7 @@ fn an_owner_that_dies_while_many_shards_are_read_is_replaced_in_all_of_them() {
 }
 
 #[test]
-fn f62_a_node_that_was_restarted_is_asked_again_over_a_new_connection() {
+fn a_node_that_was_restarted_is_asked_again_over_a_new_connection() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 762).await;
         let client = cluster.client().await;
@@ -207,7 +207,7 @@ fn f62_a_node_that_was_restarted_is_asked_again_over_a_new_connection() {
 }
 
 #[test]
-fn f98_a_long_read_outlasts_several_restarts_of_its_only_node() {
+fn a_long_read_outlasts_several_restarts_of_its_only_node() {
     const SERIES: usize = 1_500;
     simulated(async {
         let mut plan = Plan::of(3);

@@ -245,7 +245,7 @@ async fn comes_later(cluster: Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
-fn f60_a_mark_stays_while_a_row_is_ahead_of_its_owners_clock() {
+fn a_mark_stays_while_a_row_is_ahead_of_its_owners_clock() {
     simulated(async {
         let (cluster, client, ledger) = ahead(2_407, false).await;
         sleep(Duration::from_secs(5)).await;
@@ -254,7 +254,7 @@ fn f60_a_mark_stays_while_a_row_is_ahead_of_its_owners_clock() {
 }
 
 #[test]
-fn f60_a_row_ahead_of_an_owners_clock_holds_up_no_others() {
+fn a_row_ahead_of_an_owners_clock_holds_up_no_others() {
     simulated(async {
         let (cluster, client, ledger) = ahead(2_408, true).await;
         wait_for("all other rows", Duration::from_secs(5), async || {

@@ -64,7 +64,7 @@ fn a_node_that_lost_its_disk_gets_everything_back_while_writes_go_on() {
 }
 
 #[test]
-fn f101_a_refill_compares_each_copy_once() {
+fn a_refill_compares_each_copy_once() {
     simulated(async {
         let recorder = PrometheusBuilder::new().build_recorder();
         let _recording = metrics::set_default_local_recorder(&recorder);
@@ -173,7 +173,7 @@ fn a_shard_that_lost_two_copies_at_once_needs_somebody_who_says_so() {
 }
 
 #[test]
-fn f67_accepting_a_loss_goes_on_without_whoever_has_asked() {
+fn accepting_a_loss_goes_on_without_whoever_has_asked() {
     simulated(async {
         let mut world = world(5, 3, 2_471).await;
         let (shard, new) = lose_two(&mut world).await;
@@ -192,7 +192,7 @@ fn f67_accepting_a_loss_goes_on_without_whoever_has_asked() {
 }
 
 #[test]
-fn f68_what_an_owner_has_that_is_up_is_never_given_up() {
+fn what_an_owner_has_that_is_up_is_never_given_up() {
     simulated(async {
         // Who comes later believes no clock that is more than a second ahead.
         let plan = plan(5).configured(|node, config| {
@@ -220,7 +220,7 @@ fn f68_what_an_owner_has_that_is_up_is_never_given_up() {
 
 /// Of four owners, two that lack nothing are enough to make a shard whole.
 #[test]
-fn f73_an_owner_that_was_away_then_is_compared_once_it_is_back() {
+fn an_owner_that_was_away_then_is_compared_once_it_is_back() {
     simulated(async {
         let mut world = Loaded::start(Cluster::simulated_with(plan(5), 2_473).await, 4).await;
         world.fill(0..25, 0..20).await;

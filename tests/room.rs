@@ -27,7 +27,7 @@ segment_bytes = 1048576
 ";
 
 #[test]
-fn f34_a_cluster_with_full_disks_goes_on_when_there_is_room() {
+fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
     let disks: Option<Vec<SmallDisk>> = (0..3).map(|_| SmallDisk::mount(32 << 20)).collect();
     let Some(disks) = disks else { return };
     real(async {

@@ -124,7 +124,7 @@ fn any_node_tells_of_all_and_waiting_says_what_is_missing() {
 }
 
 #[test]
-fn f43_waiting_for_members_ends_when_so_many_have_arrived() {
+fn waiting_for_members_ends_when_so_many_have_arrived() {
     real(async {
         let mut cluster = Processes::start(BINARY, 1).await;
         let wait = ["status", "--wait", "healthy", "--members", "2", "--timeout"];

@@ -106,7 +106,7 @@ fn one_node_that_is_reached_tells_of_all_and_why_some_say_nothing() {
 }
 
 #[test]
-fn f43_a_node_counts_as_joining_until_it_has_its_vote() {
+fn a_node_counts_as_joining_until_it_has_its_vote() {
     simulated(async {
         let mut cluster = Cluster::simulated(1, 773).await;
         let client = cluster.client().await;

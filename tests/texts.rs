@@ -14,7 +14,7 @@ use quorate_tests::harness::fuzz::allocator::peak_of;
 const MIB: usize = 1 << 20;
 
 #[test]
-fn f85_a_text_from_windows_or_in_utf16_takes_less_than_twice_its_size() {
+fn a_text_from_windows_or_in_utf16_takes_less_than_twice_its_size() {
     let text = "cpu,host=a usage=1.5 1700000000000000000\r\n".repeat(4 * MIB / 42);
     let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
     for text in [text.as_bytes(), &utf16] {
@@ -35,7 +35,7 @@ fn read(text: &str, portion: Portion) -> (usize, Vec<Reason>) {
 }
 
 #[test]
-fn f84_a_line_of_many_tags_takes_no_more_than_a_series_key_may() {
+fn a_line_of_many_tags_takes_no_more_than_a_series_key_may() {
     let line = format!("cpu{} usage=1 5", ",t=v".repeat(2 * MIB));
     let (peak, reasons) = read(&line, Portion::ALL);
     assert_eq!(reasons, [Reason::KeyTooLong]);
@@ -43,7 +43,7 @@ fn f84_a_line_of_many_tags_takes_no_more_than_a_series_key_may() {
 }
 
 #[test]
-fn f81_fields_that_no_other_line_has_take_a_bounded_amount() {
+fn fields_that_no_other_line_has_take_a_bounded_amount() {
     let line = |n: usize| -> String {
         let fields: Vec<String> =
             (0..100).map(|field| format!("{:x}=1", n * 100 + field)).collect();

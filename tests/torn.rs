@@ -55,7 +55,7 @@ fn damage(cluster: &mut Cluster, image: &Image, path: &Path, bytes: Vec<u8>) {
 }
 
 #[test]
-fn f05_a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
+fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
     simulated(async {
         let mut cluster = cluster(61).await;
         let client = cluster.client().await;
@@ -114,7 +114,7 @@ fn f05_a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
 }
 
 #[test]
-fn f06_one_flipped_bit_costs_one_record_and_is_never_served() {
+fn one_flipped_bit_costs_one_record_and_is_never_served() {
     simulated(async {
         let mut cluster = cluster(62).await;
         let client = cluster.client().await;
@@ -176,7 +176,7 @@ fn a_power_cut_at_any_moment_loses_nothing_acknowledged() {
 }
 
 #[test]
-fn f40_what_a_restart_has_served_outlives_a_power_cut() {
+fn what_a_restart_has_served_outlives_a_power_cut() {
     simulated(async {
         let mut cluster = cluster(640).await;
         let client = cluster.client().await;

@@ -121,7 +121,7 @@ async fn check(cluster: &Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
-fn f19_groups_are_truncated_while_clients_write_around_their_ends() {
+fn groups_are_truncated_while_clients_write_around_their_ends() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 531).await;
         let client = cluster.client().await;

@@ -93,7 +93,7 @@ fn bad_parts(map: &ClusterMap) -> Vec<Bad> {
 }
 
 #[test]
-fn f38_what_no_fold_can_take_is_kept_by_nobody() {
+fn what_no_fold_can_take_is_kept_by_nobody() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 381).await;
         let client = cluster.client().await;

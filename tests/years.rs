@@ -40,7 +40,7 @@ fn days() -> Vec<Point> {
 }
 
 #[test]
-fn f45_a_batch_may_need_any_number_of_groups_and_others_do_not_wait_for_all_of_them() {
+fn a_batch_may_need_any_number_of_groups_and_others_do_not_wait_for_all_of_them() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 4501).await;
         let client = cluster.client().await;
@@ -75,7 +75,7 @@ fn f45_a_batch_may_need_any_number_of_groups_and_others_do_not_wait_for_all_of_t
 }
 
 #[test]
-fn f45_a_writer_asks_for_as_many_groups_at_once_as_one_command_makes() {
+fn a_writer_asks_for_as_many_groups_at_once_as_one_command_makes() {
     simulated(async {
         let mut cluster = Cluster::simulated(3, 4502).await;
         let client = cluster.client().await;
@@ -98,7 +98,7 @@ fn f45_a_writer_asks_for_as_many_groups_at_once_as_one_command_makes() {
 }
 
 #[test]
-fn f45_a_batch_may_need_more_new_fields_than_one_command_carries() {
+fn a_batch_may_need_more_new_fields_than_one_command_carries() {
     simulated(async {
         let plan = Plan::of(1).configured(|_, config| config.meta.command_bytes = 16 << 10);
         let mut cluster = Cluster::simulated_with(plan, 4503).await;

@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f97_a_reader_that_computes_leaves_time_for_the_sockets() {
+    async fn a_reader_that_computes_leaves_time_for_the_sockets() {
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
         let heard = tokio::spawn(async move { socket.recv(&mut [0]).await });

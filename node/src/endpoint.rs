@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn f105_a_port_is_waited_for_a_moment_and_no_longer() {
+    async fn a_port_is_waited_for_a_moment_and_no_longer() {
         let addr = SocketAddr::from(([127, 0, 0, 1], 7100));
         for (held, is_bound) in [(IN_USE / 2, true), (IN_USE * 2, false)] {
             let free = Instant::now() + held;

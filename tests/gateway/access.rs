@@ -31,7 +31,7 @@ const WRONG: &str = "authorization failed";
 
 /// Such a node answers from the map that it had, until it hears of a leader.
 #[test]
-fn f80_what_was_made_while_a_node_was_away_is_not_refused_for_good_when_it_is_back() {
+fn what_was_made_while_a_node_was_away_is_not_refused_for_good_when_it_is_back() {
     const AWAY: NodeId = NodeId(3);
     const OTHERS: [NodeId; 2] = [NodeId(1), NodeId(2)];
     real(async {

@@ -102,7 +102,7 @@ fn a_body_may_have_the_bytes_that_the_settings_say_and_not_one_more() {
 
 /// Most shells allow 1,024 files, although a process may have more.
 #[test]
-fn f86_more_senders_are_served_than_the_shell_allows_files() {
+fn more_senders_are_served_than_the_shell_allows_files() {
     const FILES: usize = 128;
     real(async {
         let cluster = start_cluster(1).await;

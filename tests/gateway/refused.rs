@@ -110,7 +110,7 @@ fn a_series_beyond_the_limit_costs_no_known_one_its_points() {
 }
 
 #[test]
-fn f102_many_series_beyond_the_limit_cost_no_known_one_its_points() {
+fn many_series_beyond_the_limit_cost_no_known_one_its_points() {
     const NEW: usize = 120;
     real(async {
         let cluster = start("[shard]\nmax_series_per_database = 4\nfold_age_ms = 50\n").await;
@@ -138,7 +138,7 @@ async fn start_with_last_time() -> (Processes, i64) {
 }
 
 #[test]
-fn f79_lines_that_are_not_utf8_are_refused_and_cost_no_other_its_place() {
+fn lines_that_are_not_utf8_are_refused_and_cost_no_other_its_place() {
     real(async {
         let cluster = start("").await;
         let gateway = GatewayProcess::narrow(&cluster, PATIENT).await;
@@ -160,7 +160,7 @@ fn f79_lines_that_are_not_utf8_are_refused_and_cost_no_other_its_place() {
 }
 
 #[test]
-fn f75_a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_that() {
+fn a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_that() {
     real(async {
         let (cluster, last) = start_with_last_time().await;
         let settings = [PATIENT, "shared_points = 0\n"].concat();
@@ -173,7 +173,7 @@ fn f75_a_new_group_that_reaches_into_the_future_is_made_for_the_points_before_th
 }
 
 #[test]
-fn f64_a_time_too_far_in_the_future_costs_no_other_point_its_place() {
+fn a_time_too_far_in_the_future_costs_no_other_point_its_place() {
     real(async {
         let (cluster, last) = start_with_last_time().await;
         let (near, beyond) = (last - DAY, last + DAY);

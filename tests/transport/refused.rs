@@ -233,7 +233,7 @@ fn whoever_does_not_belong_gets_no_further_than_the_handshake_and_both_ends_say_
 }
 
 #[test]
-fn f44_who_leaves_while_it_is_dialling_is_not_told_of_as_refused() {
+fn who_leaves_while_it_is_dialling_is_not_told_of_as_refused() {
     let (log, _guard) = Log::start();
     simulate(36, async |net| {
         let home = Counting::start(&net, 1, NodeId(1), node_credentials("n1"));

@@ -171,7 +171,7 @@ async fn replaced(mut states: watch::Receiver<PeerState>, before: u64, patience:
 }
 
 #[test]
-fn f95_a_node_may_take_its_certificate_a_moment_after_the_old_ca_was_given_up() {
+fn a_node_may_take_its_certificate_a_moment_after_the_old_ca_was_given_up() {
     simulate(46, async |net| {
         let node = sim_node(&net, 1);
         let config = TransportConfig::default();

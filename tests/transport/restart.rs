@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::world::{Node, connect, host, on, sim_dialer, simulate};
 
 #[test]
-fn f44_connections_of_a_killed_node_end_as_soon_as_it_is_back() {
+fn connections_of_a_killed_node_end_as_soon_as_it_is_back() {
     simulate(90, async |net| {
         let data = tempfile::tempdir().unwrap();
         let env = net.env(host(1));

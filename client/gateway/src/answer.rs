@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f92_any_long_answer_is_packed_for_those_who_ask_for_it() {
+    fn any_long_answer_is_packed_for_those_who_ask_for_it() {
         let long = "unable to parse 'm': missing fields\n".repeat(20);
         let answered = |text: &str, accepted: &'static str| {
             let asked =

@@ -203,7 +203,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f88_the_time_that_a_body_takes_counts_and_leaves_some() {
+    fn the_time_that_a_body_takes_counts_and_leaves_some() {
         let (begun, second) = (Instant::now(), Duration::from_secs(1));
         for (body, answer) in [(0, 4), (2, 4), (3, 4), (4, 5), (30, 31)] {
             let now = begun + body * second;
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn f83_a_form_is_read_up_to_a_bound() {
+    fn a_form_is_read_up_to_a_bound() {
         let mut parameters = Parameters::default();
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
         let refused = add_form(&mut parameters, FORM, &form(MAX_FORM + 1)).unwrap_err();

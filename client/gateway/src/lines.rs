@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn f85_a_body_that_was_cleaned_is_gone_as_it_came() {
+    fn a_body_that_was_cleaned_is_gone_as_it_came() {
         for (sent, text, is_other) in [
             ("a v=1 1\r\n", "a v=1 1\n", true),
             ("\u{feff}a v=1 1\n", "a v=1 1\n", false),

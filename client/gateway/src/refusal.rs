@@ -141,7 +141,7 @@ mod tests {
 
     /// The next attempt goes by a newer map.
     #[test]
-    fn f77_a_point_whose_group_has_changed_may_come_again() {
+    fn a_point_whose_group_has_changed_may_come_again() {
         for code in [Code::OutOfGroup, Code::ShardGone, Code::StaleEpoch] {
             assert_eq!(Refusal::of(code, code.text()).status.as_u16(), 503, "{code}");
         }

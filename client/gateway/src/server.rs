@@ -357,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn f87_who_finds_no_place_is_told_to_come_again_at_once() {
+    async fn who_finds_no_place_is_told_to_come_again_at_once() {
         let config = GatewayConfig { max_connections: 1, open: true, ..GatewayConfig::default() };
         let (gateway, _silent) = start(config).await;
         let mut first = TcpStream::connect(gateway.addr()).await.unwrap();

@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn f89_few_long_points_are_a_batch_of_their_own() {
+    fn few_long_points_are_a_batch_of_their_own() {
         let batch = |points: i64, bytes: usize| {
             let mut batch = Batch::new();
             for time in 0..points {
@@ -439,7 +439,7 @@ mod tests {
 
     /// What a map has, no node is asked for.
     #[test]
-    fn f90_autogen_is_found_in_every_map() {
+    fn autogen_is_found_in_every_map() {
         let found = |policies: &[&str], policy| find(&map(policies), &to("metrics", policy));
         assert_eq!(found(&["default"], Some("autogen")), Ok(to("metrics", None)));
         for own in [None, Some("year"), Some("autogen")] {

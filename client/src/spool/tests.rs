@@ -213,7 +213,7 @@ async fn no_room_and_failures_of_the_disk_are_told_and_take_nothing_along() {
 }
 
 #[tokio::test]
-async fn f94_a_spool_leaves_room_to_set_refused_points_aside() {
+async fn a_spool_leaves_room_to_set_refused_points_aside() {
     let disk = FaultDisk::new(Arc::new(MemoryDisk::new()));
     let (store, _) = open(disk.clone()).unwrap();
     disk.set_room(Some(44 << 10));

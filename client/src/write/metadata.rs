@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f76_no_fault_that_stays_hides_one_that_may_pass() {
+    fn no_fault_that_stays_hides_one_that_may_pass() {
         let told = |codes: &[Code]| {
             let mut told = None;
             codes.iter().for_each(|code| note(&mut told, (*code, code.to_string())));

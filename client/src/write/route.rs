@@ -371,7 +371,7 @@ mod tests {
 
     /// A group may reach beyond the latest time that is taken. It is made for those before it.
     #[test]
-    fn f75_a_missing_group_is_asked_for_by_its_earliest_row() {
+    fn a_missing_group_is_asked_for_by_its_earliest_row() {
         let times = [HOUR + 9, HOUR + 5, 3 * HOUR + 1, HOUR + 3, HOUR + 7];
         let points = times.map(|time| ("a", "f", Value::Float(1.0), time));
         assert_eq!(run(&database(0), &batch(&points), 1).new_times, vec![HOUR + 3, 3 * HOUR + 1]);

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f86_connections_leave_files_for_everything_else() {
+    fn connections_leave_files_for_everything_else() {
         for (limit, wanted, allowed) in [
             (None, 4_096, 4_096),
             (Some(1 << 40), 4_096, 4_096),
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn f86_a_process_takes_all_files_that_it_may_have() {
+    fn a_process_takes_all_files_that_it_may_have() {
         let maximum = getrlimit(Resource::Nofile).maximum;
         // One less, as a shell would set it.
         let lower = Rlimit { current: maximum.map(|most| most - 1), maximum };

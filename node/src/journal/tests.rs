@@ -109,7 +109,7 @@ async fn what_was_appended_is_recovered_in_order_and_the_sequence_goes_on() {
 }
 
 #[tokio::test]
-async fn f40_what_a_failed_sync_left_to_the_cache_is_durable_after_a_restart() {
+async fn what_a_failed_sync_left_to_the_cache_is_durable_after_a_restart() {
     let memory = MemoryDisk::new();
     let disk = FaultDisk::new(Arc::new(memory.clone()));
     let first = try_open(Arc::new(disk.clone()), home()).unwrap();

@@ -356,7 +356,7 @@ async fn a_token_command_that_is_refused_never_enters_the_log() {
 
 /// Node 2 reaches one other node, whose turn its questions put off again and again.
 #[tokio::test(start_paused = true)]
-async fn f52_a_candidate_that_cannot_win_keeps_nobody_from_winning() {
+async fn a_candidate_that_cannot_win_keeps_nobody_from_winning() {
     let cluster = Cluster::start(5, MetaConfig::default()).await;
     cluster.net.torn.lock().unwrap().insert((2, 4));
     cluster.kill(1);
@@ -365,7 +365,7 @@ async fn f52_a_candidate_that_cannot_win_keeps_nobody_from_winning() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f35_entries_that_take_longer_than_heartbeats_arrive_also_at_a_new_member() {
+async fn entries_that_take_longer_than_heartbeats_arrive_also_at_a_new_member() {
     let mut cluster = Cluster::new(MetaConfig::default());
     cluster.bootstrap().await;
     cluster.join(2).await;

@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f72_a_mark_is_not_over_because_one_peer_does_not_know_its_owner_yet() {
+    fn a_mark_is_not_over_because_one_peer_does_not_know_its_owner_yet() {
         let (taken, behind, busy) = (None, Some(Code::NotOwner), Some(Code::DiskFull));
         assert!(is_over(&[taken]) && is_over(&[behind, taken]) && is_over(&[busy, taken]));
         assert!(!is_over(&[behind, busy]), "the second may know better");

@@ -331,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn f48_a_name_that_no_line_can_say_costs_no_other_field_its_place() {
+    fn a_name_that_no_line_can_say_costs_no_other_field_its_place() {
         let field = |measurement: &str, field: &str| NewField {
             measurement: measurement.to_owned().into(),
             field: field.to_owned().into(),

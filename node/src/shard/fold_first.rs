@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn f103_a_read_of_several_pages_folds_many_fresh_parts() {
+    fn a_read_of_several_pages_folds_many_fresh_parts() {
         for (fold_bytes, is_many) in [(8, true), (1 << 20, false)] {
             let dir = scratch();
             let store = open(Config { fold_bytes, ..tiny() }, dir.path());
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn f108_a_first_page_folds_what_it_may_not_keep() {
+    fn a_first_page_folds_what_it_may_not_keep() {
         let dir = scratch();
         let (store, mut write) = store(Config { scan_fresh_bytes: 1_000, ..tiny() }, dir.path());
         (0..50).for_each(|_| write());
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn f108_a_read_waits_for_merges_for_a_while_and_not_for_later_parts() {
+    async fn a_read_waits_for_merges_for_a_while_and_not_for_later_parts() {
         let dir = scratch();
         let config = Config { scan_fresh_bytes: 0, max_runs: 2, ..tiny() };
         let (store, mut write) = store(config, dir.path());

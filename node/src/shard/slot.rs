@@ -343,7 +343,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f106_who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
+    fn who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
         let slot = Slot::new(ShardId(1), Budget::new(1));
         for _ in 0..50 {
             let (fold, has_ingested) = (slot.folding().unwrap(), AtomicBool::new(false));

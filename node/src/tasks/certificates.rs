@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn f42_a_certificate_that_ends_soon_warns_and_one_that_is_over_stops_the_node() {
+    fn a_certificate_that_ends_soon_warns_and_one_that_is_over_stops_the_node() {
         let dir = tempfile::tempdir().unwrap();
         let at = |days: u64| UnixTime::since_unix_epoch(Duration::from_secs(days * 86_400));
         let config = Config { leaf_validity_days: 90, ..Config::default() };

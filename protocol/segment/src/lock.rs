@@ -94,7 +94,7 @@ mod tests {
 
     #[cfg(unix)]
     #[test]
-    fn f105_a_child_process_does_not_keep_a_lock_that_was_dropped() {
+    fn a_child_process_does_not_keep_a_lock_that_was_dropped() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("LOCK");
         let held = Lock::take(&path).unwrap();

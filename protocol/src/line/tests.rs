@@ -581,7 +581,7 @@ fn a_text_may_be_read_some_lines_at_a_time() {
 
 /// A line that has begun is read to its end.
 #[test]
-fn f81_a_portion_ends_with_its_bytes_and_its_fields() {
+fn a_portion_ends_with_its_bytes_and_its_fields() {
     let read = |text: &str, portion| {
         let (outcome, length) =
             parse_some(&mut Batch::new(), text.as_bytes(), Options::default(), portion);
@@ -606,7 +606,7 @@ fn f81_a_portion_ends_with_its_bytes_and_its_fields() {
 }
 
 #[test]
-fn f79_where_only_utf8_is_taken_other_lines_are_invalid_and_cost_no_neighbour() {
+fn where_only_utf8_is_taken_other_lines_are_invalid_and_cost_no_neighbour() {
     let text =
         b"a,t=x v=1 1\n# f\xfcr alle\nenc,ort=M\xfcnchen v=1 5\nb s=\"two\nl\xffnes\" 1\nc v=1 1";
     let portion = Portion { only_utf8: true, ..Portion::ALL };
@@ -622,7 +622,7 @@ fn f79_where_only_utf8_is_taken_other_lines_are_invalid_and_cost_no_neighbour() 
 
 /// Otherwise the tags would take six times the room of a line without an end.
 #[test]
-fn f84_a_series_key_is_read_up_to_its_longest_length() {
+fn a_series_key_is_read_up_to_its_longest_length() {
     let line = format!("m{},bad v=1 5", ",a=b".repeat(20_000));
     let outcome = same_both_ways(line.as_bytes());
     assert_eq!(outcome.errors[0].reason, Reason::KeyTooLong);

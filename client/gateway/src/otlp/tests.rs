@@ -255,7 +255,7 @@ fn attributes_are_nested_so_deep_and_no_deeper() {
 
 /// In a list `<` is written in six bytes. What is made is no part of the body that was counted.
 #[test]
-fn f82_text_that_is_made_for_attributes_is_bounded() {
+fn text_that_is_made_for_attributes_is_bounded() {
     let long = "<".repeat(60_000);
     let list = || Any::List(List { values: vec![long.as_str().into()] });
     let lists = |count| (0..count).map(|n| attribute(&format!("a{n}"), list())).collect::<Vec<_>>();

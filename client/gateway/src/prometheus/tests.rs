@@ -293,7 +293,7 @@ fn what_is_learnt_is_bounded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f109_further_requests_wait_a_moment_for_what_is_learnt() {
+async fn further_requests_wait_a_moment_for_what_is_learnt() {
     let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
     // Small requests share batches with others, so they must not come with all that is known.
     assert!(kept.turn(1_000, wait).await.is_none());
@@ -363,7 +363,7 @@ fn answers_say_what_is_stored() {
 
 /// If each refused sample read its series again, this would take hours.
 #[test]
-fn f99_a_long_series_of_refused_samples_is_read_once() {
+fn a_long_series_of_refused_samples_is_read_once() {
     const MANY: usize = 400_000;
     let (done, outcome) = std::sync::mpsc::channel();
     std::thread::spawn(move || {

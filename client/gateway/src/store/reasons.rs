@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn f78_points_that_the_cluster_refuses_are_named() {
+    fn points_that_the_cluster_refuses_are_named() {
         let point = Point::builder("cpu").tag("host", "h5").field("n", 1.0).at(7).unwrap();
         for (code, reason) in [
             (

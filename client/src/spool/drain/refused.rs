@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn f94_the_file_takes_no_more_room_than_its_records() {
+    fn the_file_takes_no_more_room_than_its_records() {
         for different in [false, true] {
             let mut refusals = Refusals::default();
             for n in 0..1_000 {

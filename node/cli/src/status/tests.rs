@@ -182,7 +182,7 @@ fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
 }
 
 #[test]
-fn f42_what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
+fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
     let mut look = look();
     let notice = |kind: &str, stops| Notice {
         kind: kind.to_owned(),

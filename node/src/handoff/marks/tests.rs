@@ -91,7 +91,7 @@ async fn failures_reach_the_caller_and_pass() {
 }
 
 #[tokio::test]
-async fn f71_marks_are_durable_behind_one_that_could_not_be_ended() {
+async fn marks_are_durable_behind_one_that_could_not_be_ended() {
     let memory = MemoryDisk::new();
     let disk = FaultDisk::new(Arc::new(memory.clone()));
     let marks = open(disk.clone());

@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn f01_what_is_set_aside_grows_too_old_and_what_is_under_way_does_not() {
+async fn what_is_set_aside_grows_too_old_and_what_is_under_way_does_not() {
     let disk = MemoryDisk::new();
     let handoff = open(&disk);
     let shared: Arc<dyn Disk> = Arc::new(disk.clone());

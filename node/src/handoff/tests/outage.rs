@@ -35,7 +35,7 @@ fn size(handoff: &Handoff) -> Size {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f01_an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_first() {
+async fn an_outage_of_eight_days_leaves_seven_days_of_hints_and_marks_for_the_first() {
     let disk = MemoryDisk::new();
     let (handoff, _) = open_with(Arc::new(disk.clone()), HandoffConfig::default());
     let (handoff, shared) = (Arc::new(handoff), Arc::new(disk.clone()));

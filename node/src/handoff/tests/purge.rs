@@ -5,7 +5,7 @@ use crate::losses::Losses;
 use crate::segment::commit::Log;
 
 #[tokio::test]
-async fn f02_a_purged_queue_of_one_segment_keeps_the_next_hint_over_a_restart() {
+async fn a_purged_queue_of_one_segment_keeps_the_next_hint_over_a_restart() {
     for hints in [1, 2, 7] {
         for restart in [false, true] {
             for keep in [Keep::All, Keep::Synced] {
@@ -42,7 +42,7 @@ async fn f02_a_purged_queue_of_one_segment_keeps_the_next_hint_over_a_restart() 
 }
 
 #[tokio::test]
-async fn f02_a_queue_whose_files_are_gone_goes_on_where_it_was_over_a_power_cut() {
+async fn a_queue_whose_files_are_gone_goes_on_where_it_was_over_a_power_cut() {
     for keep in [Keep::All, Keep::Synced] {
         let disk = MemoryDisk::new();
         let handoff = open(&disk);

@@ -57,7 +57,7 @@ async fn take(handoff: &Handoff) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn f07_without_room_for_a_segment_hints_are_refused_and_taken_again_afterwards() {
+async fn without_room_for_a_segment_hints_are_refused_and_taken_again_afterwards() {
     let Some(disk) = SmallDisk::mount(4 << 20) else { return };
     let (handoff, _) = open(&disk);
     append(&handoff, 1).await.unwrap();
@@ -98,7 +98,7 @@ async fn f07_without_room_for_a_segment_hints_are_refused_and_taken_again_afterw
 }
 
 #[tokio::test]
-async fn f07_a_queue_that_could_not_be_made_is_made_once_there_is_room() {
+async fn a_queue_that_could_not_be_made_is_made_once_there_is_room() {
     for room in [0, 4 * KIB, 300 * KIB, 512 * KIB, 540 * KIB] {
         let Some(disk) = SmallDisk::mount(4 << 20) else { return };
         for restart in [false, true] {
@@ -124,7 +124,7 @@ async fn f07_a_queue_that_could_not_be_made_is_made_once_there_is_room() {
 }
 
 #[tokio::test]
-async fn f07_a_drain_books_thousands_of_ends_without_any_room() {
+async fn a_drain_books_thousands_of_ends_without_any_room() {
     let Some(disk) = SmallDisk::mount(4 << 20) else { return };
     const HINTS: u64 = 6_000;
     let (mut handoff, _) = open(&disk);
@@ -153,7 +153,7 @@ async fn f07_a_drain_books_thousands_of_ends_without_any_room() {
 }
 
 #[tokio::test]
-async fn f07_a_hint_that_cannot_be_put_aside_for_want_of_room_stays() {
+async fn a_hint_that_cannot_be_put_aside_for_want_of_room_stays() {
     let Some(disk) = SmallDisk::mount(4 << 20) else { return };
     let (handoff, _) = open(&disk);
     for sequence in 1..=3 {
@@ -188,7 +188,7 @@ async fn append_pages(handoff: &Handoff, sequence: u64) -> Result<Sequence, Hand
 }
 
 #[tokio::test]
-async fn f07_a_segment_that_was_made_takes_hints_to_its_last_byte_without_any_room() {
+async fn a_segment_that_was_made_takes_hints_to_its_last_byte_without_any_room() {
     let fit = (SEGMENT - header::LENGTH - 8) / record::total(large(1).len() as u64);
     for restart_at in 1..=fit {
         let Some(disk) = SmallDisk::mount(4 << 20) else { return };
@@ -221,7 +221,7 @@ async fn f07_a_segment_that_was_made_takes_hints_to_its_last_byte_without_any_ro
 }
 
 #[tokio::test]
-async fn f07_a_disk_that_is_full_in_the_middle_of_an_append_keeps_nothing_of_it() {
+async fn a_disk_that_is_full_in_the_middle_of_an_append_keeps_nothing_of_it() {
     for room in [0, 4 * KIB, 8 * KIB] {
         for restart in [false, true] {
             let what = format!("room {room}, restart {restart}");

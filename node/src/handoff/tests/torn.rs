@@ -49,7 +49,7 @@ fn ends(bytes: &[u8]) -> Vec<usize> {
 }
 
 #[tokio::test]
-async fn f40_a_hint_that_only_the_cache_had_counts_once_it_is_on_the_disk() {
+async fn a_hint_that_only_the_cache_had_counts_once_it_is_on_the_disk() {
     let memory = MemoryDisk::new();
     let disk = FaultDisk::new(Arc::new(memory.clone()));
     let (handoff, _) = open_with(Arc::new(disk.clone()), config());
@@ -65,7 +65,7 @@ async fn f40_a_hint_that_only_the_cache_had_counts_once_it_is_on_the_disk() {
 }
 
 #[tokio::test]
-async fn f05_every_hint_before_a_tear_is_delivered_whatever_stands_behind_it() {
+async fn every_hint_before_a_tear_is_delivered_whatever_stands_behind_it() {
     let (disk, other) = (MemoryDisk::new(), MemoryDisk::new());
     let (path, hints) = queue(&disk, 5, 0).await;
     let (other_path, _) = queue(&other, 6, 1).await;

@@ -55,7 +55,7 @@ fn large() -> Change {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f34_a_follower_with_a_full_disk_is_as_if_down_and_comes_back_without_an_election() {
+async fn a_follower_with_a_full_disk_is_as_if_down_and_comes_back_without_an_election() {
     let Some(disks) = disks(1) else { return };
     let mut cluster = cluster(&disks).await;
     let term = lead(&cluster, 2).await;
@@ -105,7 +105,7 @@ async fn f34_a_follower_with_a_full_disk_is_as_if_down_and_comes_back_without_an
 }
 
 #[tokio::test(start_paused = true)]
-async fn f34_a_leader_with_a_full_disk_is_replaced() {
+async fn a_leader_with_a_full_disk_is_replaced() {
     let Some(disks) = disks(1) else { return };
     let cluster = cluster(&disks).await;
     lead(&cluster, 1).await;
@@ -135,7 +135,7 @@ async fn f34_a_leader_with_a_full_disk_is_replaced() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn f34_when_all_disks_were_full_all_goes_on_as_soon_as_there_is_room() {
+async fn when_all_disks_were_full_all_goes_on_as_soon_as_there_is_room() {
     let Some(disks) = disks(3) else { return };
     let cluster = cluster(&disks).await;
     lead(&cluster, 1).await;

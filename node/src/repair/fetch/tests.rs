@@ -11,7 +11,7 @@ use super::*;
 use crate::service::take_in::tests::{OWN, START, map, rows, started};
 
 #[test]
-fn f65_many_short_series_are_more_than_one_run() {
+fn many_short_series_are_more_than_one_run() {
     let series = |number: u32| SeriesRows {
         key: number.to_string().into(),
         rows: Rows { times: vec![0], versions: vec![Version(1)], columns: Vec::new() },
@@ -27,7 +27,7 @@ fn f65_many_short_series_are_more_than_one_run() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f65_pages_bring_each_row_once_also_of_a_series_that_is_larger() {
+async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     const MANY: i64 = 50_000;
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
@@ -67,7 +67,7 @@ async fn f65_pages_bring_each_row_once_also_of_a_series_that_is_larger() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f104_what_has_come_is_kept_when_the_connection_breaks() {
+async fn what_has_come_is_kept_when_the_connection_breaks() {
     const SERIES: usize = 400;
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
@@ -94,7 +94,7 @@ async fn f104_what_has_come_is_kept_when_the_connection_breaks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn f107_what_short_series_have_in_common_does_not_come_with_each() {
+async fn what_short_series_have_in_common_does_not_come_with_each() {
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
     let core = &node.core;

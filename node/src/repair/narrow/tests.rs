@@ -80,7 +80,7 @@ fn a_lost_series_costs_little_more_than_itself() {
 }
 
 #[test]
-fn f100_differences_in_every_cell_take_few_comparisons() {
+fn differences_in_every_cell_take_few_comparisons() {
     let there = regular(4_000, 100);
     let without = |one_in: u128| -> Copy {
         let is_here =

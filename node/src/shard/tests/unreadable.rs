@@ -30,7 +30,7 @@ fn filled(root: &Path, disk: &BadDisk) -> Journal {
 }
 
 #[test]
-fn f41_a_shard_with_an_unreadable_sector_costs_the_node_that_shard_only() {
+fn a_shard_with_an_unreadable_sector_costs_the_node_that_shard_only() {
     let Some(disk) = BadDisk::mount() else { return };
     let dir = scratch();
     let root = dir.path();
@@ -51,7 +51,7 @@ fn f41_a_shard_with_an_unreadable_sector_costs_the_node_that_shard_only() {
 }
 
 #[test]
-fn f41_a_verification_finds_the_sector_before_anybody_touches_it() {
+fn a_verification_finds_the_sector_before_anybody_touches_it() {
     let Some(disk) = BadDisk::mount() else { return };
     let dir = scratch();
     let root = dir.path();

@@ -65,7 +65,7 @@ fn a_request_from_which_nothing_is_stored_says_so() {
 
 /// Those who have no token, say.
 #[test]
-fn f91_who_does_not_get_in_hears_it_in_the_encoding_of_the_request() {
+fn who_does_not_get_in_hears_it_in_the_encoding_of_the_request() {
     let refusal = Refusal::unauthorised("authorization failed");
     let answered = |kind| {
         let headers = HeaderMap::from_iter([(CONTENT_TYPE, HeaderValue::from_static(kind))]);

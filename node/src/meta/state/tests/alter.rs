@@ -51,7 +51,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
     #[test]
-    fn f19_in_every_order_of_alterations_a_point_stays_in_the_one_group_of_its_time(steps in steps()) {
+    fn in_every_order_of_alterations_a_point_stays_in_the_one_group_of_its_time(steps in steps()) {
         let mut cluster = Cluster::new();
         cluster.apply(alter(PolicyChange { group_duration: Some(DAY), ..PolicyChange::default() }));
         let mut filed: Vec<(i64, GroupId)> = Vec::new();

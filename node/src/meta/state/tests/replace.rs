@@ -175,7 +175,7 @@ fn an_operator_may_confirm_what_a_majority_of_all_owners_has_agreed_on() {
 }
 
 #[test]
-fn f66_lost_files_count_as_a_lost_disk() {
+fn lost_files_count_as_a_lost_disk() {
     let mut cluster = owned_by(3);
     let (shard, others) = (cluster.shard(), cluster.map.nodes.clone());
     assert_eq!(cluster.apply(lose(2, &[shard.id.0, 99])), Outcome::Done);

@@ -280,7 +280,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn f19_no_point_that_anybody_has_accepted_is_outside_of_its_group(steps in steps()) {
+    fn no_point_that_anybody_has_accepted_is_outside_of_its_group(steps in steps()) {
         let mut world = World::new();
         for step in steps {
             world.step(step);
