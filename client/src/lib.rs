@@ -80,6 +80,8 @@
 
 pub mod aggregate;
 mod any_node;
+#[cfg(feature = "blocking")]
+pub mod blocking;
 mod builder;
 pub mod certificates;
 mod cluster;
@@ -96,6 +98,8 @@ mod lines;
 mod nodes;
 pub mod query;
 pub mod receipt;
+#[cfg(feature = "recorder")]
+pub mod recorder;
 mod recovery;
 pub mod repair;
 mod scan;

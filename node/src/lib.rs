@@ -20,6 +20,7 @@ pub mod handoff;
 mod health;
 pub mod journal;
 pub mod limits;
+mod lmdb;
 mod losses;
 mod members;
 pub mod meta;

@@ -1,0 +1,1 @@
+//! Loads files of line protocol and CSV into a Quorate cluster.

@@ -1,0 +1,1 @@
+//! A client for programs without an async runtime.

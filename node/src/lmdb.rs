@@ -1,0 +1,1 @@
+//! LMDB environments, as shards and metadata use them.

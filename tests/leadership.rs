@@ -1,0 +1,1 @@
+//! A node leads only while a majority confirms it.

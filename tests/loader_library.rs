@@ -1,0 +1,1 @@
+//! The file loader as a library.

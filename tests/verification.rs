@@ -1,0 +1,1 @@
+//! Background verification, and compactions that hang.
