@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Bytes per value at rest of other systems, for the very rows that the `rest` part of the shard benchmark
-# writes (benches/README.md, "At rest").
+# writes (benches/README.md, "How much disk does it take?").
 #
 #   at_rest.sh influx|vm integer|decimal WORKDIR [ROWS] [HOSTS]
 #

@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# The same rows into InfluxDB 1.6, VictoriaMetrics and Quorate, in turn (benches/README.md, "Beside others").
+# The same rows into InfluxDB 1.6, VictoriaMetrics and Quorate, in turn (benches/README.md, "How fast does it write?").
 #
 #   compare.sh WORKDIR [REPETITIONS] [ROWS] [PART]...
 #
 # Needs influxd 1.x and victoria-metrics in the path (Debian packages `influxdb` and `victoria-metrics`) and curl; one that
-# is not there is left out, and said so. Each repetition (3) begins each system with a fresh folder below WORKDIR, on this
+# is not there is left out, and said so. Each repetition (3) begins each system with a fresh directory below WORKDIR, on this
 # machine over loopback. InfluxDB syncs its log before it answers (wal-fsync-delay 0s); VictoriaMetrics does not
 # sync; Quorate's answers are synced on every copy that counts. A load that is not done after 60 s ends there. The parts,
 # all of them unless some are named:
 #
+#   minute   line protocol over HTTP for a whole minute: 4,000 hosts, two decimals, 5,000 rows a request, 4 under way.
+#            Each system gets the very same requests, and as many of them as it takes
 #   lines    ROWS rows (2,000,000; ten fields each) of 1,000 and of 100,000 hosts as line protocol over HTTP, 5,000 rows
 #            a request, 4 under way: the very same requests to each system
 #   own      the same rows by Quorate's own protocol, as columns and as text, into one node and three. They go on to ten
@@ -19,10 +21,10 @@
 # Prints a RES line per run, which WORKDIR/compare.txt keeps, and then the table of ratios, of medians.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
-[ $# -ge 1 ] || { sed -n 2,19p "$0" >&2; exit 2; }
+[ $# -ge 1 ] || { sed -n 2,21p "$0" >&2; exit 2; }
 work=$1 repetitions=${2:-3} rows=${3:-2000000}
 shift $(($# < 3 ? $# : 3))
-parts=" ${*:-lines own remote senders} "
+parts=" ${*:-minute lines own remote senders} "
 mkdir -p "$work"
 # Each of the senders takes a file, and most shells allow 1,024.
 ulimit -Sn "$(ulimit -Hn)"
@@ -109,6 +111,8 @@ for system in influx:influxd vm:victoria-metrics; do
     echo "compare: ${system#*:} is not installed and left out" >&2
   fi
 done
+# These are 500 reports of each host, 10 s apart, so each further pass over the file is 5,000 s later.
+! has minute || "$bin/fleet" 2000000 --hosts 4000 --values decimal --framed 5000 > "$work/minute.requests"
 ! has lines || for set in 1k:1000 100k:100000; do
   "$bin/fleet" "$rows" --hosts "${set#*:}" --framed 5000 > "$work/${set%:*}.requests"
 done
@@ -119,6 +123,7 @@ done
 sync
 remote=(--header 'Content-Encoding: snappy' --header 'Content-Type: application/x-protobuf' --header 'X-Prometheus-Remote-Write-Version: 0.1.0')
 for run in $(seq "$repetitions"); do
+  ! has minute || for system in "${systems[@]}"; do post "$system" minute "$run" '/write?db=bench&precision=ns' --again 5000; done
   for set in 1k:1000 100k:100000; do
     name=${set%:*} hosts=${set#*:}
     ! has lines || for system in "${systems[@]}"; do post "$system" "$name" "$run" '/write?db=bench&precision=ns'; done
@@ -148,8 +153,8 @@ awk '
   }
   END {
     printf "%-8s %-15s %14s %9s %9s\n", "load", "system", "rows/s", "/ influx", "/ vm"
-    split("1k 100k remote remote16 senders", sets, " "); split("influx vm http gateway one-node one-node-lines three-nodes", systems, " ")
-    for (s = 1; s <= 5; s++) for (y = 1; y <= 7; y++) {
+    split("minute 1k 100k remote remote16 senders", sets, " "); split("influx vm http gateway one-node one-node-lines three-nodes", systems, " ")
+    for (s = 1; s <= 6; s++) for (y = 1; y <= 7; y++) {
       rate = median(sets[s] "/" systems[y]); if (!rate) continue
       influx = median(sets[s] "/influx"); vm = median(sets[s] "/vm")
       printf "%-8s %-15s %14.0f %9s %9s\n", sets[s], systems[y], rate, influx ? sprintf("%.1f", rate / influx) : "-", vm ? sprintf("%.1f", rate / vm) : "-"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Curves and time lines of `quorate bench write`, drawn by `plots` (benches/README.md, "Curves").
+# Curves and time lines of `quorate bench write`, drawn by `plots` (benches/README.md, "What do batch size and series cost?").
 #
 #   curves.sh DIRECTORY [REPETITIONS] [NAME...]
 #

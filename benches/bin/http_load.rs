@@ -17,9 +17,10 @@ use std::{
 };
 
 const USAGE: &str = "\
-usage: http_load FILE HOST:PORT PATH [--connections N] [--seconds S] [--every MS] [--header 'NAME: VALUE']...
+usage: http_load FILE HOST:PORT PATH [--connections N] [--seconds S] [--every MS] [--again S] [--header 'NAME: VALUE']...
 Posts the batches of FILE (as 'fleet --framed N' writes them) to PATH over N connections (4) for S seconds (60) at
-most: each as fast as it can, or one batch every MS milliseconds. Prints one line:
+most: each as fast as it can, or one batch every MS milliseconds. With --again, a file of line protocol is sent
+over and over, each time with its times S seconds later. Prints one line:
 rows=.. errors=.. seconds=.. rows_per_s=.. p50_ms=.. p99_ms=..";
 /// Enough for a thread that sends and waits: there may be thousands.
 const STACK: usize = 128 << 10;
@@ -32,6 +33,8 @@ struct Plan {
     limit: Duration,
     /// Between two batches of a connection; none to send as fast as it can.
     every: Option<Duration>,
+    /// How much later the times are in each further pass over the file, in ns; none for a single pass.
+    again: Option<u64>,
     /// Further lines of each head.
     headers: String,
 }
@@ -45,6 +48,7 @@ fn plan(args: &[String]) -> Option<Plan> {
         connections: 4,
         limit: Duration::from_secs(60),
         every: None,
+        again: None,
         headers: String::new(),
     };
     let mut options = options.iter();
@@ -54,6 +58,7 @@ fn plan(args: &[String]) -> Option<Plan> {
             "--connections" => plan.connections = value.parse().ok().filter(|it| *it > 0)?,
             "--seconds" => plan.limit = Duration::from_secs(value.parse().ok()?),
             "--every" => plan.every = Some(Duration::from_millis(value.parse().ok()?)),
+            "--again" => plan.again = Some(value.parse::<u64>().ok()?.checked_mul(1_000_000_000)?),
             "--header" => plan.headers.extend([value, "\r\n"]),
             _ => return None,
         }
@@ -61,20 +66,36 @@ fn plan(args: &[String]) -> Option<Plan> {
     Some(plan)
 }
 
-/// Rows and text of each batch.
-fn batches(mut data: &[u8]) -> io::Result<Vec<(u64, &[u8])>> {
+/// The number of rows in a batch, and its body.
+type Batch<'a> = (u64, Mutex<&'a mut [u8]>);
+
+fn batches(mut data: &mut [u8]) -> io::Result<Vec<Batch<'_>>> {
     let mut found = Vec::new();
-    while let Some((head, rest)) = data.split_first_chunk::<8>() {
+    while let Some((head, rest)) = data.split_first_chunk_mut::<8>() {
         let [a, b, c, d, e, f, g, h] = *head;
         let rows = u32::from_le_bytes([a, b, c, d]);
         let length = u32::from_le_bytes([e, f, g, h]) as usize;
-        let Some((body, rest)) = rest.split_at_checked(length) else {
+        let Some((body, rest)) = rest.split_at_mut_checked(length) else {
             return Err(io::Error::new(io::ErrorKind::InvalidData, "the file is cut off"));
         };
-        found.push((u64::from(rows), body));
+        found.push((u64::from(rows), Mutex::new(body)));
         data = rest;
     }
     Ok(found)
+}
+
+/// Adds to the time at the end of each line. A minute of different requests would not fit into memory.
+fn advance(mut body: &mut [u8], by: u64) {
+    while let Some(end) = memchr::memchr(b'\n', body) {
+        let (line, rest) = body.split_at_mut(end);
+        let mut carry = by;
+        for digit in line.iter_mut().rev().take_while(|byte| byte.is_ascii_digit()) {
+            carry += u64::from(*digit - b'0');
+            *digit = b'0' + (carry % 10) as u8;
+            carry /= 10;
+        }
+        body = &mut rest[1..];
+    }
 }
 
 /// The status of one answer, which is read to its end.
@@ -101,7 +122,7 @@ fn answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> io::Result<u16> {
 
 struct Shared<'a> {
     plan: &'a Plan,
-    batches: Vec<(u64, &'a [u8])>,
+    batches: Vec<Batch<'a>>,
     began: Instant,
     next: AtomicUsize,
     rows: AtomicU64,
@@ -118,13 +139,18 @@ fn connect(addr: &str) -> io::Result<TcpStream> {
 
 /// Sends batches over the connection with this number until the time or the batches end.
 fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result<()> {
-    let Plan { addr, path, limit, every, headers, connections, .. } = shared.plan;
+    let Plan { addr, path, limit, every, again, headers, connections, .. } = shared.plan;
     let (mut buffer, mut own) = (Vec::new(), Vec::new());
     // Evenly over the first interval, as senders that know nothing of each other.
     let mut due = every.map(|every| every.mul_f64(number as f64 / *connections as f64));
-    while due.unwrap_or_else(|| shared.began.elapsed()) < *limit
-        && let Some((rows, body)) = shared.batches.get(shared.next.fetch_add(1, Ordering::Relaxed))
-    {
+    while due.unwrap_or_else(|| shared.began.elapsed()) < *limit {
+        let next = shared.next.fetch_add(1, Ordering::Relaxed);
+        let at = again.and(next.checked_rem(shared.batches.len())).unwrap_or(next);
+        let Some((rows, body)) = shared.batches.get(at) else { break };
+        let mut body = body.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(by) = again.filter(|_| next > at) {
+            advance(&mut body, by);
+        }
         let sent = due.map_or_else(Instant::now, |due| shared.began + due);
         std::thread::sleep(sent.saturating_duration_since(Instant::now()));
         due = due.zip(*every).map(|(due, every)| due + every);
@@ -134,7 +160,7 @@ fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result
         );
         let status = stream
             .write_all(head.as_bytes())
-            .and_then(|()| stream.write_all(body))
+            .and_then(|()| stream.write_all(&body))
             .and_then(|()| answer(&mut stream, &mut buffer));
         if matches!(status, Ok(200..300)) {
             own.push(sent.elapsed());
@@ -152,12 +178,12 @@ fn post(shared: &Shared<'_>, number: usize, mut stream: TcpStream) -> io::Result
 }
 
 fn load(plan: &Plan) -> io::Result<()> {
-    let data = std::fs::read(&plan.file)?;
+    let mut data = std::fs::read(&plan.file)?;
     let streams =
         (0..plan.connections).map(|_| connect(&plan.addr)).collect::<io::Result<Vec<_>>>()?;
     let shared = Shared {
         plan,
-        batches: batches(&data)?,
+        batches: batches(&mut data)?,
         began: Instant::now(),
         next: AtomicUsize::new(0),
         rows: AtomicU64::new(0),
