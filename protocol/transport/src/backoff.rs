@@ -1,13 +1,13 @@
-//! How long to wait before the next attempt: doubling, with jitter, reset by success.
+//! Exponential backoff with jitter.
 //!
-//! Invariant: waits lie in `[d/2, d]` for a `d` that doubles from `min` to `max`, so that many
-//! peers that lost the same node do not come back in step. Pure. Used by the pool for dials.
+//! Invariant: each delay lies in `[d/2, d]`, where `d` doubles from `min` to `max`. The jitter keeps peers that lost
+//! the same node from reconnecting at the same moment. This module does no I/O.
 
 use std::time::Duration;
 
 use crate::env::Entropy;
 
-/// A growing wait.
+/// A delay that doubles with each failure.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     min: Duration,
@@ -23,7 +23,7 @@ impl Backoff {
         Self { min, max: max.max(min), next: min }
     }
 
-    /// The wait after one more failure.
+    /// Records a failure and returns the delay before the next attempt.
     pub fn failed(&mut self, entropy: &dyn Entropy) -> Duration {
         let whole = self.next;
         self.next = whole.saturating_mul(2).min(self.max);
@@ -32,7 +32,7 @@ impl Backoff {
         half + Duration::from_nanos(entropy.next_u64() % nanos.saturating_add(1).max(1))
     }
 
-    /// Starts over.
+    /// Resets the delay to its minimum.
     pub const fn reset(&mut self) {
         self.next = self.min;
     }

@@ -1,7 +1,8 @@
-//! Follows a folder of certificates: what is renewed there counts from the next handshake on.
+//! Watches a certificate directory, so that renewed certificates apply from the next handshake on.
 //!
-//! Invariants: what is found unusable twice in a row changes nothing and is told once; nothing here ends
-//! because of what is in the folder. Run by a client for a folder given to its builder, and by a node for its own.
+//! Invariants: files that are unusable in two checks in a row are logged once, and the current certificates stay in
+//! use. No content of the directory can end the watch. A client watches the directory that its builder was given, and a
+//! node watches its own.
 
 use std::time::Duration;
 
@@ -14,71 +15,71 @@ use tokio::{
 
 use crate::{config::CertificatesConfig, env::Env};
 
-/// The least time between two looks.
+/// Minimum time between two checks.
 const MIN_POLL: Duration = Duration::from_millis(100);
-/// When to look again at what may be a renewal under way, whose files change within milliseconds.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
-/// How often it is said that a certificate will end soon.
+/// Delay before the next check if a renewal may be in progress. A renewal replaces its files within milliseconds.
+const RECHECK_DELAY: Duration = Duration::from_millis(500);
+/// Interval between warnings that a certificate expires soon.
 const WARN_EVERY: Duration = Duration::from_secs(24 * 3600);
 
-/// Looks at the folder now and then, and whenever `look` is notified, and gives what is new to `take`.
-/// Runs until it is dropped.
+/// Checks the directory periodically and whenever `check_now` is notified, and passes new credentials to `apply`. Runs
+/// until the future is dropped.
 pub async fn follow(
-    folder: Folder,
+    directory: Folder,
     config: &CertificatesConfig,
     env: &Env,
-    look: &Notify,
-    take: impl Fn(Credentials) -> Result<(), rustls::Error>,
+    check_now: &Notify,
+    apply: impl Fn(Credentials) -> Result<(), rustls::Error>,
 ) {
-    let mut folder = Some(folder);
+    let mut directory = Some(directory);
     let mut warned = None;
     loop {
-        if let Some(folder) = &folder {
-            warn(folder.credentials(), config, env, &mut warned);
+        if let Some(directory) = &directory {
+            warn(directory.credentials(), config, env, &mut warned);
         }
-        let Some(mut held) = folder.take() else { return };
-        let pause = if held.in_doubt() { LOOK_AGAIN } else { config.poll.max(MIN_POLL) };
-        // Until the time is up; or somebody says that there is something new.
-        let _ = timeout(pause, look.notified()).await;
+        let Some(mut held) = directory.take() else { return };
+        let pause = if held.in_doubt() { RECHECK_DELAY } else { config.poll.max(MIN_POLL) };
+        // The timeout is the regular poll; a notification ends the wait early.
+        let _ = timeout(pause, check_now.notified()).await;
         let now = env.unix_time();
-        let looked = spawn_blocking(move || {
+        let checked = spawn_blocking(move || {
             let found = held.changed(now);
             let unusable = found.is_err() || held.in_doubt();
             let revoked = unusable.then(|| held.revoked()).flatten();
             (held, found, revoked)
         });
-        // Only a panic in there ends it; the certificates in use stay so.
-        let Ok((held, found, revoked)) = looked.await else { return };
+        // Only a panic in the check ends the watch. The current certificates then stay in use.
+        let Ok((held, found, revoked)) = checked.await else { return };
         match found {
             Ok(None) => {}
-            Ok(Some(new)) => taken(&held, new, &take, &mut warned),
+            Ok(Some(new)) => apply_and_log(&held, new, &apply, &mut warned),
             Err(error) => {
                 count("refused");
                 tracing::warn!("certificates not taken, the ones in use stay: {error}");
             }
         }
         if let Some(new) = revoked {
-            taken(&held, new, &take, &mut warned);
+            apply_and_log(&held, new, &apply, &mut warned);
         }
-        folder = Some(held);
+        directory = Some(held);
     }
 }
 
-fn taken(
-    folder: &Folder,
+fn apply_and_log(
+    directory: &Folder,
     new: Credentials,
-    take: &impl Fn(Credentials) -> Result<(), rustls::Error>,
+    apply: &impl Fn(Credentials) -> Result<(), rustls::Error>,
     warned: &mut Option<Instant>,
 ) {
     let (identity, not_after) = (new.identity().clone(), new.not_after());
     let revoked = new.revocations().len();
-    match take(new) {
+    match apply(new) {
         Ok(()) => {
             count("taken");
             *warned = None;
             tracing::info!(
                 %identity, expires = %not_after, revoked,
-                "certificates taken from {}", folder.dir().display()
+                "certificates taken from {}", directory.dir().display()
             );
         }
         Err(error) => {
@@ -88,7 +89,7 @@ fn taken(
     }
 }
 
-/// Says once a day that the certificate will end soon.
+/// Warns once a day if the certificate expires soon.
 fn warn(
     credentials: &Credentials,
     config: &CertificatesConfig,

@@ -1,7 +1,6 @@
-//! What can be set of connections and certificates. Nodes and clients have the same.
+//! Settings of connections and certificates, shared by nodes and clients.
 //!
-//! Invariant: every limit has a unit, a default and its trade-off written beside it; unknown keys
-//! are refused.
+//! Invariant: the comment of every limit gives its unit, its default and its trade-off. Unknown keys are refused.
 
 mod certificates;
 mod duration;
@@ -10,7 +9,7 @@ mod transport;
 pub use certificates::CertificatesConfig;
 pub use transport::TransportConfig;
 
-/// The sources of settings, whose comments a node's file of settings has beside them.
+/// Source code of the settings. A node copies its doc comments into the configuration file that it prints.
 #[doc(hidden)]
 pub const TRANSPORT_SOURCE: &str = include_str!("config/transport.rs");
 #[doc(hidden)]

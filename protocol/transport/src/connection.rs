@@ -1,9 +1,12 @@
-//! One QUIC connection to one node, as it is used once `Welcome` has arrived.
+//! An established QUIC connection to one node, from the arrival of `Welcome` on.
 //!
-//! Invariants: credit and open requests are bounded by permits that are returned by answers only;
-//! a peer that owes answers and falls silent is given up after `mute_after`; every request ends in
-//! exactly one of answer, typed failure, or "lost". No lock is held across an await. Made by
-//! [`Dialer::dial`], kept by [`crate::pool`], used by the write path, drains, Raft and queries.
+//! Invariants: permits bound the credit and the number of open requests, and only an answer releases the permit of a
+//! sent request. The connection is closed if the peer owes answers and stays silent for `mute_after`. Every request
+//! ends in exactly one of three ways: an answer, a typed failure, or a lost connection. No lock is held across an
+//! await.
+//!
+//! [`Dialer::dial`] creates connections and [`crate::pool`] keeps them. Writes, hint delivery, Raft and queries use
+//! them.
 
 mod dial;
 mod error;
@@ -45,7 +48,7 @@ pub use stream::ReplyStream;
 use self::dial::Tls;
 use crate::{
     lane::{
-        Abandoned, Class, Held, LANES, Lane, credited,
+        Abandoned, Class, HeldPermits, LANES, Lane, credited,
         framed::{FrameReader, FrameWriter, StreamError},
         lane_of,
     },
@@ -55,13 +58,13 @@ use crate::{
 /// The answer to a request: its body and its payload.
 pub type Reply<R> = (<R as Request>::Reply, Bytes);
 
-/// Room for one request: a place among the open ones and credit for its payload. Returned when it
-/// is dropped unused, else when the request is answered.
+/// A reservation for one request: a request slot and credit for its payload. The reservation is released when the
+/// request is answered, or when the permit is dropped unused.
 #[derive(Debug)]
 pub struct Permit {
-    held: Held,
+    held: HeldPermits,
     bytes: usize,
-    home: u64,
+    connection_id: u64,
 }
 
 /// An open connection. Dropping the last handle closes it.
@@ -70,33 +73,33 @@ pub struct Connection {
     welcome: Welcome,
     introduction: Option<Introduction>,
     identity: Identity,
-    /// What this side presented.
+    /// The certificate that this side presented, and its identity.
     own: (CertificateDer<'static>, Identity),
     lanes: [Arc<Lane>; LANES.len()],
-    /// Payload bytes the peer still takes, at most `limit`.
+    /// Payload bytes that the peer still accepts, at most `limit`.
     credit: Arc<Semaphore>,
     limit: usize,
-    /// Places for open requests.
+    /// Slots for open requests.
     requests: Arc<Semaphore>,
-    /// Places for streams of their own.
+    /// Slots for dedicated streams.
     streams: Arc<Semaphore>,
-    /// How many of them queries may have: the others are for metadata, which writes wait for.
+    /// The share of the stream slots that queries may use. The rest is reserved for metadata, which writes wait for.
     queries: Arc<Semaphore>,
-    /// Of these two, as many as there are in all.
-    most: (usize, usize),
+    /// Total number of request slots and of stream slots.
+    slots: (usize, usize),
     state: Arc<ConnectionState>,
 }
 
-/// What the tasks of a connection share with its handle.
+/// State that a connection shares with its tasks.
 #[derive(Debug, Default)]
 struct ConnectionState {
-    /// Why this side gave the connection up, if it did.
+    /// Why this side closed the connection, if it did.
     given_up: OnceLock<Lost>,
-    /// Streams of their own whose peer owes a frame.
+    /// Number of dedicated streams that are waiting for a frame from the peer.
     owed: AtomicUsize,
-    /// Wakes the mute watch when something is owed.
-    asked: Notify,
-    /// Set once the peer has to show another certificate than it did here.
+    /// Wakes the silence detector when a request starts to wait for the peer.
+    request_started: Notify,
+    /// Cancelled when the CA of the peer's certificate is no longer trusted.
     outdated: CancellationToken,
 }
 
@@ -108,7 +111,7 @@ impl ConnectionState {
         }
     }
 
-    /// Closes the connection from this side; the first reason given stands.
+    /// Closes the connection from this side. If it is closed twice, the first reason is kept.
     fn give_up(
         &self,
         quic: &quinn::Connection,
@@ -141,7 +144,7 @@ impl Connection {
             .unwrap_or(usize::MAX)
             // Semaphores take at most u32 at once, and one frame is far less.
             .min(u32::MAX as usize);
-        let most = (
+        let slots = (
             config.max_requests.max(1) as usize,
             (config.max_streams() as usize).saturating_sub(LANES.len()).max(1),
         );
@@ -154,10 +157,10 @@ impl Connection {
             lanes: LANES.map(|_| Lane::new()),
             credit: Arc::new(Semaphore::new(limit)),
             limit,
-            requests: Arc::new(Semaphore::new(most.0)),
-            streams: Arc::new(Semaphore::new(most.1)),
-            queries: Arc::new(Semaphore::new((most.1 * 3 / 4).max(1))),
-            most,
+            requests: Arc::new(Semaphore::new(slots.0)),
+            streams: Arc::new(Semaphore::new(slots.1)),
+            queries: Arc::new(Semaphore::new((slots.1 * 3 / 4).max(1))),
+            slots,
             state: Arc::default(),
         };
         for ((class, lane), (writer, reader)) in LANES.iter().zip(&connection.lanes).zip(lanes) {
@@ -182,7 +185,7 @@ impl Connection {
         Arc::new(connection)
     }
 
-    /// Runs one half of a lane; when it ends, so does the connection.
+    /// Runs the reading or writing half of a lane. When the half ends, the whole connection ends.
     fn guard(
         &self,
         half: impl Future<Output = Result<(), StreamError>> + Send + 'static,
@@ -217,19 +220,19 @@ impl Connection {
         self.welcome.node
     }
 
-    /// What the peer said when the connection came up.
+    /// The `Welcome` message that the peer sent during the handshake.
     #[must_use]
     pub fn welcome(&self) -> &Welcome {
         &self.welcome
     }
 
-    /// How the peer introduced itself; none if it speaks a minor version that knows of no introductions.
+    /// The peer's introduction, or `None` if its minor version predates introductions.
     #[must_use]
     pub const fn introduction(&self) -> Option<&Introduction> {
         self.introduction.as_ref()
     }
 
-    /// Who the peer's certificate says it is.
+    /// The identity in the peer's certificate.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -241,31 +244,31 @@ impl Connection {
         &self.own.0
     }
 
-    /// Who that certificate says we are.
+    /// The identity in the certificate that this side presented.
     #[must_use]
     pub fn own_identity(&self) -> &Identity {
         &self.own.1
     }
 
-    /// Returns once the peer's CA is trusted no more: this connection will end soon, and another may be made if
-    /// the peer has a new certificate.
+    /// Waits until the peer's CA is no longer trusted. This connection then ends soon; a new connection succeeds if the
+    /// peer has a new certificate.
     pub(crate) async fn outdated(&self) {
         self.state.outdated.cancelled().await;
     }
 
-    /// Where the peer is.
+    /// The address of the peer.
     #[must_use]
     pub fn remote_addr(&self) -> SocketAddr {
         canonical(self.quic.remote_address())
     }
 
-    /// Tells connections of this process apart.
+    /// An id that is unique among the open connections of this process.
     #[must_use]
     pub fn stable_id(&self) -> u64 {
         self.quic.stable_id() as u64
     }
 
-    /// What has gone over it.
+    /// Traffic since the connection was established.
     #[must_use]
     pub fn traffic(&self) -> NodeTraffic {
         let stats = self.quic.stats();
@@ -286,27 +289,27 @@ impl Connection {
         self.quic.rtt()
     }
 
-    /// Payload bytes that could be sent at once.
+    /// Payload bytes that can be sent now without waiting for credit.
     #[must_use]
     pub fn credit_left(&self) -> usize {
         self.credit.available_permits()
     }
 
-    /// Requests without an answer, those given up included.
+    /// Number of unanswered requests, including abandoned requests.
     #[must_use]
     pub fn open_requests(&self) -> usize {
         self.lanes.iter().map(|lane| lane.open()).sum()
     }
 
-    /// What it holds for requests that have no answer.
+    /// Resources that the connection holds for unanswered requests.
     #[must_use]
     pub fn usage(&self) -> ConnectionUsage {
         let taken = |of: usize, left: &Semaphore| of.saturating_sub(left.available_permits());
         ConnectionUsage {
             requests: self.open_requests(),
-            places: taken(self.most.0, &self.requests),
+            places: taken(self.slots.0, &self.requests),
             credit_bytes: taken(self.limit, &self.credit),
-            streams: taken(self.most.1, &self.streams),
+            streams: taken(self.slots.1, &self.streams),
             owed: self.state.owed.load(Ordering::Relaxed),
         }
     }
@@ -328,10 +331,11 @@ impl Connection {
         self.state.give_up(&self.quic, &self.lanes, Lost::Local, code, reason);
     }
 
-    /// Room for a request with `bytes` of payload, waiting for it until `deadline`.
+    /// Reserves a slot and credit for a request with `bytes` of payload. Waits for them until `deadline`.
     ///
     /// # Errors
-    /// [`RequestError::NotSent`]: too large for the peer, no room in time, or disconnected.
+    /// [`RequestError::NotSent`] if the payload is too large for the peer, the deadline passes, or the connection is
+    /// lost.
     pub async fn reserve(&self, bytes: usize, deadline: Instant) -> Result<Permit, RequestError> {
         let need = self.need(bytes)?;
         if self.requests.available_permits() == 0 || self.credit_left() < need as usize {
@@ -357,10 +361,10 @@ impl Connection {
         }
     }
 
-    /// Room for a request with `bytes` of payload, if there is any now.
+    /// Like [`Self::reserve`], but does not wait.
     ///
     /// # Errors
-    /// [`NotSent::Full`] if not, and as [`Self::reserve`].
+    /// [`NotSent::Full`] if no slot or too little credit is free; otherwise as [`Self::reserve`].
     pub fn try_reserve(&self, bytes: usize) -> Result<Permit, RequestError> {
         let need = self.need(bytes)?;
         if let Some(lost) = self.lost() {
@@ -390,24 +394,24 @@ impl Connection {
         bytes: usize,
     ) -> Permit {
         Permit {
-            held: Held { _bytes: credit, _request: Some(request) },
+            held: HeldPermits { _bytes: credit, _request: Some(request) },
             bytes,
-            home: self.stable_id(),
+            connection_id: self.stable_id(),
         }
     }
 
     /// As [`Self::reserve`] for payloads that do not count against the credit.
-    async fn reserve_place(&self, deadline: Instant) -> Result<Permit, RequestError> {
+    async fn reserve_slot(&self, deadline: Instant) -> Result<Permit, RequestError> {
         let permit = self.reserve(0, deadline).await?;
         Ok(Permit { bytes: MAX_PAYLOAD, ..permit })
     }
 
-    /// Queues a request on the lane of its class, at once and in the order of these calls, and
-    /// returns its answer to come. Dropping the future gives the request up.
+    /// Queues a request on the lane of its class and returns a future for the answer. The request is queued before this
+    /// call returns, so requests leave in call order. Dropping the future abandons the request.
     ///
     /// # Errors
-    /// The future's: see [`RequestError`]. A permit of another connection or for fewer bytes than
-    /// `payload` has is [`NotSent::Full`].
+    /// The future fails with a [`RequestError`]. It fails with [`NotSent::Full`] if the permit belongs to another
+    /// connection or covers fewer bytes than `payload` has.
     pub fn send<R: Request>(
         &self,
         permit: Permit,
@@ -415,7 +419,7 @@ impl Connection {
         payload: Bytes,
         deadline: Instant,
     ) -> impl Future<Output = Result<Reply<R>, RequestError>> + Send + 'static + use<R> {
-        let fits = permit.home == self.stable_id() && payload.len() <= permit.bytes;
+        let fits = permit.connection_id == self.stable_id() && payload.len() <= permit.bytes;
         let call = Frame::new(0, request, payload)
             .and_then(|frame| frame.head().map(|_| frame))
             .map_err(|error| RequestError::NotSent(NotSent::Invalid(error.to_string())))
@@ -423,7 +427,7 @@ impl Connection {
                 Some(lane) if fits => lane.submit(frame, permit.held),
                 _ => Err(RequestError::NotSent(NotSent::Full)),
             });
-        self.state.asked.notify_one();
+        self.state.request_started.notify_one();
         async move {
             let mut call = call?;
             let answer = match timeout_at(deadline, &mut call.answer).await {
@@ -442,7 +446,7 @@ impl Connection {
         }
     }
 
-    /// One request, one answer, on the lane of its class: [`Self::reserve`] and [`Self::send`].
+    /// Sends a request on the lane of its class and waits for the answer: [`Self::reserve`], then [`Self::send`].
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -455,13 +459,13 @@ impl Connection {
         let permit = if credited(R::OP) {
             self.reserve(payload.len(), deadline).await?
         } else {
-            self.reserve_place(deadline).await?
+            self.reserve_slot(deadline).await?
         };
         self.send(permit, request, payload, deadline).await
     }
 }
 
-/// Reads an answer that may be a failure.
+/// Decodes an answer, and turns a `Failure` frame into an error.
 fn reply<R: Request>(frame: &Frame) -> Result<Reply<R>, RequestError> {
     if frame.op == Failure::OP {
         return Err(RequestError::Failure(frame.message()?));
@@ -475,7 +479,7 @@ pub fn close_code(code: Close) -> VarInt {
     VarInt::from_u32(code as u32)
 }
 
-/// An address as people write it: IPv4 is not shown as mapped into IPv6.
+/// Converts an IPv4-mapped IPv6 address to plain IPv4, and returns other addresses unchanged.
 #[must_use]
 pub fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())

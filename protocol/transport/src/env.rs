@@ -1,9 +1,8 @@
-//! The seams to the world: wall clock, randomness and sockets.
+//! The process's access to its environment: wall clock, randomness and sockets.
 //!
-//! Invariant: nothing in the client or the node reads a clock, draws a number or opens a socket but
-//! through an [`Env`], so that a whole cluster can run in one process under a paused clock and one
-//! seed. Monotonic time is `tokio::time::Instant` everywhere, which a test can pause. Made by the
-//! application with [`Env::system`], or by a simulation.
+//! Invariant: clients and nodes read the wall clock, draw random numbers and open sockets only through an [`Env`]. A
+//! whole cluster can therefore run in one process, under a paused clock and from one seed. Monotonic time is always
+//! `tokio::time::Instant`, which a test can pause. Applications use [`Env::system`]; simulations build their own.
 
 mod system;
 mod time;
@@ -12,16 +11,16 @@ use std::{fmt, future::Future, io, net::SocketAddr, pin::Pin, sync::Arc};
 
 use crate::config::TransportConfig;
 
-/// A future that owns its type's size and may be awaited on any thread.
+/// A boxed future that may be awaited on any thread.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Tells the time of day.
+/// A source of time.
 pub trait Clock: Send + Sync {
     /// Nanoseconds since the Unix epoch.
     fn wall_ns(&self) -> u64;
 
-    /// Nanoseconds since a moment that stays the same while the process runs. Nobody can set this clock, and it
-    /// goes on while the machine sleeps: what the wall clock does otherwise, somebody did to it.
+    /// Nanoseconds since a fixed moment. This clock cannot be set and keeps running while the machine is suspended, so
+    /// a drift between it and the wall clock means that the wall clock was adjusted.
     fn steady_ns(&self) -> u64 {
         system::steady_ns()
     }
@@ -32,7 +31,7 @@ pub trait Clock: Send + Sync {
     }
 }
 
-/// Draws numbers: ids, jitter, seeds of endpoints.
+/// A source of random numbers for ids, jitter and the seeds of endpoints.
 pub trait Entropy: Send + Sync {
     /// The next number, uniform over all 64 bits.
     fn next_u64(&self) -> u64;
@@ -50,7 +49,7 @@ pub trait Sockets: Send + Sync {
     fn resolve<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<Vec<SocketAddr>>>;
 }
 
-/// One handle to all seams; cheap to clone.
+/// A clock, a source of randomness and a network. Clones are cheap.
 #[derive(Clone)]
 pub struct Env {
     /// The wall clock.
@@ -62,7 +61,7 @@ pub struct Env {
 }
 
 impl Env {
-    /// The real world: system clock, system randomness, UDP sockets.
+    /// The system's clock, randomness and UDP sockets.
     #[must_use]
     pub fn system() -> Self {
         Self {
@@ -100,7 +99,7 @@ impl Env {
         self.endpoint_as(socket, server, config.endpoint())
     }
 
-    /// [`Self::endpoint_on`] with QUIC settings of one's own, seeded from here.
+    /// Like [`Self::endpoint_on`], with custom QUIC settings. The endpoint's random seed comes from this environment.
     ///
     /// # Errors
     /// If the socket cannot be used.

@@ -1,11 +1,12 @@
-//! A lane: many requests at once on one long-lived bidirectional stream.
+//! A lane multiplexes many requests on one long-lived bidirectional stream.
 //!
-//! Invariants: every request that was sent gets exactly one answer, or the lane fails as a whole;
-//! what a caller gave up stays on the books until it is answered, so that credit is never returned
-//! early; a request that never left is told apart from one that did. `table` is the state without
-//! sockets, [`framed`] moves frames over a stream; the tasks here join the two. Opened by
-//! [`crate::connection`], one per traffic class, because one pipelined stream carries small requests
-//! two to four times as fast as a stream each, and classes must not wait for each other.
+//! Invariants: every sent request gets exactly one answer, or the whole lane fails. An abandoned request stays open
+//! until it is answered, so its credit is never released early. Errors distinguish requests that were sent from
+//! requests that were not.
+//!
+//! `table` holds the state and does no I/O, [`framed`] moves frames over a stream, and the tasks here join the two.
+//! [`crate::connection`] opens one lane per traffic class, so that classes do not wait for each other. One pipelined
+//! stream carries small requests two to four times as fast as one stream per request.
 
 pub mod framed;
 mod table;
@@ -24,7 +25,7 @@ use framed::{FrameReader, FrameWriter, StreamError};
 pub(crate) use table::Abandoned;
 use table::Table;
 
-/// The lane that carries a class, an index below [`LANES`].
+/// The index into [`LANES`] of the lane that carries a class.
 pub(crate) const fn lane_of(class: Class) -> usize {
     match class {
         Class::Control | Class::Read => 0,
@@ -36,16 +37,16 @@ pub(crate) const fn lane_of(class: Class) -> usize {
 /// Lanes of a connection, by the class that names them: control, write, drain.
 pub(crate) const LANES: [Class; 3] = [Class::Control, Class::Write, Class::Drain];
 
-/// Bytes that the writer hands to QUIC at once. Enough to fill packets, little enough that a
-/// request given up late still counts as never sent.
+/// Bytes that the writer hands to QUIC at once. This fills packets, but leaves most requests in the queue, where an
+/// abandoned request still counts as never sent.
 const BATCH: usize = 128 << 10;
 
-/// What a request holds until it is answered.
+/// The permits that a request holds until it is answered.
 #[derive(Debug, Default)]
-pub(crate) struct Held {
+pub(crate) struct HeldPermits {
     /// Its share of the connection's credit, if it has a payload.
     pub(crate) _bytes: Option<OwnedSemaphorePermit>,
-    /// Its place among the open requests.
+    /// Its slot among the open requests.
     pub(crate) _request: Option<OwnedSemaphorePermit>,
 }
 
@@ -62,38 +63,41 @@ impl Lane {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut Table) -> T) -> T {
-        // A panic while the table was locked can only have been a failed allocation.
+        // The table stays valid if the lock is poisoned: only a failed allocation can panic under it.
         act(&mut self.table.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Queues a request and says where its answer will come. Requests leave in the order of these
-    /// calls. The frame's id is set here.
-    pub(crate) fn submit(self: &Arc<Self>, frame: Frame, held: Held) -> Result<Call, RequestError> {
+    /// Assigns the frame an id, queues it, and returns the call that receives the answer. Requests leave in call order.
+    pub(crate) fn submit(
+        self: &Arc<Self>,
+        frame: Frame,
+        held: HeldPermits,
+    ) -> Result<Call, RequestError> {
         let (to, answer) = oneshot::channel();
         let id = self.with(|table| table.submit(frame, held, to))?;
         self.wake.notify_one();
         Ok(Call { lane: Arc::clone(self), id, answer, open: true })
     }
 
-    /// Asks for a sign of life outside of all limits; at most a few at a time.
+    /// Sends a ping that bypasses all limits. The caller keeps the number of such pings small.
     pub(crate) fn probe(self: &Arc<Self>) -> Option<Call> {
         let frame = Frame::new(0, &Ping {}, bytes::Bytes::new()).ok()?;
-        self.submit(frame, Held::default()).ok()
+        self.submit(frame, HeldPermits::default()).ok()
     }
 
-    /// Requests without an answer.
+    /// Number of unanswered requests.
     pub(crate) fn open(&self) -> usize {
         self.with(|table| table.open())
     }
 
-    /// Fails everything on the lane, now and from now on.
+    /// Fails all open requests and all future requests of this lane.
     pub(crate) fn fail(&self, lost: &Lost) {
-        // Callers are told outside the lock.
+        // Dropping the guard wakes the callers, outside the lock.
         drop(self.with(|table| table.fail(lost)));
         self.wake.notify_one();
     }
 
-    /// Writes what is queued until the lane fails.
+    /// Writes queued frames until the lane fails.
     pub(crate) async fn write(self: Arc<Self>, mut writer: FrameWriter) -> Result<(), StreamError> {
         loop {
             let out = self.with(|table| table.take(BATCH));
@@ -122,23 +126,23 @@ impl Lane {
     }
 }
 
-/// An open request. Dropping it gives it up: what was sent is cancelled, what was not never is.
+/// An open request. Dropping it abandons the request: a sent request is cancelled, and a queued request is never sent.
 #[derive(Debug)]
 pub(crate) struct Call {
     lane: Arc<Lane>,
     id: u64,
-    /// Where the answer comes.
+    /// Receives the answer.
     pub(crate) answer: oneshot::Receiver<Result<Frame, RequestError>>,
     open: bool,
 }
 
 impl Call {
-    /// Whether the answer is there, or will never be.
+    /// Whether the answer has arrived or can no longer arrive.
     pub(crate) fn is_over(&mut self) -> bool {
         !matches!(self.answer.try_recv(), Err(oneshot::error::TryRecvError::Empty))
     }
 
-    /// Gives the request up and says whether it had left.
+    /// Abandons the request and reports whether it had been sent.
     pub(crate) fn abandon(&mut self) -> Abandoned {
         if !self.open {
             return Abandoned::Answered;

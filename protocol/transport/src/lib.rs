@@ -1,9 +1,9 @@
-//! How anybody in Quorate calls a node: connections over QUIC with certificates of both sides.
+//! The transport that clients and nodes use to call a node: QUIC connections with mutual TLS.
 //!
-//! Reading order: [`connection`] is one connection, [`lane`] carries many requests at once on one of its streams,
-//! [`pool`] keeps one to every node. Under them [`mod@env`] is the way to the world, [`backoff`] says when to try
-//! again, [`certificates`] follows a folder of them, and [`config`] has what can be set. Applications use
-//! `quorate-client`, which has these paths too.
+//! Reading order: [`connection`] is one connection, a [`lane`] multiplexes requests on one of its streams, and the
+//! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
+//! [`backoff`] spaces out retries, [`certificates`] reloads a certificate directory, and [`config`] has the settings.
+//! Applications use `quorate-client`, which re-exports these modules.
 
 pub mod backoff;
 pub mod certificates;

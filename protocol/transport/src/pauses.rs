@@ -1,8 +1,9 @@
-//! Notices that this side did not run for a while: its runtime stood still between two calls of `block_on`, its
-//! container was frozen, or its machine was suspended. Peers drop a connection that is silent for that long.
+//! Detects that this process was paused: its runtime was idle between two calls of `block_on`, its container was
+//! frozen, or its machine was suspended. Peers drop a connection that is silent for that long.
 //!
-//! Invariants: a pause is noticed by the first task that asks after it, whichever that is, so no timeout that the pause
-//! has caused is blamed on a peer. Only the ticking task proves that the runtime runs; a caller may be polled alone.
+//! Invariants: the first task that checks after a pause detects it, so a timeout that the pause caused is never blamed
+//! on a peer. Only the ticking task proves that the runtime runs, because a caller's future may be polled while the
+//! runtime is idle.
 
 use std::{
     future::poll_fn,
@@ -19,12 +20,12 @@ use tokio::{
 
 use crate::env::Clock;
 
-/// The shortest pause that can be told from the ordinary delays of a scheduler.
+/// The shortest pause that can be distinguished from ordinary scheduling delays.
 const SHORTEST: Duration = Duration::from_millis(100);
 
 pub(crate) struct Pauses {
     clock: Arc<dyn Clock>,
-    /// A longer time without a tick is a pause.
+    /// A gap between ticks that is longer than this counts as a pause.
     limit: Duration,
     /// When the runtime was last seen running, and how long the machine had been suspended until then.
     seen: Mutex<(Instant, u64)>,
@@ -38,7 +39,7 @@ impl Pauses {
         Self { clock, limit: limit.max(SHORTEST), seen, resumed: watch::Sender::new(None) }
     }
 
-    /// Records that the runtime runs, for as long as anybody else has `pauses`.
+    /// Records periodically that the runtime runs, until the last strong reference to `pauses` is dropped.
     pub(crate) async fn tick(pauses: Weak<Self>) {
         while let Some(limit) = pauses.upgrade().inspect(|it| it.check(true)).map(|it| it.limit) {
             sleep(limit / 4).await;
@@ -55,10 +56,10 @@ impl Pauses {
     /// `select!` it comes before anything else that the pause has made ready.
     pub(crate) async fn after(&self, known: Option<Instant>) -> Option<Instant> {
         let mut resumed = self.resumed.subscribe();
-        let mut told = pin!(async { resumed.wait_for(|at| *at != known).await.is_ok() });
+        let mut notified = pin!(async { resumed.wait_for(|at| *at != known).await.is_ok() });
         poll_fn(|context| match self.resumed() {
             at if at != known => Poll::Ready(at),
-            _ => told.as_mut().poll(context).map(|_| self.resumed()),
+            _ => notified.as_mut().poll(context).map(|_| self.resumed()),
         })
         .await
     }

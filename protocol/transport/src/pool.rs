@@ -1,10 +1,11 @@
-//! One connection per peer, kept up in the background.
+//! A pool that keeps one connection per peer, and reconnects in the background.
 //!
-//! Invariants: a caller never dials and never waits for a dial, it sees at once who is up and who is
-//! down; each peer has one worker, so a dead node is dialled once per backoff however many writes
-//! want it; every task belongs to the pool and ends with [`Pool::shutdown`]. Used by the client for
-//! its writes, and by nodes for drains, Raft and forwarding. Two nodes that call each other have
-//! two connections, one each way: roles stay simple and no tie has to be broken.
+//! Invariants: a caller never dials and never waits for a dial; it sees at once which peers are up. Each peer has one
+//! worker, so a dead node is dialled once per backoff period, however many writes need it. Every task belongs to the
+//! pool and ends with [`Pool::shutdown`].
+//!
+//! Clients use the pool for all calls, and nodes use it for hint delivery, Raft and forwarding. Two nodes that call
+//! each other have one connection in each direction, which keeps the roles simple and needs no tie-breaking.
 
 mod addresses;
 mod breaker;
@@ -35,14 +36,14 @@ pub use peer::{DownReason, PeerHandle, PeerState};
 use seeds::Seeds;
 use worker::Worker;
 
-/// How long it may take until what is said last has left this process.
-const LAST_WORDS: Duration = Duration::from_millis(2);
+/// Time for the last close frames to leave this process.
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(2);
 
 /// The connections of a process.
 pub struct Pool {
     dialer: Arc<Dialer>,
     peers: Arc<Mutex<Peers>>,
-    /// Counts whatever happens to any peer, so that one waiter can watch all.
+    /// Counts state changes of all peers, so that one receiver can watch them all.
     changes: watch::Sender<u64>,
     stop: CancellationToken,
 }
@@ -50,24 +51,24 @@ pub struct Pool {
 #[derive(Default)]
 struct Peers {
     by_id: BTreeMap<NodeId, PeerHandle>,
-    /// Those that are dialled.
+    /// The seeds that are being dialled.
     seeds: BTreeMap<String, PeerHandle>,
     seeded: Seeds,
 }
 
 fn lock(peers: &Mutex<Peers>) -> MutexGuard<'_, Peers> {
-    // A panic while it was locked can only have been a failed allocation.
+    // The peers stay valid if the lock is poisoned: only a failed allocation can panic under it.
     peers.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// A node that a pool shall keep a connection to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Its id.
+    /// The node's id.
     pub node: NodeId,
-    /// The name that its certificate must have; none if that is not known.
+    /// The name that the node's certificate must carry, if it is known.
     pub name: Option<String>,
-    /// Where it is, `HOST:PORT`.
+    /// The node's address, `HOST:PORT`.
     pub addr: String,
 }
 
@@ -84,8 +85,8 @@ impl From<&Node> for Member {
 }
 
 impl Member {
-    /// Whether a connection leads to this node, by its certificate as by its word.
-    fn is(&self, connection: &Connection) -> bool {
+    /// Whether a connection leads to this node, judged by both its certificate and the id in its `Welcome`.
+    fn matches(&self, connection: &Connection) -> bool {
         let named = self.name.as_ref().is_none_or(|name| name == connection.identity().name());
         connection.node() == self.node && named
     }
@@ -103,7 +104,7 @@ impl Pool {
         }
     }
 
-    /// What the pool dials with.
+    /// The dialler that opens the pool's connections.
     #[must_use]
     pub fn dialer(&self) -> &Arc<Dialer> {
         &self.dialer
@@ -119,8 +120,8 @@ impl Pool {
         Worker::spawn(dialer, peer, first, self.changes.clone(), stop)
     }
 
-    /// Keeps connections to these addresses (`HOST:PORT`) until [`Self::update`] says who the
-    /// cluster's nodes are, and dials them again when none of those is up any more. Known seeds are left alone.
+    /// Keeps connections to these addresses (`HOST:PORT`) until [`Self::update`] lists the cluster's nodes. The pool
+    /// dials the seeds again when none of those nodes is up. Seeds that it already has are unaffected.
     pub fn seed<I: IntoIterator<Item = String>>(&self, addresses: I) {
         if self.stop.is_cancelled() {
             return;
@@ -136,8 +137,7 @@ impl Pool {
         });
     }
 
-    /// Addresses at which nodes may be found too, `HOST:PORT` each: they are dialled while a node is missing
-    /// where it should be.
+    /// Adds fallback addresses (`HOST:PORT`). The pool dials them while any node is unreachable at its known addresses.
     pub fn further<I: IntoIterator<Item = String>>(&self, addresses: I) {
         self.with(|peers| {
             peers.seeded.eager = true;
@@ -145,9 +145,8 @@ impl Pool {
         });
     }
 
-    /// Makes the peers exactly these: new ones are dialled, moved ones followed, others dropped.
-    /// Connections of seeds are taken over by the nodes they turned out to be; with the first list that is
-    /// not empty, the seeds are done.
+    /// Sets the pool's peers to exactly these nodes: it dials new nodes, follows changed addresses, and drops all other
+    /// peers. A node takes over the connection of a seed that leads to it. The first non-empty list stops the seeds.
     pub fn update<I: IntoIterator<Item: Into<Member>>>(&self, nodes: I) {
         if self.stop.is_cancelled() {
             return;
@@ -162,10 +161,10 @@ impl Pool {
             if !nodes.is_empty() && peers.by_id.is_empty() {
                 gone.extend(std::mem::take(&mut peers.seeds).into_values());
             }
-            if !nodes.is_empty() && !std::mem::replace(&mut peers.seeded.tended, true) {
+            if !nodes.is_empty() && !std::mem::replace(&mut peers.seeded.is_searching, true) {
                 let (dialer, stop) = (Arc::clone(&self.dialer), self.stop.clone());
                 let (all, changes) = (Arc::clone(&self.peers), self.changes.clone());
-                self.dialer.tasks().spawn(seeds::tend(dialer, all, changes, stop));
+                self.dialer.tasks().spawn(seeds::search(dialer, all, changes, stop));
             }
             peers.by_id.retain(|node, peer| {
                 let stays = nodes.contains_key(node);
@@ -183,7 +182,7 @@ impl Pool {
                     .iter()
                     .chain(peers.seeds.values())
                     .filter_map(PeerHandle::connection)
-                    .find(|connection| member.is(connection));
+                    .find(|connection| member.matches(connection));
                 peers.by_id.insert(node, self.spawn(member, first));
             }
             gone
@@ -214,7 +213,8 @@ impl Pool {
         })
     }
 
-    /// The seeds and what is known of each; empty once the nodes are known.
+    /// The seeds that are being dialled. Once the nodes are known, this is empty unless the pool is searching for a
+    /// node.
     #[must_use]
     pub fn seeds(&self) -> Vec<PeerHandle> {
         self.with(|peers| peers.seeds.values().cloned().collect())
@@ -232,8 +232,8 @@ impl Pool {
         self.changes.subscribe()
     }
 
-    /// After a pause of this side, waits until no connection from before it is shown any more, and a new one is up or
-    /// every dial has failed. See [`Dialer::redialling_after_pauses`].
+    /// After a pause of this process, waits until the pool has discarded all connections from before the pause, and
+    /// either a new connection is up or every dial has failed. See [`Dialer::redialling_after_pauses`].
     pub async fn redialled(&self) {
         let resumed = self.dialer.resumed();
         if resumed.is_none() {
@@ -255,7 +255,7 @@ impl Pool {
         }
     }
 
-    /// Dials a node now if it is down: it was seen alive elsewhere.
+    /// Dials a node now if it is down. Call this when there is evidence that the node is alive.
     pub fn nudge(&self, node: NodeId) {
         if let Some(peer) = self.peer(node) {
             peer.nudge();
@@ -273,7 +273,7 @@ impl Pool {
         }
     }
 
-    /// Closes all connections and waits until every task has ended. Nothing comes up again.
+    /// Closes all connections and waits until every task has ended. The pool never connects again.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.dialer.shutdown().await;
@@ -282,13 +282,13 @@ impl Pool {
 
     /// As [`Self::shutdown`], and closes the endpoint, for processes that own it and do not listen on it.
     pub async fn shutdown_endpoint(&self) {
-        let moment = Instant::now() + LAST_WORDS;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         self.shutdown().await;
         let endpoint = self.dialer.endpoint();
         endpoint.close(crate::connection::close_code(Close::Done), b"");
-        // The peers of connections have answered by now. Those of handshakes that were under way are told too, but
-        // answer nothing.
-        let _ = timeout_at(moment, endpoint.wait_idle()).await;
+        // Established peers have confirmed the close by now. Peers of unfinished handshakes get a close frame too, but
+        // never answer it.
+        let _ = timeout_at(deadline, endpoint.wait_idle()).await;
     }
 }
 

@@ -1,42 +1,43 @@
-//! What a connection holds at one moment, and what has gone over it.
+//! Snapshots of a connection's resource usage and traffic.
 //!
-//! Invariant: read from what the limits themselves are kept with, and as QUIC counts: whole datagrams, with
-//! acknowledgements, probes and what was sent again. Told by [`crate::connection::Connection`].
+//! Invariants: usage is read from the semaphores that enforce the limits, so it cannot drift from them. Traffic is
+//! counted as QUIC counts it: whole datagrams, including acknowledgements, probes and retransmissions.
+//! [`crate::connection::Connection`] reports both.
 
 use std::time::Duration;
 
 use quorate_protocol::id::NodeId;
 
-/// What one connection holds for requests without an answer. All zero when nothing is under way.
+/// Resources that a connection holds for unanswered requests. All counts are zero on an idle connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionUsage {
-    /// Requests on lanes that have no answer, those given up included.
+    /// Unanswered requests on lanes, including abandoned requests.
     pub requests: usize,
-    /// Places taken of `max_requests`, by these and by what is about to be sent.
+    /// Slots of `max_requests` in use, by unanswered requests and by requests that are about to be sent.
     pub places: usize,
-    /// Bytes taken of the credit that the node has granted.
+    /// Bytes in use of the credit that the node has granted.
     pub credit_bytes: usize,
-    /// Streams of their own: scans, surveys, the one that follows the map.
+    /// Open dedicated streams, such as scans, surveys and the watch of the cluster map.
     pub streams: usize,
-    /// Those of them whose peer owes a frame.
+    /// Dedicated streams that are waiting for a frame from the peer.
     pub owed: usize,
 }
 
-/// One connection, since it came up.
+/// Traffic of one connection since it was established.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct NodeTraffic {
     /// The node.
     pub node: NodeId,
-    /// Tells the connection from those before and after it.
+    /// An id that distinguishes this connection from earlier and later connections to the node.
     pub connection: u64,
     /// Bytes of UDP payload that were sent.
     pub sent_bytes: u64,
-    /// Bytes of UDP payload that came.
+    /// Bytes of UDP payload that were received.
     pub received_bytes: u64,
-    /// Packets that are thought to be lost.
+    /// Packets that QUIC has declared lost.
     pub lost_packets: u64,
-    /// Bytes of UDP payload that the path takes at once, as found by probing.
+    /// The path MTU found by probing, in bytes of UDP payload.
     pub mtu: u16,
     /// The smoothed round trip time.
     pub rtt: Duration,

@@ -1,4 +1,4 @@
-//! How a folder of certificates is followed.
+//! Settings for reloading a certificate directory.
 
 use std::time::Duration;
 

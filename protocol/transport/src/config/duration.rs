@@ -1,7 +1,7 @@
 //! Durations in configuration files, as people write them: `"250ms"`, `"2s"`, `"5m"`.
 //!
-//! Invariant: what is written is what is read back. Used with `#[serde(with)]` by configuration
-//! structs.
+//! Invariant: a serialized duration deserializes to the same value. Configuration structs use this module with
+//! `#[serde(with)]`.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
-//! Every knob of QUIC and of what stands on it, for both sides of a connection.
+//! Settings of QUIC and of the layers above it, for both sides of a connection.
 //!
-//! Invariant: receive windows derive from one byte budget, so that streams nobody reads can never
-//! use up the window that lanes need; no 0-RTT and no datagrams, since every message needs an
-//! answer and none may be replayed. Used by the client, and by the node for listening and dialling.
+//! Invariants: all receive windows derive from one byte budget, so unread streams can never use up the window that
+//! lanes need. 0-RTT and datagrams are off, because every message needs an answer and none may be replayed. Clients use
+//! these settings to dial; nodes use them to dial and to listen.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 use super::duration;
 
-/// Largest path MTU with which segmentation offload still works: the system sends ten segments at
-/// once, and above 65,535 bytes in all every one is lost.
+/// Largest path MTU at which segmentation offload works. The system sends ten segments at once, and loses all of them
+/// if they exceed 65,535 bytes together.
 const MAX_OFFLOAD_MTU: u16 = 6_500;
-/// Fewest streams each side may have open, whatever the budget says: the lanes and a few more.
+/// Minimum stream limit of each side, regardless of the budget. It covers the lanes and a few more streams.
 const MIN_STREAMS: u32 = 8;
-/// Smallest window before `Welcome`: what opens a connection fits into it, with room for later fields.
+/// Minimum window before `Welcome`. The opening messages fit into it, with room for future fields.
 const MIN_STRANGER_WINDOW: u32 = 4 << 10;
 
 /// Settings of connections. The two sides may have different ones.
@@ -150,13 +150,13 @@ impl Default for TransportConfig {
 }
 
 impl TransportConfig {
-    /// Streams each side may have open at once: half of what the budget has windows for.
+    /// Number of streams that each side may have open: half of the stream windows that fit into `receive_budget`.
     #[must_use]
     pub fn max_streams(&self) -> u32 {
         (self.receive_budget / self.stream_window.max(1) / 2).max(MIN_STREAMS)
     }
 
-    /// Payload bytes this side grants to a dialler: never less than one largest frame.
+    /// Payload bytes that this side grants to a dialler. The credit always covers one frame of maximum size.
     #[must_use]
     pub fn granted_credit(&self) -> u32 {
         self.credit.max(quorate_protocol::frame::MAX_FRAME)
@@ -180,7 +180,7 @@ impl TransportConfig {
     #[must_use]
     pub fn endpoint(&self) -> quinn::EndpointConfig {
         let mut endpoint = quinn::EndpointConfig::default();
-        // `mtu` is within what this accepts (1,200 to 65,527), so nothing is lost here.
+        // `mtu` is within the range that the setter accepts (1,200 to 65,527), so the call cannot fail.
         let _ = endpoint.max_udp_payload_size(self.mtu().max(1472));
         endpoint
     }
@@ -191,8 +191,7 @@ impl TransportConfig {
         Arc::new(self.settings())
     }
 
-    /// The settings of a connection that somebody has opened who is not known yet: the windows are small
-    /// until it is.
+    /// The settings of an incoming connection. Its windows stay small until the peer is authenticated.
     #[must_use]
     pub fn quic_for_strangers(&self) -> Arc<quinn::TransportConfig> {
         let mut quic = self.settings();
@@ -235,7 +234,7 @@ mod tests {
         assert!(config.max_streams() * 2 * config.stream_window <= config.receive_budget);
         assert!(config.connect_timeout < config.idle_timeout);
         assert!(config.mute_after < config.idle_timeout);
-        // Nothing to assert on quinn's side: it has no getters; it must not panic at the edges.
+        // quinn has no getters to assert on, so this only checks that extreme values do not panic.
         for (budget, window, mtu) in [(0, 0, 0), (u32::MAX, 1, u16::MAX), (1, u32::MAX, 1200)] {
             let odd = TransportConfig {
                 receive_budget: budget,

@@ -1,9 +1,9 @@
-//! Opens a connection: name, QUIC and TLS, certificates, `Hello`, `Welcome`.
+//! Opens a connection: resolves the name, runs the QUIC and TLS handshake, checks certificates, and exchanges `Hello`
+//! and `Welcome`.
 //!
-//! Invariants: nothing is handed out before `Welcome` has arrived, because a node that refuses our
-//! certificate says so only after TLS looks finished to us; a dial ends within `connect_timeout`
-//! whatever the network does; its error says who has to do what. Called by the pool's workers, and
-//! by whoever needs one connection without a pool.
+//! Invariants: a connection is returned only after `Welcome` has arrived, because a node rejects our certificate only
+//! after the TLS handshake looks complete on this side. A dial always ends within `connect_timeout`, and its error says
+//! how to fix the cause. The pool's workers dial, and so does code that needs a single connection.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -37,16 +37,16 @@ use crate::{
     pauses::Pauses,
 };
 
-/// Sees each new connection before anybody else can use it.
+/// A hook that sees each new connection before any caller can use it.
 pub trait Greeter: Send + Sync {
-    /// Takes note of what the node said in `Welcome`, and may ask it something within `patience`.
-    fn greeted<'a>(&'a self, connection: &'a Connection, patience: Duration) -> BoxFuture<'a, ()>;
+    /// Inspects the node's `Welcome`. The hook may also send requests, for at most `timeout`.
+    fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()>;
 }
 
-/// What this side says about itself in `Hello`; changes when a node joins.
+/// The identity that this side announces in `Hello`. It changes when a node joins a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Local {
-    /// The highest minor version it speaks, [`MINOR`]. Another one is for tests of versions side by side.
+    /// The highest minor version that this side speaks, normally [`MINOR`]. Tests of mixed versions set another value.
     pub minor: u16,
     /// The cluster, 0 while unknown.
     pub cluster: ClusterId,
@@ -55,15 +55,15 @@ pub struct Local {
 }
 
 impl Default for Local {
-    /// Of this version, and nobody in particular.
+    /// The current minor version, with no cluster and no node id.
     fn default() -> Self {
         Self { minor: MINOR, cluster: ClusterId(0), node: NodeId(0) }
     }
 }
 
 impl Local {
-    /// Whether what is said in the name of this cluster counts for this side. 0 is a cluster that somebody does
-    /// not know yet.
+    /// Whether this side accepts messages from `cluster`. The id 0 means that a side does not know its cluster yet, and
+    /// matches every cluster.
     #[must_use]
     pub fn is_ours(&self, cluster: ClusterId) -> bool {
         let unknown = ClusterId(0);
@@ -71,13 +71,13 @@ impl Local {
     }
 }
 
-/// What handshakes are begun with from some moment on.
+/// The credentials and QUIC configuration for new handshakes.
 pub(crate) struct Tls {
     pub(super) credentials: Credentials,
     quic: quinn::ClientConfig,
 }
 
-/// Everything that dialling needs; one per process and endpoint.
+/// Opens connections to nodes. A process has one dialler per endpoint.
 pub struct Dialer {
     env: Env,
     endpoint: quinn::Endpoint,
@@ -85,11 +85,11 @@ pub struct Dialer {
     tls: watch::Sender<Arc<Tls>>,
     local: ArcSwap<Local>,
     introduction: ArcSwap<Introduction>,
-    /// Takes note of what nodes have accepted, where this side writes.
+    /// A client's hook, which learns the highest version that each node has accepted.
     greeter: Option<Arc<dyn Greeter>>,
-    /// Notices that this side did not run, where that was asked for.
+    /// Detects pauses of this process, if [`Self::redialling_after_pauses`] was called.
     pauses: Option<Arc<Pauses>>,
-    /// The cluster that goes on with ours, once a node of it was met.
+    /// The cluster that succeeds ours after a recovery, once one of its nodes has been seen.
     successor: watch::Sender<Option<ClusterId>>,
     tasks: TaskTracker,
     stop: CancellationToken,
@@ -121,7 +121,7 @@ impl Dialer {
         })
     }
 
-    /// Has every connection shown to this one first.
+    /// Passes every new connection to `greeter` before the dial returns it.
     #[must_use]
     pub fn with_greeter(self, greeter: Arc<dyn Greeter>) -> Self {
         Self { greeter: Some(greeter), ..self }
@@ -133,7 +133,7 @@ impl Dialer {
     pub fn redialling_after_pauses(self) -> Self {
         let pauses = Pauses::new(Arc::clone(&self.env.clock), self.config.idle_timeout / 2);
         let pauses = Arc::new(pauses);
-        // The task ends with the dialler, also if nobody shuts that down.
+        // The task ends when the dialler is dropped, even without a call of `shutdown`.
         self.tasks.spawn(
             self.stop.clone().run_until_cancelled_owned(Pauses::tick(Arc::downgrade(&pauses))),
         );
@@ -154,41 +154,41 @@ impl Dialer {
         }
     }
 
-    /// Uses these credentials from the next dial on. Open connections to peers that they refuse are closed,
-    /// after `connect_timeout` if only the peer's CA is trusted no more; the pool replaces those, and the ones on
-    /// which this side presented another certificate.
+    /// Uses these credentials from the next dial on. Open connections to peers that the credentials reject are closed:
+    /// at once, or after `connect_timeout` if only the peer's CA is no longer trusted. The pool replaces those
+    /// connections, and also connections on which this side presented an older certificate.
     ///
     /// # Errors
-    /// If the TLS library cannot use them; the old ones stay.
+    /// If the TLS library cannot use the credentials. The old credentials then stay in use.
     pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
         self.tls.send_replace(Arc::new(Tls::new(credentials, &self.config)?));
         Ok(())
     }
 
-    /// Says this about ourselves from the next dial on.
+    /// Sets the identity that `Hello` announces from the next dial on.
     pub fn set_local(&self, local: Local) {
         self.local.store(Arc::new(local));
     }
 
-    /// What is said about ourselves.
+    /// The identity that `Hello` announces.
     #[must_use]
     pub fn local(&self) -> Local {
         **self.local.load()
     }
 
-    /// Introduces ourselves like this from the next dial on.
+    /// Sets the introduction that is sent from the next dial on.
     pub fn set_introduction(&self, introduction: Introduction) {
         self.introduction.store(Arc::new(introduction));
     }
 
-    /// How we introduce ourselves to peers that know of introductions.
+    /// The introduction that is sent to peers whose minor version supports it.
     #[must_use]
     pub fn introduction(&self) -> Arc<Introduction> {
         self.introduction.load_full()
     }
 
-    /// Takes note of a cluster that a node belongs to, if it goes on with ours. A client belongs to it from
-    /// then on; a node has more to do for that.
+    /// Records the cluster of a peer if it is a successor of ours. A client switches to that cluster at once; a node
+    /// must take further steps to switch.
     pub fn met(&self, cluster: ClusterId) {
         let local = self.local();
         if local.cluster.kin(cluster) == Kin::Successor {
@@ -205,26 +205,25 @@ impl Dialer {
         }
     }
 
-    /// The cluster that goes on with ours, once a node of it was met: see
-    /// [`succession`](quorate_protocol::succession).
+    /// Watches for the cluster that succeeds ours after a recovery. See [`succession`](quorate_protocol::succession).
     #[must_use]
     pub fn successor(&self) -> watch::Receiver<Option<ClusterId>> {
         self.successor.subscribe()
     }
 
-    /// Who our certificate says we are.
+    /// The identity in this side's certificate.
     #[must_use]
     pub fn identity(&self) -> Identity {
         self.tls.borrow().credentials.identity().clone()
     }
 
-    /// What is presented from now on.
+    /// The credentials that new handshakes present.
     #[must_use]
     pub fn credentials(&self) -> Credentials {
         self.tls.borrow().credentials.clone()
     }
 
-    /// Returns once this is not what is presented any more.
+    /// Waits until new handshakes present another certificate than `own`.
     pub async fn replaced(&self, own: &CertificateDer<'static>) {
         let mut tls = self.tls.subscribe();
         let other = |tls: &Arc<Tls>| tls.credentials.chain().first() != Some(own);
@@ -233,7 +232,7 @@ impl Dialer {
         }
     }
 
-    /// The seams this dialler uses.
+    /// The clock, randomness and sockets that this dialler uses.
     #[must_use]
     pub fn env(&self) -> &Env {
         &self.env
@@ -256,13 +255,12 @@ impl Dialer {
         &self.tasks
     }
 
-    /// Set when they shall end.
+    /// Cancelled when the tasks of its connections must end.
     pub(super) fn stop(&self) -> &CancellationToken {
         &self.stop
     }
 
-    /// Closes every connection that was dialled, and waits until their tasks have ended. Dials
-    /// nothing any more.
+    /// Closes every dialled connection and waits until their tasks have ended. Later dials fail.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         self.tasks.close();
@@ -278,11 +276,11 @@ impl Dialer {
         self.dial_named(addr, expect, None).await
     }
 
-    /// As [`Self::dial`], and the node's certificate must have this name: what a node says of itself
-    /// in `Welcome` is its word alone.
+    /// Like [`Self::dial`], but the node's certificate must also carry `name`. The id in `Welcome` is only the node's
+    /// own claim.
     ///
     /// # Errors
-    /// As there; [`ConnectError::WrongNode`] if it has another one.
+    /// As [`Self::dial`], and [`ConnectError::WrongNode`] if the certificate has another name.
     pub async fn dial_named(
         &self,
         addr: &str,
@@ -302,8 +300,8 @@ impl Dialer {
         }
     }
 
-    /// Whether this address, as it resolves at the moment, is where a connection leads.
-    pub(crate) async fn leads(&self, addr: &str, to: SocketAddr) -> bool {
+    /// Whether `addr` currently resolves to the socket address `to`.
+    pub(crate) async fn resolves_to(&self, addr: &str, to: SocketAddr) -> bool {
         let found = self.env.sockets.resolve(addr).await;
         found.is_ok_and(|found| found.into_iter().any(|addr| canonical(addr) == to))
     }
@@ -350,7 +348,7 @@ impl Dialer {
                 ConnectError::Local { addr: addr.into(), detail: error.to_string() }
             })?;
         let quic = connecting.await.map_err(|error| broken(&error))?;
-        // From here on the peer learns why it is left.
+        // From here on, a refusal sends its reason to the peer.
         let refuse = |code: Close, error: ConnectError| {
             quic.close(close_code(code), error.to_string().as_bytes());
             error
@@ -369,7 +367,9 @@ impl Dialer {
         let hello = Hello { minor, features: 0, cluster, node, expect };
         let introduction = (minor >= INTRODUCED).then(|| self.introduction());
         let answer = match lanes.first_mut() {
-            Some((writer, reader)) => ask(writer, reader, &hello, introduction.as_deref()).await,
+            Some((writer, reader)) => {
+                exchange_hello(writer, reader, &hello, introduction.as_deref()).await
+            }
             None => Err(StreamError::Ended),
         };
         let garbled = |detail: String| ConnectError::Garbled { addr: addr.into(), detail };
@@ -381,7 +381,8 @@ impl Dialer {
         let unread = |error: FrameError| refuse(Close::Protocol, garbled(error.to_string()));
         let welcome: Welcome = answer.message().map_err(unread)?;
         self.met(welcome.cluster);
-        check(&welcome, local, expect, addr).map_err(|(code, error)| refuse(code, error))?;
+        check(&welcome, &identity, local, expect, addr)
+            .map_err(|(code, error)| refuse(code, error))?;
         let introduction = if welcome.minor >= INTRODUCED {
             answer.message_with_more::<Welcome, Introduction>().map_err(unread)?.1
         } else {
@@ -406,7 +407,7 @@ impl Tls {
     }
 }
 
-/// What a handshake is begun with.
+/// Builds the QUIC configuration for outgoing handshakes.
 ///
 /// # Errors
 /// If the TLS library cannot use the credentials.
@@ -422,7 +423,7 @@ pub fn client_config(
     Ok(quic)
 }
 
-async fn ask(
+async fn exchange_hello(
     writer: &mut FrameWriter,
     reader: &mut FrameReader,
     hello: &Hello,
@@ -474,12 +475,13 @@ fn verify(
 
 fn check(
     welcome: &Welcome,
+    peer: &Identity,
     local: Local,
     expect: NodeId,
     addr: &str,
 ) -> Result<(), (Close, ConnectError)> {
     let addr = addr.to_owned();
-    // What is above our own we could not read.
+    // This side could not decode messages of a higher minor version than its own.
     if welcome.minor > local.minor {
         let detail =
             format!("it chose minor version {}, we speak up to {}", welcome.minor, local.minor);
@@ -495,8 +497,8 @@ fn check(
         return Err((Close::WrongCluster, ConnectError::WrongCluster { addr, detail }));
     }
     if expect != NodeId(0) && welcome.node != expect {
-        let (expected, detail) = (expect, format!("it says that it is node {}", welcome.node));
-        return Err((Close::WrongNode, ConnectError::WrongNode { addr, expected, detail }));
+        let detail = format!("node {} answers there, with id {}", peer.name(), welcome.node);
+        return Err((Close::WrongNode, ConnectError::WrongNode { addr, expected: expect, detail }));
     }
     Ok(())
 }

@@ -1,8 +1,7 @@
-//! Why there is no connection, why one was lost, and what became of a request.
+//! Errors of dials, connections and requests.
 //!
-//! Invariant: whether a request can have had an effect is decided by the variant alone:
-//! [`RequestError::NotSent`] and definite failures have none. Texts are one line and say what to
-//! do; nothing reads them. Used by everything that talks to a node.
+//! Invariants: the variant and its code decide whether a request may have taken effect; [`RequestError::NotSent`] and
+//! definite failures have no effect. Each message is one line and says what to do. No code parses the messages.
 
 use std::{io, time::Duration};
 
@@ -14,24 +13,24 @@ use quorate_protocol::{
     message::Failure,
 };
 
-/// Why no connection came up. Nothing was sent but the attempt.
+/// Why a dial failed. No request was sent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// The address is no `HOST:PORT` or its name is not known.
+    /// The address is not `HOST:PORT`, or its host name does not resolve.
     #[error("cannot resolve '{addr}': {source}; give HOST:PORT of a node")]
     Resolve {
-        /// What was to be dialled.
+        /// The address to dial.
         addr: String,
-        /// What the system said.
+        /// The resolver's error.
         source: io::Error,
     },
     /// Nothing answered.
     #[error("no answer from {addr} within {after:?}; is the node running and UDP let through?")]
     Unreachable {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// How long was waited.
+        /// How long the dial waited.
         after: Duration,
     },
     /// The node's certificate is not valid for us.
@@ -40,7 +39,7 @@ pub enum ConnectError {
          node's cluster", alert_text(*.alert)
     )]
     Untrusted {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
         /// TLS alert: 48 another CA, 45 expired, 42 and 46 otherwise bad.
         alert: u8,
@@ -51,7 +50,7 @@ pub enum ConnectError {
          the node's cluster", alert_text(*.alert)
     )]
     CertificateRefused {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
         /// TLS alert: 48 another CA, 45 expired, 116 none, 42, 46 and 51 otherwise bad.
         alert: u8,
@@ -59,87 +58,89 @@ pub enum ConnectError {
     /// No common major version.
     #[error("{addr} does not speak this protocol's major version; upgrade the older side")]
     Protocol {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
     },
     /// No common minor version.
     #[error("{addr} refused this protocol's minor version; upgrade the older side")]
     Version {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
     },
     /// The peer belongs to another cluster.
     #[error("{addr} belongs to another cluster: {detail}")]
     WrongCluster {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// Which.
+        /// How the clusters differ.
         detail: String,
     },
-    /// Another process of this very node answers there, or is known to whoever does.
+    /// Another process with this node's identity answers at the address, or is known to the node that answers.
     #[error("{addr}: {detail}")]
     Taken {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// Where both are, and what to do.
+        /// The addresses of both processes, and the remedy.
         detail: String,
     },
     /// The address leads to another node.
-    #[error("{addr} is not node {expected}: {detail}; is its address in the metadata out of date?")]
+    #[error(
+        "{addr} is not the node with id {expected}: {detail}; is its address in the metadata out of date?"
+    )]
     WrongNode {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// Who was expected.
+        /// The id of the expected node.
         expected: NodeId,
-        /// Who it is.
+        /// Which node answered instead.
         detail: String,
     },
-    /// The certificate is valid but does not allow this.
+    /// The certificate is valid, but does not permit this connection.
     #[error("{addr} cannot be used: {detail}")]
     Unauthorised {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// Why.
+        /// The reason.
         detail: String,
     },
-    /// The node takes no connection now.
+    /// The node accepts no connections at the moment.
     #[error("{addr} takes no connection now ({code:?}): {reason}; retry later")]
     Refused {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// Its close code.
+        /// The node's close code.
         code: Close,
-        /// Its words.
+        /// The reason that the node gave.
         reason: String,
     },
-    /// The peer's first bytes were not what they must be.
+    /// The peer's first message violated the protocol.
     #[error("{addr} broke the protocol: {detail}")]
     Garbled {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// How.
+        /// The violation.
         detail: String,
     },
-    /// The connection broke before it was up.
+    /// The connection broke during the handshake.
     #[error("connection to {addr} broke during the handshake: {detail}")]
     Broken {
-        /// What was dialled.
+        /// The dialled address.
         addr: String,
-        /// How.
+        /// The transport's error.
         detail: String,
     },
     /// This side cannot dial: it is shutting down, or its own certificate cannot be used.
     #[error("cannot dial {addr}: {detail}")]
     Local {
-        /// What was to be dialled.
+        /// The address to dial.
         addr: String,
-        /// Why.
+        /// The reason.
         detail: String,
     },
 }
 
 impl ConnectError {
-    /// Whether dialling again can help without anybody changing a configuration.
+    /// Whether a later dial can succeed without a change of configuration.
     #[must_use]
     pub const fn retryable(&self) -> bool {
         matches!(
@@ -152,7 +153,7 @@ impl ConnectError {
         )
     }
 
-    /// What a connection error means while a dial is in progress.
+    /// Classifies a QUIC error that occurred during a dial.
     pub(super) fn from_quic(addr: &str, expected: NodeId, error: &ConnectionError) -> Self {
         let addr = addr.to_owned();
         match error {
@@ -214,7 +215,7 @@ pub const fn alert_text(alert: u8) -> &'static str {
     }
 }
 
-/// A peer's words, bounded and on one line.
+/// Makes a peer's close reason safe to print: one line of bounded length.
 fn printable(reason: &[u8]) -> String {
     String::from_utf8_lossy(reason)
         .chars()
@@ -233,12 +234,12 @@ pub enum Lost {
     /// Nothing arrived for `idle_timeout`.
     #[error("the connection timed out")]
     TimedOut,
-    /// The peer closed it.
+    /// The peer closed the connection.
     #[error("closed by the peer ({code:?}): {reason}")]
     Closed {
         /// The peer's code.
         code: Close,
-        /// The peer's words.
+        /// The reason that the peer gave.
         reason: String,
     },
     /// The peer restarted and does not know the connection any more.
@@ -250,7 +251,7 @@ pub enum Lost {
     /// QUIC itself failed.
     #[error("the transport failed: {0}")]
     Transport(String),
-    /// This side closed it.
+    /// This side closed the connection.
     #[error("closed by this side")]
     Local,
 }
@@ -274,21 +275,21 @@ impl From<&ConnectionError> for Lost {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotSent {
-    /// Its deadline passed while it waited for room.
+    /// The deadline passed while the request waited for a slot or for credit.
     #[error("no room on the connection before the deadline")]
     Deadline,
-    /// There is no room now.
+    /// No slot or too little credit is free.
     #[error("no room on the connection")]
     Full,
-    /// No peer takes it in one piece.
+    /// The payload exceeds the peer's limit for one request.
     #[error("{bytes} bytes of payload are over the peer's limit of {limit}")]
     TooLarge {
-        /// Its payload in bytes.
+        /// The size of the payload in bytes.
         bytes: usize,
         /// The limit in bytes.
         limit: usize,
     },
-    /// It cannot be encoded.
+    /// The request cannot be encoded.
     #[error("cannot be encoded: {0}")]
     Invalid(String),
     /// The connection is gone.
@@ -300,16 +301,16 @@ pub enum NotSent {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// It never left; it has had no effect.
+    /// The request was never sent, and had no effect.
     #[error("not sent: {0}")]
     NotSent(NotSent),
-    /// It was sent, and then the connection was lost: it may have had its effect.
+    /// The connection was lost after the request was sent. The request may have taken effect.
     #[error("connection lost: {0}")]
     Lost(Lost),
-    /// It was sent, and no answer came in time: it may still have its effect.
+    /// The request was sent, but no answer came in time. It may still take effect.
     #[error("no answer before the deadline")]
     Deadline,
-    /// The peer answered that it failed.
+    /// The peer answered with a failure.
     #[error("{}{}{}", .0.code, if .0.detail.is_empty() { "" } else { ": " }, .0.detail)]
     Failure(Failure),
     /// The peer's answer cannot be read.
@@ -332,20 +333,20 @@ impl RequestError {
         }
     }
 
-    /// Whether it certainly never left this side.
+    /// Whether the request certainly never left this side.
     #[must_use]
     pub const fn not_sent(&self) -> bool {
         matches!(self, Self::NotSent(_))
     }
 
-    /// Whether it may have had its effect, or may still have it: everything but what never left and
-    /// what the peer refused before it did anything.
+    /// Whether the request may have taken effect, or still may. This is false only if the request was never sent, or if
+    /// the peer refused it before doing any work.
     #[must_use]
     pub const fn may_have_effect(&self) -> bool {
         match self {
             Self::NotSent(_) => false,
             Self::Lost(_) | Self::Deadline | Self::Protocol(_) => true,
-            // Said when work was broken off, at whatever point.
+            // These codes mean that the peer stopped its work at an unknown point.
             Self::Failure(failure) => matches!(
                 failure.code,
                 Code::Cancelled | Code::DeadlineExceeded | Code::Internal | Code::Unknown(_)

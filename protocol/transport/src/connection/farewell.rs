@@ -1,24 +1,26 @@
-//! Waits until a peer has heard that this side has closed the connection.
+//! Waits until the peer confirms that this side has closed the connection.
 //!
-//! A peer answers a close with one of its own (RFC 9000, section 10.2). QUIC remembers a closed connection for three
-//! probe timeouts, some 100 ms, whether that answer has come or not; a short command would spend most of its life on
-//! them. Invariant: the wait ends when the peer has answered, and about when QUIC forgets the connection if it does
-//! not. Called by [`super::mute`] at the end of each connection.
+//! A peer answers a close frame with its own close frame (RFC 9000, section 10.2). QUIC keeps a closed connection for
+//! three probe timeouts, about 100 ms, even if that answer has arrived. A short command would spend most of its run
+//! time in that wait.
+//!
+//! Invariant: the wait ends when the peer answers, or else at about the time when QUIC forgets the connection.
+//! [`super::mute`] calls this at the end of each connection.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// How long a peer may take to answer, beside the way there and back.
-const ANSWER: Duration = Duration::from_millis(100);
-/// Time between two looks: QUIC wakes nobody for a connection that is closed.
-const LOOK: Duration = Duration::from_millis(1);
+/// Time that a peer may take to answer, in addition to the round trips.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(100);
+/// Polling interval. QUIC wakes no task for events on a closed connection.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Returns once the peer has answered the close of this connection, after `most` at the latest.
-pub(super) async fn heard(quic: &quinn::Connection, most: Duration) {
-    let end = Instant::now() + (quic.rtt() * 3 + ANSWER).min(most);
-    let look = LOOK.max(quic.rtt() / 8);
+/// Waits until the peer has answered the close frame, for at most `limit`.
+pub(super) async fn confirmed(quic: &quinn::Connection, limit: Duration) {
+    let end = Instant::now() + (quic.rtt() * 3 + ANSWER_TIMEOUT).min(limit);
+    let interval = POLL_INTERVAL.max(quic.rtt() / 8);
     while quic.stats().frame_rx.connection_close == 0 && Instant::now() < end {
-        sleep(look).await;
+        sleep(interval).await;
     }
 }

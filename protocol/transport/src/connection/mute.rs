@@ -1,10 +1,9 @@
-//! Gives up a peer that owes answers and has fallen silent.
+//! Closes the connection to a mute peer: a peer that owes answers and sends nothing.
 //!
-//! Invariants: any packet from the peer counts as a sign of life, and a quiet peer is asked for
-//! some, so one that works on its answers for long is never mute; a peer that owes nothing is never
-//! mute; silence is counted in ticks of this process, not in wall time, so that being stopped
-//! ourselves does not condemn everybody else. One task per connection, started by
-//! [`super::Connection`].
+//! Invariants: any packet from the peer counts as a sign of life, and a quiet peer is pinged, so a peer that is only
+//! slow to answer is never mute. A peer that owes nothing is never mute. Silence is counted in timer ticks instead of
+//! wall time, so a pause of this process does not make all peers look mute. [`super::Connection`] starts one such task
+//! per connection.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -18,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use super::{ConnectionState, Lost, farewell};
 use crate::lane::{Call, Lane};
 
-/// Silence is measured in this many ticks of `mute_after`.
+/// `mute_after` is divided into this many ticks.
 const TICKS: u32 = 8;
-/// Most unanswered questions for a sign of life. They are asked every silent tick, because QUIC
-/// itself repeats lost packets at growing intervals and a short gap must not look like a long one.
+/// Maximum number of unanswered pings. A ping is sent on every silent tick, because QUIC retransmits at growing
+/// intervals, which would make a short outage look like a long one.
 const PROBES: usize = 8;
 
-/// Runs until the connection is gone; closes it when the peer is mute, or when `stop` is set. Where this side has closed
-/// it, that is once the peer has heard of it.
+/// Runs until the connection ends, and closes it when the peer is mute or `stop` is cancelled. After any other close
+/// from this side, the task waits for the peer's confirmation.
 pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,
@@ -42,10 +41,10 @@ pub(super) async fn watch<const N: usize>(
             return;
         }
     }
-    farewell::heard(&quic, mute_after).await;
+    farewell::confirmed(&quic, mute_after).await;
 }
 
-/// Returns when the peer has owed something and said nothing for [`TICKS`] ticks.
+/// Waits until the peer has owed an answer and sent nothing for [`TICKS`] ticks.
 async fn silent(
     quic: &quinn::Connection,
     state: &ConnectionState,
@@ -54,16 +53,16 @@ async fn silent(
 ) {
     let owed =
         || state.owed.load(Ordering::Relaxed) > 0 || lanes.iter().any(|lane| lane.open() > 0);
-    let heard = || quic.stats().udp_rx.datagrams;
+    let received = || quic.stats().udp_rx.datagrams;
     loop {
         while !owed() {
-            state.asked.notified().await;
+            state.request_started.notified().await;
         }
-        let (mut last, mut quiet) = (heard(), 0);
+        let (mut last, mut quiet) = (received(), 0);
         let mut probes = Vec::new();
         while owed() {
             sleep(tick).await;
-            let now = heard();
+            let now = received();
             if now != last {
                 (last, quiet) = (now, 0);
                 probes.retain_mut(|probe: &mut Call| !probe.is_over());

@@ -1,8 +1,8 @@
-//! Requests on streams of their own: answers of many frames, and requests of many frames.
+//! Requests on dedicated streams, for requests and answers that span several frames.
 //!
-//! Invariants: frames until one without MORE make one message, whose body is the first frame's; the
-//! stream's window is the back-pressure; a stream that is dropped early is reset and stopped, so
-//! the peer stops working for it. Used for scans, watches of the map and snapshots.
+//! Invariants: a message consists of all frames up to the first frame without the MORE flag, and its body is the body
+//! of its first frame. The stream's window provides back-pressure. A stream that is dropped early is reset and stopped,
+//! so the peer stops working on it. Scans, watches of the map and snapshots use such streams.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -26,19 +26,19 @@ use crate::lane::{
     framed::{FrameReader, FrameWriter, StreamError},
 };
 
-/// Answers to one request, as they come.
+/// The frames that answer one request, in order of arrival.
 #[derive(Debug)]
 pub struct ReplyStream<R> {
     connection: Arc<Connection>,
     writer: FrameWriter,
     reader: FrameReader,
     done: bool,
-    _place: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    _slots: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     _request: std::marker::PhantomData<fn() -> R>,
 }
 
 impl Connection {
-    /// Sends a request on a stream of its own. Its payload may be larger than a frame.
+    /// Sends a request on a dedicated stream. Its payload may be larger than a frame.
     ///
     /// # Errors
     /// See [`RequestError`]; `deadline` is for sending only.
@@ -51,11 +51,11 @@ impl Connection {
         self.send_frames(split(request, payload)?, deadline).await
     }
 
-    /// As [`Self::open_stream`], for a request without a payload. `more` stands behind its fields: what a later minor
-    /// version says, and an earlier one skips.
+    /// Like [`Self::open_stream`], for a request without a payload. `more` is appended to the request's fields: peers
+    /// of a later minor version read it, and older peers skip it.
     ///
     /// # Errors
-    /// As there.
+    /// As [`Self::open_stream`].
     pub async fn open_stream_with<R: Request, T: Serialize + Sync>(
         self: &Arc<Self>,
         request: &R,
@@ -81,17 +81,17 @@ impl Connection {
         }
         let late = |_| RequestError::NotSent(NotSent::Deadline);
         let opened = timeout_at(deadline, async {
-            // Never closed; and a connection that is gone fails in `open_bi`.
+            // The semaphores are never closed. If the connection is lost, `open_bi` reports it.
             let query = if is_query(R::OP) {
                 Arc::clone(&self.queries).acquire_owned().await.ok()
             } else {
                 None
             };
-            let place = Arc::clone(&self.streams).acquire_owned().await.ok();
-            (place.map(|place| (place, query)), self.quic.open_bi().await)
+            let slot = Arc::clone(&self.streams).acquire_owned().await.ok();
+            (slot.map(|slot| (slot, query)), self.quic.open_bi().await)
         });
-        let (place, (send, recv)) = match opened.await.map_err(late)? {
-            (Some(place), Ok(halves)) => (place, halves),
+        let (slot, (send, recv)) = match opened.await.map_err(late)? {
+            (Some(slot), Ok(halves)) => (slot, halves),
             (_, Err(error)) => {
                 let lost = self.state.lost(&error);
                 return Err(RequestError::NotSent(NotSent::Disconnected(lost)));
@@ -105,7 +105,7 @@ impl Connection {
             writer: FrameWriter::new(send),
             reader: FrameReader::new(recv),
             done: false,
-            _place: place,
+            _slots: slot,
             _request: std::marker::PhantomData,
         };
         stream.writer.set_priority(Class::of(R::OP).priority());
@@ -122,12 +122,11 @@ impl Connection {
         }
     }
 
-    /// One request and one answer on a stream of their own, both of any number of frames. For
-    /// requests that wait for long, or are large, and must not hold up a lane.
+    /// Sends a request on a dedicated stream and waits for the whole answer; both may span many frames. Use this for
+    /// slow or large requests, which must not hold up a lane.
     ///
     /// # Errors
-    /// See [`RequestError`]; an answer of more than `limit` payload bytes is
-    /// [`NotSent::TooLarge`]'s counterpart [`RequestError::Protocol`].
+    /// See [`RequestError`]. An answer with more than `limit` bytes of payload fails with [`RequestError::Protocol`].
     pub async fn exchange<R: Request>(
         self: &Arc<Self>,
         request: &R,
@@ -144,10 +143,10 @@ impl Connection {
 }
 
 impl<R: Request> ReplyStream<R> {
-    /// The next frame of the answer; None after the last. May be dropped and called again.
+    /// Returns the next frame of the answer, or `None` after the last frame. This method is cancel safe.
     ///
     /// # Errors
-    /// See [`RequestError`]. After an error there is nothing more.
+    /// See [`RequestError`]. The stream ends after an error.
     pub async fn next(&mut self) -> Result<Option<Reply<R>>, RequestError> {
         match self.frame().await? {
             Some(frame) => reply::<R>(&frame).map(Some),
@@ -160,7 +159,7 @@ impl<R: Request> ReplyStream<R> {
             return Ok(None);
         }
         let state = Arc::clone(&self.connection.state);
-        // A watch is silent by design; everything else is owed.
+        // A watch may be silent indefinitely. On every other stream, silence counts towards `mute_after`.
         let owed = (!is_endless(R::OP)).then(|| Owed::new(&state));
         let frame = self.reader.next().await;
         drop(owed);
@@ -237,13 +236,13 @@ fn split<R: Request>(request: &R, mut payload: Bytes) -> Result<Vec<Frame>, Requ
     Ok(frames)
 }
 
-/// While it lives, the peer owes something.
+/// Tells the silence detector, until it is dropped, that a stream is waiting for the peer.
 struct Owed<'a>(&'a ConnectionState);
 
 impl<'a> Owed<'a> {
     fn new(state: &'a ConnectionState) -> Self {
         state.owed.fetch_add(1, Ordering::Relaxed);
-        state.asked.notify_one();
+        state.request_started.notify_one();
         Self(state)
     }
 }

@@ -1,9 +1,9 @@
-//! Leaves a peer that new credentials refuse: it was revoked, or its CA is trusted no more.
+//! Disconnects from a peer that reloaded credentials reject: its certificate was revoked, or its CA is no longer
+//! trusted.
 //!
-//! Invariants: who is revoked is left at once; a connection outlives the trust in its peer's CA by
-//! `connect_timeout` at most, in which [`crate::pool`] puts another in its place, for a peer that has changed its
-//! certificate since; that the time of a certificate is over ends none. One task per connection, started by
-//! [`super::Connection`].
+//! Invariants: a revoked peer is disconnected at once. If only the peer's CA is no longer trusted, the connection lives
+//! for at most `connect_timeout` more; in that time [`crate::pool`] can replace it if the peer has a new certificate.
+//! The expiry of a certificate closes no connection. [`super::Connection`] starts one such task per connection.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,8 +17,8 @@ use tokio::{
 use super::{ConnectionState, Lost, canonical, dial::Tls, peer_chain};
 use crate::lane::Lane;
 
-/// Runs until the connection is gone. `tls` is as it was seen when the handshake began; `grace` is how long a
-/// connection may be replaced whose peer's CA is trusted no more.
+/// Runs until the connection ends. `tls` was last marked as seen when the handshake began. `grace` is the time to
+/// replace a connection whose peer's CA is no longer trusted.
 pub(super) async fn watch<const N: usize>(
     quic: quinn::Connection,
     state: Arc<ConnectionState>,

@@ -1,7 +1,7 @@
 //! The real clock, randomness and sockets.
 //!
-//! Invariant: this is the only place in client and node that touches the system's own. Used by
-//! [`super::Env::system`].
+//! Invariant: no other code of the client or the node uses the system's clock, randomness or sockets directly.
+//! [`super::Env::system`] uses this module.
 
 use std::{
     io,
@@ -38,7 +38,7 @@ pub(super) fn steady_ns() -> u64 {
     seconds.unwrap_or(0).saturating_mul(1_000_000_000).saturating_add(ns.unwrap_or(0))
 }
 
-/// The time since this was first asked for. Whether it goes on while the machine sleeps is up to the system.
+/// The time since the first call. Whether it includes suspension depends on the system.
 #[cfg(not(unix))]
 pub(super) fn steady_ns() -> u64 {
     static BEGIN: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
@@ -74,8 +74,8 @@ impl Sockets for SystemSockets {
         if addr.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        // The system silently grants less than asked for where its own limit is lower; that costs
-        // losses under bursts, not correctness.
+        // The system silently caps these sizes at its own limit. Smaller buffers lose packets in bursts, but do not
+        // affect correctness.
         socket.set_recv_buffer_size(buffer)?;
         socket.set_send_buffer_size(buffer)?;
         socket.bind(&addr.into())?;

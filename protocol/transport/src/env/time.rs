@@ -1,4 +1,4 @@
-//! The wall clock as certificates want it.
+//! Adapts the wall clock for certificate validation.
 
 use std::{fmt, sync::Arc, time::Duration};
 
@@ -8,13 +8,13 @@ use rustls::time_provider::TimeProvider;
 use super::{Clock, Env};
 
 impl Env {
-    /// The time of day, to judge certificates by.
+    /// The current time, for checking the validity of certificates.
     #[must_use]
     pub fn unix_time(&self) -> UnixTime {
         unix_time(&*self.clock)
     }
 
-    /// The clock that TLS judges peers by.
+    /// The clock with which TLS validates the certificates of peers.
     #[must_use]
     pub fn certificate_time(&self) -> Arc<dyn TimeProvider> {
         Arc::new(CertificateTime(Arc::clone(&self.clock)))

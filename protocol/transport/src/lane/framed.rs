@@ -1,9 +1,8 @@
 //! Frames over the two halves of a QUIC stream.
 //!
-//! Invariants: a stream that ends inside a frame is an error; a writer that is dropped inside a
-//! frame resets its stream, because a dropped `SendStream` otherwise looks like a clean end; large
-//! payloads are handed to QUIC without copying. Used by lanes, by streams of their own, and by the
-//! node's sessions.
+//! Invariants: a stream that ends inside a frame is an error. A writer that is dropped inside a frame resets its
+//! stream, because a dropped `SendStream` otherwise looks like a clean end. Large payloads are handed to QUIC without
+//! copying. Lanes, dedicated streams and the node's sessions use this module.
 
 use std::time::Duration;
 
@@ -16,12 +15,12 @@ use quorate_protocol::{
 use tokio::time::{Instant, timeout_at};
 use tokio_util::codec::Decoder;
 
-/// Packets taken from a stream at once.
+/// Maximum number of chunks read from a stream at once.
 const CHUNKS: usize = 32;
 /// Payloads up to this size are copied next to their header; larger ones are sent in place.
 const INLINE: usize = 4096;
 
-/// The application error code of streams that are given up.
+/// The application error code of an abandoned stream.
 #[must_use]
 pub fn cancelled() -> VarInt {
     VarInt::from_u32(u32::from(Code::Cancelled.number()))
@@ -31,10 +30,10 @@ pub fn cancelled() -> VarInt {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {
-    /// The peer's bytes are no frames, or not the ones it may send.
+    /// The peer sent an invalid frame, or a frame that is not allowed here.
     #[error(transparent)]
     Frame(#[from] FrameError),
-    /// An answer to something that was not asked, or was answered before.
+    /// The peer answered a request that was never sent or was already answered.
     #[error("answer to request {0}, which is not open")]
     UnexpectedId(u64),
     /// The peer ended a stream that this side still needs.
@@ -43,7 +42,7 @@ pub enum StreamError {
     /// The peer reset the stream or stopped reading it.
     #[error("the peer gave the stream up with code {0}")]
     GivenUp(VarInt),
-    /// The peer went on too slowly with what it had begun.
+    /// The peer fell below the minimum [`Pace`] in the middle of a transfer.
     #[error("less than {bytes} bytes in {within:?}")]
     Stalled {
         /// See [`Pace`].
@@ -85,16 +84,16 @@ impl From<WriteError> for StreamError {
     }
 }
 
-/// The least speed of a peer: so many bytes, or all that there are, within any such time.
+/// A minimum transfer rate: in each period of `within`, the peer must move `bytes` bytes or finish the transfer.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// Bytes.
+    /// Minimum number of bytes per period.
     pub bytes: usize,
-    /// Time for them.
+    /// Length of the period.
     pub within: Duration,
 }
 
-/// What is being moved, against a pace.
+/// Tracks one transfer against a [`Pace`].
 #[derive(Debug)]
 pub struct Progress {
     pace: Pace,
@@ -103,7 +102,7 @@ pub struct Progress {
 }
 
 impl Pace {
-    /// Something begins to move.
+    /// Starts to track a transfer.
     #[must_use]
     pub fn begin(self) -> Progress {
         Progress { pace: self, moved: 0, until: Instant::now() + self.within }
@@ -111,13 +110,13 @@ impl Pace {
 }
 
 impl Progress {
-    /// Until when the next bytes must come.
+    /// The deadline of the current period.
     #[must_use]
     pub const fn until(&self) -> Instant {
         self.until
     }
 
-    /// So many bytes have moved.
+    /// Records transferred bytes, and starts a new period once the minimum is reached.
     pub fn moved(&mut self, bytes: usize) {
         self.moved += bytes;
         if self.moved >= self.pace.bytes {
@@ -125,7 +124,7 @@ impl Progress {
         }
     }
 
-    /// What is to be said when they have not.
+    /// The error for a transfer that missed the deadline.
     #[must_use]
     pub const fn stalled(&self) -> StreamError {
         StreamError::Stalled { bytes: self.pace.bytes, within: self.pace.within }
@@ -148,10 +147,10 @@ impl FrameReader {
         Self { stream, codec: FrameCodec::default(), buffer: BytesMut::new(), ended: false }
     }
 
-    /// The next frame; None at a clean end. May be dropped and called again.
+    /// Returns the next frame, or `None` at a clean end of the stream. This method is cancel safe.
     ///
     /// # Errors
-    /// If bytes are no frame, the stream ends inside one, or it fails.
+    /// If a frame is invalid, the stream ends inside a frame, or the stream fails.
     pub async fn next(&mut self) -> Result<Option<Frame>, StreamError> {
         loop {
             if let Some(frame) = self.decode()? {
@@ -164,10 +163,10 @@ impl FrameReader {
         }
     }
 
-    /// The next frame, if all of it is here.
+    /// Returns the next frame if it is completely buffered.
     ///
     /// # Errors
-    /// If bytes are no frame, or the stream has ended inside one.
+    /// If a frame is invalid, or the stream has ended inside a frame.
     pub fn decode(&mut self) -> Result<Option<Frame>, FrameError> {
         if self.ended {
             self.codec.decode_eof(&mut self.buffer)
@@ -176,7 +175,8 @@ impl FrameReader {
         }
     }
 
-    /// Waits for more bytes, or for the end of the stream; returns how many came. May be dropped.
+    /// Waits for more bytes or for the end of the stream, and returns the number of new bytes. This method is cancel
+    /// safe.
     ///
     /// # Errors
     /// If the stream fails.
@@ -199,13 +199,14 @@ impl FrameReader {
         self.ended
     }
 
-    /// Whether bytes are here that are no whole frame; ask after [`Self::decode`].
+    /// Whether the buffer holds an incomplete frame. Call this after [`Self::decode`].
     #[must_use]
     pub fn is_partial(&self) -> bool {
         !self.buffer.is_empty()
     }
 
-    /// The whole length of a frame that has begun and is not all here, if it says one that may be.
+    /// The total length of the incomplete frame in the buffer, if its length prefix has arrived and is within the
+    /// limit.
     #[must_use]
     pub fn begun(&self) -> Option<usize> {
         let mut length = self.buffer.get(..4)?;
@@ -215,7 +216,7 @@ impl FrameReader {
 
     /// Tells the peer that nothing more will be read.
     pub fn stop(&mut self) {
-        // Fails only if the stream has ended, which is what is wanted.
+        // This fails only if the stream has already ended, which is the goal anyway.
         let _ = self.stream.stop(cancelled());
     }
 }
@@ -236,12 +237,12 @@ impl FrameWriter {
         Self { stream, scratch: BytesMut::new(), whole: true }
     }
 
-    /// Sets the priority of what is sent from now on; see [`super::Class::priority`].
+    /// Sets the priority of subsequent frames; see [`super::Class::priority`].
     pub fn set_priority(&self, priority: i32) {
         let _ = self.stream.set_priority(priority);
     }
 
-    /// Writes these frames. Must not be dropped half-way unless the stream is given up.
+    /// Writes the frames. This method is not cancel safe: if its future is dropped early, the stream must be abandoned.
     ///
     /// # Errors
     /// If a frame is too large or the stream fails.
@@ -253,10 +254,10 @@ impl FrameWriter {
         Ok(())
     }
 
-    /// As [`Self::write`], to a peer that must take them at this pace.
+    /// Like [`Self::write`], but the peer must read at least at this pace.
     ///
     /// # Errors
-    /// The same, and [`StreamError::Stalled`].
+    /// As [`Self::write`], and [`StreamError::Stalled`].
     pub async fn write_at(&mut self, frames: &[Frame], pace: Pace) -> Result<(), StreamError> {
         let mut chunks = self.chunks(frames)?;
         let mut left = &mut chunks[..];
@@ -289,17 +290,17 @@ impl FrameWriter {
         Ok(chunks)
     }
 
-    /// Ends the stream; what was written is still delivered.
+    /// Ends the stream. Frames already written are still delivered.
     pub fn finish(&mut self) {
         let _ = self.stream.finish();
     }
 
-    /// Gives the stream up; what was written may be lost.
+    /// Abandons the stream. Frames already written may be lost.
     pub fn reset(&mut self) {
         let _ = self.stream.reset(cancelled());
     }
 
-    /// Waits until the peer has acknowledged everything, or given up on it. Call `finish` first.
+    /// Waits until the peer has acknowledged all data or stopped the stream. Call `finish` first.
     pub async fn delivered(&mut self) {
         let _ = self.stream.stopped().await;
     }

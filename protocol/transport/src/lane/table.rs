@@ -1,26 +1,26 @@
-//! The open requests of a lane, and what is queued to be sent. No sockets, no clock.
+//! The open requests and the send queue of a lane. This module does no I/O and reads no clock.
 //!
-//! Invariants: a request is in `queue` until the writer takes it, and counts as sent from then on;
-//! it is in `open` until it is answered, or until it is given up unsent; at most one `Cancel` is
-//! queued per open request, so everything here is bounded by the permits that requests hold. Ids
-//! grow, so `queue` is in order of submission. Used by [`super::Lane`] under its lock.
+//! Invariants: a request is in `queue` until the writer takes it, and counts as sent from then on. It is in `open`
+//! until it is answered, or until it is abandoned unsent. At most one `Cancel` is queued per open request, so the
+//! permits of the requests bound the whole table. Ids increase, so `queue` is in order of submission. [`super::Lane`]
+//! uses the table under its lock.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use quorate_protocol::frame::Frame;
 use tokio::sync::oneshot;
 
-use super::{Held, framed::StreamError};
+use super::{HeldPermits, framed::StreamError};
 use crate::connection::{Lost, NotSent, RequestError};
 
 pub(super) type Answer = oneshot::Sender<Result<Frame, RequestError>>;
 
-/// What giving up found.
+/// The state of a request when it was abandoned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Abandoned {
-    /// It was still queued and never will be sent.
+    /// The request was still queued, and will never be sent.
     Unsent,
-    /// It is on its way; the peer is told.
+    /// The request was sent, so the peer gets a `Cancel`.
     Sent,
     /// The answer was there already, or the lane had failed.
     Answered,
@@ -28,12 +28,12 @@ pub(crate) enum Abandoned {
 
 #[derive(Debug)]
 struct Open {
-    /// None once the caller gave up.
+    /// `None` once the caller has abandoned the request.
     answer: Option<Answer>,
-    _held: Held,
+    _held: HeldPermits,
 }
 
-/// What the writer shall send next.
+/// The frames that the writer sends next.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     /// Requests in order; None if the lane has failed.
@@ -55,7 +55,7 @@ impl Table {
     pub(super) fn submit(
         &mut self,
         mut frame: Frame,
-        held: Held,
+        held: HeldPermits,
         answer: Answer,
     ) -> Result<u64, RequestError> {
         if let Some(lost) = &self.failed {
@@ -110,7 +110,7 @@ impl Table {
         self.open.len()
     }
 
-    /// Fails all requests; the returned guard drops what they held.
+    /// Fails all requests. Dropping the returned guard notifies their callers and releases their permits.
     pub(super) fn fail(&mut self, lost: &Lost) -> impl Drop + use<> {
         let first = self.failed.get_or_insert_with(|| lost.clone()).clone();
         let queue = std::mem::take(&mut self.queue);
@@ -156,7 +156,8 @@ mod tests {
 
     fn submit(table: &mut Table, requests: &Arc<Semaphore>) -> (u64, Reply) {
         let (to, reply) = oneshot::channel();
-        let held = Held { _bytes: None, _request: Arc::clone(requests).try_acquire_owned().ok() };
+        let held =
+            HeldPermits { _bytes: None, _request: Arc::clone(requests).try_acquire_owned().ok() };
         (table.submit(frame(), held, to).unwrap(), reply)
     }
 

@@ -1,21 +1,20 @@
-//! Where a node may be, and in which order its addresses are dialled.
+//! The candidate addresses of a node, in the order in which they are dialled.
 //!
-//! Invariants: the map's address is always among them, and their number is bounded; the one that led to
-//! the node last comes first, so that a healthy node costs one dial. An address is a place to look and
-//! nothing more: who answers there must prove to be the node. Pure; kept in [`super::peer`], tried by
-//! [`super::reach`].
+//! Invariants: the list is bounded, and always contains the address from the cluster map. The address that worked last
+//! comes first, so a healthy node costs one dial. An address is only a candidate: the peer that answers there must
+//! prove its identity. This module does no I/O. [`super::peer`] keeps the list, and [`super::reach`] dials it.
 
-/// Most addresses of one node; the oldest is forgotten.
-const MOST: usize = 6;
+/// Maximum number of addresses per node. The oldest address is evicted.
+const MAX_ADDRESSES: usize = 6;
 
 /// The addresses of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Addresses {
-    /// What the map says.
+    /// The address in the cluster map.
     mapped: String,
-    /// All, in the order of dialling.
+    /// All addresses, in dialling order.
     all: Vec<String>,
-    /// Where it was reached last, if that was anywhere but where the map said.
+    /// The address at which the node was last reached, if it differs from `mapped`.
     elsewhere: Option<String>,
 }
 
@@ -24,22 +23,22 @@ impl Addresses {
         Self { all: vec![mapped.clone()], mapped, elsewhere: None }
     }
 
-    /// What the map says.
+    /// The address in the cluster map.
     pub(super) fn mapped(&self) -> &str {
         &self.mapped
     }
 
-    /// Whether it was reached last where the map says that it is.
+    /// Whether the node was last reached at its address in the cluster map.
     pub(super) const fn is_mapped(&self) -> bool {
         self.elsewhere.is_none()
     }
 
-    /// All, in the order of dialling; never empty.
+    /// All addresses, in dialling order. The list is never empty.
     pub(super) fn all(&self) -> &[String] {
         &self.all
     }
 
-    /// The map says this; whether that is news.
+    /// Sets the address from the cluster map, and returns whether it has changed.
     pub(super) fn set_mapped(&mut self, addr: &str) -> bool {
         if self.mapped == addr {
             return false;
@@ -50,8 +49,8 @@ impl Addresses {
         true
     }
 
-    /// Somebody says that the node is there; whether that is news. What was known keeps its place: it may
-    /// have been tried in vain.
+    /// Puts a reported address first, and returns whether it is new. A known address keeps its position, because it may
+    /// already have failed.
     pub(super) fn add(&mut self, addr: &str) -> bool {
         if self.all.iter().any(|known| known == addr) {
             return false;
@@ -60,16 +59,16 @@ impl Addresses {
         true
     }
 
-    /// As [`Self::add`], to be tried when all others have been.
+    /// Like [`Self::add`], but puts the address last, and ignores it if the list is full.
     pub(super) fn add_last(&mut self, addr: &str) -> bool {
-        let is_news = !self.all.iter().any(|known| known == addr) && self.all.len() < MOST;
-        if is_news {
+        let is_new = !self.all.iter().any(|known| known == addr) && self.all.len() < MAX_ADDRESSES;
+        if is_new {
             self.all.push(addr.to_owned());
         }
-        is_news
+        is_new
     }
 
-    /// The node was reached there.
+    /// Records that the node was reached at `addr`.
     pub(super) fn reached(&mut self, addr: &str) {
         self.elsewhere = (addr != self.mapped).then(|| addr.to_owned());
         self.put_first(addr);
@@ -78,7 +77,7 @@ impl Addresses {
     fn put_first(&mut self, addr: &str) {
         self.all.retain(|known| known != addr);
         self.all.insert(0, addr.to_owned());
-        if self.all.len() > MOST
+        if self.all.len() > MAX_ADDRESSES
             && let Some(oldest) = self.all.iter().rposition(|known| *known != self.mapped)
         {
             self.all.remove(oldest);
@@ -125,7 +124,7 @@ mod tests {
         let mut addresses = Addresses::new("map:1".to_owned());
         for n in 0..50 {
             addresses.add(&format!("h{n}:1"));
-            assert!(addresses.all().len() <= MOST);
+            assert!(addresses.all().len() <= MAX_ADDRESSES);
             assert!(addresses.all().iter().any(|known| known == "map:1"));
         }
         assert_eq!(addresses.all()[0], "h49:1");

@@ -1,40 +1,44 @@
-//! How far a node is trusted with writes, by what it has done with the last ones. Pure: no clock, no
-//! tasks.
+//! A circuit breaker that limits the writes to a node according to its recent failures. It has no clock and no tasks.
 //!
-//! Invariants: full trust is lost by one doubtful loss of a connection, or by `failures` answers in a row
-//! that say the node cannot store; it comes back by degrees only: a ping, then one write at a time, then
-//! two, four and so on, each step after as many good answers as it allows. A node that has lost it twice
-//! without having held for long in between gets one write at a time until it has: so each time that it
-//! fails again costs one write. Any failure on the way begins anew; an outcome counts only for the time in
-//! which its write was let through. One per peer, under its lock; [`super::worker`] drives it, [`super::pass`] asks it.
+//! Invariants:
+//!
+//! - The breaker opens after one suspicious loss of the connection, or after `failures` consecutive answers that the
+//!   node cannot store.
+//! - It closes gradually. After a successful ping it allows one write at a time, then two, four and so on. Each step
+//!   needs as many successes as it allows writes. Any failure opens the breaker again.
+//! - If it opens twice without a stable period in between, it allows one write at a time until such a period has
+//!   passed. Each further failure of the node then costs only one write.
+//! - An outcome counts only in the state in which its write was admitted.
+//!
+//! Each peer has one breaker behind a lock. [`super::worker`] drives it, and [`super::pass`] reports outcomes to it.
 
-/// How much of the writes a node gets.
+/// How many writes the circuit breaker of a node admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
-    /// All.
+    /// The breaker is closed, and admits all writes.
     Full,
-    /// A few at a time.
+    /// The breaker is half open, and admits a few writes at a time.
     Trial,
-    /// None, until it has answered a ping.
+    /// The breaker is open, and admits no writes until the node answers a ping.
     Nothing,
 }
 
-/// What became of a write that was let through.
+/// The outcome of an admitted write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The node did what it should.
+    /// The node handled the write correctly.
     Worked,
-    /// The node said that it cannot.
+    /// The node answered that it cannot store.
     Failed,
-    /// Neither: the write was slow, or cancelled, or its connection was lost, which counts by itself.
+    /// The write was slow or cancelled, or its connection was lost. A lost connection is counted separately.
     Unknown,
 }
 
-/// One write that was let through.
+/// Identifies an admitted write.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Ticket {
     epoch: u64,
-    /// Whether it uses one of the places of a trial.
+    /// Whether the write occupies one of the slots of a trial.
     counted: bool,
 }
 
@@ -42,18 +46,18 @@ pub(super) struct Ticket {
 enum BreakerState {
     Closed { failed: u32 },
     Open,
-    HalfOpen { allowed: u32, under_way: u32, passed: u32 },
+    HalfOpen { allowed: u32, in_flight: u32, passed: u32 },
 }
 
-/// A circuit breaker with a graded way back.
+/// A circuit breaker that recovers gradually.
 #[derive(Debug)]
 pub(super) struct Breaker {
     failures: u32,
     trials: u32,
-    /// Grows with each state, so that late outcomes are told apart.
+    /// Increases with each change of state, so that outcomes from an earlier state can be ignored.
     epoch: u64,
-    /// How often trust was lost since the node has last held for long.
-    lapses: u32,
+    /// How often the breaker has opened since the node's last stable period.
+    trips: u32,
     state: BreakerState,
 }
 
@@ -61,7 +65,7 @@ impl Breaker {
     /// Opens after `failures` failures in a row; closes when `trials` writes at a time went well.
     pub(super) fn new(failures: u32, trials: u32) -> Self {
         let state = BreakerState::Closed { failed: 0 };
-        Self { failures: failures.max(1), trials: trials.max(1), epoch: 0, lapses: 0, state }
+        Self { failures: failures.max(1), trials: trials.max(1), epoch: 0, trips: 0, state }
     }
 
     pub(super) const fn trust(&self) -> Trust {
@@ -72,24 +76,24 @@ impl Breaker {
         }
     }
 
-    fn turn(&mut self, state: BreakerState) {
+    fn set_state(&mut self, state: BreakerState) {
         self.epoch += 1;
         self.state = state;
     }
 
     fn open(&mut self) {
         if self.trust() != Trust::Nothing {
-            self.lapses = self.lapses.saturating_add(1);
+            self.trips = self.trips.saturating_add(1);
         }
-        self.turn(BreakerState::Open);
+        self.set_state(BreakerState::Open);
     }
 
-    /// Lets a write through, if there is trust left for it.
+    /// Admits a write if the current state allows one more.
     pub(super) const fn admit(&mut self) -> Option<Ticket> {
         let counted = match &mut self.state {
             BreakerState::Closed { .. } => false,
-            BreakerState::HalfOpen { allowed, under_way, .. } if *under_way < *allowed => {
-                *under_way += 1;
+            BreakerState::HalfOpen { allowed, in_flight, .. } if *in_flight < *allowed => {
+                *in_flight += 1;
                 true
             }
             BreakerState::HalfOpen { .. } | BreakerState::Open => return None,
@@ -97,12 +101,12 @@ impl Breaker {
         Some(Ticket { epoch: self.epoch, counted })
     }
 
-    /// Lets a write through for which there is nobody else.
+    /// Admits a write regardless of the state, because no other node can take it.
     pub(super) fn insist(&mut self) -> Ticket {
         self.admit().unwrap_or(Ticket { epoch: self.epoch, counted: false })
     }
 
-    /// What became of a write.
+    /// Records the outcome of a write.
     #[expect(clippy::needless_pass_by_value, reason = "a ticket counts once")]
     pub(super) fn ended(&mut self, ticket: Ticket, outcome: Outcome) {
         if ticket.epoch != self.epoch {
@@ -119,18 +123,18 @@ impl Breaker {
                 }
                 Outcome::Unknown => {}
             },
-            BreakerState::HalfOpen { allowed, under_way, passed } => {
-                *under_way -= u32::from(ticket.counted);
+            BreakerState::HalfOpen { allowed, in_flight, passed } => {
+                *in_flight -= u32::from(ticket.counted);
                 match outcome {
-                    // A node that keeps failing works in between, too.
-                    Outcome::Worked if self.lapses > 1 => {}
+                    // A flapping node also succeeds between its failures, so a success proves nothing.
+                    Outcome::Worked if self.trips > 1 => {}
                     Outcome::Worked => {
                         *passed += 1;
                         if *passed >= *allowed {
                             (*allowed, *passed) = (allowed.saturating_mul(2), 0);
                         }
                         if *allowed > self.trials {
-                            self.turn(BreakerState::Closed { failed: 0 });
+                            self.set_state(BreakerState::Closed { failed: 0 });
                         }
                     }
                     Outcome::Failed => self.open(),
@@ -141,25 +145,25 @@ impl Breaker {
         }
     }
 
-    /// The connection is gone. An orderly end costs trust only where there was little.
-    pub(super) fn lost(&mut self, doubtful: bool) {
-        if doubtful || self.trust() == Trust::Trial {
+    /// Records a lost connection. A clean close trips the breaker only during a trial.
+    pub(super) fn lost(&mut self, suspicious: bool) {
+        if suspicious || self.trust() == Trust::Trial {
             self.open();
         }
     }
 
-    /// A ping was answered.
+    /// Records an answered ping, which starts a trial if the breaker is open.
     pub(super) fn answered(&mut self) {
         if self.trust() == Trust::Nothing {
-            self.turn(BreakerState::HalfOpen { allowed: 1, under_way: 0, passed: 0 });
+            self.set_state(BreakerState::HalfOpen { allowed: 1, in_flight: 0, passed: 0 });
         }
     }
 
-    /// A connection has held for long without any failure.
+    /// Records a stable period: the connection has lasted for `breaker_hold` without a failure.
     pub(super) fn held(&mut self) {
-        self.lapses = 0;
+        self.trips = 0;
         if self.trust() == Trust::Trial {
-            self.turn(BreakerState::Closed { failed: 0 });
+            self.set_state(BreakerState::Closed { failed: 0 });
         }
     }
 }
@@ -197,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn who_fails_again_gets_one_write_at_a_time_until_it_has_held() {
+    fn a_flapping_node_gets_one_write_at_a_time_until_it_is_stable() {
         let mut breaker = on_trial(4);
         breaker.lost(true);
         breaker.answered();
@@ -208,7 +212,7 @@ mod tests {
         }
         breaker.held();
         assert_eq!(breaker.trust(), Trust::Full);
-        // Then it is forgotten.
+        // After the stable period, the earlier failures no longer count.
         breaker.lost(true);
         breaker.answered();
         for allowed in [1, 2] {
@@ -271,10 +275,10 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens in whatever order: places are neither lost nor made, and no more writes are
-        /// on trial at once than the highest step allows.
+        /// In any order of events, trial slots are neither leaked nor duplicated, and the writes on trial never exceed
+        /// the highest step.
         #[test]
-        fn places_are_exact(steps in steps(), trials in 1..9_u32) {
+        fn trial_slots_are_exact(steps in steps(), trials in 1..9_u32) {
             let mut breaker = Breaker::new(3, trials);
             let mut open: Vec<Ticket> = Vec::new();
             for step in steps {
@@ -287,15 +291,15 @@ mod tests {
                         breaker.ended(open.swap_remove(at % open.len()), outcome);
                     }
                     Step::End(..) => {}
-                    Step::Lost(doubtful) => breaker.lost(doubtful),
+                    Step::Lost(suspicious) => breaker.lost(suspicious),
                     Step::Answered => breaker.answered(),
                     Step::Held => breaker.held(),
                 }
-                if let BreakerState::HalfOpen { allowed, under_way, .. } = breaker.state {
+                if let BreakerState::HalfOpen { allowed, in_flight, .. } = breaker.state {
                     let counted = |ticket: &&Ticket| ticket.counted && ticket.epoch == breaker.epoch;
-                    prop_assert_eq!(under_way as usize, open.iter().filter(counted).count());
-                    prop_assert!(under_way <= allowed && allowed <= trials);
-                    prop_assert!(breaker.lapses < 2 || allowed == 1);
+                    prop_assert_eq!(in_flight as usize, open.iter().filter(counted).count());
+                    prop_assert!(in_flight <= allowed && allowed <= trials);
+                    prop_assert!(breaker.trips < 2 || allowed == 1);
                 }
             }
         }

@@ -1,14 +1,14 @@
-//! Leave to send one write to a node, by what is thought of it.
+//! Permission from a node's circuit breaker to send one write.
 //!
-//! Invariant: a pass counts once, with what became of its write, or with nothing if it is dropped. Taken
-//! for every copy of a part by [`crate::health`].
+//! Invariant: a pass reports to the breaker exactly once: the outcome of its write, or an unknown outcome if it is
+//! dropped. The client takes a pass for every copy of a part.
 
 use super::{
     breaker::{Outcome, Ticket},
     peer::PeerHandle,
 };
 
-/// One write that may go to a node.
+/// Permission to send one write to a node.
 #[derive(Debug)]
 pub struct Pass {
     peer: PeerHandle,
@@ -20,12 +20,12 @@ impl Pass {
         Self { peer, ticket: Some(ticket) }
     }
 
-    /// The node did what it was asked, or refused it for good reason.
+    /// Reports that the node stored the write, or refused it for a valid reason.
     pub fn worked(mut self) {
         self.end(Outcome::Worked);
     }
 
-    /// The node said that it cannot store anything at present.
+    /// Reports that the node cannot store anything at present.
     pub fn failed(mut self) {
         self.end(Outcome::Failed);
     }

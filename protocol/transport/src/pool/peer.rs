@@ -1,7 +1,7 @@
 //! One peer of a pool as callers see it: its state and its connection.
 //!
-//! Invariants: only the worker changes the state; a connection is evicted only by its own id, so that a
-//! late failure cannot evict its successor. Used by [`super::Pool`] and whoever calls a node.
+//! Invariants: only the worker changes the state. A connection is evicted only by its own id, so a late failure cannot
+//! evict its successor. [`super::Pool`] hands out these handles to all code that calls a node.
 
 use std::{
     fmt,
@@ -24,30 +24,30 @@ use super::{
 };
 use crate::connection::{ConnectError, Connection, Lost};
 
-/// Whether a peer can be talked to.
+/// The connection state of a peer.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum PeerState {
     /// The first dial is in progress, or the first after a pause of this side; it ends within `connect_timeout`.
     Connecting,
-    /// There is a connection.
+    /// The peer is connected.
     Up(Arc<Connection>),
-    /// There is one, to a node that has failed lately: it gets a few writes at a time, until these
-    /// have gone well or it has held for `breaker_hold`.
+    /// The peer is connected, but has failed recently. It gets a few writes at a time, until enough of them succeed or
+    /// the connection has lasted for `breaker_hold`.
     Trial(Arc<Connection>),
-    /// There is none. The worker goes on trying.
+    /// The peer is not connected. The worker keeps dialling it.
     Down {
-        /// Why.
+        /// Why the peer is down.
         reason: DownReason,
-        /// Since when: unchanged by further failed dials.
+        /// When the peer went down. Further failed dials do not change this time.
         since: Instant,
     },
-    /// The pool has let go of the peer.
+    /// The peer was removed from the pool.
     Removed,
 }
 
 impl PeerState {
-    /// The name of the state, as metrics and people are told.
+    /// The name of the state in metrics and messages.
     #[must_use]
     pub const fn name(&self) -> &'static str {
         match self {
@@ -71,9 +71,9 @@ impl PeerState {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum DownReason {
-    /// No connection came up.
+    /// The last dial failed.
     Connect(Arc<ConnectError>),
-    /// The last one was lost.
+    /// The last connection was lost.
     Lost(Lost),
 }
 
@@ -87,26 +87,26 @@ impl fmt::Display for DownReason {
 }
 
 #[derive(Debug)]
-pub(super) struct Shared {
+pub(super) struct Peer {
     pub(super) node: NodeId,
-    /// What its certificate must say, if that is known. A node keeps its name for ever.
+    /// The name that the node's certificate must carry, if it is known. A node never changes its name.
     pub(super) name: Option<String>,
     pub(super) addresses: watch::Sender<Addresses>,
-    /// Why it is not reached where the map says that it is, while it is elsewhere.
-    astray: Mutex<Option<Arc<ConnectError>>>,
-    /// When the pool began to look for it.
+    /// Why the node's address in the map fails, while the node is connected at another address.
+    mapped_error: Mutex<Option<Arc<ConnectError>>>,
+    /// When the peer was added to the pool.
     pub(super) since: Instant,
     pub(super) state: watch::Sender<PeerState>,
     /// The end of the last pause of this side that `state` takes into account.
     pub(super) resumed: watch::Sender<Option<Instant>>,
     pub(super) nudge: Notify,
     breaker: Mutex<Breaker>,
-    /// The trust in the node is another one.
-    pub(super) turned: Notify,
+    /// Notified when the circuit breaker changes its state.
+    pub(super) breaker_changed: Notify,
     pub(super) stop: CancellationToken,
 }
 
-impl Shared {
+impl Peer {
     pub(super) fn new(
         peer: Member,
         state: PeerState,
@@ -117,23 +117,32 @@ impl Shared {
             node: peer.node,
             name: peer.name,
             addresses: watch::Sender::new(Addresses::new(peer.addr)),
-            astray: Mutex::default(),
+            mapped_error: Mutex::default(),
             since: Instant::now(),
             state: watch::Sender::new(state),
             resumed: watch::Sender::new(None),
             nudge: Notify::new(),
             breaker: Mutex::new(breaker),
-            turned: Notify::new(),
+            breaker_changed: Notify::new(),
             stop,
         }
     }
 
-    /// Where it was reached last, or is dialled first.
+    /// The address that is dialled first, which is usually the last address that worked.
     pub(super) fn addr(&self) -> String {
         self.addresses.borrow().all().first().cloned().unwrap_or_default()
     }
 
-    /// It was reached there: that is no news to its worker.
+    /// The peer's name for logs. A bare id would mislead, because the node with id 3 may be named n2.
+    pub(super) fn label(&self) -> String {
+        match (&self.name, self.node) {
+            (Some(name), _) => name.clone(),
+            (None, NodeId(0)) => "seed".to_owned(),
+            (None, id) => format!("id:{id}"),
+        }
+    }
+
+    /// Records the address that worked, without waking the worker.
     pub(super) fn reached(&self, addr: &str) {
         self.addresses.send_if_modified(|addresses| {
             addresses.reached(addr);
@@ -141,13 +150,13 @@ impl Shared {
         });
     }
 
-    pub(super) fn set_astray(&self, why: Option<Arc<ConnectError>>) {
-        *self.astray.lock().unwrap_or_else(PoisonError::into_inner) = why;
+    pub(super) fn set_mapped_error(&self, why: Option<Arc<ConnectError>>) {
+        *self.mapped_error.lock().unwrap_or_else(PoisonError::into_inner) = why;
     }
 
-    /// Asks or tells the breaker something, and wakes the worker if the trust has changed.
+    /// Runs `act` on the circuit breaker, and wakes the worker if the breaker's state has changed.
     pub(super) fn breaker<T>(&self, act: impl FnOnce(&mut Breaker) -> T) -> T {
-        // A panic while it was locked would have been a defect of the breaker alone.
+        // Only a defect of the breaker can poison the lock, and that must not stop the pool.
         let mut breaker = self.breaker.lock().unwrap_or_else(PoisonError::into_inner);
         let before = breaker.trust();
         let result = act(&mut breaker);
@@ -157,7 +166,7 @@ impl Shared {
             if now == Trust::Nothing {
                 metrics::counter!("quorate_client_breakers_opened_total").increment(1);
             }
-            self.turned.notify_one();
+            self.breaker_changed.notify_one();
         }
         result
     }
@@ -165,7 +174,7 @@ impl Shared {
 
 /// A peer, up or down; cheap to clone.
 #[derive(Clone)]
-pub struct PeerHandle(pub(super) Arc<Shared>);
+pub struct PeerHandle(pub(super) Arc<Peer>);
 
 impl PeerHandle {
     /// The node; 0 for a seed.
@@ -174,48 +183,48 @@ impl PeerHandle {
         self.0.node
     }
 
-    /// Where it was reached last, or is dialled first.
+    /// The address that is dialled first, which is usually the last address that worked.
     #[must_use]
     pub fn addr(&self) -> String {
         self.0.addr()
     }
 
-    /// Why the node is not reached where the map says that it is, while it is up elsewhere.
+    /// Why the node's address in the map fails, while the node is connected at another address.
     #[must_use]
     pub fn astray(&self) -> Option<Arc<ConnectError>> {
-        self.0.astray.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.mapped_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Its state now.
+    /// The current state of the peer.
     #[must_use]
     pub fn state(&self) -> PeerState {
-        // The worker has not noticed yet.
+        // The worker may not have seen the cancellation yet.
         if self.0.stop.is_cancelled() {
             return PeerState::Removed;
         }
         self.0.state.borrow().clone()
     }
 
-    /// Its connection, if it is up and not lost in this instant.
+    /// The peer's connection, if it has one that is still open.
     #[must_use]
     pub fn connection(&self) -> Option<Arc<Connection>> {
         self.state().connection().filter(|connection| connection.lost().is_none())
     }
 
-    /// How much of the writes it gets while it is up.
+    /// How many writes the peer's circuit breaker admits while the peer is up.
     #[must_use]
     pub fn trust(&self) -> Trust {
         self.0.breaker(|breaker| breaker.trust())
     }
 
-    /// Leave to send it a write, if it is trusted with one more.
+    /// Returns a pass for one write, if the circuit breaker admits it.
     #[must_use]
     pub fn admit(&self) -> Option<Pass> {
         let ticket = self.0.breaker(Breaker::admit)?;
         Some(Pass::new(self.clone(), ticket))
     }
 
-    /// Leave to send it a write that nobody else can take.
+    /// Returns a pass regardless of the circuit breaker, for a write that no other node can take.
     #[must_use]
     pub fn insist(&self) -> Pass {
         Pass::new(self.clone(), self.0.breaker(Breaker::insist))
@@ -225,13 +234,13 @@ impl PeerHandle {
         self.0.breaker(|breaker| breaker.ended(ticket, outcome));
     }
 
-    /// Its state now and from now on.
+    /// Watches the state of the peer.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<PeerState> {
         self.0.state.subscribe()
     }
 
-    /// Waits until the peer is up, or no longer in the pool (None).
+    /// Waits until the peer is up. Returns `None` if the peer is removed from the pool.
     pub async fn wait_up(&self) -> Option<Arc<Connection>> {
         let mut state = self.watch();
         loop {
@@ -246,7 +255,7 @@ impl PeerHandle {
         }
     }
 
-    /// Gives up a connection that has failed its user, unless it has been replaced already.
+    /// Closes a connection that a caller found broken, unless the pool has already replaced it.
     pub fn evict(&self, failed: &Connection) {
         if let Some(current) = self.state().connection()
             && current.stable_id() == failed.stable_id()
@@ -255,20 +264,20 @@ impl PeerHandle {
         }
     }
 
-    /// Dials now if it is down: somebody has seen it alive. One dial per call at most.
+    /// Dials the peer now if it is down, because it was seen alive. Each call causes at most one dial.
     pub fn nudge(&self) {
-        // A nudge that is kept until the connection is lost would say nothing about the node then.
+        // A stored nudge would be stale by the time the connection is lost.
         if self.connection().is_none() {
             self.0.nudge.notify_one();
         }
     }
 
-    /// Looks for it there too: somebody says that it is there. Whoever answers there must prove to be it.
+    /// Adds a reported address of the peer. The node that answers there must still prove its identity.
     pub fn add_addr(&self, addr: &str) {
         self.0.addresses.send_if_modified(|addresses| addresses.add(addr));
     }
 
-    /// As [`Self::add_addr`], where nothing better is known.
+    /// Like [`Self::add_addr`], but the address is tried after all others.
     pub fn add_last_addr(&self, addr: &str) {
         self.0.addresses.send_if_modified(|addresses| addresses.add_last(addr));
     }
@@ -277,18 +286,18 @@ impl PeerHandle {
         self.0.addresses.send_if_modified(|addresses| addresses.set_mapped(addr));
     }
 
-    /// Whether a connection leads to this node, by its certificate as by its word.
-    pub(super) fn is(&self, connection: &Connection) -> bool {
+    /// Whether a connection leads to this node, judged by both its certificate and the id in its `Welcome`.
+    pub(super) fn matches(&self, connection: &Connection) -> bool {
         let named = self.0.name.as_ref().is_none_or(|name| name == connection.identity().name());
         connection.node() == self.0.node && named
     }
 
-    /// Whether it is dialled there anyway.
+    /// Whether `addr` is already among the peer's addresses.
     pub(super) fn has_addr(&self, addr: &str) -> bool {
         self.0.addresses.borrow().all().iter().any(|known| known == addr)
     }
 
-    /// How long the pool has looked for it; none if there is a connection.
+    /// How long the peer has been unreachable, or `None` if it is connected.
     #[must_use]
     pub fn missed(&self) -> Option<Duration> {
         match self.state() {

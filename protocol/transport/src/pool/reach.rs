@@ -1,9 +1,9 @@
 //! Dials a node that may be at several addresses.
 //!
-//! Invariants: the first address has a start, so that nothing else is dialled where it answers; what is heard of the
-//! node meanwhile adds dials and ends none, so that no news, however frequent, keeps a slow one from its end; whoever
-//! answers is taken only if it proves to be the node ([`Dialer::dial_named`]), so that no address, whoever
-//! named it, leads anywhere else. Used by [`super::worker`].
+//! Invariants: the first address gets a head start, so no other address is dialled if it answers promptly. A new
+//! address or a nudge adds dials and cancels none, so frequent updates cannot starve a slow dial. A peer is accepted
+//! only if it proves to be the node ([`Dialer::dial_named`]), so a false address cannot lead to another node.
+//! [`super::worker`] uses this module.
 
 use std::{
     future::{Future, poll_fn},
@@ -15,30 +15,30 @@ use std::{
 
 use tokio::{sync::watch, time::sleep};
 
-use super::{addresses::Addresses, peer::Shared};
+use super::{addresses::Addresses, peer::Peer};
 use crate::connection::{ConnectError, Connection, Dialer};
 
-/// How long one address has before the next one is dialled beside it.
-const START: Duration = Duration::from_millis(250);
-/// How long a dial that is under way has after news of the node: it is often about to end well.
-const SOON: Duration = Duration::from_millis(20);
+/// Head start of each address before the next address is dialled in parallel.
+const HEAD_START: Duration = Duration::from_millis(250);
+/// Delay of an additional dial after a new address or a nudge. A dial in progress often succeeds within it.
+const REDIAL_DELAY: Duration = Duration::from_millis(20);
 
 type Dial<'a> = Pin<Box<dyn Future<Output = Result<Arc<Connection>, ConnectError>> + Send + 'a>>;
 
-/// A connection to the node, and at which of its addresses it was reached.
+/// Returns a connection to the node and the address that worked.
 ///
 /// # Errors
-/// Why the first address did not lead to it, if none did.
+/// If all addresses fail, the error of the first address.
 pub(super) async fn reach(
     dialer: &Dialer,
-    shared: &Shared,
+    shared: &Peer,
     addresses: &mut watch::Receiver<Addresses>,
 ) -> Result<(Arc<Connection>, String), ConnectError> {
     let known = addresses.borrow_and_update().all().to_vec();
     let mut dials =
         Dials { dialer, shared, first: known.first().cloned(), all: vec![], failed: None };
-    for (place, addr) in (0..).zip(&known) {
-        dials.begin(addr, START * place);
+    for (position, addr) in (0..).zip(&known) {
+        dials.begin(addr, HEAD_START * position);
     }
     let mut seen = known;
     let mut is_alive = false;
@@ -46,20 +46,20 @@ pub(super) async fn reach(
         tokio::select! {
             biased;
             reached = poll_fn(|context| dials.poll(context)) => return reached,
-            // It may have moved there.
+            // The node may have moved to a new address.
             Ok(()) = addresses.changed() => {
                 for addr in addresses.borrow_and_update().all() {
                     if !seen.contains(addr) {
-                        dials.begin(addr, SOON);
+                        dials.begin(addr, REDIAL_DELAY);
                         seen.push(addr.clone());
                     }
                 }
             }
-            // What was sent before it listened is repeated after a second only.
+            // The node is alive. Packets sent before it listened are retransmitted only after a second, so dial again.
             () = shared.nudge.notified(), if !is_alive => {
                 is_alive = true;
                 for addr in &seen {
-                    dials.begin(addr, SOON);
+                    dials.begin(addr, REDIAL_DELAY);
                 }
             }
         }
@@ -69,10 +69,10 @@ pub(super) async fn reach(
 /// All dials to one node that are under way.
 struct Dials<'a> {
     dialer: &'a Dialer,
-    shared: &'a Shared,
+    shared: &'a Peer,
     first: Option<String>,
     all: Vec<(String, Dial<'a>)>,
-    /// The failure that is told, and where it was.
+    /// The failure to report, with its address.
     failed: Option<(String, ConnectError)>,
 }
 
@@ -88,7 +88,7 @@ impl<'a> Dials<'a> {
         self.all.push((addr.to_owned(), dial));
     }
 
-    /// The first that leads to the node, or a failure once all have failed.
+    /// Returns the first connection to the node, or an error once all dials have failed.
     fn poll(
         &mut self,
         context: &mut Context<'_>,

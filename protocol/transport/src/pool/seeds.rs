@@ -1,8 +1,9 @@
-//! Looks for nodes that are not where they should be: whoever answers at a seed's address tells by that where one is.
+//! Finds nodes that have moved, by dialling the seeds and checking which node answers at each.
 //!
-//! Invariants: while every node that is wanted is up nothing is dialled here; what answers at a seed is a
-//! place to look for that very node, and its worker proves it. A client looks when no node is up any more, a
-//! node ([`super::Pool::further`]) when any other is not. One task per pool, begun with its first nodes.
+//! Invariants: no seed is dialled while all nodes are up. A seed's address becomes a candidate only for the node that
+//! answered there, and that node's worker verifies it. A client dials its seeds when no node is up; a node
+//! ([`super::Pool::further`]) dials them when any peer is down. Each pool starts one such task with its first list of
+//! nodes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,25 +18,24 @@ use tokio_util::sync::CancellationToken;
 use super::{DownReason, Member, PeerHandle, PeerState, Peers, lock, worker::Worker};
 use crate::connection::{ConnectError, Dialer};
 
-/// How long a node is looked for where it should be before others are asked for as well. A healthy one is up
-/// by then.
-const PATIENCE: Duration = Duration::from_millis(300);
+/// How long a node must be unreachable before the seeds are dialled too. A healthy node connects within this time.
+const SEARCH_AFTER: Duration = Duration::from_millis(300);
 
-/// The seeds of a pool, beside those that are dialled.
+/// The pool's knowledge of its seeds, including the seeds that are not being dialled.
 #[derive(Debug, Default)]
 pub(super) struct Seeds {
-    /// All that were ever given.
+    /// All seed addresses that the pool was given.
     pub(super) known: BTreeSet<String>,
     /// Whether one missing node is reason enough to dial them.
     pub(super) eager: bool,
-    /// Whose addresses they have turned out to be.
-    led: BTreeMap<String, NodeId>,
-    /// Whether the task runs.
-    pub(super) tended: bool,
+    /// The node that last answered at each seed address.
+    answered_by: BTreeMap<String, NodeId>,
+    /// Whether the task of this module has been started.
+    pub(super) is_searching: bool,
 }
 
 /// Runs until the pool stops.
-pub(super) async fn tend(
+pub(super) async fn search(
     dialer: Arc<Dialer>,
     peers: Arc<Mutex<Peers>>,
     changes: watch::Sender<u64>,
@@ -61,29 +61,30 @@ pub(super) async fn tend(
                     Worker::spawn(Arc::clone(&dialer), seed, None, changes.clone(), stop)
                 });
             }
-            let lost_just_now = |peer: &PeerHandle| peer.missed().is_some_and(|it| it < PATIENCE);
+            let lost_just_now =
+                |peer: &PeerHandle| peer.missed().is_some_and(|it| it < SEARCH_AFTER);
             peers.by_id.values().any(lost_just_now)
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => return,
             changed = changed.changed() => if changed.is_err() { return },
-            () = sleep(PATIENCE), if again => {}
+            () = sleep(SEARCH_AFTER), if again => {}
         }
     }
 }
 
 impl Peers {
-    /// The seeds that should be dialled now. Nodes that answered at some are looked for there.
+    /// Returns the seeds to dial now. Also adds each connected seed to the addresses of the node that answered there.
     fn wanted_seeds(&mut self, own: NodeId) -> BTreeSet<String> {
         if self.by_id.is_empty() {
             return self.seeds.keys().cloned().collect();
         }
         for (addr, seed) in &self.seeds {
             let Some(connection) = seed.connection() else { continue };
-            self.seeded.led.insert(addr.clone(), connection.node());
+            self.seeded.answered_by.insert(addr.clone(), connection.node());
             if let Some(peer) = self.by_id.get(&connection.node())
-                && peer.is(&connection)
+                && peer.matches(&connection)
             {
                 peer.add_addr(addr);
             }
@@ -91,13 +92,13 @@ impl Peers {
         let missing: Vec<&PeerHandle> = self
             .by_id
             .values()
-            .filter(|peer| peer.missed().is_some_and(|missed| missed >= PATIENCE))
+            .filter(|peer| peer.missed().is_some_and(|missed| missed >= SEARCH_AFTER))
             .collect();
         let enough = if self.seeded.eager { 1 } else { self.by_id.len() };
         if missing.len() < enough {
             return BTreeSet::new();
         }
-        // Where another node has answered than the one that should be there.
+        // Addresses at which an unexpected node answered: that node may be one of the missing nodes.
         let others = missing.iter().filter_map(|peer| match peer.state() {
             PeerState::Down { reason: DownReason::Connect(error), .. } => match &*error {
                 ConnectError::WrongNode { addr, .. } => Some(addr.clone()),
@@ -108,9 +109,9 @@ impl Peers {
         let others: BTreeSet<String> = others.collect();
         let dialled = |addr: &String| missing.iter().any(|peer| peer.has_addr(addr));
         let known = self.seeded.known.iter().filter(|addr| !dialled(addr)).chain(&others);
-        let led = |addr: &String| self.seeded.led.get(addr);
+        let answered_by = |addr: &String| self.seeded.answered_by.get(addr);
         let is_found = |addr: &&String| {
-            led(addr).is_some_and(|node| {
+            answered_by(addr).is_some_and(|node| {
                 let peer = self.by_id.get(node);
                 let up = |peer: &PeerHandle| peer.connection().is_some() && peer.has_addr(addr);
                 (*node == own && own != NodeId(0)) || peer.is_some_and(up)

@@ -1,11 +1,13 @@
 //! The task that keeps one peer connected.
 //!
-//! Invariants: the node is looked for by one task, whatever the number of its addresses; waits between dials grow
-//! with failures and start over once a connection has held, or at once when the node was seen alive; a connection
-//! to a node that has failed lately is shown to nobody before it has answered a ping; when this side's certificate
-//! is renewed, the peer's CA is trusted no more, or the map gives the node another address, the new connection is up before the old one is let go,
-//! which ends when its last user is done; after a pause of this side the worker starts over, and the node keeps the trust
-//! that it had. Started by [`super::Pool`], one per peer.
+//! Invariants:
+//!
+//! - One task dials a node, however many addresses the node has. [`super::Pool`] starts one task per peer.
+//! - The delay between dials grows with failures, and resets once a connection has lasted. A nudge skips the delay.
+//! - While a node's circuit breaker is open, a new connection is published only after the node has answered a ping.
+//! - A connection is replaced when this side's certificate is renewed, the peer's CA is no longer trusted, or the map
+//!   gives the node another address. The new connection is up first, and the old one closes after its last use.
+//! - After a pause of this process the worker reconnects, and the circuit breaker keeps its state.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +23,7 @@ use super::{
     Member,
     addresses::Addresses,
     breaker::{Breaker, Trust},
-    peer::{DownReason, PeerHandle, PeerState, Shared},
+    peer::{DownReason, Peer, PeerHandle, PeerState},
     reach::reach,
 };
 use crate::{
@@ -32,13 +34,13 @@ use crate::{
 /// The task that keeps one peer connected.
 pub(super) struct Worker {
     dialer: Arc<Dialer>,
-    shared: Arc<Shared>,
+    shared: Arc<Peer>,
     addresses: watch::Receiver<Addresses>,
     changes: watch::Sender<u64>,
     backoff: Backoff,
     /// How many connections in a row did not live for `breaker_hold`.
     short_lived: u32,
-    shown: Shown,
+    gauge: StateGauge,
 }
 
 impl Worker {
@@ -51,9 +53,9 @@ impl Worker {
     ) -> PeerHandle {
         let config = dialer.config();
         let state = first.clone().map_or(PeerState::Connecting, PeerState::Up);
-        let shown = Shown::new(&state);
+        let gauge = StateGauge::new(&state);
         let breaker = Breaker::new(config.breaker_failures, config.breaker_trials);
-        let shared = Arc::new(Shared::new(peer, state, breaker, stop));
+        let shared = Arc::new(Peer::new(peer, state, breaker, stop));
         shared.resumed.send_replace(dialer.resumed());
         let worker = Self {
             backoff: Backoff::new(config.backoff_min, config.backoff_max),
@@ -62,7 +64,7 @@ impl Worker {
             changes,
             dialer: Arc::clone(&dialer),
             short_lived: 0,
-            shown,
+            gauge,
         };
         dialer.tasks().spawn(worker.run(first));
         PeerHandle(shared)
@@ -83,7 +85,7 @@ impl Worker {
             self.set(PeerState::Connecting);
             self.shared.resumed.send_replace(resumed);
         }
-        // The connection closes when its last user lets go of it.
+        // The connection closes when its last user drops it.
         self.set(PeerState::Removed);
     }
 
@@ -102,15 +104,15 @@ impl Worker {
             }
             let short = since.elapsed() < config.breaker_hold;
             self.short_lived = if short { self.short_lived.saturating_add(1) } else { 0 };
-            let doubtful = doubtful(&lost, self.short_lived);
-            self.shared.breaker(|breaker| breaker.lost(doubtful));
-            tracing::info!(node = %self.shared.node, addr = %self.shared.addr(), "connection lost: {lost}");
+            let suspicious = suspicious(&lost, self.short_lived);
+            self.shared.breaker(|breaker| breaker.lost(suspicious));
+            tracing::info!(node = %self.shared.label(), addr = %self.shared.addr(), "connection lost: {lost}");
             self.down(DownReason::Lost(lost));
             self.pause().await;
         }
     }
 
-    /// Shows a connection for as long as it lives, and brings a node that has failed back to full trust.
+    /// Publishes a connection for as long as it lives, and drives the recovery of the circuit breaker.
     async fn hold(&mut self, mut connection: Arc<Connection>) -> Lost {
         loop {
             let trust = self.shared.breaker(|breaker| breaker.trust());
@@ -122,9 +124,9 @@ impl Worker {
             let renewed = tokio::select! {
                 biased;
                 lost = connection.closed() => return lost,
-                new = follow(&dialer, &shared, &mut self.addresses, &connection) => Some(new),
-                () = shared.turned.notified() => None,
-                () = regain(&dialer, &shared, &mut self.backoff, trust, &connection) => None,
+                new = follow_map(&dialer, &shared, &mut self.addresses, &connection) => Some(new),
+                () = shared.breaker_changed.notified() => None,
+                () = recover(&dialer, &shared, &mut self.backoff, trust, &connection) => None,
                 new = renew(&dialer, &shared, &connection) => Some(new),
             };
             if let Some(new) = renewed {
@@ -133,7 +135,7 @@ impl Worker {
         }
     }
 
-    /// Dials until it works.
+    /// Dials until a connection is established.
     async fn connect(&mut self) -> Arc<Connection> {
         loop {
             match reach(&self.dialer, &self.shared, &mut self.addresses).await {
@@ -144,14 +146,14 @@ impl Worker {
                         return connection;
                     }
                     let lost = connection.lost().unwrap_or(Lost::Mute);
-                    tracing::debug!(node = %self.shared.node, "it came up and answered no ping: {lost}");
+                    tracing::debug!(node = %self.shared.label(), "the node connected but answered no ping: {lost}");
                     self.down(DownReason::Lost(lost));
                 }
                 Err(error) => {
                     if error.retryable() {
-                        tracing::debug!(node = %self.shared.node, "{error}");
+                        tracing::debug!(node = %self.shared.label(), "{error}");
                     } else {
-                        tracing::warn!(node = %self.shared.node, "{error}");
+                        tracing::warn!(node = %self.shared.label(), "{error}");
                     }
                     self.down(DownReason::Connect(Arc::new(error)));
                 }
@@ -181,45 +183,46 @@ impl Worker {
     }
 
     fn set(&mut self, state: PeerState) {
-        self.shown.change(&state);
+        self.gauge.change(&state);
         self.shared.state.send_replace(state);
         self.changes.send_modify(|count| *count += 1);
     }
 }
 
-/// Returns when the node may be somewhere else.
+/// Waits until the node's addresses change.
 async fn changed(addresses: &mut watch::Receiver<Addresses>) {
     if addresses.changed().await.is_err() {
         std::future::pending().await
     }
 }
 
-/// A connection to where the map says that the node is, once it is reached there and this one leads elsewhere.
-async fn follow(
+/// If the current connection does not lead to the node's address in the map, dials that address until it works. Returns
+/// the new connection.
+async fn follow_map(
     dialer: &Dialer,
-    shared: &Shared,
+    shared: &Peer,
     addresses: &mut watch::Receiver<Addresses>,
     connection: &Connection,
 ) -> Arc<Connection> {
     let pause = dialer.config().breaker_hold;
     let mut now = addresses.borrow_and_update().clone();
-    // A node that has moved needs a moment to have the map say so.
+    // A node that has moved needs some time to update the map.
     let mut wait = pause;
     loop {
         let mapped = now.mapped();
-        if now.is_mapped() || dialer.leads(mapped, connection.remote_addr()).await {
-            shared.set_astray(None);
+        if now.is_mapped() || dialer.resolves_to(mapped, connection.remote_addr()).await {
+            shared.set_mapped_error(None);
             changed(addresses).await;
         } else if timeout(wait, changed(addresses)).await.is_err() {
             match dialer.dial_named(mapped, shared.node, shared.name.as_deref()).await {
                 Ok(new) => {
                     shared.reached(mapped);
-                    shared.set_astray(None);
+                    shared.set_mapped_error(None);
                     return new;
                 }
                 Err(error) => {
-                    tracing::debug!(node = %shared.node, "not where the map says: {error}");
-                    shared.set_astray(Some(Arc::new(error)));
+                    tracing::debug!(node = %shared.label(), "not where the map says: {error}");
+                    shared.set_mapped_error(Some(Arc::new(error)));
                 }
             }
         }
@@ -229,39 +232,39 @@ async fn follow(
     }
 }
 
-/// A connection with new certificates, once this side has another than it presented on this one, or trusts the
-/// peer's no more.
-async fn renew(dialer: &Dialer, shared: &Shared, connection: &Connection) -> Arc<Connection> {
+/// Waits until this side has a new certificate or no longer trusts the peer's CA, then returns a new connection.
+async fn renew(dialer: &Dialer, shared: &Peer, connection: &Connection) -> Arc<Connection> {
     let config = dialer.config();
     let pause = tokio::select! {
         biased;
-        // This one ends after `connect_timeout`, and the peer may have its new certificate a moment later.
+        // The old connection ends after `connect_timeout`, and the peer may get its new certificate at any moment.
         () = connection.outdated() => config.connect_timeout / 8,
-        // The old one is as good as ever, unless a side closes it.
-        () = spread(dialer, connection) => config.backoff_max,
+        // The old connection stays usable, so there is no hurry.
+        () = renewal_delay(dialer, connection) => config.backoff_max,
     };
     loop {
         match reach(dialer, shared, &mut shared.addresses.subscribe()).await {
             Ok((new, _)) => return new,
             Err(error) => {
-                tracing::debug!(node = %shared.node, "not connected anew yet: {error}");
+                tracing::debug!(node = %shared.label(), "not reconnected yet: {error}");
                 sleep(pause).await;
             }
         }
     }
 }
 
-/// Returns some time after this side's certificate was renewed, so that not all who renew theirs dial at once.
-async fn spread(dialer: &Dialer, connection: &Connection) {
+/// Waits for the renewal of this side's certificate and then for a random delay, so that peers do not all redial at
+/// once.
+async fn renewal_delay(dialer: &Dialer, connection: &Connection) {
     dialer.replaced(connection.own()).await;
     let spread = u64::try_from(dialer.config().renew_spread.as_nanos()).unwrap_or(u64::MAX);
     sleep(Duration::from_nanos(dialer.env().entropy.next_u64() % spread.max(1))).await;
 }
 
-/// What brings a connected node one step nearer to full trust.
-async fn regain(
+/// Takes the next step towards closing the circuit breaker of a connected node.
+async fn recover(
     dialer: &Dialer,
-    shared: &Shared,
+    shared: &Peer,
     backoff: &mut Backoff,
     trust: Trust,
     connection: &Connection,
@@ -281,8 +284,8 @@ async fn regain(
     }
 }
 
-/// Whether the node answers a ping, which puts it on trial.
-async fn ping(dialer: &Dialer, shared: &Shared, connection: &Connection) -> bool {
+/// Pings the node and returns whether it answered. An answer starts a trial.
+async fn ping(dialer: &Dialer, shared: &Peer, connection: &Connection) -> bool {
     let deadline = Instant::now() + dialer.config().mute_after;
     let answered = connection.request(&Ping {}, Bytes::new(), deadline).await.is_ok();
     if answered {
@@ -291,10 +294,9 @@ async fn ping(dialer: &Dialer, shared: &Shared, connection: &Connection) -> bool
     answered
 }
 
-/// Whether a node whose connection was lost like this may be expected to fail again at once, by how many
-/// connections in a row have lived briefly. Nodes are restarted, also twice; one that leaves again and
-/// again is not well.
-const fn doubtful(lost: &Lost, short_lived: u32) -> bool {
+/// Whether this loss of a connection suggests that the node will fail again soon. `short_lived` counts consecutive
+/// short connections. One or two restarts are normal; more in a row indicate a flapping node.
+const fn suspicious(lost: &Lost, short_lived: u32) -> bool {
     match lost {
         Lost::Local => false,
         Lost::Closed { .. } | Lost::Reset => short_lived > 2,
@@ -302,10 +304,10 @@ const fn doubtful(lost: &Lost, short_lived: u32) -> bool {
     }
 }
 
-/// The peer's place in the gauge of states, until it is dropped.
-struct Shown(&'static str);
+/// Counts a peer in the gauge of its state, until it is dropped.
+struct StateGauge(&'static str);
 
-impl Shown {
+impl StateGauge {
     fn new(state: &PeerState) -> Self {
         metrics::gauge!("quorate_client_peers", "state" => state.name()).increment(1);
         Self(state.name())
@@ -318,7 +320,7 @@ impl Shown {
     }
 }
 
-impl Drop for Shown {
+impl Drop for StateGauge {
     fn drop(&mut self) {
         metrics::gauge!("quorate_client_peers", "state" => self.0).decrement(1);
     }
