@@ -1,12 +1,13 @@
-//! The decision grid of the system this descends from, row by row, against the ack tracker.
+//! Compares the acknowledgement tracker with the decisions of InfluxDB 0.11, row by row.
 //!
-//! Where the tracker decides otherwise, [`Differs`] names it with the reason; everything else must agree, and a
-//! failure must be called definite exactly when nothing of the write can appear later.
+//! `data/consistency_grid.jsonl` enumerates levels, numbers of owners and the outcome of each copy. [`Differs`] names the
+//! cases in which the tracker decides otherwise on purpose. All other rows must agree, and a failure must be definite
+//! exactly when nothing of the write can appear later.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used, clippy::print_stdout)]
+// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
+#![allow(clippy::unwrap_used)]
 
-use std::path::PathBuf;
+mod external;
 
 use quorate_protocol::consistency::{Copy, Level, Tracker, Verdict};
 use serde_json::Value;
@@ -14,11 +15,11 @@ use serde_json::Value;
 /// Where the design differs from the grid on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Differs {
-    /// An owner hangs and the level is out of reach whatever it answers: there the caller heard of it when its
-    /// timeout was over, here at once, since an application can do something about it (F23).
+    /// An owner hangs, and the level is out of reach whatever it answers. InfluxDB waited for the timeout; the tracker
+    /// fails at once, so that the application can react.
     ToldAtOnce,
-    /// The level hangs on owners that hang: there that is a timeout, here no verdict. The caller's deadline is not
-    /// the tracker's business, and on a live cluster silence ends before it (`tests/grid.rs`).
+    /// The level depends on owners that hang. InfluxDB reported a timeout; the tracker gives no verdict, because it does
+    /// not know the caller's deadline. On a live cluster a silent owner counts as down before then (`tests/grid.rs`).
     NotDecidedHere,
 }
 
@@ -26,22 +27,11 @@ enum Differs {
 const DIFFERENCES: [(Differs, usize); 2] =
     [(Differs::ToldAtOnce, 201), (Differs::NotDecidedHere, 219)];
 
-fn rows() -> Option<Vec<Value>> {
-    let shared = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/data");
-    let dir = std::env::var_os("QUORATE_DATA").map_or(shared, PathBuf::from);
-    let path = dir.join("consistency_cases.jsonl");
-    let Ok(text) = std::fs::read_to_string(&path) else {
-        println!("NOTE: no conformance rows at {}; set QUORATE_DATA to run them", path.display());
-        return None;
-    };
-    Some(text.lines().map(|line| serde_json::from_str(line).unwrap()).collect())
-}
-
 #[test]
 fn every_row_of_the_grid() {
-    let Some(rows) = rows() else { return };
     let (mut seen, mut differences) = (0, Vec::new());
-    for row in rows.iter().filter(|row| row["kind"] == "grid") {
+    for line in include_str!("data/consistency_grid.jsonl").lines() {
+        let row: Value = serde_json::from_str(line).unwrap();
         let level: Level = row["consistency"].as_str().unwrap().parse().unwrap();
         let owners = row["owners"].as_u64().unwrap() as usize;
         assert_eq!(level.required(owners) as u64, row["required"].as_u64().unwrap(), "{row}");
@@ -92,11 +82,14 @@ fn every_row_of_the_grid() {
 }
 
 #[test]
+#[ignore = "the rows come from the tests of another project and are not in the repository"]
 fn every_named_row() {
-    let Some(rows) = rows() else { return };
-    for row in rows.iter().filter(|row| row["kind"] == "named") {
+    let mut rows = external::rows("consistency_cases.jsonl");
+    rows.retain(|row| row["kind"] == "named");
+    assert_eq!(rows.len(), 12);
+    for row in rows {
         if row["name"] == "write to non-existent database" {
-            continue; // Not a question of levels: such a write fails before it has shards.
+            continue; // Such a write fails before it has shards, so no level applies.
         }
         let level: Level = row["consistency"].as_str().unwrap().parse().unwrap();
         let errors = row["owner_errors"].as_array().unwrap();

@@ -175,8 +175,8 @@ fn every_type_of_the_protocol_is_described() {
     let sources = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let files = ["message.rs", "hello.rs", "map.rs", "change.rs", "grant.rs", "token.rs"];
     let mut files = Vec::from(files.map(|file| sources.join(file)));
-    for folder in ["message", "map"] {
-        let entries = std::fs::read_dir(sources.join(folder)).unwrap();
+    for directory in ["message", "map"] {
+        let entries = std::fs::read_dir(sources.join(directory)).unwrap();
         files.extend(entries.map(|entry| entry.unwrap().path()));
     }
     let (mut found, mut travels) = (0, false);

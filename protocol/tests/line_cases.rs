@@ -1,13 +1,14 @@
-//! The parser against what the reference implementation said about 492 texts.
+//! Compares the parser with the verdicts of InfluxDB on 492 texts. `line_rules.rs` has this project's own cases.
 //!
-//! The corpus is `lp_cases.jsonl` in `$QUORATE_DATA`, else in `../shared/data` beside the workspace.
-//! Compared are the verdict and the points (key, hash, fields with type and bits, time), never the
-//! corpus' `canonical`, which keeps what was written rather than what it means.
+//! The tests compare the verdict and the points: key, hash, time, and fields with their types and bits. They ignore
+//! `canonical` in the corpus, because it keeps the spelling of a line rather than its meaning.
 
-// Everything here is a test; clippy only knows the functions that are marked.
-#![allow(clippy::unwrap_used, clippy::print_stdout)]
+// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
+#![allow(clippy::unwrap_used)]
 
-use std::{collections::BTreeMap, path::PathBuf};
+mod external;
+
+use std::collections::BTreeMap;
 
 use quorate_protocol::{
     batch::Batch,
@@ -16,8 +17,8 @@ use quorate_protocol::{
 };
 use serde_json::Value as Json;
 
-/// Rows that the labelling build of the reference refused because it was built without unsigned
-/// integers, which later versions accept, and so do we. With each row: the unsigned fields we read.
+/// Rows that the reference refused only because it was built without unsigned integers, each with the unsigned fields
+/// that our parser must read.
 const UNSIGNED: &[(u64, &[(&str, u64)])] = &[
     (174, &[("value", u64::MAX)]),
     (175, &[("value", u64::MAX)]),
@@ -37,19 +38,6 @@ struct Row {
     hash: u64,
     time: i64,
     fields: BTreeMap<String, String>,
-}
-
-fn corpus() -> Option<String> {
-    let root = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..");
-    let dir = std::env::var_os("QUORATE_DATA").map_or(root.join("../shared/data"), PathBuf::from);
-    let path = dir.join("lp_cases.jsonl");
-    match std::fs::read_to_string(&path) {
-        Ok(text) => Some(text),
-        Err(error) => {
-            println!("NOT RUN: no corpus at {} ({error}); set QUORATE_DATA", path.display());
-            None
-        }
-    }
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -162,9 +150,9 @@ fn check(case: &Json) -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "the cases come from the tests of other projects and are not in the repository"]
 fn every_case_of_the_corpus_is_read_as_labelled() {
-    let Some(corpus) = corpus() else { return };
-    let cases: Vec<Json> = corpus.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let cases = external::rows("lp_cases.jsonl");
     assert_eq!(cases.len(), 492);
     let mut wrong = Vec::new();
     for case in &cases {
@@ -176,10 +164,9 @@ fn every_case_of_the_corpus_is_read_as_labelled() {
 }
 
 #[test]
+#[ignore = "the cases come from the tests of other projects and are not in the repository"]
 fn a_bad_line_costs_its_neighbours_nothing() {
-    let Some(corpus) = corpus() else { return };
-    for case in corpus.lines() {
-        let case: Json = serde_json::from_str(case).unwrap();
+    for case in external::rows("lp_cases.jsonl") {
         let input = case["input"].as_str().unwrap();
         // Quotes that stay open take the following lines with them, as they should.
         if case["expected"] != "err" || input.contains(['"', '\\']) {

@@ -1,11 +1,6 @@
-//! Placement against the reference system's own answers, in `shardgroup_vectors.jsonl`.
+//! Compares placement with the answers of InfluxDB in `data/placement_vectors.jsonl`.
 //!
-//! The file lies in `$QUORATE_DATA`, else in `../shared/data` beside the workspace; where it is
-//! absent the test says so and passes.
-
-#![allow(missing_docs, clippy::print_stdout)]
-
-use std::path::PathBuf;
+//! Invariant: a point gets the same group bounds and the same shard index here as there.
 
 use quorate_protocol::{
     hash::series_hash,
@@ -14,19 +9,6 @@ use quorate_protocol::{
     placement::{default_group_duration, group_bounds},
 };
 use serde_json::Value;
-
-fn vectors() -> Option<String> {
-    let dir = std::env::var_os("QUORATE_DATA").map_or_else(
-        || PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/data"),
-        PathBuf::from,
-    );
-    let path = dir.join("shardgroup_vectors.jsonl");
-    let text = std::fs::read_to_string(&path).ok();
-    if text.is_none() {
-        println!("note: {} is absent, nothing compared", path.display());
-    }
-    text
-}
 
 fn number<T: std::str::FromStr>(row: &Value, key: &str) -> Option<T> {
     row[key].as_str()?.parse().ok()
@@ -40,9 +22,8 @@ fn group(shards: u64) -> Group {
 
 #[test]
 fn placement_agrees_with_the_reference() {
-    let Some(text) = vectors() else { return };
     let mut rows = [0usize; 3];
-    for line in text.lines() {
+    for line in include_str!("data/placement_vectors.jsonl").lines() {
         let row: Value = serde_json::from_str(line).unwrap();
         match row["kind"].as_str().unwrap() {
             "truncate" => {
@@ -80,5 +61,5 @@ fn placement_agrees_with_the_reference() {
             other => panic!("unknown kind {other}"),
         }
     }
-    assert!(rows.iter().all(|count| *count > 0), "{rows:?}");
+    assert_eq!(rows, [1008, 14, 68]);
 }

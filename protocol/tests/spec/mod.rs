@@ -56,10 +56,10 @@ pub fn numbers(text: &str) -> Vec<u64> {
     values.collect()
 }
 
-/// The whole document, which stands in a folder above the crate.
+/// The whole document, which stands in a directory above the crate.
 pub fn document() -> String {
-    let folders = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
-    let mut found = folders.map(|folder| std::fs::read_to_string(folder.join("SPEC.md")));
+    let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
+    let mut found = directories.map(|directory| std::fs::read_to_string(directory.join("SPEC.md")));
     found.find_map(Result::ok).expect("SPEC.md")
 }
 

@@ -1,0 +1,17 @@
+//! Test data that comes from the tests of other projects, and therefore stays outside the repository.
+//!
+//! Invariant: a test that needs such a file is `#[ignore]`d, and fails when it is run without the file.
+
+use std::path::PathBuf;
+
+use serde_json::Value;
+
+/// The rows of a JSON Lines file in `$QUORATE_DATA`, or else in `../shared/data` beside the repository.
+pub(crate) fn rows(file: &str) -> Vec<Value> {
+    let beside = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/data");
+    let path = std::env::var_os("QUORATE_DATA").map_or(beside, PathBuf::from).join(file);
+    let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
+        panic!("{}: {error}; set QUORATE_DATA to the directory that has {file}", path.display())
+    });
+    text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
