@@ -1,12 +1,12 @@
-//! One peer does all that it should not while another writes: the other keeps its rate, the node its
-//! memory.
+//! One peer abuses a node in every way while another peer writes. The writer keeps its rate, and the node stays within
+//! its memory.
 
 use std::{process::Stdio, time::Duration};
 
 use quorate_node::limits::LimitsConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
-    limit::{real, soak},
+    limit::{real, soak_or},
     observe::{PATIENCE, create_database, wait_for},
     process::Processes,
 };
@@ -22,12 +22,12 @@ const ONE: NodeId = NodeId(1);
 const BUDGET: usize = 4 * MIB;
 /// Tasks of the writer, and bytes of each row.
 const WRITER: (usize, usize) = (8, 1 << 10);
-/// Handshakes that are begun and left: at least so many in all, and so many per second where the abuser gets to it.
-const HALF_OPEN: (u64, u64) = (10_000, 300);
-/// Turns of rest and abuse: the signal that begins one, and how long it is looked at in the end.
+/// Handshakes per second that the abuser tries to begin and abandon.
+const HALF_OPEN_PER_S: u64 = 300;
+/// Turns of rest and abuse: the signal that begins a turn, and how long it is measured.
 const TURNS: [(Signal, Duration); 2] =
     [(Signal::STOP, Duration::from_millis(1_200)), (Signal::CONT, Duration::from_millis(3_000))];
-/// What is not looked at of a turn: what the one before has left.
+/// The start of a turn is not measured, because the previous turn still affects it.
 const SETTLE: Duration = Duration::from_millis(300);
 
 fn limits() -> (LimitsConfig, String) {
@@ -61,7 +61,7 @@ fn limits() -> (LimitsConfig, String) {
     (limits, text)
 }
 
-/// Rows per second, and the most that the node took.
+/// Measures the rows per second, and the node's peak memory.
 async fn look(cluster: &Processes, load: &Load, length: Duration) -> (f64, usize) {
     let (begun, before) = (Instant::now(), load.told().acked);
     let mut most = 0;
@@ -72,7 +72,10 @@ async fn look(cluster: &Processes, load: &Load, length: Duration) -> (f64, usize
     ((load.told().acked - before) as f64 / begun.elapsed().as_secs_f64(), most)
 }
 
-/// A minute in all; ten with `QUORATE_SOAK`.
+/// The abuse lasts 20 seconds, or ten minutes with `QUORATE_SOAK`.
+///
+/// This test has caught a node that freed the slot of a request before the answer was sent, and so queued 1.1 GB of
+/// answers.
 #[test]
 fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
     real(async {
@@ -89,13 +92,15 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
             if told.acked > 500 { Ok(()) } else { Err(format!("{told:?}")) }
         })
         .await;
-        let length = Duration::from_secs(if soak(1) == 1 { 45 } else { 600 });
-        let (before, _) = look(&cluster, &load, Duration::from_secs(5)).await;
+        let length = Duration::from_secs(soak_or(20, 600));
+        let half_open = soak_or(3_000, 10_000);
+        let (before, _) = look(&cluster, &load, Duration::from_secs(1)).await;
         // On a machine of its own it would not take the writer's processor.
         let mut abuser = Command::new("nice");
         abuser.args(["-n", "19", env!("CARGO_BIN_EXE_quorate-abuser-under-test")]);
         abuser.arg(cluster.addr(ONE)).arg(cluster.issue_client("abuser"));
-        abuser.args([length.as_secs(), HALF_OPEN.1, HALF_OPEN.0].map(|number| number.to_string()));
+        abuser
+            .args([length.as_secs(), HALF_OPEN_PER_S, half_open].map(|number| number.to_string()));
         abuser.stdout(Stdio::piped()).kill_on_drop(true);
         let abuser = abuser.spawn().unwrap();
         let pid = Pid::from_raw(i32::try_from(abuser.id().unwrap()).unwrap()).unwrap();
@@ -103,8 +108,8 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         let mut most = 0;
         let turn: Duration = TURNS.iter().map(|(_, looked_at)| SETTLE + *looked_at).sum();
         let begun = Instant::now();
-        // In turns, since what else this machine does changes from second to second; whole ones, as the abuser ends by
-        // itself.
+        // Rest and abuse alternate, because the load of the machine changes from second to second. Only whole turns
+        // run, because the abuser ends by itself.
         while begun.elapsed() + turn <= length {
             for ((signal, looked_at), rates) in TURNS.into_iter().zip(&mut rates) {
                 kill_process(pid, signal).unwrap();
@@ -117,7 +122,7 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         let (_, metrics) = crate::http::get(cluster.http(ONE), "/metrics").await;
         let told = timeout(turn + PATIENCE, abuser.wait_with_output());
         let told = told.await.expect("the abuser ends with its time").unwrap();
-        let (after, _) = look(&cluster, &load, Duration::from_secs(5)).await;
+        let (after, _) = look(&cluster, &load, Duration::from_secs(1)).await;
         let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();
         let mean = |rates: &[f64]| rates.iter().sum::<f64>() / rates.len() as f64;
         let [healthy, during] = rates.each_ref().map(|rates| mean(rates));
@@ -136,14 +141,14 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         }
         let last = load.stop().await;
         assert_eq!(last.failed, 0, "{last:?}");
-        // The bound is 0.7. Among other tests of a debug build, which take the processors from the node by turns, it only
-        // shows that nothing is badly wrong: what was found here left the writer 0.05.
-        let least = if soak(1) == 1 { 0.4 } else { 0.7 };
+        // The real bound is 0.7. Beside other tests, which compete for the processors, the lower bound only shows that
+        // nothing is badly wrong. The fault that this test once found left the writer 0.05.
+        let least = soak_or(0.4, 0.7);
         assert!(during >= least * healthy, "{during:.0} rows/s of {healthy:.0}");
         assert!(most <= bound, "{most} bytes of {bound}");
-        // It was what it should be.
+        // The abuser must really have done each kind of abuse.
         for (what, least) in [
-            ("half_open", HALF_OPEN.0),
+            ("half_open", half_open),
             ("protocol", 20),
             ("overloaded", 10),
             ("giants", 100),

@@ -1,5 +1,5 @@
-//! What may happen to writes and to whole databases while lost copies are made whole: nothing that was acknowledged is
-//! missed, what is dropped or over is gone everywhere, and the work on the rest comes to its end.
+//! Writes, drops and expiry while lost copies are being restored. No acknowledged write is missed, dropped and expired
+//! data disappears everywhere, and the repair of the rest finishes.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     disk::Keep,
     history::Ledger,
-    limit::{simulated, soak},
+    limit::{simulated, soak, soak_or},
     load::{EPOCH, sample, write},
     loaded::{DATABASE, Loaded, plan},
     net::Link,
@@ -47,7 +47,7 @@ fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
         let net = world.cluster.net().clone();
         world.read_on(Duration::from_millis(100));
         let (mut lost, mut late, mut number) = (THREE, 0, 100);
-        for delay in [50, 150, 300, 600] {
+        for delay in soak_or(vec![150, 600], vec![50, 150, 300, 600]) {
             for (from, to) in [(from, host(TWO)), (host(TWO), from)] {
                 world.cluster.crash(lost, Keep::Synced);
                 world.cluster.bury(lost).await;
@@ -84,7 +84,7 @@ fn writes_that_an_owner_stores_late_are_seen_while_another_is_replaced() {
     });
 }
 
-/// A database with groups of an hour, and in each of `groups` of them some points, that begin so long ago.
+/// Creates a database with groups of an hour, and writes some points into each of `groups` past groups.
 async fn database(client: &Client, name: &str, groups: i64, ago: i64) -> Ledger {
     let policy = PolicySpec {
         name: "default".to_owned(),
@@ -109,7 +109,7 @@ fn shards(client: &Client, database: &str) -> BTreeSet<ShardId> {
     of_it.map(|place| place.shard.id).collect()
 }
 
-/// How many copies lack something by what their nodes say; an error if one does not answer.
+/// The number of copies that their nodes report as incomplete, or an error if a node does not answer.
 async fn lacking(client: &Client) -> Result<usize, String> {
     let report = client.survey(PATIENCE).await.map_err(|error| error.to_string())?;
     let own = |(node, said): (NodeId, Result<MemberReport, String>)| {
@@ -118,7 +118,7 @@ async fn lacking(client: &Client) -> Result<usize, String> {
     report.members.into_iter().map(own).sum()
 }
 
-/// The folders of shards on a node's disk, and the files that say what was stored.
+/// The directories of shards on a node's disk, and the files that say what was stored.
 fn names(cluster: &Cluster, node: NodeId) -> BTreeSet<ShardId> {
     let entries = std::fs::read_dir(cluster.data(node).join("shards")).unwrap();
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
@@ -171,7 +171,7 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
             let (dice, mut asked) = (Seeded::new(seed), JoinSet::new());
             while !changes.is_empty() {
                 sleep(Duration::from_millis(dice.next_u64() % 1_000)).await;
-                // Somebody has them repaired at that moment, too.
+                // An operator starts a repair at the same moment.
                 for name in dropped {
                     for shard in shards(&client, name) {
                         let client = client.clone();
@@ -186,7 +186,7 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
                 client.change(changes.swap_remove(which)).await.unwrap();
             }
             assert!(lacking(&client).await.unwrap() > 0, "everything was whole before the end");
-            // Those of shards that are gone may fail, but end.
+            // The repairs of deleted shards may fail, but they must end.
             assert!(timeout(PATIENCE, asked.join_all()).await.is_ok(), "a repair goes on for ever");
 
             wait_for("nothing that lacks", PATIENCE, async || match lacking(&client).await? {

@@ -1,5 +1,5 @@
-//! Applications lose nothing while nodes restart and they are killed themselves: two of the client's examples, as people
-//! run them.
+//! Two of the client's examples run as processes. They lose nothing while nodes restart and while they are killed
+//! themselves.
 
 use std::{cell::Cell, io, ops::RangeInclusive, path::Path, process::Stdio, time::Duration};
 
@@ -19,7 +19,7 @@ use tokio::{
 
 /// How long two of three nodes are away: longer than any retry that counts its attempts.
 const AWAY: Duration = Duration::from_millis(1_500);
-/// Between two things that somebody asks of an application.
+/// The pause between two requests to an application.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// An example that runs and listens.
@@ -30,10 +30,10 @@ struct Application {
 }
 
 impl Application {
-    /// Starts it in this folder, where it finds what an earlier process has left.
-    async fn start(binary: &str, address: &str, cluster: &Cluster, folder: &Path) -> Self {
+    /// Starts it in this directory, where it finds what an earlier process has left.
+    async fn start(binary: &str, address: &str, cluster: &Cluster, directory: &Path) -> Self {
         let mut command = Command::new(binary);
-        command.arg(address).envs(cluster.env()).current_dir(folder);
+        command.arg(address).envs(cluster.env()).current_dir(directory);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut said = BufReader::new(process.stdout.take().unwrap()).lines();
         let line = timeout(PATIENCE, said.next_line()).await.unwrap().unwrap().unwrap();
@@ -41,7 +41,7 @@ impl Application {
         Self { process, said, address }
     }
 
-    /// Ends it by Ctrl-C, and returns what it says then.
+    /// Ends the application with Ctrl-C, and returns its last output.
     async fn interrupt(mut self) -> String {
         let id = i32::try_from(self.process.id().unwrap()).unwrap();
         kill_process(Pid::from_raw(id).unwrap(), Signal::INT).unwrap();
@@ -60,7 +60,7 @@ async fn cluster() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Says something to an application and returns all that it answers.
+/// Sends a request to an application and returns the whole answer.
 async fn ask(address: &str, text: &str) -> io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(text.as_bytes()).await?;
@@ -70,16 +70,16 @@ async fn ask(address: &str, text: &str) -> io::Result<String> {
     Ok(answer)
 }
 
-/// Says the same again and again while two of three nodes are away, and the application is killed and started again in
-/// the middle of that. How often it answered, and how often it may have stored something.
+/// Repeats a request while two of three nodes are away, and kills and restarts the application meanwhile. Returns how
+/// many requests were answered, and how many may have been stored.
 async fn while_all_restart(
     cluster: &Cluster,
     binary: &str,
-    folder: &Path,
+    directory: &Path,
     text: &str,
     expected: &str,
 ) -> (Application, RangeInclusive<usize>) {
-    let mut application = Application::start(binary, "127.0.0.1:0", cluster, folder).await;
+    let mut application = Application::start(binary, "127.0.0.1:0", cluster, directory).await;
     let address = application.address.clone();
     // Odd while no process of the application runs.
     let (processes, is_back) = (Cell::new(0), Cell::new(false));
@@ -90,7 +90,7 @@ async fn while_all_restart(
         sleep(AWAY / 2).await;
         processes.set(1);
         application.process.kill().await.unwrap();
-        let application = Application::start(binary, &address, cluster, folder).await;
+        let application = Application::start(binary, &address, cluster, directory).await;
         processes.set(2);
         sleep(AWAY / 2).await;
         for node in [1, 2] {
@@ -120,7 +120,7 @@ async fn while_all_restart(
     tokio::join!(restarts, asks)
 }
 
-/// Waits until at least so many rows can be read, and checks that there are no more than there may be.
+/// Waits until the minimum number of rows can be read, and checks that the maximum is not exceeded.
 async fn check_stored(client: &Client, rows: &RangeInclusive<usize>) {
     let mut found = 0;
     wait_for("every row", PATIENCE, async || {
@@ -136,11 +136,11 @@ async fn check_stored(client: &Client, rows: &RangeInclusive<usize>) {
 fn a_web_service_loses_no_request_while_nodes_restart_and_it_is_killed() {
     real(async {
         let (cluster, client) = cluster().await;
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let binary = env!("CARGO_BIN_EXE_quorate-web-service-under-test");
         let request = "GET / HTTP/1.1\r\nhost: localhost\r\n\r\n";
         let (service, requests) =
-            while_all_restart(&cluster, binary, folder.path(), request, "hello\n").await;
+            while_all_restart(&cluster, binary, directory.path(), request, "hello\n").await;
         check_stored(&client, &requests).await;
         assert_eq!(service.interrupt().await, "0 points wait in requests.spool");
         client.close().await;
@@ -151,10 +151,10 @@ fn a_web_service_loses_no_request_while_nodes_restart_and_it_is_killed() {
 fn a_gateway_loses_no_reading_while_nodes_restart_and_it_is_killed() {
     real(async {
         let (cluster, client) = cluster().await;
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let binary = env!("CARGO_BIN_EXE_quorate-gateway-under-test");
         let (gateway, readings) =
-            while_all_restart(&cluster, binary, folder.path(), "cellar 11.5\n", "ok\n").await;
+            while_all_restart(&cluster, binary, directory.path(), "cellar 11.5\n", "ok\n").await;
         check_stored(&client, &readings).await;
         let answer = ask(&gateway.address, "cellar cold\n").await.unwrap();
         assert_eq!(answer, "error: invalid float literal\n");

@@ -1,7 +1,6 @@
 //! `quorate bench`: what it measures, what it reads back, and that it leaves nothing behind.
 
-use std::process::Command;
-
+use quorate_tests::harness::process::isolated;
 use serde_json::Value;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
@@ -9,7 +8,8 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 #[test]
 fn the_limits_of_a_machine_are_one_json_object_and_nothing_stays_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let ended = Command::new(BINARY)
+    let ended = isolated(BINARY)
+        .into_std()
         .args(["bench", "limits", "--json", "--seconds", "0.01", "--dir"])
         .arg(dir.path())
         .output()
@@ -43,7 +43,7 @@ fn the_limits_of_a_machine_are_one_json_object_and_nothing_stays_behind() {
 fn a_load_is_measured_and_read_back() {
     let dir = tempfile::tempdir().unwrap();
     let run = |rows: u64, args: &[&str]| {
-        let mut command = Command::new(BINARY);
+        let mut command = isolated(BINARY).into_std();
         command.args(["bench", "write", "--json", "--hosts", "40", "--batch", "100", "--dir"]);
         let ended = command
             .arg(dir.path())

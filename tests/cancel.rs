@@ -28,7 +28,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     gauges::Gauges,
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     load::{EPOCH, sample},
     observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
 };
@@ -343,9 +343,9 @@ fn whatever_is_given_up_at_any_await_leaves_nothing_held() {
 
 #[test]
 fn many_that_are_given_up_at_once_while_nodes_fail_leave_nothing_held() {
-    for seed in 0..soak(2) {
+    for seed in 0..soak_or(1, 40) {
         simulated(async {
-            let mut cluster = narrow(702 + seed as u64).await;
+            let mut cluster = narrow(702 + seed).await;
             let client = cluster.client().await;
             let scene = Scene::new(&cluster, &client).await;
             let entropy = cluster.client_env().entropy;

@@ -113,6 +113,8 @@ fn an_owner_that_refuses_by_its_clock_gets_a_hint() {
 }
 
 /// Nodes whose clocks are behind refuse a copy and keep the hint that came with it.
+///
+/// A hint that a node has kept must stop the client from calling the failure definite.
 #[test]
 fn a_write_that_was_refused_but_hinted_may_appear() {
     simulated(async {

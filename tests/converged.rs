@@ -252,6 +252,7 @@ fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
     });
 }
 
+/// One lost hint must not end the wait while another hint is still being placed.
 #[test]
 fn a_hint_that_was_lost_does_not_pass_for_all_of_them_while_another_is_being_placed() {
     simulated(async {
@@ -307,6 +308,7 @@ fn a_holder_that_is_silent_does_not_hold_up_what_another_one_says() {
     });
 }
 
+/// The client must not wait for a removed holder, and must not compare an owner with a node that has left.
 #[test]
 fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
     simulated(async {

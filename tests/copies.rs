@@ -1,5 +1,5 @@
-//! Copies of data folders: one that is started beside its original waits, one that was put back in its place is known
-//! as old, does no harm, and goes on under a new id with all that it has; copies of all nodes are a cluster.
+//! Copies of data directories. A copy that is started beside its original waits. A copy that replaces its original is
+//! recognised as old, does no harm, and continues under a new id with all its data. Copies of all nodes form a cluster.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -19,7 +19,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Image, Plan, host},
     disk::Keep,
     history::Ledger,
-    limit::simulated,
+    limit::{simulated, soak_or},
     load::{sample, write},
     net::SimNet,
     observe::{
@@ -35,7 +35,7 @@ const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 const FOUR: NodeId = NodeId(4);
 
-/// What members say that somebody must act on, if they answer.
+/// The notices of the members that answer.
 async fn notices(client: &Client) -> Vec<(NodeId, Notice)> {
     let report = client.survey(Duration::from_secs(2)).await.unwrap();
     let said = report.members.into_iter().filter_map(|(node, said)| Some((node, said.ok()?)));
@@ -54,7 +54,7 @@ async fn noticed(client: &Client, kind: &str) -> Vec<(NodeId, Notice)> {
     .await
 }
 
-/// Waits until a notice of this kind says something; all of what it says.
+/// Waits for a notice of this kind, and returns its text.
 async fn noticed_with(client: &Client, kind: &str, says: &str) -> String {
     wait_for(says, PATIENCE, async || {
         let said = noticed(client, kind).await.into_iter().map(|(_, notice)| notice.detail);
@@ -64,7 +64,7 @@ async fn noticed_with(client: &Client, kind: &str, says: &str) -> String {
     .await
 }
 
-/// Starts a node again as another version, as far as it says so.
+/// Restarts a node so that it announces another version.
 async fn set_minor(cluster: &mut Cluster, node: NodeId, minor: u16) {
     cluster.stop(node).await;
     cluster.set_minor(node, minor);
@@ -87,6 +87,8 @@ async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {
     (cluster, client, ledger)
 }
 
+/// The copy must remember the answer of the original process. It once forgot the answer after a second, and began to
+/// serve.
 #[test]
 fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
     for nodes in [1, 3] {
@@ -104,7 +106,7 @@ fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
                     "{notice:?}"
                 );
             }
-            // Peers that start anew and know neither are not taken in by who comes first.
+            // Restarted peers know neither process, and must not trust the one that arrives first.
             for peer in cluster.ids().into_iter().filter(|id| *id != node) {
                 cluster.stop(peer).await;
                 cluster.restart(peer).await;
@@ -128,7 +130,7 @@ fn a_copy_that_is_started_beside_its_node_waits_for_its_end() {
 fn nobody_waits_for_a_process_that_has_ended() {
     simulated(async {
         let (mut cluster, client, _) = begin(3, 915).await;
-        // An ordinary restart asks nobody.
+        // An ordinary restart does not wait for any peer.
         cluster.stop(THREE).await;
         let begun = Instant::now();
         cluster.restart(THREE).await;
@@ -155,11 +157,11 @@ fn nobody_waits_for_a_process_that_has_ended() {
 }
 
 #[test]
-fn an_old_copy_in_the_place_of_a_folder_is_known_and_does_no_harm() {
+fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(3, 920).await;
         assert!(client.settle(PATIENCE).await);
-        // While a member does not know how, the node gets no new id.
+        // The node gets no new id while a member is too old to know that command.
         set_minor(&mut cluster, TWO, 0).await;
         wait_healthy(&client, &cluster.ids()).await;
         cluster.stop(THREE).await;
@@ -177,14 +179,14 @@ fn an_old_copy_in_the_place_of_a_folder_is_known_and_does_no_harm() {
         let waits = noticed_with(&client, "old_copy", "upgrade those of an earlier version").await;
         assert!(waits.contains("put that back"), "{waits}");
 
-        // No read passes for whole, at whatever level and whoever is up.
+        // No read counts the old copy as complete, at any level and with any nodes up.
         cluster.wait_up(&client, &[ONE, TWO, THREE]).await;
         let all = |level| Query { level, ..Query::all("db") };
         for _ in 0..10 {
             assert_eq!(count(&client, all(Level::One)).await, Ok(40));
         }
         assert!(count(&client, Query { node: Some(THREE), ..all(Level::One) }).await.is_err());
-        // What it takes counts.
+        // The writes that it stores count.
         let options = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(3, 0)], &options, &ledger).await.unwrap();
         // And its replicas do not pass for sound.
@@ -218,7 +220,7 @@ fn an_old_copy_in_the_place_of_a_folder_is_known_and_does_no_harm() {
         })
         .await;
 
-        // The newest folder is taken for what it is.
+        // The newest directory is recognised as current.
         cluster.stop(THREE).await;
         set_minor(&mut cluster, TWO, MINOR).await;
         cluster.restore(THREE, &newest);
@@ -281,7 +283,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
     }
 }
 
-/// A cluster whose third node is started with an old copy of its folder, in which there are writes that no other folder
+/// A cluster whose third node is started with an old copy of its directory, in which there are writes that no other directory
 /// has, and others are lacking.
 async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
     let (mut cluster, client, ledger) = begin(3, seed).await;
@@ -306,7 +308,7 @@ async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
     wait_healthy(&client, &cluster.ids()).await;
     write_some(&client, 3, &ledger).await;
     assert!(client.settle(PATIENCE).await);
-    // Others hear how far its folder reaches.
+    // Others hear how far its directory reaches.
     sleep(Duration::from_secs(1)).await;
     cluster.crash(THREE, Keep::Synced);
     cluster.put_back(THREE, &old).await;
@@ -349,16 +351,16 @@ async fn goes_on(mut cluster: Cluster, client: &Client, ledger: &Ledger) {
 }
 
 #[test]
-fn an_old_folder_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
+fn an_old_directory_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
     simulated(async {
         let (cluster, client, ledger) = put_back(940).await;
         goes_on(cluster, &client, &ledger).await;
     });
 }
 
-/// Neither can lead without the other.
+/// Neither voter can lead without the other.
 #[test]
-fn two_voters_go_on_although_one_has_an_old_folder() {
+fn two_voters_go_on_although_one_has_an_old_directory() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(2, 945).await;
         assert!(client.settle(PATIENCE).await);
@@ -378,7 +380,7 @@ fn two_voters_go_on_although_one_has_an_old_folder() {
             })
             .await;
         }
-        // Each hears how far the other's folder reaches.
+        // Each hears how far the other's directory reaches.
         sleep(Duration::from_secs(1)).await;
         assert_eq!(client.node_status(TWO, PATIENCE).await.unwrap().role, RaftRole::Leader);
         cluster.stop(ONE).await;
@@ -403,7 +405,8 @@ fn two_voters_go_on_although_one_has_an_old_folder() {
 
 #[test]
 fn a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
-    for (seed, after) in (950..).zip([0, 30, 100, 300, 1_000, 1_050, 1_100, 1_200, 1_500, 2_500]) {
+    let moments = [0, 30, 100, 300, 1_000, 1_050, 1_100, 1_200, 1_500, 2_500];
+    for (seed, after) in (950..).zip(moments).step_by(soak_or(3, 1)) {
         simulated(async {
             let (mut cluster, client, ledger) = put_back(seed).await;
             let until = Instant::now() + Duration::from_millis(after);
@@ -419,7 +422,7 @@ fn a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
     }
 }
 
-/// While nobody can bring back what it lacks, the others do not say again and again that they have agreed.
+/// While no node can restore the missing data, the other owners must not keep reporting that they have agreed.
 #[test]
 fn a_member_that_is_away_and_lacks_shards_costs_no_commands() {
     simulated(async {
@@ -467,7 +470,7 @@ async fn scan(cluster: &mut Cluster, map: &ClusterMap, node: NodeId) -> Result<u
     Ok(entries)
 }
 
-/// The third node has just started with an old copy of its folder, and the others do not hear it before [`hears`].
+/// The third node has just started with an old copy of its directory, and the others do not hear it before [`hears`].
 async fn begins_old(seed: u64) -> (Cluster, Client) {
     let (mut cluster, client, ledger) = begin(3, seed).await;
     assert!(client.settle(PATIENCE).await);
@@ -496,7 +499,7 @@ async fn hears(net: SimNet) {
 }
 
 #[test]
-fn an_old_folder_that_has_just_started_vouches_for_nothing() {
+fn an_old_directory_that_has_just_started_vouches_for_nothing() {
     simulated(async {
         let (mut cluster, client) = begins_old(971).await;
         let raw = Raw::new(cluster.client_env(), cluster.node_credentials("n9"));
@@ -509,7 +512,11 @@ fn an_old_folder_that_has_just_started_vouches_for_nothing() {
             answer.map(drop).map_err(|error| error.code())
         };
         let (answer, ()) = tokio::join!(fence, hears(cluster.net().clone()));
-        assert_eq!(answer, Err(Code::NotReady), "an old folder vouches for what it has forgotten");
+        assert_eq!(
+            answer,
+            Err(Code::NotReady),
+            "an old directory vouches for what it has forgotten"
+        );
         cluster.finish().await;
     });
 }
@@ -520,9 +527,9 @@ fn who_has_just_started_answers_no_read_before_others_have_spoken() {
         let (mut cluster, client) = begins_old(970).await;
         let (map, hears) = (client.map(), hears(cluster.net().clone()));
         let (answer, ()) = tokio::join!(scan(&mut cluster, &map, THREE), hears);
-        assert_eq!(answer, Err(Code::Io), "an old folder passes for whole");
+        assert_eq!(answer, Err(Code::Io), "an old directory passes for whole");
 
-        // Who reaches nobody may be the only one that is left.
+        // A node that reaches no peer may be the only survivor.
         for node in cluster.ids() {
             cluster.stop(node).await;
         }
@@ -533,7 +540,7 @@ fn who_has_just_started_answers_no_read_before_others_have_spoken() {
 }
 
 #[test]
-fn the_folder_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off() {
+fn the_directory_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off() {
     simulated(async {
         let beside = tempfile::tempdir().unwrap();
         let file = beside.path().join("cluster.json");
@@ -560,10 +567,10 @@ fn the_folder_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off() {
 
         cluster.stop(FOUR).await;
         cluster.put_back(FOUR, &old).await;
-        // The image has the paths of the third node's folder.
-        let (disk, folder) = (cluster.memory(FOUR), cluster.data(FOUR));
+        // The image has the paths of the third node's directory.
+        let (disk, directory) = (cluster.memory(FOUR), cluster.data(FOUR));
         for path in disk.paths() {
-            let to = folder.join(path.strip_prefix(&home).unwrap());
+            let to = directory.join(path.strip_prefix(&home).unwrap());
             disk.create_directory(to.parent().unwrap()).unwrap();
             disk.replace(&to, disk.content(&path).unwrap());
         }

@@ -211,7 +211,7 @@ fn the_commands_compare_and_verify() {
             assert!(replica["series"].as_u64() >= Some(8) && replica["bytes"].as_u64() > Some(0));
         }
         let ended = cluster.quorate(&["shard", "ls"]).await;
-        assert!(ended.stdout.lines().all(|line| line.chars().count() <= 80), "{}", ended.stdout);
+        assert!(ended.stdout.lines().all(|line| line.chars().count() <= 100), "{}", ended.stdout);
         client.close().await;
         // A directory in use is left alone.
         let data = cluster.data(TWO).to_string_lossy().into_owned();

@@ -14,10 +14,10 @@ use quorate_tests::harness::{
 
 const THREE: NodeId = NodeId(3);
 
-/// What there is of shards: a folder each, and a file that says that it has stored rows.
+/// The entries of shards on a disk: a directory for each, and a file that says that the shard has stored rows.
 fn names(cluster: &Cluster, node: NodeId) -> Vec<String> {
-    let folders = ["shards", "stored"].map(|name| cluster.data(node).join(name));
-    let entries = folders.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap());
+    let directories = ["shards", "stored"].map(|name| cluster.data(node).join(name));
+    let entries = directories.iter().flat_map(|directory| std::fs::read_dir(directory).unwrap());
     let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     // The progress of the background verification belongs to no shard.
     names.filter(|name| name != "verification").collect()
@@ -35,6 +35,7 @@ async fn drop_database(client: &Client) {
     client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
 }
 
+/// The node that was down must look for dropped shards by itself when it returns.
 #[test]
 fn a_dropped_database_leaves_all_disks_and_no_hint_brings_it_back() {
     simulated(async {

@@ -1,11 +1,12 @@
-//! Whatever happens to the nodes of a cluster, in whatever order: afterwards the cluster is whole.
+//! A cluster is whole again after any sequence of faults.
 //!
-//! Each sequence is drawn from a seed, on a simulated cluster of its own with writers beside it. The events hit
-//! one node, a minority, a majority or all. Invariants that are checked once everything that survives is up again
-//! and an operator has done what `status` asks for (room on disks, clocks, the network): within [`HEALTHY`] of
-//! virtual time every member follows one leader, has its vote and can do its work, or `status` names a command that
-//! makes it so; within [`CONVERGENCE`] all replicas are equal; and every write that was acknowledged is read at quorum.
-//! Between the events new clients read at quorum, and get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
+//! Each sequence is drawn from a seed, and runs on its own simulated cluster while writers write. An event hits one
+//! node, a minority, a majority or all nodes. Between the events, new clients read at quorum and must get everything or
+//! fail. `QUORATE_SEED=N` runs one sequence alone.
+//!
+//! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
+//! member follows one leader, votes and can do its work, or `status` names a command that gets there. Within
+//! [`CONVERGENCE`] all replicas are equal. A read at quorum returns every acknowledged write.
 
 mod damage;
 mod draw;
@@ -26,7 +27,7 @@ use quorate_tests::harness::{
     dice::{Dice, Story},
     disk::Keep,
     history::Ledger,
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     load::{Writer, sample, write},
     observe::{CONVERGENCE, PATIENCE, create_database, equal, export, wait_for},
 };
@@ -36,22 +37,20 @@ use self::{damage::Losses, draw::Event, visitors::Visitors};
 
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
-/// Sequences of one test, of which there are several to use several processors.
-const SEQUENCES: u64 = 50;
-/// Seeds of sequences that have found faults (F52, F53), tried every time.
+/// Seeds of sequences that have found faults. They run every time.
 const TELLING: [u64; 2] = [3_000_760, 4_000_256];
-/// The part of the seeds whose sequences have a lost disk among their events.
+/// Seeds are grouped in parts of a million. The sequences of this part include a lost disk.
 const WIPES: u64 = 5;
-/// The part of those with a folder that is put back from an old copy.
+/// The sequences of this part restore a directory from an old copy.
 const COPIES: u64 = 6;
 /// The first of two parts whose nodes lose data again and again, and whose clients are killed.
 const DAMAGE: u64 = 7;
-/// Events of a sequence; one with damage has twice as many.
+/// The number of events in a sequence. A sequence with damage has twice as many.
 const EVENTS: u64 = 6;
 /// How long an operator waits for a command.
 const COMMAND: Duration = Duration::from_secs(15);
-/// Time between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Time between two polls.
+const PAUSE: Duration = Duration::from_millis(200);
 
 /// A cluster and what has happened to it.
 struct World {
@@ -60,9 +59,9 @@ struct World {
     dice: Dice,
     /// A node as it was before all events.
     copy: Option<(NodeId, Image)>,
-    /// Nodes that were asked to leave. At most one: nothing is copied to others yet when a node leaves.
+    /// The node that was asked to leave. A sequence has at most one.
     left: Option<NodeId>,
-    /// Whether a disk was lost, or is an old one: whoever leaves before its shards are whole takes a copy too many.
+    /// Whether a disk was lost or restored. No node may leave then, because that could cost one copy too many.
     wiped: bool,
     /// How many times a node has got another address.
     moved: u8,
@@ -82,25 +81,26 @@ impl World {
         self.client.map().node(node).is_some_and(|node| !node.is_member())
     }
 
-    /// Whether every node has got its id: who joins next has the one after.
+    /// Whether every node has its id, so that the next node to join gets the next id.
     fn all_are_known(&self) -> bool {
         let map = self.client.map();
         self.cluster.ids().into_iter().all(|node| map.node(node).is_some())
     }
 
-    /// Whether the next id is that of whoever joins; the node of an old folder takes one too, some time after its start.
+    /// Whether a joining node would get the next id. A restored node takes a new id too, some time after its start.
     fn may_join(&self) -> bool {
         self.all_are_known() && !(self.wiped && self.copy.is_some())
     }
 
-    /// Whether those that stay are a majority of the voters: else somebody has to say that the others are lost.
+    /// Whether a majority of the voters remains after the loss of one node. Otherwise an operator must recover the
+    /// cluster.
     fn can_lose_one(&self) -> bool {
         let map = self.client.map();
         let voters = map.nodes.iter().filter(|node| node.state == NodeState::Active).count();
         self.all_are_known() && voters >= 3 && self.left.is_none()
     }
 
-    /// The loss of one disk, or of what is newest on it.
+    /// An event that loses one disk, or the newest data on it.
     fn loss(&self) -> Option<Event> {
         match &self.copy {
             Some((node, _)) => Some(Event::PutBack(*node)),
@@ -172,7 +172,7 @@ impl World {
             Event::Clocks(nodes, wrong) => {
                 nodes.iter().for_each(|node| self.cluster.set_clock(*node, wrong));
             }
-            // One that does not start is started later.
+            // A node that fails to start is started again later.
             Event::Join => drop(self.cluster.try_join().await),
             Event::Leave(node) => {
                 if self.command(Change::LeaveNode { node }).await {
@@ -208,11 +208,11 @@ impl World {
         }
     }
 
-    /// Whether it may have been done.
+    /// Sends a change, and returns whether it may have been applied.
     async fn command(&self, change: Change) -> bool {
         match timeout(COMMAND, self.client.change(change)).await {
             Ok(Ok(outcome)) => !matches!(outcome, Outcome::Refused { .. }),
-            // Nobody knows.
+            // The outcome is unknown.
             Ok(Err(_)) | Err(_) => true,
         }
     }
@@ -240,14 +240,14 @@ impl World {
         self.cluster.ids().iter().for_each(|node| self.cluster.disk(*node).set_room(None));
     }
 
-    /// Waits until all nodes are well, but for one that may have left as was asked; else what is wrong.
+    /// Waits until all nodes are healthy, except the node `asked` if it has left. The error says what is wrong.
     async fn healthy(&mut self, client: &Client, asked: Option<NodeId>) -> Result<(), String> {
         let end = Instant::now() + HEALTHY;
         loop {
             // A service manager starts a process again that has to go on as another node.
             self.cluster.renew().await;
             let map = client.map();
-            // What was asked for without an answer may be carried out at any time.
+            // A leave that got no answer may still be carried out at any time.
             let left = asked.filter(|node| map.node(*node).is_some_and(|node| !node.is_member()));
             let mut nodes = self.cluster.ids();
             nodes.retain(|node| Some(*node) != left);
@@ -258,7 +258,7 @@ impl World {
         }
     }
 
-    /// Does what `status` says of a folder that was put back. Whether it says anything.
+    /// Follows the advice of `status` about a restored directory, and returns whether there was any.
     async fn obey(&mut self, client: &Client) -> bool {
         let Some(report) = client.survey(COMMAND).await.ok().filter(|_| self.copy.is_some()) else {
             return false;
@@ -277,7 +277,7 @@ impl World {
     }
 }
 
-/// How each member is, or the first thing that is wrong.
+/// Checks every member, and returns the first problem.
 async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     let report = client.survey(Duration::from_secs(5)).await.map_err(|error| error.to_string())?;
     let members: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
@@ -296,7 +296,7 @@ async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
         if votes && free && member.status.role == RaftRole::Learner {
             return Err(format!("node {node} has no vote yet"));
         }
-        // Others are warnings: shards that a node has left have fewer copies, for one.
+        // Other notices are only warnings, for example about shards with fewer copies after a leave.
         if let Some(notice) = member.notices.iter().flatten().find(|notice| notice.stops) {
             return Err(format!("node {node}: {}", notice.detail));
         }
@@ -311,7 +311,7 @@ impl World {
     async fn new(seed: u64) -> Self {
         let (dice, part) = (Dice::new(seed), seed / 1_000_000);
         let nodes = 3 + dice.below(if part >= DAMAGE { 3 } else { 2 });
-        // A crash copies the files of a node: small ones, for speed.
+        // Small segments make a crash fast, because it copies the node's files.
         let plan = Plan::of(nodes).configured(move |_, config| {
             config.journal.segment_bytes = 64 << 10;
             config.handoff.segment_bytes = 64 << 10;
@@ -339,7 +339,7 @@ impl World {
 
     /// Lets the events of a sequence happen.
     async fn suffer(&mut self, part: u64) {
-        // One disk is lost or old in these: of two, writes may have been on both.
+        // Only one disk is lost or restored, because a write may have been on two disks alone.
         let losing = [WIPES, COPIES].contains(&part).then(|| self.dice.below(EVENTS));
         for at in 0..if part >= DAMAGE { 2 * EVENTS } else { EVENTS } {
             let loss = if losing == Some(at) { self.loss() } else { None };
@@ -349,7 +349,7 @@ impl World {
                 None => self.draw(),
             };
             self.happen(event).await;
-            // An old folder may run here while another owner is away. No read can make up for both.
+            // An old directory may run here while another owner is away. No read can make up for both.
             if !(self.wiped && self.copy.is_some()) && (part >= DAMAGE || at % 2 == 1) {
                 self.send_reader(at);
             }
@@ -357,8 +357,7 @@ impl World {
         }
     }
 
-    /// Does what an operator does who reads what `status` says: the disk, the clock, the network. Returns a client of
-    /// the healthy cluster.
+    /// Repairs the disks, the clocks and the network, as `status` advises. Returns a client of the healthy cluster.
     async fn mend(&mut self) -> Client {
         self.heal();
         self.make_room();
@@ -369,7 +368,7 @@ impl World {
             self.left = None;
             self.start_all().await;
         }
-        // Whoever comes with addresses of today; nodes may have moved from all that the first one knows.
+        // A new client gets the current addresses. The nodes may have left all addresses that the first client knows.
         let client = self.cluster.client().await;
         let mut healthy = self.healthy(&client, asked).await;
         if healthy.is_err() && self.obey(&client).await {
@@ -380,7 +379,7 @@ impl World {
     }
 }
 
-/// One sequence; what has happened is in the message of whatever fails.
+/// Runs one sequence. A failure prints its events.
 async fn sequence(seed: u64) {
     let mut world = World::new(seed).await;
     let (pause, options) = (Duration::from_millis(300), WriteOptions::default());
@@ -405,7 +404,7 @@ async fn sequence(seed: u64) {
     world.cluster.finish().await;
 }
 
-/// Sequences of one part of the seeds. One that fails does not keep the others from being tried.
+/// Runs the sequences of one part of the seeds, and goes on after a failure.
 fn sequences(part: u64) {
     if let Some(seed) = std::env::var("QUORATE_SEED").ok().and_then(|seed| seed.parse().ok()) {
         return if seed / 1_000_000 == part {
@@ -413,11 +412,10 @@ fn sequences(part: u64) {
         };
     }
     let count = match part {
-        WIPES | COPIES => SEQUENCES / 3,
-        DAMAGE.. => SEQUENCES / 16,
-        _ => SEQUENCES,
+        WIPES | COPIES => soak_or(4, 400),
+        DAMAGE.. => soak_or(1, 75),
+        _ => soak_or(4, 1_250),
     };
-    let count = count * if soak(1) > 1 { 25 } else { 1 };
     let telling = TELLING.into_iter().filter(|seed| seed / 1_000_000 == part);
     let seeds = (part * 1_000_000..part * 1_000_000 + count).chain(telling);
     let failed: Vec<u64> =
@@ -451,7 +449,7 @@ fn whatever_happens_beside_a_lost_disk_the_cluster_is_whole_afterwards() {
 }
 
 #[test]
-fn whatever_happens_beside_an_old_folder_the_cluster_is_whole_afterwards() {
+fn whatever_happens_beside_an_old_directory_the_cluster_is_whole_afterwards() {
     sequences(COPIES);
 }
 

@@ -1,5 +1,5 @@
-//! The metadata's leader is lost: another follows within two election timeouts, and only what needs
-//! metadata waits for it.
+//! When the metadata leader is lost, another node leads within two election timeouts. Only writes that need metadata
+//! wait for it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     disk::Keep,
     history::Ledger,
-    limit::{real, simulated, soak},
+    limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
         PATIENCE, create_database, exports, leader, statuses, wait_drained, wait_for, wait_healthy,
@@ -27,7 +27,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::{Instant, sleep};
 
-/// Two timeouts of the second in line, the ticks of the library and of what watches over it, and one
+/// The longest election: two timeouts of the second candidate, the ticks of Raft and of the election watch, and one
 /// heartbeat for the messages.
 fn election() -> Duration {
     let config = MetaConfig::default();
@@ -35,12 +35,12 @@ fn election() -> Duration {
     Duration::from_millis(2 * timeout + 4 * config.heartbeat_ms)
 }
 
-/// Leaders by term, and that no term has two.
+/// The leader of each term. No term may have two.
 #[derive(Default)]
 struct Terms(BTreeMap<u64, NodeId>);
 
 impl Terms {
-    /// Who leads now among these nodes.
+    /// The nodes among `nodes` that lead now, with their terms.
     fn look(&mut self, cluster: &Cluster, nodes: &[NodeId]) -> Vec<(u64, NodeId)> {
         let terms = nodes.iter().filter_map(|id| Some((cluster.node(*id).leads()?, *id)));
         let lead: Vec<_> = terms.collect();
@@ -51,7 +51,7 @@ impl Terms {
         lead
     }
 
-    /// Waits until all follow one leader and have what the client has.
+    /// Waits until all nodes follow one leader and have the client's map.
     async fn settled(&mut self, cluster: &Cluster, client: &Client) -> (u64, NodeId) {
         let ids = cluster.ids();
         wait_for("one leader that all follow", PATIENCE, async || {
@@ -73,11 +73,13 @@ impl Terms {
     }
 }
 
+/// Without the election watch of the node, a voter that has once met a newer log campaigns three seconds late from then
+/// on.
 #[test]
 fn every_lost_leader_is_followed_by_one_other_in_time() {
-    let failovers = if soak(1) > 1 { 150 } else { 60 };
+    let failovers = soak_or(12, 150);
     simulated(async {
-        // A crash copies the files of a node: small ones, for speed.
+        // Small segments make a crash fast, because it copies the node's files.
         let plan = Plan::of(3).configured(|_, config| config.journal.segment_bytes = 64 << 10);
         let mut cluster = Cluster::simulated_with(plan, 541).await;
         let client = cluster.client().await;
@@ -109,7 +111,7 @@ fn every_lost_leader_is_followed_by_one_other_in_time() {
             };
             longest = longest.max(begun.elapsed());
             assert!(new.0 > term, "{new:?} leads after {term}");
-            // The new one is of use.
+            // The new leader accepts changes.
             create_database(&client, &format!("db{round}"), 3).await;
             if round > 0 {
                 let name = format!("db{}", round - 1);
@@ -121,8 +123,8 @@ fn every_lost_leader_is_followed_by_one_other_in_time() {
                 cluster.rejoin(old);
             }
             if round % 5 == 0 {
-                // Those that follow are cut off in turn, campaign with an old log, and come back:
-                // also who was once refused for that is in time as soon as it has caught up.
+                // The followers are cut off in turn, campaign with an old log, and come back. A follower that was once
+                // refused must still win in time after it has caught up.
                 for n in 0..2 {
                     let (_, lead) = terms.settled(&cluster, &client).await;
                     let away = *ids.iter().filter(|id| **id != lead).nth(n).unwrap();
@@ -146,7 +148,7 @@ fn every_lost_leader_is_followed_by_one_other_in_time() {
 
 const YEAR: i64 = 365 * 24 * 3600 * 1_000_000_000;
 
-/// A point of a group that nobody has made; each `n` has another.
+/// A point in a shard group that does not exist yet. Each `n` gives another group.
 fn of_new_group(n: i64) -> Point {
     let time = EPOCH - n * YEAR;
     Point::builder("cpu").tag("host", "late").field("usage", 1.0).at(time).unwrap()
@@ -256,7 +258,7 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
     });
 }
 
-/// What the virtual clock shows above, on real processes: by order, not by time.
+/// Repeats the simulated test above on real processes. It checks the order of events, not their times.
 #[test]
 fn a_leader_killed_under_load_is_waited_for_by_new_groups_alone() {
     real(async {

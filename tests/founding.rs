@@ -1,5 +1,5 @@
-//! How clusters begin: nodes started in any order and killed at any moment of it end as one cluster, and a
-//! node whose disk was lost makes no second one.
+//! The founding of a cluster. Nodes that start in any order, and are killed at any moment, end as one cluster. A node
+//! that has lost its disk does not found a second one.
 
 use std::{
     fs,
@@ -30,19 +30,16 @@ use quorate_tests::harness::{
     load::{sample, write},
     net::SimNet,
     observe::{PATIENCE, create_database, exports, wait_for, wait_healthy, wait_until},
-    process::Processes,
+    process::{Processes, isolated},
     seams::Seeded,
 };
 use tempfile::TempDir;
-use tokio::{
-    process::Command,
-    time::{Instant, sleep},
-};
+use tokio::time::{Instant, sleep};
 
 const PORT: u16 = 7100;
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-/// Simulated machines that nobody has started yet.
+/// Simulated machines that have not been started yet.
 struct World {
     net: SimNet,
     authority: Authority,
@@ -50,7 +47,7 @@ struct World {
     lives: AtomicU64,
 }
 
-/// One machine: what outlives its process.
+/// The state of one machine that outlives its process.
 struct Machine {
     name: String,
     number: u64,
@@ -155,7 +152,7 @@ fn join(number: u64) -> StartMode {
     StartMode::Join(vec![addr(number).to_string()])
 }
 
-/// The result of a future, unless it needs to be woken more often than this: then it is dropped there.
+/// Polls a future, and drops it unfinished if it needs more than the given number of wake-ups.
 async fn killed_after<T>(polls: usize, work: impl Future<Output = T>) -> Option<T> {
     let (mut work, mut left) = (pin!(work), polls);
     std::future::poll_fn(|context| {
@@ -168,7 +165,7 @@ async fn killed_after<T>(polls: usize, work: impl Future<Output = T>) -> Option<
     .await
 }
 
-/// Holds work up for a second once it has been woken so often. Whether it was over by then.
+/// Pauses a future for a second after the given number of wake-ups. Returns whether it had finished by then.
 async fn held_up_after<T>(polls: usize, work: impl Future<Output = T>) -> (T, bool) {
     let mut work = pin!(work);
     if let Some(done) = killed_after(polls, work.as_mut()).await {
@@ -201,7 +198,7 @@ fn nobody_joins_before_the_founder_is_the_first_node() {
 /// When a node is killed in its first start.
 #[derive(Clone, Copy, Debug)]
 enum Kill {
-    /// When it has waited so often.
+    /// After this many waits.
     Wait(usize),
     /// In the midst of this operation on its disk. LMDB's are not counted.
     Operation(u64),
@@ -228,14 +225,14 @@ impl World {
             Some(Err(error)) => assert!(stopped, "{error}"),
             None => {}
         }
-        // What is left of the process does nothing to its successor's files.
+        // The remains of the killed process must not change the files of its successor.
         let disk = machine.disk.crash(Keep::All);
         let reborn = Machine { disk, name: machine.name.clone(), members: None, ..*machine };
         (self.keep_starting(&reborn, mode).await, false)
     }
 }
 
-/// Starts three machines at once, one of which is killed. Whether it had started by then.
+/// Starts three machines at once and kills one of them. Returns whether it had finished its start by then.
 async fn three_at_once(seed: u64, victim: usize, kill: Kill) -> bool {
     let world = World::new(seed);
     let machines = [1, 2, 3].map(|number| world.machine(number));
@@ -317,7 +314,7 @@ impl Scene {
         self.world.wipe(&mut self.machines[0]);
     }
 
-    /// The first node is started with the command line it had, founds nothing, and gets back what it had.
+    /// Starts the first node with its old command line. It must found nothing, and get its data back.
     async fn first_knows_its_cluster(&mut self) {
         let start = self.world.start(&self.machines[0], StartMode::Bootstrap);
         let write = async {
@@ -407,7 +404,7 @@ fn machines_that_all_lost_their_disks_make_a_new_cluster_at_once() {
     });
 }
 
-/// Nobody answered when it was started: the others were down too.
+/// No peer answered when the first node started, because the others were down too.
 #[test]
 fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
     simulated(async {
@@ -441,7 +438,7 @@ fn a_second_cluster_takes_no_writes_once_it_has_met_the_first() {
             notice.stops && notice.detail.contains("quorate export db --connect 10.0.0.1:7100")
         );
 
-        // Who belongs to the first cluster takes nothing from the second.
+        // A client of the first cluster accepts nothing from the second.
         assert_ne!(other.map().cluster, scene.client.map().cluster);
         let both = async || scene.client.up().len() == 2;
         wait_until("connections to the first cluster", both).await;
@@ -516,12 +513,12 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
             commands.map(str::to_owned).ok_or(log.clone())
         })
         .await;
-        // As an operator has it in the shell.
+        // Runs the commands in a shell, as an operator would.
         let (bin, root) = (cluster.root().join("bin"), cluster.root());
         fs::create_dir(&bin).unwrap();
         std::os::unix::fs::symlink(BINARY, bin.join("quorate")).unwrap();
         assert_eq!(cluster.quorate(&["db", "ls", "--json"]).await.code, Some(0));
-        let mut shell = Command::new("sh");
+        let mut shell = isolated("sh");
         shell.args(["-ec", &said]).env("QUORATE_CERTS", root.join("pki/operator"));
         let path = std::env::var("PATH").unwrap();
         let ended = shell.env("PATH", format!("{}:{path}", bin.display())).output().await.unwrap();

@@ -31,6 +31,7 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
+/// Tasks must count against the budget too, because small parts take several times their bytes in tasks.
 #[test]
 fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
     simulated(async {
@@ -214,6 +215,7 @@ fn everything_closes_in_the_middle_of_writes_and_drains() {
     });
 }
 
+/// The drain must also sweep the queues of targets that are down.
 #[test]
 fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() {
     simulated(async {

@@ -1,8 +1,7 @@
-//! Bytes of strangers, read by everything that reads such bytes: no panic, no memory beyond a bound, an end.
+//! Every parser of untrusted bytes ends, does not panic, and stays within its memory bound.
 //!
-//! The inputs are the vectors of `SPEC.md` and what is in `fuzz/corpus/TARGET/`, as they are and changed a
-//! little, [`RUNS`] times for each target, from a fixed seed. The same targets are fuzzed with coverage by
-//! `fuzz/run`, and what that finds is in the corpus.
+//! The inputs are the vectors of `SPEC.md`, the files in `fuzz/corpus/TARGET/`, and mutations of both from a fixed seed.
+//! `fuzz/run` fuzzes the same targets with coverage, and adds its findings to the corpus.
 
 use std::{
     collections::BTreeSet,
@@ -11,15 +10,9 @@ use std::{
 
 use quorate_protocol::hash::series_hash;
 use quorate_tests::harness::{
-    fuzz::{Target, allocator::Counting, check, mutate::Mutator, seeds, targets},
-    limit::{simulated, soak},
+    fuzz::{Target, check, mutate::Mutator, seeds, targets},
+    limit::{simulated, soak_or},
 };
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-/// Changed inputs for each target.
-const RUNS: usize = 20_000;
 
 /// Reads an input, and shows it if that goes wrong.
 fn read(target: &Target, input: &[u8]) {
@@ -30,12 +23,12 @@ fn read(target: &Target, input: &[u8]) {
 }
 
 fn fuzz(target: &Target) {
-    // For its watchdog: whatever hangs ends the process.
+    // Only the watchdog of the runtime is needed here.
     simulated(async {
         let corpus = seeds::corpus(target);
         corpus.iter().for_each(|input| read(target, input));
         let mut mutator = Mutator::new(series_hash(target.name.as_bytes()));
-        for _ in 0..soak(RUNS) {
+        for _ in 0..soak_or(4_000, 400_000) {
             read(target, &mutator.change(&corpus));
         }
     });

@@ -1,11 +1,11 @@
-//! The decision grid of the system this descends from, on live clusters: levels, owners, and what becomes of each
-//! owner's copy. `protocol/tests/consistency_cases.rs` has all of it for the tracker alone.
+//! Runs rows of the decision grid of InfluxDB 0.11 on simulated clusters. A row has a level and the outcome of each
+//! owner's copy. `protocol/tests/consistency_cases.rs` runs all rows against the tracker alone.
 //!
-//! Each cluster has one node more than owners, which may keep hints: it stands for the node that coordinated there.
-//! Clusters of five owners have none, as all nodes of a simulated cluster vote: somebody is up there.
-//! Where this design differs, it is [`Differs`] that says so.
+//! Each cluster has one node more than it has owners. That node may keep hints, like the coordinator in InfluxDB. Clusters
+//! of five owners have no such node, because all nodes of a simulated cluster must vote; one of their owners is always
+//! up. [`Differs`] names the cases in which Quorate decides otherwise.
 
-use std::{collections::BTreeMap, path::PathBuf, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use quorate_client::{
     Client, WriteOptions,
@@ -16,17 +16,17 @@ use quorate_protocol::batch::Batch;
 use quorate_protocol::{consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     load::EPOCH,
     observe::{PATIENCE, create_database, export, queues},
 };
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// Nodes that vote at most.
+/// The maximum number of voters.
 const VOTERS: usize = 5;
 const LEVELS: [Level; 4] = [Level::Any, Level::One, Level::Quorum, Level::All];
-/// No write takes as long: what cannot be is told before.
+/// No write may reach this timeout, because an impossible level is reported earlier.
 const TIMEOUT: Duration = Duration::from_secs(6);
 /// Longer than any answer takes, shorter than any timer.
 const AT_ONCE: Duration = Duration::from_millis(200);
@@ -40,7 +40,8 @@ enum Outcome {
     Retry,
     /// The owner is down; every queue of hints is full.
     RetryFull,
-    /// The owner refuses it. There by a type conflict, which cannot come about here: as too far ahead.
+    /// The owner refuses it. In InfluxDB the cause is a type conflict. That cannot happen here, so the test uses a
+    /// version that is too far ahead.
     Conflict,
     /// The owner falls silent.
     Hang,
@@ -63,15 +64,15 @@ impl Outcome {
 /// Where this design decides otherwise than the grid, on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Differs {
-    /// A silent owner is down after `mute_after` and gets a hint, which is enough for `any`: there it timed out.
+    /// A silent owner counts as down after `mute_after` and gets a hint, which is enough for `any`. InfluxDB timed out.
     SilentIsHinted,
-    /// What silence makes impossible is told after `mute_after`: there it timed out.
+    /// A level that silence makes impossible fails after `mute_after`. InfluxDB timed out.
     ToldBeforeTheTimeout,
-    /// What is impossible beforehand is not sent: there some owners stored it, others got hints.
+    /// A write that is impossible from the start is not sent. InfluxDB stored it on some owners and hinted the others.
     NothingIsSent,
 }
 
-/// What a row must come to.
+/// The expected result of a row.
 struct Expected {
     reached: bool,
     differs: Option<Differs>,
@@ -97,16 +98,11 @@ fn expected(level: Level, outcomes: &[Outcome]) -> Expected {
     Expected { reached, differs }
 }
 
-/// What the grid says of these outcomes at a level; none where it is not on this machine.
+/// The rows of the grid, by level and outcomes.
 fn grid() -> BTreeMap<(String, Vec<String>), Value> {
-    let shared = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/data");
-    let dir = std::env::var_os("QUORATE_DATA").map_or(shared, PathBuf::from);
-    let Ok(text) = std::fs::read_to_string(dir.join("consistency_cases.jsonl")) else {
-        println!("NOTE: no grid at {}; set QUORATE_DATA to compare with it", dir.display());
-        return BTreeMap::new();
-    };
-    let rows = text.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
-    let rows = rows.filter(|row| row["kind"] == "grid" && row["local_owner_index"].is_null());
+    let lines = include_str!("../protocol/tests/data/consistency_grid.jsonl").lines();
+    let rows = lines.map(|line| serde_json::from_str::<Value>(line).unwrap());
+    let rows = rows.filter(|row| row["local_owner_index"].is_null());
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let key = |row: &Value| {
         let outcomes = row["outcomes"].as_array().unwrap().iter().map(text).collect();
@@ -115,7 +111,8 @@ fn grid() -> BTreeMap<(String, Vec<String>), Value> {
     rows.map(|row| (key(&row), row)).collect()
 }
 
-/// Every multiset of outcomes for so many owners that one cluster can have: queues are full for all targets.
+/// Every multiset of outcomes that one cluster with `owners` owners can have. Hint queues are full for all targets or
+/// for none.
 fn possible(owners: usize) -> Vec<Vec<Outcome>> {
     let mut all: Vec<Vec<Outcome>> = vec![Vec::new()];
     for _ in 0..owners {
@@ -212,7 +209,7 @@ impl World {
         all.filter(|(_, outcome)| wanted.contains(outcome)).map(|(node, _)| NodeId(node)).collect()
     }
 
-    /// Nodes that the client reaches, but these.
+    /// All nodes except `gone`.
     fn but(&self, gone: &[NodeId]) -> Vec<NodeId> {
         self.cluster.ids().into_iter().filter(|node| !gone.contains(node)).collect()
     }
@@ -258,7 +255,7 @@ impl World {
         let waits = !silent.is_empty() && ok < required && !nothing_sent;
         assert!(if waits { took < TIMEOUT / 2 } else { took < AT_ONCE }, "{what}");
 
-        // What is durable is what the answer says.
+        // The answer must match what is durable.
         let sleep_past_silence = Duration::from_secs(6);
         tokio::time::sleep(sleep_past_silence).await;
         let hints = self.hints(&live).await;
@@ -278,11 +275,11 @@ impl World {
                 let in_hints =
                     part.copies.iter().any(|copy| matches!(copy.state, CopyState::Hinted { .. }));
                 assert!(stored >= required || (level == Level::Any && in_hints), "{what}");
-                // Who refused it by its clock has it by a hint, once another owner has stored it.
+                // An owner that refused the row by its clock gets it by a hint, once another owner has stored it.
                 let full = self.outcomes.contains(&RetryFull);
                 let by_clock = if ok > 0 && !full { &[Stored, Conflict][..] } else { &[Stored] };
                 assert_eq!(holders, self.owners(by_clock), "{what}");
-                // Whoever lacks it has a hint.
+                // Every owner that lacks the row has a hint.
                 let lacks = self.owners(&[Retry, Hang]);
                 assert!(
                     self.owners(&[RetryFull]).len() + lacks.len() == 0
@@ -313,7 +310,7 @@ impl World {
         assert!(self.client.settle(Duration::from_secs(120)).await);
     }
 
-    /// With what the grid says.
+    /// Compares the result with the row of the grid.
     fn compare(
         &self,
         level: Level,
@@ -324,8 +321,7 @@ impl World {
     ) {
         let outcomes = self.outcomes.iter().map(|outcome| outcome.name().to_owned()).collect();
         let Some(row) = grid.get(&(level.name().to_owned(), outcomes)) else {
-            assert!(grid.is_empty(), "not in the grid: {what}");
-            return;
+            panic!("not in the grid: {what}");
         };
         assert_eq!(level.required(self.outcomes.len()) as u64, row["required"].as_u64().unwrap());
         let there = row["v0_11_result"].as_str().unwrap();
@@ -344,12 +340,13 @@ impl World {
     }
 }
 
+/// This test has caught `any` waiting for as many holders as there were live nodes before an owner fell silent.
 #[test]
 fn a_sample_of_the_grid_on_live_clusters() {
     let grid = grid();
-    let rows = [(1, 5), (2, 5), (3, 5), (5, 1)];
+    let rows = soak_or([(1, 3), (2, 2), (3, 2), (5, 1)], [(1, 100), (2, 100), (3, 100), (5, 20)]);
     for (owners, count) in rows {
-        for (at, outcomes) in sample(owners, soak(count), 20_261_126).iter().enumerate() {
+        for (at, outcomes) in sample(owners, count, 20_261_126).iter().enumerate() {
             simulated(async {
                 let mut world = World::start(outcomes, 1_000 + (owners * 100 + at) as u64).await;
                 for level in LEVELS {

@@ -6,7 +6,7 @@ use quorate_client::{Client, WriteOptions};
 use quorate_protocol::{consistency::Level, id::NodeId, message::QueueStatus};
 use quorate_tests::harness::{
     history::Ledger,
-    limit::{real, soak},
+    limit::{real, soak_or},
     load::{Writer, sample, write},
     observe::{PATIENCE, create_database, exports, queues, total, wait_for, wait_healthy},
     process::Processes,
@@ -47,7 +47,7 @@ fn holders_killed_again_and_again_while_they_append_and_drain_lose_no_hint() {
             })
             .collect();
         let (mut kills, mut amid_drain) = (0_u64, 0_u64);
-        for _ in 0..soak(10) {
+        for _ in 0..soak_or(4, 200) {
             cluster.kill(THREE).await;
             for writer in &writers {
                 writer.acked(25).await;

@@ -9,7 +9,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan, host},
     disk::{HANDOFF, Keep},
     history::Ledger,
-    limit::{real, simulated, soak},
+    limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
         PATIENCE, create_database, export, exports, queues, total, wait_drained, wait_for,
@@ -123,9 +123,10 @@ fn a_late_hint_never_overwrites_what_is_newer() {
     });
 }
 
+/// Hints that were in flight when a delivery failed must be handed out again.
 #[test]
 fn the_books_balance_through_crashes_of_holder_and_target() {
-    for seed in 0..soak(2) as u64 {
+    for seed in 0..soak_or(1, 40) {
         simulated(async {
             let mut cluster = Cluster::simulated(3, 320 + seed).await;
             let client = cluster.client().await;
@@ -227,6 +228,7 @@ fn a_hint_whose_sync_fails_is_not_acknowledged() {
     });
 }
 
+/// No hint may be stored after the client has called the failure definite.
 #[test]
 fn a_full_disk_under_a_hint_is_reported_and_passes() {
     disk_fails_under_a_hint(35, |cluster| {

@@ -87,6 +87,7 @@ async fn start() -> Processes {
         .await
 }
 
+/// Gauges must be read at the time of the request. The gauge of fresh bytes once showed the value of the last fold.
 #[test]
 fn metrics_move_with_writes_and_hints() {
     real(async {

@@ -11,7 +11,7 @@ use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     cluster::Cluster,
     disk::Keep,
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     load::EPOCH,
     loaded::{DATABASE, Loaded, plan},
     observe::{PATIENCE, exports, wait_for},
@@ -21,9 +21,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
-/// Moments at which somebody is killed, spread evenly over a repair or a replacement. These take some twenty and fifty
-/// ways through the network, of 5 ms each: many times as many moments meet every one of them.
-const MOMENTS: usize = 7;
+
+/// The number of moments at which a node is killed, spread evenly over a repair or a replacement. These take about twenty and
+/// fifty network hops of 5 ms each, so the soak run hits every hop.
+fn moments() -> u32 {
+    soak_or(4, 140)
+}
 
 /// Enough that a comparison divides it more than once before it fetches anything, and somebody who reads it at quorum
 /// all the time.
@@ -70,7 +73,7 @@ fn killed_amid_repairs(victim: NodeId, seed: u64) {
         let mut world = world(seed).await;
         let whole = repair_once(&mut world, None).await;
         println!("a repair takes {whole:?}");
-        let moments = u32::try_from(soak(MOMENTS)).unwrap();
+        let moments = moments();
         for n in 0..moments {
             repair_once(&mut world, Some((victim, whole * n / moments))).await;
         }
@@ -146,7 +149,7 @@ fn killed_amid_replacements(victim: Victim, seed: u64) {
         let mut world = world(seed).await;
         let whole = replace_once(&mut world, THREE, victim, None).await;
         println!("a replacement takes {whole:?}");
-        let moments = u32::try_from(soak(MOMENTS)).unwrap();
+        let moments = moments();
         for n in 0..moments {
             let lost = NodeId(THREE.0 + 1 + u64::from(n));
             replace_once(&mut world, lost, victim, Some(whole * n / moments)).await;

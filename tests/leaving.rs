@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     disk::Keep,
     history::Ledger,
-    limit::{real, simulated, soak},
+    limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
         PATIENCE, create_database, exports, leader, queues, statuses, total, wait_drained,
@@ -97,7 +97,7 @@ fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
         sleep(Duration::from_secs(10)).await;
         let dialled = cluster.net().counters().unreachable;
         write_some(&client, 2, &ledger).await;
-        sleep(Duration::from_secs(600)).await;
+        sleep(Duration::from_secs(soak_or(90, 600))).await;
         assert_eq!(cluster.net().counters().unreachable, dialled, "somebody dials {FOUR}");
         let quiet = queues(&client, &live).await.unwrap();
         assert_eq!(sum(&quiet, |_, target| target == FOUR), gone);
@@ -136,6 +136,8 @@ fn how_often_a_node_asks_whether_it_has_left_is_set() {
     });
 }
 
+/// Such a hint was once retried for ever, blocked the hints behind it, and was sent to the other owners again each
+/// time.
 #[test]
 fn a_hint_that_no_owner_takes_holds_up_none_that_go_to_the_owners_that_stay() {
     simulated(async {
@@ -270,7 +272,7 @@ fn writes_go_on_while_an_owner_leaves() {
 
 #[test]
 fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
-    for round in 0..soak(6) as u64 {
+    for round in 0..soak_or(4, 120) {
         simulated(async {
             let mut cluster = Cluster::simulated(4, 530 + round).await;
             let (client, ledger) = (cluster.client().await, Ledger::new());
@@ -374,6 +376,7 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
     });
 }
 
+/// Looking at the repair marks of the leaving node is not enough: the other owners must fetch from it.
 #[test]
 fn a_node_that_leaves_takes_no_last_copy_with_it() {
     real(async {
@@ -441,5 +444,38 @@ fn a_node_that_has_left_takes_no_live_writes_of_clients_that_have_not_heard_of_i
             assert_eq!(code, Code::NotOwner);
             cluster.finish().await;
         }
+    });
+}
+
+#[test]
+fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
+    simulated(async {
+        // Without comparisons and hints, only the rule for leaving can bring the points to the others.
+        let plan = Plan::of(3).configured(|_, config| config.compare_s = 0);
+        let mut cluster = Cluster::simulated_with(plan, 523).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
+        write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
+        for node in [ONE, TWO] {
+            cluster.stop(node).await;
+        }
+        cluster.wait_up(&client, &[THREE]).await;
+        let one = WriteOptions::at(Level::One);
+        write(&client, "db", &[sample(0, 1)], &one, &ledger).await.unwrap();
+        assert!(client.settle(PATIENCE).await);
+        let refused = client.change(Change::LeaveNode { node: THREE }).await.unwrap_err();
+        assert!(refused.to_string().contains("no other owner of it is up"), "{refused}");
+        for target in [ONE, TWO] {
+            let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
+            client.hints_do(THREE, drop, PATIENCE).await.unwrap();
+        }
+        for node in [ONE, TWO] {
+            cluster.restart(node).await;
+        }
+        wait_healthy(&client, &cluster.ids()).await;
+        client.change(Change::LeaveNode { node: THREE }).await.unwrap();
+        ledger.check(&exports(&client, "db", &[ONE, TWO]).await).assert_whole();
+        cluster.finish().await;
     });
 }

@@ -146,6 +146,7 @@ fn any_is_reached_by_hints_alone_and_they_are_delivered() {
     });
 }
 
+/// An owner that is silent at the deadline must get a hint, not only a repair mark.
 #[test]
 fn a_write_ends_at_its_deadline_or_when_the_level_is_lost() {
     simulated(async {

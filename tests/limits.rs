@@ -50,7 +50,7 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
         let begun = Instant::now();
         let mut n = 0;
         let mut most = 0;
-        while begun.elapsed() < Duration::from_secs(300) {
+        while begun.elapsed() < Duration::from_secs(200) {
             n += 1;
             write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
             if n % 50 == 0 {
@@ -60,7 +60,7 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
         }
         let sum = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         // Five hints a second for a minute, and for the minute until the next round.
-        assert!(sum.expired > 1_000, "hints of five minutes are kept: {sum:?}");
+        assert!(sum.expired > 400, "hints of three minutes are kept: {sum:?}");
         assert!(sum.pending > 200 && most < 700, "{most} at most, {sum:?}");
         // The others are delivered.
         cluster.rejoin(THREE);

@@ -1,4 +1,4 @@
-//! The one test binary: one module per behaviour.
+//! Tests of whole clusters, with one module for each behaviour.
 
 mod abuse;
 mod aggregates;
@@ -24,6 +24,7 @@ mod cut_off;
 mod deleting;
 mod deploy;
 mod determinism;
+mod dev;
 mod digests;
 mod directories;
 mod drain;
@@ -35,7 +36,6 @@ mod examples;
 mod failover;
 mod founding;
 mod full;
-mod fuzz;
 mod garbage;
 mod gateway;
 mod grants;
@@ -54,9 +54,6 @@ mod leaving;
 mod legacy;
 mod levels;
 mod limits;
-
-mod dev;
-mod leadership;
 mod loader_library;
 mod loopback;
 mod lost;
@@ -95,7 +92,6 @@ mod strangers;
 mod subscriptions;
 mod surveys;
 mod sync;
-mod texts;
 mod tokens;
 mod torn;
 mod transport;
@@ -108,6 +104,7 @@ mod upkeep;
 mod verification;
 mod versions;
 mod votes;
+mod watchdog;
 mod watchers;
 mod writer;
 mod years;

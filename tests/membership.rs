@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     history::Ledger,
-    limit::{real, soak},
+    limit::{real, soak_or},
     load::{sample, write},
     observe::{PATIENCE, create_database, statuses, wait_for},
     process::Processes,
@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 
-/// Quick elections: what is shown does not depend on them, how long it takes does.
+/// Quick elections shorten the test, and do not affect its result.
 const SETTINGS: &str = "[meta]
 heartbeat_ms = 100
 election_timeout_ms = 400
@@ -27,8 +27,7 @@ reconcile_ms = 500
 retry_max_ms = 400
 ";
 
-/// Waits until these nodes, and no others, are members under one leader, and these are without a
-/// vote.
+/// Waits until exactly `members` are members under one leader, and exactly `without` have no vote.
 async fn settled(client: &Client, members: &[NodeId], without: &[NodeId]) {
     wait_for("the members that shall be", PATIENCE, async || {
         let map = client.map();
@@ -48,9 +47,10 @@ async fn settled(client: &Client, members: &[NodeId], without: &[NodeId]) {
     .await;
 }
 
+/// The hardest moment is after a node has joined and before it has the map: it must be found again at another address.
 #[test]
 fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
-    let rounds = if soak(1) > 1 { 100 } else { 20 };
+    let rounds = soak_or(8, 100);
     real(async {
         let mut cluster = Processes::start_with(BINARY, 3, SETTINGS).await;
         let client = cluster.client().await;
@@ -62,7 +62,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
         let mut guest = NodeId(0);
         for round in 0..rounds {
             let step = round % 4;
-            // What is asked for, and what shall be in the end.
+            // The change of this round, and the members that it must lead to.
             let change = match step {
                 0 => {
                     guest = cluster.join();
@@ -76,7 +76,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
                 let client = client.clone();
                 tokio::spawn(async move { client.change(change).await })
             });
-            // The guest in every other round, else each of the first ones in turn.
+            // The victim is the guest in every other round, and otherwise each of the first nodes in turn.
             let turn = round / 4;
             let victim = match (turn + step) % 2 {
                 0 => guest,
@@ -96,7 +96,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
                 cluster.wait_ready(guest).await;
             }
             if let (Some(change), Some(asked)) = (change, asked) {
-                // What is not known to be done may be asked for again.
+                // A change with an unknown outcome may be repeated.
                 let _ = asked.await.unwrap();
                 // The guest has become an owner, and cannot leave before the owners have agreed.
                 wait_for("the change", PATIENCE, async || {

@@ -53,7 +53,7 @@ fn late_copies_and_hints_do_no_harm() {
 }
 
 #[test]
-fn a_folder_that_was_put_back_is_one_lost_copy() {
+fn a_directory_that_was_put_back_is_one_lost_copy() {
     hold(Scope::putting_back, &[2, 2, 2, 1, 1], &[3, 3, 3, 2, 2]);
 }
 
@@ -146,7 +146,7 @@ fn what_operators_meet() {
     assert!(!can(3, &[Leave(0), Gather(1)]));
     assert!(!can(3, &[Leave(0), Renew, Gather(1), Whole]));
     assert!(can(3, &[Leave(0), Renew, Gather(1), Pull(2), Whole, Leave(1)]));
-    // A folder is put back from an old copy: it is replaced like a lost one.
+    // A directory is put back from an old copy: it is replaced like a lost one.
     assert!(can(3, &[PutBack(0), Replace(0), Gather(3), Pull(1), Pull(2), Whole]));
     assert!(!can(3, &[Replace(0), PutBack(1), Gather(3), Pull(1), Pull(2), Whole]));
 }

@@ -1,26 +1,49 @@
-//! What a release has stored opens in this version, whole: `released/` has a cluster of each.
+//! Everything that was released keeps working: stored data, the Rust API, the client's examples and the command line.
 //!
-//! In an archive are the data directories of three nodes that were all killed, with folded and unfolded data of all
-//! types, a second policy, grants, and hints for the third node that nobody had delivered; beside them what every
-//! replica must export once the cluster runs again.
+//! Invariant: the files in `released/` are never edited. When one of these tests fails, the product has to change.
+//!
+//! Each archive has the data directories of three nodes that were killed. They hold folded and unfolded data of all types,
+//! a second policy, grants, and undelivered hints for the third node. Beside them is the text that every replica must
+//! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
+
+/// The client's examples of 3e7cdcc, which must compile.
+#[rustfmt::skip]
+#[expect(dead_code, reason = "nothing calls them")]
+mod examples {
+    mod alerts;
+    mod bulk_load;
+    mod csv_import;
+    mod daily_report;
+    mod follow;
+    mod gateway;
+    mod host_metrics;
+    mod query;
+    mod quickstart;
+    mod unit_test;
+    mod web_service;
+}
 
 use std::{
+    collections::BTreeSet,
     fs::File,
     io::copy,
     path::Path,
     process::{Command, Stdio},
-    time::Duration,
 };
 
-use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,
     observe::{wait_drained, wait_healthy},
-    process::Processes,
+    process::{Processes, isolated},
 };
 use tempfile::TempDir;
 
-/// Hints of any age are delivered: those of a release only grow older.
+use crate::gateway::{
+    http::{Request, ask},
+    process::{BINARY, GatewayProcess},
+};
+
+/// The hints in an archive grow older every day, and must still be delivered.
 const CONFIG: &str = "[handoff]\nmax_age_seconds = 1000000000\n";
 
 /// Unpacks an archive into a directory of the test's own.
@@ -39,45 +62,102 @@ fn unpack(archive: &Path) -> TempDir {
     root
 }
 
-#[test]
-fn what_a_release_has_stored_opens_whole() {
-    let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("released");
-    let archives: Vec<_> =
-        released.read_dir().unwrap().map(|entry| entry.unwrap().path()).collect();
-    assert!(!archives.is_empty());
-    for archive in archives {
-        real(async {
-            let binary = env!("CARGO_BIN_EXE_quorate-under-test");
-            let cluster = Processes::reopen(binary, unpack(&archive), 3, CONFIG).await;
-            let (client, ids) = (cluster.client().await, cluster.ids());
-            wait_healthy(&client, &ids).await;
-            let hints = wait_drained(&client, &ids).await;
-            assert!(hints.delivered > 0, "{hints:?}");
-            let exported = async |words: &[&str], expected: &str| {
-                let ended = cluster.quorate(&[&["export"], words].concat()).await;
-                assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
-                let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
-                assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
-            };
-            for id in &ids {
-                let node = format!("n{id}");
-                exported(&["metrics", "--node", &node], "metrics.lp").await;
-                exported(&["events", "--node", &node], "events.lp").await;
-            }
-            exported(&["metrics", "--rp", "weekly"], "weekly.lp").await;
-            let grants = cluster.quorate(&["grants"]).await;
-            assert!(grants.stdout.contains("app"), "{grants:?}");
-            // And it goes on: a field of its type is taken, one of another type is not.
-            let write = async |value: &str| {
-                let file = cluster.root().join("new.lp");
-                std::fs::write(&file, format!("cpu,host=new usage={value} 1800000000000000000\n"))
-                    .unwrap();
-                cluster.quorate(&["write", "metrics", file.to_str().unwrap()]).await
-            };
-            assert_eq!(write("1").await.code, Some(0));
-            assert_ne!(write("\"text\"").await.code, Some(0));
-            assert!(client.node_status(NodeId(3), Duration::from_secs(5)).await.is_ok());
-            client.close().await;
-        });
+/// Starts the cluster of a release, compares every replica with the expected export, and writes to it.
+async fn reopen(release: &str) -> Processes {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}.tar.zst"));
+    let cluster = Processes::reopen(BINARY, unpack(&archive), 3, CONFIG).await;
+    let client = cluster.client().await;
+    let ids: Vec<_> = client.map().active_nodes().map(|node| node.id).collect();
+    assert_eq!(ids.len(), 3);
+    wait_healthy(&client, &ids).await;
+    let hints = wait_drained(&client, &ids).await;
+    assert!(hints.delivered > 0, "{hints:?}");
+    client.close().await;
+
+    let exported = async |words: &[&str], expected: &str| {
+        let ended = cluster.quorate(&[&["export"], words].concat()).await;
+        assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
+        let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
+        assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
+    };
+    for node in ["n1", "n2", "n3"] {
+        exported(&["metrics", "--node", node], "metrics.lp").await;
+        exported(&["events", "--node", node], "events.lp").await;
     }
+    exported(&["metrics", "--rp", "weekly"], "weekly.lp").await;
+    let grants = cluster.quorate(&["grants"]).await;
+    assert!(grants.stdout.contains("app"), "{grants:?}");
+
+    // The schema has survived: a field still accepts its own type and no other.
+    let write = async |value: &str| {
+        let file = cluster.root().join("new.lp");
+        std::fs::write(&file, format!("cpu,host=new usage={value} 1800000000000000000\n")).unwrap();
+        cluster.quorate(&["write", "metrics", file.to_str().unwrap()]).await
+    };
+    assert_eq!(write("1").await.code, Some(0));
+    assert_ne!(write("\"text\"").await.code, Some(0));
+    cluster
+}
+
+#[test]
+fn the_data_of_985a7b6_opens_whole() {
+    real(async { drop(reopen("985a7b6").await) });
+}
+
+#[test]
+fn the_data_of_3e7cdcc_opens_whole_and_its_token_is_valid() {
+    real(async {
+        let cluster = reopen("3e7cdcc").await;
+        let token = std::fs::read(cluster.root().join("token.json")).unwrap();
+        let token: serde_json::Value = serde_json::from_slice(&token).unwrap();
+        let gateway = GatewayProcess::start(&cluster, &[]).await;
+        let request = || Request::new("POST /write?db=metrics").body("cpu,host=token usage=2");
+        let secret = format!("Token {}", token["secret"].as_str().unwrap());
+        let answer =
+            ask(gateway.addr(), &request().header("Authorization", &secret)).await.unwrap();
+        assert_eq!(answer.status, 204, "{}", answer.text());
+        assert_eq!(ask(gateway.addr(), &request()).await.unwrap().status, 401);
+    });
+}
+
+#[test]
+fn a_program_that_uses_the_released_api_runs() {
+    real(async {
+        let mut program = isolated(env!("CARGO_BIN_EXE_quorate-released-api-under-test"));
+        let ended = program.output().await.unwrap();
+        assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+        assert!(ended.stdout.starts_with(b"ok in "));
+    });
+}
+
+/// The flags and arguments that `--help` of a subcommand lists. Descriptions are indented further, and do not count.
+async fn listed(subcommand: &[&str]) -> BTreeSet<String> {
+    let ended = isolated(BINARY).args(subcommand).arg("--help").output().await.unwrap();
+    assert!(ended.status.success(), "the subcommand {subcommand:?} is gone");
+    let help = String::from_utf8(ended.stdout).unwrap();
+    let entries =
+        help.lines().filter(|line| line.starts_with("  ") && !line.starts_with("       "));
+    let words = entries.flat_map(|line| line.split_whitespace().take_while(is_parameter));
+    words.map(|word| word.trim_end_matches(',').to_owned()).collect()
+}
+
+fn is_parameter(word: &&str) -> bool {
+    word.starts_with(['-', '<', '['])
+}
+
+/// `cli.txt` has a line for each subcommand, followed by a line for each of its flags and arguments.
+#[test]
+fn every_released_subcommand_and_flag_is_still_there() {
+    real(async {
+        let (mut present, mut gone) = (BTreeSet::new(), Vec::new());
+        for line in include_str!("released/api/cli.txt").lines() {
+            let words: Vec<&str> = line.split(' ').skip_while(|word| *word == "quorate").collect();
+            match words.last().copied().filter(is_parameter) {
+                None => present = listed(&words).await,
+                Some(parameter) if present.contains(parameter) => {}
+                Some(_) => gone.push(line),
+            }
+        }
+        assert!(gone.is_empty(), "gone from the command line: {gone:#?}");
+    });
 }

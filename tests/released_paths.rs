@@ -58,8 +58,8 @@ fn the_client_s_released_paths_lead_to_the_transport() {
         quorate_client::query::pattern::PatternError => quorate_protocol::pattern::PatternError,
     }
     // Functions, by name.
-    async fn follow(folder: Folder, config: &CertificatesConfig, env: &Env, look: &Notify) {
-        quorate_client::certificates::follow(folder, config, env, look, |_| Ok(())).await;
+    async fn follow(directory: Folder, config: &CertificatesConfig, env: &Env, look: &Notify) {
+        quorate_client::certificates::follow(directory, config, env, look, |_| Ok(())).await;
     }
     let _ = (
         follow,

@@ -166,7 +166,7 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
             if is_new { Ok(nodes) } else { Err(format!("{nodes:?}")) }
         })
         .await;
-        // F110
+        // A read from a node that was replaced must fail, not succeed without rows.
         for gone in [TWO, NodeId(99)] {
             let refused = export(&client, "db", Some(gone)).await.unwrap_err();
             assert!(refused.to_string().contains("is no member"), "{refused}");

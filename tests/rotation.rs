@@ -1,6 +1,6 @@
 //! Certificates, the CA and revocations that change under a running cluster of processes.
 //!
-//! Nothing is restarted here: nobody who belongs notices, and whoever does not is out.
+//! Nothing is restarted. Legitimate peers notice nothing, and all others are locked out.
 
 use std::{
     collections::BTreeSet,
@@ -23,15 +23,15 @@ use quorate_tests::harness::{
 use rustix::process::{Pid, Signal, kill_process};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-/// How long a change may take to reach everybody.
+/// How long a change may take to reach all nodes and clients.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// What a node's log says of a change that it took.
+/// The line that a node logs when it has loaded new certificates.
 const TAKEN: &str = "certificates taken from";
-/// Followed often, and connections are replaced at once.
+/// Settings that check the files often, and replace connections at once.
 const OFTEN: &str = "[certificates]\npoll = \"200ms\"\n[transport]\nrenew_spread = \"300ms\"\n";
 
-/// A client that follows its folder.
-async fn client_of(cluster: &Processes, folder: &Path) -> Result<Client, String> {
+/// A client that follows its directory.
+async fn client_of(cluster: &Processes, directory: &Path) -> Result<Client, String> {
     let seeds: Vec<&str> = cluster.ids().iter().map(|id| cluster.addr(*id)).collect();
     let mut config = ClientConfig {
         certificates: CertificatesConfig {
@@ -41,11 +41,11 @@ async fn client_of(cluster: &Processes, folder: &Path) -> Result<Client, String>
         ..ClientConfig::default()
     };
     config.transport.renew_spread = Duration::from_millis(300);
-    let client = Client::builder().seeds(seeds).certificates(folder).config(config);
+    let client = Client::builder().seeds(seeds).certificates(directory).config(config);
     client.connect().await.map_err(|error| error.to_string())
 }
 
-/// Runs `quorate certs` in the cluster's folder.
+/// Runs `quorate certs` in the cluster's directory.
 async fn certs(cluster: &Processes, words: &[&str]) -> Ended {
     let mut args: Vec<OsString> = vec!["certs".into()];
     args.extend(words.iter().map(Into::into));
@@ -62,7 +62,7 @@ fn counts(cluster: &Processes, what: &str) -> Vec<usize> {
     cluster.ids().iter().map(|id| cluster.log(*id).matches(what).count()).collect()
 }
 
-/// Runs `quorate certs`, and waits until every node has taken what came of it.
+/// Runs `quorate certs`, and waits until every node has loaded the result.
 async fn certs_taken(cluster: &Processes, words: &[&str]) {
     let before = counts(cluster, TAKEN);
     certs_done(cluster, words).await;
@@ -83,6 +83,7 @@ fn copy(from: &Path, to: PathBuf) -> PathBuf {
     to
 }
 
+/// The files of a renewal are replaced one after the other, so a node must not report the first mismatch that it sees.
 #[test]
 fn the_ca_and_all_certificates_change_under_load_and_no_write_fails() {
     real(async {
@@ -140,7 +141,7 @@ fn the_ca_and_all_certificates_change_under_load_and_no_write_fails() {
         let slowest = done.iter().map(|write| write.took).max().unwrap();
         println!("{} writes, none failed, the slowest took {slowest:?}", done.len());
 
-        // Both sides look at the other: the old CA is nobody's any more.
+        // Both sides check each other, and neither trusts the old CA any more.
         let refused = client_of(&cluster, &old).await.unwrap_err();
         assert!(refused.contains("another CA"), "{refused}");
         let ids = cluster.ids();
@@ -162,7 +163,7 @@ fn the_ca_and_all_certificates_change_under_load_and_no_write_fails() {
 #[test]
 fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
     real(async {
-        // Nobody looks without a signal.
+        // Nodes check their files only on a signal.
         let never = "[certificates]\npoll = \"1h\"\n";
         let cluster = Processes::start_with(BINARY, 3, never).await;
         let signal = || {
@@ -195,12 +196,12 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         }
         let failed = write(&thief, "db", &[sample(0, 2)], &options, &ledger).await.unwrap_err();
         let told = failed.to_string();
-        assert!(told.contains("revoked") && !told.contains("are down"), "F44: {told}");
+        assert!(told.contains("revoked") && !told.contains("are down"), "{told}");
         drop(thief);
         let again = client_of(&cluster, &cluster.root().join("thief")).await.unwrap_err();
         assert!(again.contains("revoked"), "{again}");
         write(&ops, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
-        // The name is not out, its old certificate is.
+        // Only the old certificate is revoked, not its name.
         certs_done(&cluster, &["renew", "--name", "app"]).await;
         client_of(&cluster, &app).await.unwrap().close().await;
 
@@ -221,7 +222,7 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         write(&fresh, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
         fs::write(&file, &whole).unwrap();
 
-        // How long they last is told.
+        // The status reports when the certificates expire.
         let before = expiry(&cluster, one).await;
         let taken = counts(&cluster, TAKEN);
         certs_done(&cluster, &["renew", "--name", "n1", "--days", "20"]).await;

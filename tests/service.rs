@@ -1,6 +1,6 @@
 //! An application that must lose nothing, in a process of its own, so that it can be killed.
 //!
-//! `quorate-service-under-test KIND CONNECT CERTS DB FOLDER FIRST`: until standard input ends, a `web` service writes a
+//! `quorate-service-under-test KIND CONNECT CERTS DB DIRECTORY FIRST`: until standard input ends, a `web` service writes a
 //! point for each request, and answers when that is safe; a `gateway` pushes a reading every few milliseconds. Points
 //! are numbered from FIRST on. Every number is told on standard output when its point is safe, and every failure on
 //! standard error.
@@ -26,8 +26,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 
 fn main() {
     let args: Vec<String> = std::env::args().skip(1).collect();
-    let [kind, connect, certs, database, folder, first] = &args[..] else {
-        panic!("KIND CONNECT CERTS DB FOLDER FIRST, not {args:?}")
+    let [kind, connect, certs, database, directory, first] = &args[..] else {
+        panic!("KIND CONNECT CERTS DB DIRECTORY FIRST, not {args:?}")
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let runtime =
@@ -40,7 +40,7 @@ fn main() {
                 Err(_) => sleep(PAUSE).await,
             }
         };
-        let writer = client.spooled_writer(database, Spool::at(folder)).unwrap();
+        let writer = client.spooled_writer(database, Spool::at(directory)).unwrap();
         let stop = CancellationToken::new();
         let ended = stop.clone();
         std::thread::spawn(move || {

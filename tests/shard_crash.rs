@@ -40,7 +40,7 @@ fn stored_bytes(data: &Path) -> u64 {
         .sum()
 }
 
-/// What verifications of a node that was killed have seen, all of them together.
+/// Totals of all verifications after the kills.
 #[derive(Debug, Default)]
 struct Seen {
     shards: u64,
@@ -50,11 +50,11 @@ struct Seen {
 }
 
 impl Seen {
-    /// Every checksum and invariant of what a node has left that runs no more.
+    /// Verifies every checksum and invariant in the files of a killed node.
     fn verify(&mut self, data: &Path, when: &str) {
         for shard in fs::read_dir(data.join("shards")).unwrap() {
             let path = shard.unwrap().path();
-            // Beside the folders are files that name the shards.
+            // Beside the directories are files that name the shards.
             if !path.is_dir() {
                 continue;
             }
@@ -68,8 +68,7 @@ impl Seen {
     }
 }
 
-/// Writes rows of series that nobody has seen before, until it is told to stop; how many batches were
-/// acknowledged.
+/// Writes rows of new series until it is told to stop, and returns the number of acknowledged batches.
 fn newcomers(
     client: &Client,
     database: String,
@@ -92,6 +91,8 @@ fn newcomers(
     })
 }
 
+/// Kills right after a restart catch a journal that forgets unfolded records. The verification after each kill catches
+/// a run that becomes live before its last blocks.
 #[test]
 fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
     real(async {
@@ -107,7 +108,7 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
                 .unwrap();
         }
         client.close().await;
-        // What is under way at a kill is waited for.
+        // Writes that are in flight at a kill wait for the restart.
         let options =
             WriteOptions { timeout: Duration::from_millis(300), ..WriteOptions::default() };
         let (rounds, mut kills) = (soak(14), 0);
@@ -131,7 +132,7 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
             kills += 1;
             seen.verify(&data, &format!("after kill {kills}"));
             cluster.restart(ONE).await;
-            // Again while it folds what it has read back, and gives up what it takes for folded.
+            // Kills it again while it folds the replayed records and trims its journal.
             if round % 2 == 0 {
                 sleep(Duration::from_micros(luck >> 50)).await;
                 cluster.kill(ONE).await;

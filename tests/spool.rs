@@ -1,4 +1,5 @@
-//! A writer with a folder: what the cluster does not take outlives the application, in order and once.
+//! A writer with a spool directory. Points that the cluster does not take outlive the application, and arrive once and
+//! in order.
 
 use std::{
     collections::BTreeSet,
@@ -29,13 +30,13 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-const FOLDER: &str = "/spool";
+const DIRECTORY: &str = "/spool";
 /// The number of a test's first client; the cluster has one of its own.
 const CLIENT: usize = 2;
 
 /// Files in memory, which a power cut can take.
 fn spool(memory: &MemoryDisk) -> Spool {
-    Spool::at(FOLDER).files(Arc::new(memory.clone()), Executor::Inline)
+    Spool::at(DIRECTORY).files(Arc::new(memory.clone()), Executor::Inline)
 }
 
 /// Pushes a point that the cluster does not take in time.
@@ -100,7 +101,7 @@ fn points_outlive_an_outage_of_all_nodes_and_a_power_cut() {
         let took = begun.elapsed();
         assert!(took < Duration::from_secs(5), "pushes wait for a cluster that is away: {took:?}");
         assert_eq!((writer.spool().points, writer.stats().spooled), (380, 380));
-        // Nobody closes anything, and nothing of the application is heard any more.
+        // The application crashes: it closes nothing and sends nothing more.
         let memory = memory.crash(Keep::Synced);
         for node in cluster.ids() {
             cluster.net().partition(host(node), client_host(CLIENT));
@@ -145,7 +146,7 @@ fn spooled_points_keep_their_place_among_others() {
         }
         wait_sent(&writer).await;
 
-        // Somebody else writes while the point is in the folder.
+        // Another client writes while the point is in the spool.
         sleep(Duration::from_secs(60)).await;
         stop_all(&mut cluster).await;
         push_spooled(&writer, &ledger, &value("between", 1)).await;
@@ -177,7 +178,7 @@ fn what_is_refused_for_good_is_kept_aside_and_holds_up_nothing() {
         let memory = MemoryDisk::new();
         let writer = client.spooled_writer("db", spool(&memory)).unwrap();
         stop_all(&mut cluster).await;
-        // Nobody knows the field yet.
+        // The field is not in the schema yet.
         let fresh = |n: i64| Point::builder("cpu").field("fresh", n).at(EPOCH + n).unwrap();
         for n in 0..30 {
             push_spooled(&writer, &ledger, &sample(1, n)).await;
@@ -185,7 +186,7 @@ fn what_is_refused_for_good_is_kept_aside_and_holds_up_nothing() {
             assert!(matches!(outcome, Ok(Pushed::Spooled(_))), "{outcome:?}");
         }
         drop(writer);
-        // Until nothing of it is tried any more.
+        // Waits until the spool has stopped retrying the point.
         sleep(Duration::from_secs(20)).await;
         restart_all(&mut cluster).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -206,7 +207,7 @@ fn what_is_refused_for_good_is_kept_aside_and_holds_up_nothing() {
         for n in 0..30 {
             assert!(kept.contains(&format!("\ncpu fresh={n}i {}\n", EPOCH + n)), "{n}: {kept}");
         }
-        // Who pushes such a point now hears it at once.
+        // A push of such a point now fails at once.
         let refused = writer.write(&fresh(99)).await.unwrap_err();
         assert_eq!((refused.code, refused.retryable()), (Code::TypeConflict, false));
         cluster.finish().await;
@@ -234,7 +235,7 @@ fn a_writer_is_closed_in_time_and_says_what_is_left() {
         assert_eq!(writer.push(&sample(1, 99)).await.unwrap_err().code, Code::ShuttingDown);
         restart_all(&mut cluster).await;
         cluster.wait_up(&client, &cluster.ids()).await;
-        // With the cluster there, all of it goes before the writer is closed.
+        // While the cluster is up, closing the writer delivers everything first.
         let writer = client.spooled_writer("db", spool(&memory)).unwrap();
         assert_eq!(writer.spool().points, 50);
         wait_healthy(&client, &cluster.ids()).await;
@@ -257,7 +258,7 @@ fn a_silent_cluster_holds_up_no_push_and_a_full_spool_says_so() {
         let patience = Duration::from_millis(300);
         let small = spool(&memory).patience(patience).max_bytes(64 << 10);
         let writer = client.spooled_writer("db", small).unwrap();
-        // They are up, and nothing of theirs arrives.
+        // The nodes are up, but none of their answers arrive.
         for node in [2, 3].map(NodeId) {
             cluster.net().partition(host(node), client_host(CLIENT));
             cluster.net().partition(host(node), host(NodeId(1)));
@@ -298,7 +299,7 @@ struct Service {
     errors: JoinHandle<()>,
 }
 
-/// What services have said.
+/// The output of the services.
 #[derive(Clone, Default)]
 struct Heard {
     safe: Arc<Mutex<BTreeSet<i64>>>,
@@ -365,8 +366,8 @@ impl Service {
 }
 
 /// Whether a spool has no points: no file with a number for a name.
-fn is_empty(folder: &Path) -> bool {
-    let mut entries = std::fs::read_dir(folder).unwrap();
+fn is_empty(directory: &Path) -> bool {
+    let mut entries = std::fs::read_dir(directory).unwrap();
     !entries.any(|entry| entry.unwrap().file_name().to_str().unwrap().parse::<u64>().is_ok())
 }
 
@@ -430,24 +431,24 @@ fn a_web_service_and_a_gateway_lose_nothing_while_nodes_and_they_themselves_are_
 }
 
 #[test]
-fn one_writer_at_a_time_has_a_folder() {
+fn one_writer_at_a_time_has_a_directory() {
     real(async {
         let mut cluster = Cluster::real(1).await;
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         create_database(&client, "other", 1).await;
         let root = tempfile::tempdir().unwrap();
-        let folder = root.path().join("a/spool");
-        let writer = client.spooled_writer("db", Spool::at(&folder)).unwrap();
-        let refused = client.spooled_writer("db", Spool::at(&folder)).unwrap_err();
+        let directory = root.path().join("a/spool");
+        let writer = client.spooled_writer("db", Spool::at(&directory)).unwrap();
+        let refused = client.spooled_writer("db", Spool::at(&directory)).unwrap_err();
         let own = std::process::id();
         assert!(matches!(refused, SpoolError::InUse { process: Some(id), .. } if id == own));
         assert!(refused.to_string().contains(&format!("a/spool is in use by process {own};")));
         writer.write(&sample(0, 0)).await.unwrap();
         writer.close().await;
-        let refused = client.spooled_writer("other", Spool::at(&folder)).unwrap_err();
+        let refused = client.spooled_writer("other", Spool::at(&directory)).unwrap_err();
         assert!(refused.to_string().contains("is for database db of cluster"), "{refused}");
-        let writer = client.spooled_writer("db", Spool::at(&folder)).unwrap();
+        let writer = client.spooled_writer("db", Spool::at(&directory)).unwrap();
         writer.close().await;
         let file = root.path().join("file");
         std::fs::write(&file, "").unwrap();

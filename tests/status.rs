@@ -1,5 +1,5 @@
-//! `quorate status` as operators and scripts use it, against processes: any node is enough to ask,
-//! what is missing is told, and watching gives one block per look.
+//! `quorate status` against processes. Any node can answer for the cluster, a wait says what is missing, and a watch
+//! prints one block for each poll.
 
 use std::{ffi::OsString, process::Stdio, time::Duration};
 
@@ -10,12 +10,12 @@ use quorate_tests::harness::{
     limit::real,
     load::{sample, write},
     observe::{create_database, wait_for, wait_until},
-    process::{Ended, Processes},
+    process::{Ended, Processes, isolated},
 };
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
-    process::{Child, Command},
+    process::Child,
     time::timeout,
 };
 
@@ -23,7 +23,7 @@ const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const ONE: NodeId = NodeId(1);
 const THREE: NodeId = NodeId(3);
 
-/// The words of a command that knows this one node only.
+/// The arguments of a command that knows only this node.
 fn through(cluster: &Processes, node: NodeId, args: &[&str]) -> Vec<OsString> {
     let mut words: Vec<OsString> = args.iter().map(Into::into).collect();
     words.extend(["--connect".into(), cluster.addr(node).into()]);
@@ -35,7 +35,7 @@ fn object(ended: &Ended) -> Value {
     serde_json::from_str(&ended.stdout).unwrap_or_else(|_| panic!("{ended:?}"))
 }
 
-/// Waits for a state within a second, in vain: what the command said.
+/// Waits one second for a state that does not come, and returns the command's output.
 async fn in_vain(cluster: &Processes, state: &str) -> String {
     let ended = cluster.quorate(&["status", "--wait", state, "--timeout", "1s"]).await;
     assert_eq!((ended.code, &ended.stdout[..]), (Some(1), ""), "{ended:?}");
@@ -44,6 +44,7 @@ async fn in_vain(cluster: &Processes, state: &str) -> String {
     ended.stderr
 }
 
+/// A wait must name the node that is down, even when it has little time.
 #[test]
 fn any_node_tells_of_all_and_waiting_says_what_is_missing() {
     real(async {
@@ -149,12 +150,12 @@ fn waiting_for_members_ends_when_so_many_have_arrived() {
 
 fn watch(cluster: &Processes, args: &[&str]) -> Child {
     let args = [&["status", "--watch", "--every", "50ms"], args].concat();
-    let mut command = Command::new(BINARY);
+    let mut command = isolated(BINARY);
     command.args(through(cluster, ONE, &args)).stdin(Stdio::null()).stdout(Stdio::piped());
-    command.kill_on_drop(true).spawn().unwrap()
+    command.spawn().unwrap()
 }
 
-/// Where no terminal is: a line of JSON, or a block, per look, until nobody reads any more.
+/// Without a terminal, a watch prints a line of JSON or a block for each poll, until its reader goes away.
 async fn watched(cluster: &Processes) {
     for (args, wanted) in [(&["--json"][..], "{\"cluster\""), (&[], "cluster '")] {
         let mut child = watch(cluster, args);

@@ -1,5 +1,7 @@
-//! Subscriptions: every acknowledged batch comes, once, whatever becomes of the owner that is followed;
-//! what does not come is told; nobody who follows costs a writer anything.
+//! Subscriptions deliver every acknowledged batch once, whatever happens to the owner that they follow. They report each
+//! gap, and they never slow a writer down.
+
+mod feed;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +28,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, client_host, host},
     history::Ledger,
-    limit::{simulated, soak},
+    limit::{simulated, soak_or},
     load::{EPOCH, Writer, large, sample, write},
     observe::{
         PATIENCE, create_database, export, wait_drained, wait_for, wait_healthy, wait_until,
@@ -48,7 +50,7 @@ struct Heard {
     batches: BTreeSet<Bytes>,
     gaps: Vec<Gap>,
     twice: usize,
-    /// Who sent the last batch, and when; the longest silence before it.
+    /// The node that sent the last batch, the time of that batch, and the longest silence so far.
     source: Option<NodeId>,
     at: Option<Instant>,
     silence: Duration,
@@ -72,7 +74,7 @@ impl Heard {
         }
     }
 
-    /// What an export of it would be.
+    /// The received rows in the form of an export.
     fn lines(&self) -> String {
         let mut out = Vec::new();
         for (key, parts) in &self.rows {
@@ -130,7 +132,7 @@ impl Listener {
         self.look(|heard| heard.source.unwrap())
     }
 
-    /// Waits until it has heard what is there, and nothing twice, and no gap.
+    /// Waits until the subscriber has received all stored rows, without duplicates or gaps.
     async fn whole(&self, client: &Client, database: &str) {
         self.all(client, database).await;
         self.look(|heard| assert_eq!((heard.twice, &heard.gaps[..]), (0, &[][..])));
@@ -149,12 +151,12 @@ impl Listener {
     }
 }
 
-/// The client whose host is `number`; the harness has made one for itself.
+/// Two more clients. The harness has made the first client for itself.
 async fn clients(cluster: &mut Cluster) -> (Client, Client) {
     (cluster.client().await, cluster.client().await)
 }
 
-/// Leaves no owner that is up.
+/// Options with which a subscription never leaves an owner that is up.
 fn patient() -> SubscribeOptions {
     SubscribeOptions { patience: Duration::from_secs(3_600), ..SubscribeOptions::default() }
 }
@@ -182,7 +184,7 @@ fn whatever_is_written_comes_once_and_equals_the_export() {
                 writer.stop().await;
             }
             listener.whole(&client, database).await;
-            // What came before a subscription does not come.
+            // Rows from before the subscription are not delivered.
             let late = Listener::to(&reader, database).await;
             let points: Vec<_> = (0..8).map(|n| sample(99, n)).collect();
             write(&client, database, &points, &WriteOptions::at(Level::All), &ledger)
@@ -275,7 +277,7 @@ fn an_owner_that_falls_silent_is_left_within_two_seconds() {
 
 #[test]
 fn nothing_is_missed_whatever_becomes_of_one_owner_after_the_other() {
-    for seed in 0..soak(3) as u64 {
+    for seed in 0..soak_or(1, 60) {
         simulated(async {
             let mut cluster = Cluster::simulated(3, 820 + seed).await;
             let (client, reader) = clients(&mut cluster).await;
@@ -386,7 +388,7 @@ fn what_the_killed_owner_never_had_comes_from_the_next_one() {
         let listener = Listener::start(reader.subscribe_with("db", None, patient()).await.unwrap());
         let writer = writer(&client, "db", 0, &ledger);
         writer.acked(20).await;
-        // Nobody but the subscriber reaches it, so that neither writes nor hints do.
+        // Only the subscriber reaches this node, so the node gets neither writes nor hints.
         let source = listener.source();
         let reader_host = client_host(3);
         cluster.isolate(source);
@@ -446,7 +448,7 @@ fn an_owner_that_has_stored_and_folded_unseen_is_a_gap() {
         wait_until("it is down", async || reader.up().is_empty()).await;
         write(&client, "db", &[sample(0, 2)], &options, &ledger).await.unwrap();
         cluster.node(NodeId(1)).fold().await;
-        // What was kept for the subscriber goes with the node's life.
+        // The batches that the node kept for the subscriber are lost in its restart.
         cluster.stop(NodeId(1)).await;
         cluster.restart(NodeId(1)).await;
         cluster.net().heal(host(NodeId(1)), reader_host);
@@ -519,7 +521,7 @@ fn new_groups_are_followed_from_their_beginning_and_policies_are_kept_apart() {
     });
 }
 
-/// Virtual time of so many writes, one after the other.
+/// The virtual time that `count` sequential writes take.
 async fn time_of(client: &Client, from: u64, count: u64) -> Duration {
     time_of_large(client, from, count, 2_000).await
 }
@@ -558,181 +560,12 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         }
         assert!(told > 2 && bytes <= 20_000, "{told} batches of {bytes} bytes");
         assert_eq!(told + missed, 200);
-        // It goes on.
+        // The subscription continues after the gap.
         time_of(&client, 3_000, 3).await;
         for _ in 0..3 {
             let event = timeout(PATIENCE, stopped.next()).await.unwrap().unwrap().unwrap();
             assert!(matches!(event, Event::Batch(_)), "{event:?}");
         }
-        cluster.finish().await;
-    });
-}
-
-/// A follower past the client, which reads only when it is told to.
-async fn follow(
-    cluster: &mut Cluster,
-    client: &Client,
-    bodies: Bodies,
-    after: Option<Sequence>,
-) -> ReplyStream<Follow> {
-    let map = client.map();
-    let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
-    let connection = raw.connect(&map, NodeId(1)).await;
-    let shard = map.shards().next().unwrap().shard.id;
-    let shards = vec![FollowShard { shard, after, bodies }];
-    let request = Follow { meta_index: map.index, shards };
-    let deadline = Instant::now() + PATIENCE;
-    // The connection lives as long as its streams.
-    connection.open_stream(&request, Bytes::new(), deadline).await.unwrap()
-}
-
-async fn answer(stream: &mut ReplyStream<Follow>) -> (Followed, Bytes) {
-    timeout(PATIENCE, stream.next()).await.unwrap().unwrap().unwrap()
-}
-
-#[test]
-fn a_follower_that_does_not_read_costs_its_node_no_more_than_the_bound() {
-    simulated(async {
-        const KEPT: u64 = 200_000;
-        let plan = Plan::of(1).configured(|_, config| {
-            config.feed.shard_bytes = KEPT;
-            config.feed.send_bytes = 50_000;
-        });
-        let mut cluster = Cluster::simulated_with(plan, 811).await;
-        let client = cluster.client().await;
-        create_database(&client, "db", 1).await;
-        time_of(&client, 0, 1).await;
-        assert_eq!(cluster.node(NodeId(1)).followed_bytes(), 0);
-        let mut stream = follow(&mut cluster, &client, Bodies::All, None).await;
-        let (beginning, _) = answer(&mut stream).await;
-        assert_eq!((beginning.length, beginning.gap), (0, false));
-        // More than what the connection takes without a reader, and the rest.
-        const WRITES: u64 = 250;
-        let mut most = 0;
-        for n in 0..WRITES {
-            time_of_large(&client, 1_000 + n, 1, 20_000).await;
-            most = most.max(cluster.node(NodeId(1)).followed_bytes());
-        }
-        assert!(most <= KEPT, "{most} bytes are kept");
-        let (mut told, mut missed, mut bytes) = (0, 0, 0);
-        while told + missed < WRITES {
-            let (followed, body) = answer(&mut stream).await;
-            assert_eq!(followed.length as usize, body.len());
-            (told, missed, bytes) = (told + 1, missed + followed.missed, bytes + body.len() as u64);
-        }
-        assert_eq!(told + missed, WRITES);
-        // The window of the stream, what was on its way, and what was kept.
-        assert!(missed > 0 && bytes < (1 << 20) + KEPT + 100_000, "{bytes} of {told}, {missed}");
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn a_follower_asks_for_names_or_bodies_from_any_place_until_its_shard_is_gone() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(1, 812).await;
-        let client = cluster.client().await;
-        create_database(&client, "db", 1).await;
-        time_of(&client, 0, 3).await;
-        let mut names = follow(&mut cluster, &client, Bodies::None, Some(Sequence(0))).await;
-        assert!(!answer(&mut names).await.0.gap);
-        let mut places = Vec::new();
-        for _ in 0..3 {
-            let (named, body) = answer(&mut names).await;
-            assert!(body.is_empty() && named.length > 2_000);
-            places.push(named.sequence);
-        }
-        let mut all = follow(&mut cluster, &client, Bodies::All, Some(places[1])).await;
-        assert_eq!(answer(&mut all).await.0.sequence, places[1]);
-        let (third, body) = answer(&mut all).await;
-        assert_eq!((third.sequence, third.length as usize), (places[2], body.len()));
-        // Old ones by name, new ones whole.
-        let mut new = follow(&mut cluster, &client, Bodies::New, Some(places[0])).await;
-        answer(&mut new).await;
-        time_of(&client, 10, 1).await;
-        let mut lengths = Vec::new();
-        for _ in 0..3 {
-            lengths.push(answer(&mut new).await.1.len());
-        }
-        assert!(lengths[..2] == [0, 0] && lengths[2] > 2_000, "{lengths:?}");
-        // The shard goes: that is said of it, and then ends the answer.
-        client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
-        assert_eq!(answer(&mut new).await.0.ended, Some(Code::ShardGone));
-        match timeout(PATIENCE, new.next()).await.unwrap() {
-            Err(RequestError::Failure(failure)) => assert_eq!(failure.code, Code::ShardGone),
-            other => panic!("{other:?}"),
-        }
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn nodes_take_so_many_followers_and_no_more() {
-    simulated(async {
-        let plan = Plan::of(3).configured(|_, config| config.feed.max_followers = 1);
-        let mut cluster = Cluster::simulated_with(plan, 813).await;
-        let (client, reader) = clients(&mut cluster).await;
-        create_database(&client, "db", 3).await;
-        time_of(&client, 0, 1).await;
-        let first = reader.subscribe("db", None).await.unwrap();
-        let options = SubscribeOptions {
-            start_timeout: Duration::from_secs(2),
-            ..SubscribeOptions::default()
-        };
-        let second = client.subscribe_with("db", None, options.clone()).await.unwrap_err();
-        assert_eq!(second.code(), Code::Busy);
-        assert!(second.retryable());
-        drop(first);
-        sleep(Duration::from_secs(1)).await;
-        let listener = Listener::start(client.subscribe_with("db", None, options).await.unwrap());
-        time_of(&client, 10, 1).await;
-        wait_until("a batch", async || listener.look(|heard| heard.batches.len()) == 1).await;
-        // Closing the client ends it without an error.
-        client.close().await;
-        timeout(PATIENCE, listener.task).await.unwrap().unwrap();
-        assert_eq!(listener.heard.lock().unwrap().end, Some(None));
-        assert_eq!(client.subscribe("db", None).await.unwrap_err().code(), Code::ShuttingDown);
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn who_may_not_read_is_refused_at_once() {
-    simulated(async {
-        let mut cluster = Cluster::simulated(3, 814).await;
-        let client = cluster.client().await;
-        create_database(&client, "db", 3).await;
-        time_of(&client, 0, 1).await;
-        let roles = [Role::Write].into_iter().collect();
-        let credentials =
-            cluster.authority().issue_client_in_memory("w", roles, UnixTime::now()).unwrap();
-        let writer = cluster.client_as(credentials, Default::default()).await.unwrap();
-        let begun = Instant::now();
-        let refused = writer.subscribe("db", None).await.unwrap_err();
-        assert_eq!((refused.code(), refused.retryable()), (Code::Unauthorised, false));
-        assert!(begun.elapsed() < Duration::from_secs(2), "{:?}", begun.elapsed());
-        writer.close().await;
-        cluster.finish().await;
-    });
-}
-
-#[test]
-fn what_is_only_buffered_is_not_told() {
-    simulated(async {
-        let every = Duration::from_secs(20);
-        let plan = Plan::of(1)
-            .configured(move |_, config| config.durability = Durability::Interval(every));
-        let mut cluster = Cluster::simulated_with(plan, 815).await;
-        let (client, reader) = clients(&mut cluster).await;
-        create_database(&client, "db", 1).await;
-        time_of(&client, 0, 1).await;
-        sleep(every * 2).await;
-        let listener = Listener::to(&reader, "db").await;
-        time_of(&client, 10, 1).await;
-        sleep(every / 2).await;
-        assert!(listener.look(|heard| heard.batches.is_empty()));
-        sleep(every).await;
-        assert_eq!(listener.look(|heard| heard.batches.len()), 1);
         cluster.finish().await;
     });
 }

@@ -1,6 +1,6 @@
-//! What texts of strangers take in memory while they are read, however they are written.
+//! The memory that untrusted texts take while they are parsed.
 //!
-//! Invariant: each text here is one that took many times its size.
+//! Invariant: each kind of text here once took many times its size.
 
 use std::hint::black_box;
 

@@ -175,6 +175,8 @@ fn a_power_cut_at_any_moment_loses_nothing_acknowledged() {
     }
 }
 
+/// This test passes even if the end of the log is not written again, because its client repeats the write. The unit
+/// tests of the journal and the handoff catch that fault.
 #[test]
 fn what_a_restart_has_served_outlives_a_power_cut() {
     simulated(async {

@@ -1,4 +1,4 @@
-//! A cluster goes over to a later minor version and back, one node after the other, as `node/DEPLOY.md`
+//! A cluster goes over to a later minor version and back, one node after the other, as `docs/operating/upgrading.md`
 //! says, while it is written to.
 
 use std::{sync::Arc, time::Duration};
@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 /// Writers, and the rows of each write.
 const WRITERS: (u64, u64) = (3, 5);
 
-/// Waits until every two nodes speak the lower one of what both are.
+/// Waits until each pair of nodes speaks the lower of their two versions.
 async fn agreed(cluster: &Cluster, minors: &[(NodeId, u16)]) {
     wait_for("the lower minor between all nodes", PATIENCE, async || {
         for (node, minor) in minors {
@@ -68,7 +68,7 @@ async fn acked(writers: &[Writer], more: usize) {
     }
 }
 
-/// Ends them.
+/// Stops the writers.
 async fn none_failed(writers: Vec<Writer>) {
     let mut done = Vec::new();
     for writer in writers {
@@ -108,7 +108,7 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
                 let upgraded = minors.iter_mut().find(|(node, _)| *node == id);
                 upgraded.unwrap().1 = minor;
                 agreed(&cluster, &minors).await;
-                // Metadata goes through versions side by side, too.
+                // Metadata changes also work while versions are mixed.
                 let database = format!("db-{minor}-{id}");
                 create_database(&client, &database, 3).await;
                 let few = Ledger::new();

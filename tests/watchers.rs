@@ -28,17 +28,17 @@ use quorate_tests::harness::{
 };
 use tokio::time::{Instant, sleep};
 
-const GROUPS: i64 = 1_000;
+const GROUPS: i64 = 250;
 const HOUR: i64 = 3600 * 1_000_000_000;
 const WEEK: i64 = 7 * 24 * HOUR;
 
 #[test]
-fn who_was_cut_off_while_a_thousand_groups_were_made_has_the_newest_map_soon() {
+fn who_was_cut_off_while_hundreds_of_groups_were_made_has_the_newest_map_soon() {
     simulated(async {
         let plan = Plan::of(3).configured(|_, config| {
-            config.meta.snapshot_after = 200;
-            config.meta.log_keep = 50;
-            config.meta.lag_threshold = 400;
+            config.meta.snapshot_after = 50;
+            config.meta.log_keep = 12;
+            config.meta.lag_threshold = 100;
         });
         let mut cluster = Cluster::simulated_with(plan, 551).await;
         let client = cluster.client().await;
@@ -196,6 +196,7 @@ fn a_client_that_follows_a_node_without_a_majority_turns_to_another() {
     });
 }
 
+/// A single change can exceed 64 KiB too, for example with many new fields.
 #[test]
 fn a_map_that_is_larger_than_a_frame_arrives_in_pieces() {
     simulated(async {

@@ -97,6 +97,7 @@ fn pushes_of_many_tasks_travel_together_and_each_hears_of_its_own() {
     });
 }
 
+/// The hard case is an earlier push whose batch waits for a new shard group.
 #[test]
 fn of_two_pushes_of_one_place_the_later_wins_whatever_batches_they_travel_in() {
     simulated(async {

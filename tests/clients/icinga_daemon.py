@@ -44,19 +44,19 @@ object Influxdb2Writer "second" {{
   host_template = {{ measurement = "second", tags = {{ hostname = "$host.name$" }} }}
 }}
 """
-FOLDERS = ("DataDir", "LogDir", "CacheDir", "InitRunDir", "SpoolDir")
+DIRECTORIES = ("DataDir", "LogDir", "CacheDir", "InitRunDir", "SpoolDir")
 PATIENCE_S = 10.0
 
 
-def start(settings: str, folder: Path) -> subprocess.Popen[bytes]:
-    """Starts it as this user, with all its files in a folder."""
-    file = folder / "icinga2.conf"
+def start(settings: str, directory: Path) -> subprocess.Popen[bytes]:
+    """Starts it as this user, with all its files in a directory."""
+    file = directory / "icinga2.conf"
     file.write_text(settings)
     user, group = pwd.getpwuid(os.getuid()).pw_name, grp.getgrgid(os.getgid()).gr_name
     constants = {"RunAsUser": user, "RunAsGroup": group, "NodeName": "box"}
-    for name in FOLDERS:
-        (folder / name).mkdir()
-        constants[name] = str(folder / name)
+    for name in DIRECTORIES:
+        (directory / name).mkdir()
+        constants[name] = str(directory / name)
     words = ["icinga2", "daemon", "-c", str(file), *(f"-D{name}={value}" for name, value in constants.items())]
     return subprocess.Popen(words, stdout=sys.stderr, start_new_session=True)
 
@@ -86,8 +86,8 @@ def main() -> None:
         for metric, fields in (("load1", load), ("free space", {"value": 12_000_000.0, "unit": "bytes"})):
             tags = {"hostname": "box one", "metric": metric}
             rows.append({"measurement": measurement, "tags": tags, "fields": fields})
-    with tempfile.TemporaryDirectory() as folder:
-        leader = start(settings, Path(folder))
+    with tempfile.TemporaryDirectory() as directory:
+        leader = start(settings, Path(directory))
         try:
             for row in rows:
                 wait(lambda row=row: fault(gateway.database, row["measurement"], [row]))

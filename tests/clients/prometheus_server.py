@@ -84,11 +84,11 @@ def main() -> None:
     threading.Thread(target=server.serve_forever, daemon=True).start()
     url = gateway.url(f"/api/v1/write?db={gateway.database}")
     credentials = f"authorization: {{ credentials: {gateway.token} }}" if gateway.token else ""
-    with tempfile.TemporaryDirectory() as folder:
-        file = Path(folder) / "prometheus.yml"
+    with tempfile.TemporaryDirectory() as directory:
+        file = Path(directory) / "prometheus.yml"
         file.write_text(SETTINGS.format(port=server.server_port, url=url, credentials=credentials))
         port = free_port()
-        words = ["prometheus", f"--config.file={file}", f"--storage.tsdb.path={folder}/data"]
+        words = ["prometheus", f"--config.file={file}", f"--storage.tsdb.path={directory}/data"]
         prometheus = subprocess.Popen([*words, f"--web.listen-address=127.0.0.1:{port}"], stderr=sys.stderr)
         try:
             series = wait_for_samples(port)

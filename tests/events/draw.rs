@@ -10,19 +10,19 @@ pub(super) enum Event {
     Stop(Vec<NodeId>),
     /// Nodes end in the middle of whatever they do.
     Kill(Vec<NodeId>),
-    /// All that are down are started, at the same time or one after the other.
+    /// All nodes that are down are started.
     Start,
-    /// Nodes reach nobody.
+    /// Nodes are cut off from the network.
     Cut(Vec<NodeId>),
-    /// All reach all again.
+    /// All partitions end.
     Heal,
     /// Nodes have no room for files.
     Full(Vec<NodeId>),
-    /// They have room again.
+    /// All disks have room again.
     Room,
     /// Nodes are stopped and get other addresses.
     Move(Vec<NodeId>),
-    /// The clocks of nodes go wrong, by so many ms.
+    /// The clocks of nodes go wrong by this many milliseconds.
     Clocks(Vec<NodeId>, i64),
     /// A node joins.
     Join,
@@ -32,7 +32,7 @@ pub(super) enum Event {
     Vote(NodeId, bool),
     /// A node's disk is lost, and it is started with an empty one.
     Wipe(NodeId),
-    /// It is started with a copy of its folder from before all events.
+    /// A node is started with a copy of its directory from before all events.
     PutBack(NodeId),
     /// A node is killed, or stopped if the flag is set, and one of its files is cut or gets a flipped bit.
     Harm(NodeId, bool, Harm),

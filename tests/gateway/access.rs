@@ -78,8 +78,8 @@ fn only_those_write_who_may() {
 
 /// A mistake in one flag must not put a cluster on the network.
 async fn refuses_to_listen_in_the_open(cluster: &Processes) {
-    let folder = cluster.issue_node("half");
-    let certificate = folder.join("tls.crt");
+    let directory = cluster.issue_node("half");
+    let certificate = directory.join("tls.crt");
     let keyless =
         ["gateway", "--listen", "127.0.0.2:0", "--tls-cert", certificate.to_str().unwrap()];
     for (flags, code, told) in [
@@ -97,8 +97,8 @@ async fn refuses_to_listen_in_the_open(cluster: &Processes) {
 }
 
 async fn tls(cluster: &Processes) {
-    let folder = cluster.issue_node("door");
-    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| folder.join(name));
+    let directory = cluster.issue_node("door");
+    let [certificate, key] = ["tls.crt", "tls.key"].map(|name| directory.join(name));
     let flags = ["--tls-cert", certificate.to_str().unwrap(), "--tls-key", key.to_str().unwrap()];
     let gateway = GatewayProcess::start(cluster, &flags).await;
     let write = Request::new("POST /write?db=metrics").body("m,over=tls v=1 1700000000000000000");

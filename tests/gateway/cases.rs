@@ -1,4 +1,4 @@
-//! The cases of `cases.toml`: their form, and what is wrong with an answer.
+//! Reads the cases of `cases.toml` and `cases_by_topic.toml`, and compares answers with them.
 //!
 //! Invariant: what every client relies on is checked for every answer, whether a case names it or not: who the server says
 //! it is, no body behind 204, and errors in the places where each client looks for them.
@@ -47,8 +47,8 @@ fn metrics() -> String {
 }
 
 pub fn all() -> Vec<Case> {
-    let table: Table = toml::from_str(include_str!("cases.toml")).unwrap();
-    table.case
+    let text = concat!(include_str!("cases.toml"), include_str!("cases_by_topic.toml"));
+    toml::from_str::<Table>(text).unwrap().case
 }
 
 /// The lines that each database must have in the end.

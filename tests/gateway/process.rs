@@ -8,12 +8,12 @@ use std::{
     ffi::OsString, fs::File, net::SocketAddr, path::PathBuf, process::Stdio, time::Duration,
 };
 
-use quorate_tests::harness::process::Processes;
+use quorate_tests::harness::process::{Processes, isolated};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{
     io::{AsyncBufReadExt, BufReader},
-    process::{Child, Command},
+    process::Child,
     time::timeout,
 };
 
@@ -105,9 +105,9 @@ impl GatewayProcess {
     pub async fn restart(&mut self) {
         assert!(self.child.is_none(), "it runs already");
         let log = File::options().append(true).create(true).open(&self.log).unwrap();
-        let mut command = Command::new(self.program);
+        let mut command = isolated(self.program);
         command.args(&self.before).arg(self.addr.to_string()).args(&self.after);
-        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let line = timeout(PATIENCE, lines.next_line()).await;

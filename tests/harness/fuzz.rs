@@ -1,4 +1,4 @@
-//! Bytes of strangers, and what reads them.
+//! Fuzz targets for the code that reads untrusted bytes.
 //!
 //! Invariant: whatever the bytes are, reading them does not panic, takes no more memory than a bound, and
 //! ends. Shared by the tests, which change inputs blindly for a bounded count, and by the targets of
@@ -10,12 +10,12 @@ mod seal;
 pub mod seeds;
 pub mod targets;
 
-/// Something that reads bytes of strangers.
+/// A parser of untrusted bytes.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// Names its folder in the corpus, and its fuzz target.
+    /// Names its directory in the corpus, and its fuzz target.
     pub name: &'static str,
-    /// Bytes of memory that reading an input may take, beside 64 for each of its own.
+    /// Bytes of memory that reading an input may take, in addition to 64 for each byte of the input.
     pub bound: usize,
     /// Inputs to begin with.
     pub seeds: fn() -> Vec<Vec<u8>>,

@@ -1,75 +1,134 @@
-//! Runtimes for tests, each with an end.
+//! Runtimes for tests, each with a time limit.
 //!
-//! Invariant: a test ends, whatever the code under test does: waiting for ever trips the timeout of
-//! the runtime's clock, computing for ever trips a watchdog thread. Every test is the argument of
-//! [`real`] or [`simulated`].
+//! Invariant: a test that hangs fails, and the other tests still run. Every test of a cluster is the argument of [`real`]
+//! or [`simulated`].
+//!
+//! A watchdog thread cancels the test at its limit, and the test panics like any other that fails. A thread that never
+//! returns to its runtime cannot be cancelled, and libtest would wait for it for ever. In that case the watchdog waits
+//! until the other tests have ended, and then ends the process.
 
-use std::{future::Future, sync::mpsc, thread, time::Duration};
+use std::{
+    io::Write,
+    sync::{
+        Arc, LazyLock,
+        mpsc::{self, Receiver, RecvTimeoutError},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
-use tokio::{runtime::Builder, time::timeout};
+use tokio::{
+    runtime::{Builder, Runtime},
+    sync::oneshot,
+    time::timeout,
+};
 
-/// Time for a test on real sockets or processes.
+/// The limit of a test on real sockets or processes.
 const REAL: Duration = Duration::from_secs(150);
-/// Virtual time for a simulated test.
+/// The limit of a simulated test in virtual time.
 const VIRTUAL: Duration = Duration::from_secs(4 * 3600);
-/// Real time for a simulated test: nothing in it waits, so this is work.
-const WORK: Duration = Duration::from_secs(240);
+/// The limit of a simulated test in real time.
+const WORK: Duration = Duration::from_secs(480);
 
-/// How often a repeated test repeats: `count`, or many times that with `QUORATE_SOAK` set.
+/// Each test that runs and is not stuck holds one clone of this.
+static RUNNING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
+
+/// The number of repetitions: `count`, or twenty times as many with `QUORATE_SOAK` set.
 #[must_use]
 pub fn soak(count: usize) -> usize {
-    if std::env::var_os("QUORATE_SOAK").is_some() { count * 20 } else { count }
+    soak_or(count, count * 20)
 }
 
-/// Runs a test on real time, with worker threads.
+/// Returns `long` with `QUORATE_SOAK` set, and `short` without it.
+#[must_use]
+pub fn soak_or<T>(short: T, long: T) -> T {
+    if std::env::var_os("QUORATE_SOAK").is_some() { long } else { short }
+}
+
+/// Runs a test in real time, with worker threads.
 pub fn real<T>(test: impl Future<Output = T>) -> T {
-    real_within(REAL * u32::try_from(soak(1)).unwrap(), test)
+    real_within(REAL * soak_or(1, 20), test)
 }
 
-/// As [`real`], for a test that knows how long it may take.
+/// As [`real`], with a limit of the test's own.
 pub fn real_within<T>(limit: Duration, test: impl Future<Output = T>) -> T {
     let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    watched(limit + Duration::from_secs(30), || {
-        let done = runtime.block_on(async { timeout(limit, test).await });
-        runtime.shutdown_timeout(Duration::from_secs(5));
-        done.unwrap_or_else(|_| panic!("the test did not end within {limit:?}"))
-    })
+    watched(limit, runtime, test)
 }
 
-/// Runs a test on virtual time, in this thread alone: time moves only when nothing else can.
+/// Runs a test in virtual time, in this thread alone. The clock advances only when all tasks wait.
 pub fn simulated<T>(test: impl Future<Output = T>) -> T {
-    let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    let factor = u32::try_from(soak(1)).unwrap();
-    watched(WORK * factor, || {
-        let done = runtime.block_on(async { timeout(VIRTUAL * factor, test).await });
-        done.unwrap_or_else(|_| panic!("the test did not end within {VIRTUAL:?} of virtual time"))
-    })
+    simulated_within(WORK * soak_or(1, 20), test)
 }
 
-/// Ends the process if `work` hangs where no timeout can reach it.
-fn watched<T>(limit: Duration, work: impl FnOnce() -> T) -> T {
+/// As [`simulated`], with a limit in real time of the test's own.
+pub fn simulated_within<T>(limit: Duration, test: impl Future<Output = T>) -> T {
+    // A simulation does not notice delays, so it yields the processor to tests in real time. On Linux this affects only the
+    // calling thread. It fails if the priority is lower already.
+    let _ = rustix::process::setpriority_process(None, 5);
+    let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
+    let (virtual_limit, test) = (VIRTUAL * soak_or(1, 20), Box::pin(test));
+    let done = watched(limit, runtime, async { timeout(virtual_limit, test).await });
+    done.unwrap_or_else(|_| panic!("the test did not end within {virtual_limit:?} of virtual time"))
+}
+
+/// Runs `test` and shuts the runtime down, under a watchdog.
+fn watched<T>(limit: Duration, runtime: Runtime, test: impl Future<Output = T>) -> T {
     logging();
     let name = thread::current().name().unwrap_or("a test").to_owned();
-    let (done, over) = mpsc::channel::<()>();
-    let watchdog = thread::spawn(move || {
-        if over.recv_timeout(limit) == Err(mpsc::RecvTimeoutError::Timeout) {
-            eprintln!("{name} hangs: no end after {limit:?} of real time");
-            std::process::abort();
+    let (cancel, cancelled) = oneshot::channel();
+    // A panic drops the sender too, which ends the watchdog.
+    let (_alive, ended) = mpsc::channel();
+    let running = Arc::clone(&RUNNING);
+    thread::spawn(move || watch(&name, limit, cancel, &ended, running));
+    // A panic drops the runtime before the sender, so that the watchdog also covers that shutdown.
+    let (runtime, test) = (runtime, Box::pin(test));
+    let done = runtime.block_on(async {
+        tokio::select! {
+            biased;
+            _ = cancelled => None,
+            done = test => Some(done),
         }
     });
-    // Dropped on a panic too, which ends the watchdog.
-    let _done = done;
-    let result = work();
-    drop(_done);
-    watchdog.join().unwrap();
-    result
+    runtime.shutdown_timeout(Duration::from_secs(5));
+    done.unwrap_or_else(|| panic!("the test did not end within {limit:?} of real time"))
 }
 
-/// Logs to standard error if `RUST_LOG` says what.
+fn watch(
+    name: &str,
+    limit: Duration,
+    cancel: oneshot::Sender<()>,
+    ended: &Receiver<()>,
+    running: Arc<()>,
+) {
+    let ends_within = |time| ended.recv_timeout(time) != Err(RecvTimeoutError::Timeout);
+    if ends_within(limit) {
+        return;
+    }
+    drop(cancel);
+    drop(running);
+    // Tests without a watchdog, and the gaps between tests, look like the end. They are shorter than this.
+    let grace = (limit / 5).max(Duration::from_secs(2));
+    let mut others_ran = Instant::now();
+    while others_ran.elapsed() < grace {
+        if ends_within(grace / 1000) {
+            return;
+        }
+        if Arc::strong_count(&RUNNING) > 1 {
+            others_ran = Instant::now();
+        }
+    }
+    // libtest would capture the output of `eprintln!`, and never show it.
+    let _ =
+        writeln!(std::io::stderr(), "test {name} ... FAILED: its thread is stuck after {limit:?}");
+    std::process::exit(101);
+}
+
+/// Logs to standard error if `RUST_LOG` is set.
 fn logging() {
     if std::env::var_os("RUST_LOG").is_some() {
         let filter = tracing_subscriber::EnvFilter::from_default_env();
-        // Another test of this process may have been first.
+        // Another test of this process may have installed the subscriber already.
         let _ = tracing_subscriber::fmt()
             .with_env_filter(filter)
             .with_writer(std::io::stderr)

@@ -1,8 +1,7 @@
 //! Looking at a cluster from outside, as an operator would: through a client.
 //!
-//! Invariants: waiting is asking again until a condition holds, with an end and the last reason in
-//! the message; what is compared is what each node reads from its own disk and journal. Works on
-//! any cluster a client can reach, in this process or in others.
+//! Invariants: every wait polls until a condition holds, has a timeout, and reports the last reason when it fails. Comparisons
+//! use the data that each node reads from its own disk and journal. The functions work on any cluster that a client can reach.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -15,14 +14,15 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-/// How long anything may take to happen that must happen.
+/// The timeout for anything that must happen.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// Time between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+/// The shortest and the longest time between two polls.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How soon after the last fault all replicas must be equal, without a command.
 pub const CONVERGENCE: Duration = Duration::from_secs(120);
 
-/// Asks until the answer is `Ok`.
+/// Polls until the answer is `Ok`. The pauses grow with the wait, because polls are most of the work in a long
+/// simulated wait; they delay the result by 5 % at most.
 ///
 /// # Panics
 /// After `limit`, with the last reason.
@@ -31,14 +31,14 @@ pub async fn wait_for<T>(
     limit: Duration,
     mut look: impl AsyncFnMut() -> Result<T, String>,
 ) -> T {
-    let end = Instant::now() + limit;
+    let begun = Instant::now();
     loop {
         let reason = match look().await {
             Ok(found) => return found,
             Err(reason) => reason,
         };
-        assert!(Instant::now() < end, "{what}: not within {limit:?}: {reason}");
-        sleep(PAUSE).await;
+        assert!(begun.elapsed() < limit, "{what}: not within {limit:?}: {reason}");
+        sleep((begun.elapsed() / 20).clamp(PAUSE.0, PAUSE.1)).await;
     }
 }
 
@@ -83,7 +83,7 @@ pub async fn wait_healthy(client: &Client, nodes: &[NodeId]) {
 /// Whether the client has all of these nodes, each has a vote, and one leads them all.
 ///
 /// # Errors
-/// What is not so.
+/// The first condition that does not hold.
 pub async fn healthy(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     let active: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
     if active != nodes {
@@ -105,7 +105,7 @@ pub async fn healthy(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
 /// missing or damaged. The cluster can lose a node again from then on.
 ///
 /// # Errors
-/// What is not so.
+/// The first condition that does not hold.
 pub async fn compared(client: &Client) -> Result<(), String> {
     const NOT_WHOLE: [&str; 3] = ["damaged", "metadata_lost", "refilling"];
     let report = client.survey(Duration::from_secs(2)).await.map_err(|error| error.to_string())?;

@@ -5,7 +5,7 @@
 //! their directories and addresses over restarts. Used within [`super::limit::real`].
 
 use std::{
-    ffi::OsString,
+    ffi::{OsStr, OsString},
     fs::File,
     io::Read,
     net::SocketAddr,
@@ -32,6 +32,23 @@ use super::{cluster::NAME, damage::copy, observe};
 /// How long a process may take to be ready, or to end.
 const PATIENCE: Duration = Duration::from_secs(40);
 
+/// A command that cannot find the user's own clusters, neither through `QUORATE_CONNECT` and `QUORATE_CERTS` nor in the
+/// default directory of `quorate dev`. Its process is killed when it is dropped.
+///
+/// Every test starts the command under test, or a shell that runs it, through this function.
+pub fn isolated(program: impl AsRef<OsStr>) -> Command {
+    // The harness never creates this directory.
+    let home = std::env::temp_dir().join(format!("quorate-test-home-{}", std::process::id()));
+    let mut command = Command::new(program);
+    command.env("XDG_DATA_HOME", home.join("data")).env("HOME", home);
+    command
+        .env_remove("QUORATE_CONNECT")
+        .env_remove("QUORATE_CERTS")
+        .env_remove("CLICOLOR_FORCE")
+        .kill_on_drop(true);
+    command
+}
+
 /// A cluster of processes.
 pub struct Processes {
     members: Vec<Member>,
@@ -50,7 +67,7 @@ struct Member {
     process: Option<Process>,
 }
 
-/// A child and the process that is the node: the same, unless something runs the node.
+/// A child process and the node's process. They differ only if a wrapper such as `strace` runs the node.
 struct Process {
     child: Child,
     node: Pid,
@@ -64,7 +81,7 @@ impl Drop for Process {
             let _ = kill_process(self.node, Signal::KILL);
         }
         let _ = self.child.start_kill();
-        // Reaped by the runtime in the background otherwise; here it must be over.
+        // The runtime would reap the child in the background, but it must be gone when this returns.
         for _ in 0..1000 {
             if !matches!(self.child.try_wait(), Ok(None)) {
                 break;
@@ -74,19 +91,19 @@ impl Drop for Process {
     }
 }
 
-/// How a process ended that was not meant to run on.
+/// The result of a command that has ended.
 #[derive(Debug)]
 pub struct Ended {
     /// Its exit code; none if a signal ended it.
     pub code: Option<i32>,
-    /// What it said on standard output.
+    /// Its standard output.
     pub stdout: String,
-    /// What it said on standard error.
+    /// Its standard error.
     pub stderr: String,
 }
 
 impl Processes {
-    /// So many nodes, all voting. `binary` is the command under test.
+    /// Starts `nodes` voting nodes. `binary` is the command under test.
     pub async fn start(binary: &str, nodes: u64) -> Self {
         Self::start_with(binary, nodes, "").await
     }
@@ -97,7 +114,7 @@ impl Processes {
         Self::start_in(root, binary, nodes, config).await
     }
 
-    /// As [`Self::start_with`], with everything in this folder.
+    /// As [`Self::start_with`], with everything in this directory.
     pub async fn start_in(root: TempDir, binary: &str, nodes: u64, config: &str) -> Self {
         let pki = root.path().join("pki");
         let authority = Authority::create(
@@ -193,7 +210,7 @@ impl Processes {
         &self.member(id).addr
     }
 
-    /// Where a node that is configured to serves HTTP; another port after each start.
+    /// The HTTP address of a node that has one configured. The port changes with each start.
     #[must_use]
     pub fn http(&self, id: NodeId) -> SocketAddr {
         self.member(id).http.unwrap()
@@ -217,7 +234,7 @@ impl Processes {
         args
     }
 
-    /// Starts a node, behind the words of `wrapper` if there are any, and waits until it is ready.
+    /// Starts a node, under the command `wrapper` unless that is empty, and waits until the node is ready.
     async fn launch(&mut self, id: NodeId, wrapper: &[OsString]) {
         self.spawn(id, wrapper);
         self.ready(id, !wrapper.is_empty()).await;
@@ -244,7 +261,7 @@ impl Processes {
     }
 
     fn spawn(&mut self, id: NodeId, wrapper: &[OsString]) {
-        // Those that run, else the first: it will be there.
+        // A node joins through the running nodes and through the first node, which will come back.
         let others =
             self.members.iter().enumerate().filter(|(n, member)| {
                 *n as u64 + 1 != id.0 && (*n == 0 || member.process.is_some())
@@ -264,16 +281,16 @@ impl Processes {
         let mut words = wrapper.iter().cloned();
         let mut command = match words.next() {
             Some(program) => {
-                let mut command = Command::new(program);
+                let mut command = isolated(program);
                 command.args(words).arg(&self.binary);
                 command
             }
-            None => Command::new(&self.binary),
+            None => isolated(&self.binary),
         };
         let log = self.root.path().join(format!("n{id}.log"));
         let log = File::options().append(true).create(true).open(log).unwrap();
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        let child = command.kill_on_drop(true).spawn().unwrap();
+        let child = command.spawn().unwrap();
         let node = pid(child.id().unwrap());
         self.member_mut(id).process = Some(Process { child, node });
     }
@@ -281,7 +298,7 @@ impl Processes {
     /// Waits until a node that was started is ready.
     ///
     /// # Panics
-    /// If it does not become so, or has been waited for already.
+    /// If the node does not become ready, or has been waited for already.
     pub async fn wait_ready(&mut self, id: NodeId) {
         self.ready(id, false).await;
     }
@@ -296,7 +313,7 @@ impl Processes {
         };
         let ready: serde_json::Value = serde_json::from_str(&line).unwrap();
         assert_eq!(ready["ready"], true, "{line}");
-        // With an empty folder it has another id.
+        // The name is compared, because a node with an empty directory gets a new id.
         assert_eq!(ready["name"], *self.member(id).name, "{line}");
         let addr: SocketAddr = ready["addr"].as_str().unwrap().parse().unwrap();
         let member = self.member_mut(id);
@@ -318,7 +335,7 @@ impl Processes {
         self.launch(id, &[]).await;
     }
 
-    /// Starts a node again behind these words, such as `strace -f`.
+    /// Restarts a node under a wrapper command, such as `strace -f`.
     pub async fn restart_under(&mut self, id: NodeId, wrapper: &[OsString]) {
         self.launch(id, wrapper).await;
     }
@@ -394,19 +411,18 @@ impl Processes {
         self.thaw(id);
     }
 
-    /// Runs a client command as somebody with every role.
+    /// Runs a client command with a certificate that has every role.
     pub async fn quorate(&self, args: &[&str]) -> Ended {
         self.run(&self.as_operator(args)).await
     }
 
-    /// Starts a client command as somebody with every role, and leaves it running. It is killed when it
-    /// is dropped.
+    /// Starts a client command with a certificate that has every role. The process is killed when it is dropped.
     #[must_use]
     pub fn spawn_quorate(&self, args: &[&str], stdin: Stdio) -> Child {
-        let mut command = Command::new(&self.binary);
+        let mut command = isolated(&self.binary);
         command.args(self.as_operator(args)).stdin(stdin);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
-        command.kill_on_drop(true).spawn().unwrap()
+        command.spawn().unwrap()
     }
 
     fn as_operator(&self, args: &[&str]) -> Vec<OsString> {
@@ -431,9 +447,9 @@ impl Processes {
 
     /// Runs the command once, with these arguments, to its end.
     pub async fn run(&self, args: &[OsString]) -> Ended {
-        let mut command = Command::new(&self.binary);
+        let mut command = isolated(&self.binary);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = command.kill_on_drop(true).spawn().unwrap();
+        let child = command.spawn().unwrap();
         let output = timeout(PATIENCE, child.wait_with_output()).await;
         let output = output.unwrap_or_else(|_| panic!("{args:?} did not end")).unwrap();
         Ended {

@@ -21,7 +21,7 @@ use quorate_protocol::{
     },
 };
 
-/// A store whose work is done where it is asked for.
+/// Opens a store that does its work in the calling thread.
 ///
 /// # Errors
 /// As [`ShardStore::open`].
@@ -29,8 +29,7 @@ pub fn open(config: Config, dir: &Path) -> Result<ShardStore, ShardError> {
     ShardStore::open(config, dir, Executor::Inline)
 }
 
-/// Little room for fresh data, and soon none to fold it into: before long a node of this kind says
-/// "busy" to every write, and at once.
+/// Allows little fresh data and little room to fold it into, so that a node soon answers every write with "busy".
 pub const fn no_room(config: &mut NodeConfig) {
     config.shard.fresh_bytes = 64 << 10;
     config.shard.map_bytes = 128 << 10;
@@ -134,8 +133,8 @@ pub fn open_shards(dir: &Path) -> Vec<u64> {
     shards
 }
 
-/// Takes rows, told by series key and time, out of a shard of a node that is down; how many there were. Nothing says
-/// that they are gone: the shard's folder is one that never got them, and that has folded the journal as far.
+/// Removes rows, given by series key and time, from a shard of a node that is down, and returns their number. No trace
+/// remains: the shard looks as if it had folded the same journal without these rows.
 ///
 /// # Panics
 /// If the shard has nothing else.
@@ -144,11 +143,11 @@ pub async fn take_away(
     shard: ShardId,
     is_gone: impl Fn(&[u8], i64) -> bool,
 ) -> usize {
-    let folder = shards.join(shard.to_string());
+    let directory = shards.join(shard.to_string());
     let apart = tempfile::tempdir_in(shards.parent().unwrap()).unwrap();
     let (old, new) = (apart.path().join("old"), apart.path().join("new"));
     fs::create_dir(&old).unwrap();
-    fs::rename(&folder, old.join(shard.to_string())).unwrap();
+    fs::rename(&directory, old.join(shard.to_string())).unwrap();
     let store = open(Config::default(), &old).unwrap();
     // It has no other shard.
     let folded = store.found_applied();
@@ -175,7 +174,7 @@ pub async fn take_away(
     store.accept(shard, folded, again).unwrap();
     store.flush(shard).await.unwrap();
     store.close().await;
-    fs::rename(new.join(shard.to_string()), folder).unwrap();
+    fs::rename(new.join(shard.to_string()), directory).unwrap();
     taken
 }
 

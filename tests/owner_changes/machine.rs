@@ -39,7 +39,7 @@ struct Node {
     pulled: bool,
     /// It serves nobody.
     silent: bool,
-    /// Its folder was put back from an old copy.
+    /// Its directory was put back from an old copy.
     old: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What is said of owners that change: the rules, how far a search goes, what may happen, and what must not.
+//! The terms of the model of owner changes: rules, the extent of a search, steps and violations.
 
 /// One rule each, so that it can be left out to see that it is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,15 +21,15 @@ pub(super) enum Rule {
     /// A reader that has heard of other owners counts nothing that it was answered before.
     ReadBeginsAnew,
 
-    /// Whoever is agreed with has the newest map first.
+    /// An owner has the newest map before it takes part in an agreement.
     FenceHasMap,
-    /// Whoever is agreed with has first ended the writes that an older map has let in.
+    /// An owner has finished the writes of older maps before it takes part in an agreement.
     FenceWaits,
     /// That map is on its disk: a restart does not take it back.
     FenceLasts,
     /// More owners have agreed than may lack a write.
     EnoughAgree,
-    /// A lacking owner is none of these, nor is a folder that was put back from an old copy.
+    /// A lacking owner is none of these, nor is a directory that was put back from an old copy.
     LackingIsNoSource,
     /// What was gathered before the owners changed again counts no more.
     GatheredByThisMap,
@@ -42,7 +42,7 @@ pub(super) enum Rule {
     RenewByReplace,
     /// The epoch moves between a leave and the fence.
     RenewAfterLeave,
-    /// Whoever takes the place of a lost folder has an id of its own, so that it is not credited with lost copies.
+    /// The node that replaces a lost directory has a new id, so that it is not credited with the lost copies.
     NewId,
     /// An owner is added only to a whole shard, and until that is whole again only the new one may leave.
     AddAlone,
@@ -53,13 +53,13 @@ pub(super) enum Rule {
 
     /// A node that is replaced serves nobody any more.
     ReplacedIsSilent,
-    /// Nor does an old copy of its folder that is started when the shard is whole again.
+    /// Nor does an old copy of its directory that is started when the shard is whole again.
     ReplacedStaysSilent,
     /// A node that has left serves nobody once the shard is whole without it.
     LeaverIsSilent,
-    /// A folder that was put back from an old copy answers no reads.
+    /// A directory that was put back from an old copy answers no reads.
     OldIsSilent,
-    /// Such a folder serves nobody before it has the map that it had.
+    /// Such a directory serves nobody before it has the map that it had.
     OldHasMap,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Scope {
     pub(super) changes: u8,
     /// Whether any may be added.
     pub(super) adds: bool,
-    /// Whether a folder may be put back from an old copy, once.
+    /// Whether a directory may be put back from an old copy, once.
     pub(super) old: bool,
     /// Whether hints arrive, copies arrive after the acknowledgement, and a copy may be between check and disk.
     pub(super) late: bool,
@@ -114,7 +114,7 @@ pub(super) enum Step {
     Store { node: u8, map: u8 },
     /// A hint reaches an owner.
     Hint(u8),
-    /// A node's folder is put back from a copy that is older than the write.
+    /// A node's directory is put back from a copy that is older than the write.
     PutBack(u8),
     /// A node is killed and started again.
     Restart(u8),
@@ -123,7 +123,7 @@ pub(super) enum Step {
     /// It has fenced this one and has what this one had.
     Pull(u8),
 
-    /// Command: a new node takes the place of one that has lost its folder.
+    /// Command: a new node takes the place of one that has lost its directory.
     Replace(u8),
     /// Command: a new node becomes one more owner, a lacking one.
     Add,
@@ -137,7 +137,7 @@ pub(super) enum Step {
     Confirm,
 }
 
-/// What must never be.
+/// A violation of the invariants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Violation {
     /// A quorum read by some map does not see the acknowledged write.

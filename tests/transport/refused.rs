@@ -196,6 +196,7 @@ fn diallers() -> Vec<Case> {
     all
 }
 
+/// The cases include a certificate without extended key usages, and a node that claims the id of another node.
 #[test]
 fn whoever_does_not_belong_gets_no_further_than_the_handshake_and_both_ends_say_why() {
     let (log, _guard) = Log::start();
@@ -328,7 +329,7 @@ fn whoever_answers_must_be_the_node_that_was_dialled() {
         (
             "another node's",
             honest(node("prod", "n3")),
-            "is not node 2: the peer is spiffe://prod/node/n3, not node 'n2'",
+            "the peer is spiffe://prod/node/n3, not node 'n2'",
             "spiffe://prod/node/n3, not node 'n2'",
         ),
     ];

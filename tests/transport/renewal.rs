@@ -132,6 +132,7 @@ fn a_renewed_certificate_takes_the_place_of_the_old_one_without_losing_an_answer
     });
 }
 
+/// The new connection must be checked against the dialled name, like the first one.
 #[test]
 fn a_renewed_certificate_brings_no_other_node_in_the_place_of_the_one_that_was_dialled() {
     simulate(44, async |net| {
@@ -176,8 +177,8 @@ fn a_node_may_take_its_certificate_a_moment_after_the_old_ca_was_given_up() {
         let node = sim_node(&net, 1);
         let config = TransportConfig::default();
         let dialer = dialer_with(&net.env(host(200)), fresh_client(), config.clone());
-        let (folder, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
-        let dir = folder.path();
+        let (directory, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let dir = directory.path();
         let load = |name| Credentials::load(&dir.join(name), UnixTime::now()).unwrap();
         let ca = Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();
         ca.issue_node(dir, "n1", &[], now, Existing::Refuse).unwrap();
@@ -209,8 +210,8 @@ fn the_end_of_the_old_ca_cuts_off_only_nodes_that_have_no_other_certificate() {
         let node = sim_node(&net, 1);
         let config = TransportConfig::default();
         let dialer = dialer_with(&net.env(host(200)), fresh_client(), config.clone());
-        let (folder, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
-        let dir = folder.path();
+        let (directory, now) = (tempfile::tempdir().unwrap(), UnixTime::now());
+        let dir = directory.path();
         let load = |name| Credentials::load(&dir.join(name), UnixTime::now()).unwrap();
         let ca = Authority::create(dir, "prod", Config::default(), now, Existing::Refuse).unwrap();
         ca.issue_node(dir, "n1", &[], now, Existing::Refuse).unwrap();

@@ -47,8 +47,8 @@ impl Cluster {
         member.disk = FaultDisk::new(Arc::new(member.memory.clone()));
     }
 
-    /// Gives a simulated node that was stopped or has crashed the disks of an image: its next start finds an old copy
-    /// of its folder, and may make it another node, whose id is its own from then on.
+    /// Restores an image on a simulated node that was stopped or has crashed. Its next start finds an old copy of its
+    /// directory, and may give the node a new id.
     pub async fn put_back(&mut self, id: NodeId, image: &Image) {
         self.bury(id).await;
         self.restore(id, image);

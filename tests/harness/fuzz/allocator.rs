@@ -1,8 +1,7 @@
-//! How much memory a thread has, and has had at most, while it reads bytes of strangers.
+//! Measures the peak memory of a thread while it parses untrusted bytes.
 //!
-//! Invariant: counts what this thread allocates less what it frees; the rest of the process does not
-//! matter. [`Counting`] is the allocator of the test binary and of the fuzz targets; in a process that has
-//! another one, [`peak_of`] panics.
+//! Invariant: only the allocations of the calling thread count. [`Counting`] is the allocator of the test binary `memory` and
+//! of the fuzz targets. In a process with another allocator, [`peak_of`] panics.
 
 // A global allocator cannot be had otherwise; it hands everything on as it comes.
 #![allow(unsafe_code)]

@@ -17,18 +17,18 @@ use super::Target;
 #[path = "../../../protocol/tests/spec/mod.rs"]
 mod document;
 
-fn folder(kind: &str, target: &Target) -> PathBuf {
+fn directory(kind: &str, target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(kind).join(target.name)
 }
 
-/// All of them.
+/// All starting inputs of a target.
 ///
 /// # Panics
 /// If there are hardly any, or a file cannot be read.
 #[must_use]
 pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let mut inputs = (target.seeds)();
-    let entries = fs::read_dir(folder("corpus", target)).unwrap();
+    let entries = fs::read_dir(directory("corpus", target)).unwrap();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.sort();
     inputs.extend(files.iter().map(|file| fs::read(file).unwrap()));
@@ -36,15 +36,15 @@ pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
     inputs
 }
 
-/// Writes those that are no files in `fuzz/seeds/TARGET/`, where libFuzzer can read them.
+/// Writes the inputs that are not in the corpus to `fuzz/seeds/TARGET/`, where libFuzzer can read them.
 ///
 /// # Panics
 /// If they cannot be written.
 pub fn write(target: &Target) {
-    let folder = folder("seeds", target);
-    fs::create_dir_all(&folder).unwrap();
+    let directory = directory("seeds", target);
+    fs::create_dir_all(&directory).unwrap();
     for seed in (target.seeds)() {
-        fs::write(folder.join(format!("{:016x}", series_hash(&seed))), seed).unwrap();
+        fs::write(directory.join(format!("{:016x}", series_hash(&seed))), seed).unwrap();
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 use quorate_certs::{Existing, Role, UnixTime};
 use quorate_protocol::id::NodeId;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
-use tokio::process::{Child, Command};
+use tokio::process::Child;
 
 use super::{CLIENT, Hosts};
 
@@ -34,10 +34,10 @@ impl Hosts {
     #[must_use]
     pub fn spawn_beside(&self, node: NodeId, args: &[impl AsRef<OsStr>]) -> Child {
         let log = File::options().append(true).create(true).open(self.log_file(node)).unwrap();
-        let mut command = Command::new("ip");
+        let mut command = crate::harness::process::isolated("ip");
         command.args(["netns", "exec", &self.host(node.0)]).arg(&self.binary).args(args);
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
-        command.kill_on_drop(true).spawn().unwrap()
+        command.spawn().unwrap()
     }
 
     /// Connects from the client's host.

@@ -1,1 +1,0 @@
-//! A node leads only while a majority confirms it.
