@@ -1,5 +1,5 @@
-//! An application beside whose client another crate brings ring: the client works before the application has chosen a
-//! provider, and after it has chosen the other one. `./run` gives it a node to talk to.
+//! An application in which another crate brings ring. The client must work before the application has chosen a provider,
+//! and after it has chosen ring.
 
 use std::{error::Error, panic, time::SystemTime};
 
