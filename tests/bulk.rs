@@ -81,7 +81,7 @@ fn signal(child: &Child, signal: Signal) {
     kill_process(Pid::from_raw(id).unwrap(), signal).unwrap();
 }
 
-/// How far a state says that its load got, in lines.
+/// The line that a load has reached according to its state file.
 fn line_of(state: &Path) -> Option<u64> {
     let text = std::fs::read_to_string(state).ok()?;
     let (_, body) = text.split_once('\n')?;
@@ -104,7 +104,7 @@ fn a_load_that_is_killed_again_and_again_goes_on() {
         let args = [&args[..], &["--rejects", text(&rejects), "--batch", "100", "--json"]].concat();
         let mut stops = Vec::new();
         for kill in 1..=soak(4) {
-            // As fast as it goes, so that batches are under way whenever it is killed.
+            // The load runs at full speed, so that batches are in flight at every kill.
             let mut child = scene.cluster.spawn_quorate(&args, Stdio::null());
             let goal = stops.last().copied().unwrap_or(1) + 600;
             wait_for("the load to get on", PATIENCE, async || {
@@ -187,7 +187,7 @@ fn a_state_of_something_else_is_refused() {
             assert!(ended.stderr.contains("or another --state"), "{}", ended.stderr);
         }
         assert_eq!(scene.export("other").await, "");
-        // The same content, packed, and with more behind it, is the same input.
+        // The same content counts as the same input, even if it is compressed or has grown.
         let packed = scene.file("grown.zst", &zst(lines(0, 30).as_bytes()));
         let ended = run("db", &packed, &["--json"]).await;
         assert_eq!((ended.code, json(&ended.stdout)["points"].clone()), (Some(0), 30.into()));
@@ -205,7 +205,7 @@ fn packed_input_is_the_same_and_what_is_cut_off_says_so() {
         let scene = Scene::start(&names).await;
         let content = lines(0, 5000);
         let (front, back) = content.as_bytes().split_at(content.len() / 2);
-        // Names say nothing.
+        // The format is detected from the content, not from the file name.
         let gz = scene.file("in.zst", &[gzip(front), gzip(back)].concat());
         let zst_file = scene.file("in.gz", &[zst(front), zst(back)].concat());
         let plain = scene.file("in.lp", content.as_bytes());
@@ -241,10 +241,8 @@ fn packed_input_is_the_same_and_what_is_cut_off_says_so() {
     });
 }
 
-/// A line that is no line, one that no node takes, a string that is never closed. (A quote further
-/// down would close it: strings may have newlines.)
-///
-/// A string that is never closed must not swallow the rest of its batch or file.
+/// The input has an unreadable line, a line that no node accepts, and a string that is never closed. That string must
+/// not swallow the rest of its batch or file. A later quote would close it, because strings may contain newlines.
 #[test]
 fn a_bad_line_costs_its_own_line_only() {
     real(async {
@@ -271,7 +269,7 @@ fn a_bad_line_costs_its_own_line_only() {
     });
 }
 
-/// Several batches are under way at any time, and what they say of one point has an order all the same.
+/// Several batches are in flight at any time, but their values for one point keep the order of the input.
 ///
 /// Batches must get their versions in input order. When their tasks took the versions, the earlier line won in 168 of
 /// 3,000 cases.
@@ -311,8 +309,8 @@ fn rss_anon(child: &Child) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
 }
 
-/// 200 MB through a pipe, in lines as long as a line may sensibly be, which a debug build gets
-/// through; what is in memory is bounded by batches, not by the input.
+/// Sends 200 MB through a pipe, in long lines so that a debug build is fast enough. Memory must be bounded by the
+/// batches, not by the input.
 #[test]
 fn memory_is_flat_whatever_the_size_of_the_input() {
     const TOTAL: usize = 200 << 20;

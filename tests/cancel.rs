@@ -1,6 +1,5 @@
-//! Whatever is asked of a client may be given up at any moment: at every await of every operation, one
-//! by one and many at once, nodes failing meanwhile. Afterwards nothing is held: no request, place, credit,
-//! stream or byte of the budget, and there is one connection to each node.
+//! Every call of a client may be cancelled at any await, one by one or many at once, also while nodes fail. Afterwards
+//! the client holds no request, slot, credit, stream or byte of its budget, and has one connection to each node.
 
 use std::{
     collections::BTreeSet,
@@ -43,7 +42,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct GivenUp<F> {
     work: Option<Pin<Box<F>>>,
     polls: usize,
-    /// Whether it is dropped in the moment it would go on, or as soon as it waits.
+    /// Whether the future is dropped when it could continue, or as soon as it waits.
     late: bool,
 }
 
@@ -74,7 +73,7 @@ impl<F: Future> Future for GivenUp<F> {
     }
 }
 
-/// What is asked of the client.
+/// An operation of the client.
 #[derive(Clone, Copy, Debug)]
 enum Op {
     Write(Level),
@@ -138,7 +137,7 @@ impl Scene {
         cluster.rejoin(NodeId(3));
         cluster.wait_up(client, &cluster.ids()).await;
         wait_healthy(client, &cluster.ids()).await;
-        // Until it is trusted again.
+        // Waits until the circuit breaker of that node has closed.
         sleep(20 * SECOND).await;
         let config = WriterConfig { budget_bytes: 4000, ..WriterConfig::default() };
         Arc::new(Self {
@@ -154,7 +153,7 @@ impl Scene {
         self.acked.lock().unwrap().push(time);
     }
 
-    /// Does it once, with a point of its own.
+    /// Runs the operation once, with a point of its own.
     async fn run(self: Arc<Self>, op: Op) {
         let client = &self.client;
         let n = self.next.fetch_add(1, Ordering::Relaxed);
@@ -290,7 +289,7 @@ impl Scene {
     }
 }
 
-/// A cluster whose clients have little of everything, so that all of it is waited for.
+/// A cluster whose clients have small limits, so that operations wait for each of them.
 async fn narrow(seed: u64) -> Cluster {
     let mut plan = Plan::of(3);
     plan.client.budget_bytes = 1500;
@@ -299,7 +298,7 @@ async fn narrow(seed: u64) -> Cluster {
     Cluster::simulated_with(plan, seed).await
 }
 
-/// Connections, each by its number: it is another one after a reconnect.
+/// The ids of the connections. A reconnect changes the id.
 fn connections(client: &Client) -> Vec<u64> {
     let peers = client.usage().peers;
     let number = |state: &PeerState| match state {
@@ -324,7 +323,7 @@ fn whatever_is_given_up_at_any_await_leaves_nothing_held() {
                 let done = GivenUp::after(polls, false, Arc::clone(&scene).run(op)).await;
                 scene.at_rest(&format!("{op:?} after {polls} polls")).await;
                 if done.is_some() {
-                    // One that waits for nothing would have shown nothing.
+                    // An operation that never waits would prove nothing.
                     assert!(polls > 1, "{op:?}");
                     awaits += polls - 1;
                     break;

@@ -1,5 +1,5 @@
-//! Clocks that are wrong, of nodes and of clients: what is judged by the median of the members' clocks, and
-//! which of two writes is the later one.
+//! Nodes and clients with wrong clocks. The median of the members' clocks judges versions and retention, and the later
+//! of two writes wins.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const THREE: NodeId = NodeId(3);
 const SECOND: i64 = 1_000;
 const MONTH: i64 = 30 * 86_400 * SECOND;
 
-/// One value of one series and time, over and over.
+/// Writes one more value to the same series and time.
 fn value(value: i64) -> Point {
     Point::builder("set").field("v", value).at(EPOCH).unwrap()
 }
@@ -37,7 +37,7 @@ async fn put(client: &Client, number: i64, level: Level) {
     write(client, "db", &[value(number)], &WriteOptions::at(level), &Ledger::new()).await.unwrap();
 }
 
-/// What readers see of it.
+/// The value that readers see.
 async fn wins(client: &Client) -> String {
     let text = export(client, "db", None).await.unwrap();
     text.split_whitespace().nth(1).unwrap_or_default().to_owned()
@@ -51,7 +51,8 @@ fn nodes_with_wrong_clocks_take_every_write() {
         create_database(&client, "db", 3).await;
         let (ledger, all) = (Ledger::new(), WriteOptions::at(Level::All));
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
-        // Behind; far ahead; two of three, in different directions; set while they run.
+        // One clock is behind; one is far ahead; two are wrong in different directions. All are set while the nodes
+        // run.
         let wrong = [[0, 0, -120], [-120, 0, 0], [MONTH / SECOND, 0, 0], [3_600, 0, -3_600]];
         for (n, skews) in (1..).zip(wrong) {
             for (node, skew) in cluster.ids().into_iter().zip(skews) {
@@ -72,7 +73,7 @@ fn nodes_with_wrong_clocks_take_every_write() {
             write(&client, "db", &[sample(3, n)], &quorum, &ledger).await.unwrap();
             cluster.restart(healthy).await;
             wait_healthy(&client, &cluster.ids()).await;
-            // Somebody sets them right, and all nodes hear of it.
+            // The clocks are corrected, and all nodes notice.
             cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 0));
             sleep(Duration::from_secs(12)).await;
         }
@@ -166,7 +167,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
         let groups =
             |client: &Client| client.map().database_named("db").unwrap().policies[0].groups.len();
         let first = groups(&client);
-        // While it runs, then from its start on.
+        // The clock is wrong first while the node runs, and then from its start on.
         let leads = leader(&client, &cluster.ids()).await;
         cluster.set_clock(leads, MONTH);
         sleep(Duration::from_secs(60)).await;
@@ -179,7 +180,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
             sleep(Duration::from_secs(30)).await;
             assert!(groups(&client) >= first, "deleted after a restart of {node}");
         }
-        // By the time of the majority it goes.
+        // The data expires by the time of the majority.
         cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 5 * 3_600 * SECOND));
         wait_for("what is over to go", PATIENCE, async || match groups(&client) {
             0 => Ok(()),
@@ -286,7 +287,7 @@ fn versions_outlive_restarts_also_those_of_hints() {
         let map = first.map();
         let owner = map.shards().next().unwrap().shard.owners[0];
         let holders: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != owner).collect();
-        // Only hints have it.
+        // The value exists only in hints.
         cluster.stop(owner).await;
         cluster.wait_up(&first, &holders).await;
         let fast = cluster.client_ahead(55 * SECOND).await;

@@ -1,5 +1,5 @@
-//! `converged`: a write is everywhere, or the owner that lacks it is named, at once where nothing under way
-//! will bring it.
+//! `converged` confirms that a write is on all owners, or names the owner that lacks it. It answers at once if no
+//! pending work will deliver the copy.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ async fn start(plan: Plan, seed: u64, ledger: &Ledger) -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// A write that node three, which is down, misses; and who keeps its hint.
+/// Makes a write that node three misses because it is down, and finds the holder of its hint.
 async fn missed(client: &Client, n: u64, level: Level, ledger: &Ledger) -> (Receipt, NodeId) {
     let before = queues(client, &[ONE, TWO]).await.unwrap();
     let options = WriteOptions::at(level);
@@ -51,7 +51,7 @@ async fn missed(client: &Client, n: u64, level: Level, ledger: &Ledger) -> (Rece
     (receipt, *holder)
 }
 
-/// What `converged` says, and after how long.
+/// The result of `converged`, and the time that it took.
 async fn ask(
     client: &Client,
     receipt: &Receipt,
@@ -62,7 +62,7 @@ async fn ask(
     (said, begun.elapsed())
 }
 
-/// That this node lacks it for this reason, and that this was said at once.
+/// Asserts that this node lacks the write for this reason, and that the answer came at once.
 async fn owner_lacks(client: &Client, receipt: &Receipt, owner: NodeId, reason: Lacking) {
     let (said, took) = ask(client, receipt, 3_600).await;
     let shard = receipt.parts[0].shard;
@@ -70,7 +70,7 @@ async fn owner_lacks(client: &Client, receipt: &Receipt, owner: NodeId, reason: 
     assert!(!reason.pending() && took < AT_ONCE, "{took:?}");
 }
 
-/// The same of node three.
+/// The same assertion for node three.
 async fn lacks(client: &Client, receipt: &Receipt, reason: Lacking) {
     owner_lacks(client, receipt, THREE, reason).await;
 }
@@ -155,9 +155,9 @@ fn a_holder_that_is_lost_is_named_and_one_that_leaves_is_followed() {
         let (said, took) = ask(&client, &second, 5).await;
         assert_eq!(said.unwrap_err().reason, Lacking::HolderSilent { holder });
         assert!(took < Duration::from_secs(7), "{took:?}");
-        // It was away only.
+        // The holder was only away.
         cluster.restart(holder).await;
-        // Node three is back, but not for those who have something for it.
+        // Node three is back, but the holders of its hints cannot reach it.
         for holder in [ONE, TWO] {
             cluster.net().partition(host(holder), host(THREE));
         }
@@ -192,7 +192,7 @@ fn a_repair_mark_is_no_copy() {
         for n in 0..200 {
             let points = [large(n, 2 << 10)];
             let receipt = write(&client, "db", &points, &quick, &ledger).await.unwrap();
-            // Said long after the receipt, which knew nothing of it.
+            // The mark is reported long after the receipt, which did not know of it.
             if let Err(lacks) = client.converged(&receipt, Duration::from_secs(60)).await {
                 marked = Some(lacks);
                 break;
@@ -238,11 +238,11 @@ fn what_the_client_has_given_up_is_told_at_once_and_not_before() {
         let (said, took) = ask(&client, &receipt, 5).await;
         assert_eq!(said.unwrap_err().reason, Lacking::UnderWay);
         assert!(took >= Duration::from_secs(5), "{took:?}");
-        // It goes on for a minute behind the deadline.
+        // The client keeps trying for a minute after the deadline.
         sleep(Duration::from_secs(65)).await;
         lacks(&client, &receipt, Lacking::Abandoned).await;
 
-        // Whoever closes the client that is at it gives it up.
+        // Closing the client abandons the copy.
         let other = cluster.client().await;
         cluster.wait_up(&other, &[ONE, TWO]).await;
         let receipt = write(&other, "db", &[sample(1, 1)], &options, &ledger).await.unwrap();
@@ -273,7 +273,7 @@ fn a_hint_that_was_lost_does_not_pass_for_all_of_them_while_another_is_being_pla
         let (said, took) = ask(&client, &receipt, 3).await;
         assert_eq!(said.unwrap_err().reason, Lacking::UnderWay);
         assert!(took >= Duration::from_secs(3), "{took:?}");
-        // Nobody is at it any more.
+        // No delivery is pending any more.
         sleep(Duration::from_secs(90)).await;
         lacks(&client, &receipt, Lacking::Discarded { holder: ONE }).await;
         cluster.finish().await;
@@ -288,7 +288,7 @@ fn a_holder_that_is_silent_does_not_hold_up_what_another_one_says() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let (mut receipt, holder) = missed(&client, 1, Level::Quorum, &ledger).await;
-        // The other one keeps the next.
+        // The other holder keeps the next hint.
         let other = if holder == ONE { TWO } else { ONE };
         let cut = |cluster: &Cluster| cluster.net().partition(client_host(2), host(holder));
         cut(&cluster);
@@ -363,7 +363,7 @@ fn an_owner_that_came_after_the_write_has_it_when_it_has_what_the_others_have() 
         let (said, took) = ask(&client, &receipt, 2).await;
         assert_eq!(said.map_err(|no| (no.owner, no.reason)), Err((last, Lacking::NewOwner)));
         assert!(said.unwrap_err().reason.pending() && took >= Duration::from_secs(2), "{took:?}");
-        // It is back, but not for those who have something for it.
+        // The node is back, but the holders of its hints cannot reach it.
         left.iter().for_each(|node| cluster.net().partition(host(*node), host(last)));
         cluster.restart(last).await;
         cluster.wait_up(&client, &cluster.ids()).await;

@@ -1,4 +1,4 @@
-//! Digests and verification: replicas that hold the same say so, and one that does not is found.
+//! Digests and verification. Equal replicas have equal digests, and a replica that differs is found.
 
 use std::{sync::Arc, time::Duration};
 
@@ -44,7 +44,7 @@ async fn digests(
     all
 }
 
-/// The buckets that all owners hold the same of, and those they do not.
+/// The buckets in which all owners agree, and those in which they differ.
 async fn compare(client: &Client, range: DigestRange) -> (Vec<i64>, Vec<i64>) {
     let all: Vec<Vec<BucketDigest>> =
         digests(client, range).await.into_iter().map(|(_, found)| found.unwrap()).collect();
@@ -96,7 +96,7 @@ fn replicas_agree_whatever_their_layout_and_the_one_that_differs_is_found() {
             .sum();
         assert_eq!(values, 400 * 3);
 
-        // One value more on one node, and it is found in its bucket; but not in what was there before.
+        // One extra value on one node shows in its bucket, but not in a digest of the earlier versions.
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
         let connection = raw.connect(&client.map(), TWO).await;
         let later = Version(receipt.version.0 + 1_000);
@@ -106,7 +106,7 @@ fn replicas_agree_whatever_their_layout_and_the_one_that_differs_is_found() {
         assert!((differ[0]..differ[0] + BUCKET as i64).contains(&(EPOCH + 150_000_000)));
         let elsewhere = DigestRange { from: EPOCH + 200_000_000, ..range };
         assert_eq!(compare(&client, elsewhere).await.1, [0_i64; 0]);
-        // The value that won before is gone there: what is compared are the values that are.
+        // The overwritten value is gone on that node, because digests cover only the current values.
         let found = digests(&client, DigestRange { up_to: receipt.version, ..range }).await;
         let sum = |at: usize| found[at].1.as_ref().unwrap().iter().map(|b| b.values).sum::<u64>();
         assert_eq!((sum(0), sum(1)), (1200, 1197));
@@ -222,7 +222,7 @@ fn the_commands_compare_and_verify() {
         let ended = cluster.quorate(&["shard", "verify", "--data", &data]).await;
         assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
 
-        // One bit of a stored string, which stands in the file as it is.
+        // Flips one bit of a string that is stored uncompressed.
         let file = cluster.data(TWO).join("shards").join(&shard).join("data.mdb");
         let mut bytes = std::fs::read(&file).unwrap();
         let text = b"busy, or so";
@@ -239,7 +239,7 @@ fn the_commands_compare_and_verify() {
         assert_eq!(ended.code, Some(1), "{}", ended.stdout);
         let problem = ended.stdout.lines().find(|line| line.contains(": block: "));
         assert!(problem.is_some_and(|line| line.contains("quorate repair")), "{}", ended.stdout);
-        // And running: it is told, and the others answer in its place.
+        // A running node reports the damage, and the other owners answer in its place.
         cluster.restart(TWO).await;
         let ended = cluster.quorate(&["shard", "verify", &shard]).await;
         assert_eq!(ended.code, Some(1), "{}", ended.stdout);

@@ -1,5 +1,5 @@
-//! Things that are full, slow or small: budgets, busy nodes, large records, many hosts; and that
-//! everything can be closed in the middle of it.
+//! Exhausted budgets, busy nodes, large records and full disks. Clients and nodes can be closed in the middle of all
+//! that.
 
 use std::{
     sync::{
@@ -45,7 +45,7 @@ fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
         write(&client, "db", &[large(0, 10)], &options, &ledger).await.unwrap();
         cluster.isolate(THREE);
         let begun = Instant::now();
-        // However little is in it, there are a task for it and three for its copies.
+        // Even the smallest write has one task for itself and three for its copies.
         assert!(client.settle(PATIENCE).await);
         write(&client, "db", &[large(500, 10)], &options, &ledger).await.unwrap();
         assert!(client.usage().budget_bytes > 8 << 10, "{:?}", client.usage());
@@ -63,7 +63,7 @@ fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
                     assert_eq!(error.code(), Code::Busy, "{error}");
                     assert_eq!(error.kind(), WriteErrorKind::Definite, "{error}");
                     refused += 1;
-                    // And one that may wait gets its turn when the node is known to be mute.
+                    // A write that may wait gets its turn once the node is known to be silent.
                     let point = [large(1000 + n, 12 << 10)];
                     write(&client, "db", &point, &options, &ledger).await.unwrap();
                 }
@@ -89,7 +89,7 @@ fn a_busy_owner_gets_back_pressure_and_a_mark_but_no_hints() {
         let plan = Plan::of(3).configured(move |node, config| {
             if node == THREE && is_tight.load(Ordering::Relaxed) {
                 no_room(config);
-                // One that takes its time to say so.
+                // This node is also slow to say that it is busy.
                 config.shard.fresh_wait_ms = 1_000;
             }
         });

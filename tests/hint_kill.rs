@@ -52,14 +52,14 @@ fn holders_killed_again_and_again_while_they_append_and_drain_lose_no_hint() {
             for writer in &writers {
                 writer.acked(25).await;
             }
-            // While it appends.
+            // Kills a holder while it appends.
             let (holder, _) = most(&client).await;
             cluster.kill(holder).await;
             cluster.restart(holder).await;
             for writer in &writers {
                 writer.acked(10).await;
             }
-            // While it drains, as far as can be seen from outside.
+            // Kills a holder while it drains, as far as that can be seen from outside.
             let before = total(&held(&client).await).delivered;
             cluster.restart(THREE).await;
             wait_for("the drain has begun", STILL, async || {
@@ -108,7 +108,7 @@ fn whole(sum: &QueueStatus) {
     assert_eq!(others, (0, 0, 0), "hints were lost by their holders: {sum:?}");
 }
 
-/// Waits until nothing is pending, for as long as it takes if it goes on.
+/// Waits until no hint is pending. There is no timeout while the drain makes progress.
 async fn drained(client: &Client, ids: &[NodeId]) -> QueueStatus {
     let mut least = u64::MAX;
     loop {
@@ -126,7 +126,7 @@ async fn drained(client: &Client, ids: &[NodeId]) -> QueueStatus {
     }
 }
 
-/// Who holds most of the hints for the target, and how many.
+/// The node with the most hints for the target, and their number.
 async fn most(client: &Client) -> (NodeId, u64) {
     let held = held(client).await;
     let pending = |node| held.get(&(node, THREE)).map_or(0, |queue| queue.pending);

@@ -33,7 +33,7 @@ async fn holder_of(client: &Client, live: &[NodeId], target: NodeId) -> (NodeId,
     .await
 }
 
-/// One value for the one row that several versions of are written.
+/// One value for the row that is written in several versions.
 fn version_of_row(value: i64) -> Point {
     Point::builder("row").tag("is", "one").field("value", value).at(EPOCH).unwrap()
 }
@@ -114,7 +114,7 @@ fn a_late_hint_never_overwrites_what_is_newer() {
         for (node, text) in &replicas {
             assert!(text.contains("value=2i"), "node {node}: {text}");
         }
-        // Nor does it once both are folded.
+        // The late hint does not win after both values are folded either.
         for node in cluster.ids() {
             cluster.node(node).fold().await;
         }
@@ -145,7 +145,7 @@ fn the_books_balance_through_crashes_of_holder_and_target() {
                     cluster.ids().into_iter().filter(|node| *node != victim).collect();
                 cluster.wait_up(&client, &live).await;
                 writer.acked(20).await;
-                // Asserts the identity of every queue.
+                // This checks the accounting of every queue.
                 wait_for("statuses", PATIENCE, async || queues(&client, &live).await).await;
                 cluster.restart(victim).await;
                 cluster.wait_up(&client, &cluster.ids()).await;

@@ -23,7 +23,7 @@ const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
 
-/// What comes back for these bytes; nothing if the connection was refused or reset.
+/// The response to these bytes. It is empty if the connection was refused or reset.
 async fn send(addr: SocketAddr, request: &[u8]) -> String {
     let Ok(mut stream) = TcpStream::connect(addr).await else { return String::new() };
     let _ = stream.write_all(request).await;
@@ -40,7 +40,7 @@ pub async fn get(addr: SocketAddr, path: &str) -> (u16, String) {
     (head.split(' ').nth(1).unwrap().parse().unwrap(), body.to_owned())
 }
 
-/// A node's metrics, each line of which must be as Prometheus wants it.
+/// Reads a node's metrics, and checks each line against the format of Prometheus.
 async fn scrape(addr: SocketAddr) -> BTreeMap<String, f64> {
     let (status, text) = get(addr, "/metrics").await;
     assert_eq!(status, 200);
@@ -138,7 +138,7 @@ fn metrics_move_with_writes_and_hints() {
 #[test]
 fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status() {
     real(async {
-        // No disk has as much.
+        // No disk has this much free space.
         let config = "http = \"127.0.0.1:0\"\nlow_space_bytes = 9000000000000000000\n";
         let binary = env!("CARGO_BIN_EXE_quorate-under-test");
         let mut cluster = Processes::start_with(binary, 2, config).await;
@@ -194,7 +194,7 @@ fn health_is_bad_while_there_is_no_leader() {
             let (_, body) = health(cluster.http(node)).await;
             assert_eq!((&body["status"], &body["node"]), (&"ok".into(), &node.0.into()));
         }
-        // Whoever stays: the leader, whom no majority answers, and another, who knows none.
+        // The survivor is either a leader without a majority, or a follower without a leader.
         let (_, body) = health(cluster.http(ONE)).await;
         let leader = NodeId(body["leader"].as_u64().unwrap());
         let [first, second] =

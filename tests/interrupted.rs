@@ -1,8 +1,8 @@
-//! Repairs and replacements whose nodes are killed between two messages, all along: whoever is started again goes on,
-//! and no read at quorum misses anything.
+//! Repairs and replacements whose nodes are killed between any two messages. The restarted node continues, and no read
+//! at quorum misses anything.
 //!
-//! In between two messages a node does what it does at once; that an ingest is there whole or not at all, wherever it is
-//! killed, is shown beside the shard store.
+//! A simulated node does all work between two messages at once. The tests of the shard store show that an ingest is
+//! atomic.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ fn moments() -> u32 {
     soak_or(4, 140)
 }
 
-/// Enough that a comparison divides it more than once before it fetches anything, and somebody who reads it at quorum
-/// all the time.
+/// A cluster with a steady reader at quorum, and enough data that a comparison splits its range more than once before
+/// it fetches.
 async fn world(seed: u64) -> Loaded {
     let cluster = Cluster::simulated_with(plan(3), seed).await;
     let mut world = Loaded::start(cluster, 3).await;
@@ -38,8 +38,8 @@ async fn world(seed: u64) -> Loaded {
     world
 }
 
-/// Node 3 lacks a batch and gets it from the others. If a victim is named, it is killed so long after that has begun.
-/// How long the repair takes.
+/// Repairs a batch that node 3 lacks, and returns how long that takes. A victim is killed the given time after the
+/// repair has begun.
 async fn repair_once(world: &mut Loaded, victim: Option<(NodeId, Duration)>) -> Duration {
     let lost = EPOCH + 17_000_000;
     assert_eq!(world.take_away(THREE, |_, time| time == lost).await, 25);
@@ -91,17 +91,17 @@ fn an_owner_that_is_killed_anywhere_while_it_gives_is_asked_again() {
     killed_amid_repairs(ONE, 2_620);
 }
 
-/// Who is killed in the middle of a replacement.
+/// The node that is killed in the middle of a replacement.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
-    /// Whoever takes the place of the lost disk, from the first moment of its start on.
+    /// The node that replaces the lost disk, from the first moment of its start on.
     New,
-    /// An owner that gives, from when the new one answers.
+    /// An owner that sends the data, from the moment at which the new node answers.
     Giver(NodeId),
 }
 
-/// The disk of a node is lost, and another one takes its place. If a victim is named, it is killed so long after that has
-/// begun. How long it takes until the new node is whole.
+/// Loses and replaces the disk of a node, and returns how long the new node takes to become whole. With `after`, the
+/// victim is killed that long after the replacement has begun.
 async fn replace_once(
     world: &mut Loaded,
     lost: NodeId,
@@ -114,7 +114,7 @@ async fn replace_once(
     let mut begun = Instant::now();
     let killed = match victim {
         Victim::New => {
-            // One that is still starting then is given up in the middle of it.
+            // A node that is still starting then is abandoned in the middle of its start.
             let started = timeout(after.unwrap_or(PATIENCE), world.cluster.try_replace(lost)).await;
             if let Ok((id, started)) = started {
                 started.unwrap();

@@ -1,5 +1,4 @@
-//! Nodes that leave for good: where hints for them go, where their own hints go, and that nobody looks
-//! for them any more.
+//! Nodes that leave for good. Hints for them and their own hints go to other nodes, and no peer dials them afterwards.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -88,7 +87,7 @@ fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
         assert_eq!(others.delivered, 2 * waiting, "{after:?}");
         ledger.check(&exports(&client, "db", &live).await).assert_whole();
 
-        // Nobody dials it any more, and what is written knows three owners.
+        // No peer dials the node any more, and new writes have three owners.
         wait_until("the group has agreed", async || {
             let all = statuses(&client, &live).await.unwrap();
             all.values().all(|status| status.leader.is_some())
@@ -125,7 +124,7 @@ fn how_often_a_node_asks_whether_it_has_left_is_set() {
         let client = cluster.client().await;
         cluster.stop(THREE).await;
         client.change(Change::LeaveNode { node: THREE }).await.unwrap();
-        // Until Raft has agreed, and tells it nothing any more.
+        // Waits until Raft has removed the node, and sends it nothing more.
         sleep(Duration::from_secs(20)).await;
         let begun = Instant::now();
         cluster.restart(THREE).await;
@@ -177,7 +176,7 @@ fn a_holder_that_leaves_while_its_target_is_down_leaves_no_hint_behind() {
         assert!(held > 0, "{before:?}");
         let handed = client.hand_on(FOUR, Duration::from_secs(60)).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (held, 0));
-        // Some more in between: these it hands on by itself.
+        // The node hands these further hints on by itself.
         write_some(&client, 2, &ledger).await;
         client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
         write_some(&client, 3, &ledger).await;
@@ -261,7 +260,7 @@ fn writes_go_on_while_an_owner_leaves() {
                 assert!(done.took < Duration::from_millis(300), "{done:?}");
             }
         }
-        // Nobody tries to bring anything to the one that has left.
+        // No copy or hint is addressed to the node that has left.
         assert!(writes.settle(Duration::from_secs(10)).await, "copies are still under way");
         let stay = [ONE, TWO, THREE];
         wait_drained(&client, &stay).await;
@@ -293,7 +292,7 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
             sleep(Duration::from_millis(round * 700 % 5_000)).await;
             let back = cluster.try_restart(victim).await;
             assert!(matches!(back, Ok(()) | Err(StartError::Left { .. })), "{back:?}");
-            // What is not known to be done may be asked for again.
+            // A change with an unknown outcome may be repeated.
             let _ = asked.await.unwrap();
             client.change(change.clone()).await.unwrap();
             let stay: Vec<NodeId> = match change {
@@ -355,7 +354,7 @@ fn node_ctl_lets_nodes_leave_and_says_what_to_do_otherwise() {
         done(&cluster, &["node-ctl", "leave", "n3"], "has left").await;
         cluster.ended(THREE).await;
         done(&cluster, &["node-ctl", "ls"], "removed").await;
-        // The command line it had.
+        // The node restarts with its old command line.
         let args = cluster.node_args(
             "n3",
             cluster.addr(THREE),
@@ -396,7 +395,7 @@ fn a_node_that_leaves_takes_no_last_copy_with_it() {
         let refused = cluster.quorate(&["node-ctl", "leave", "n3"]).await;
         assert_eq!(refused.code, Some(1), "{}", refused.stdout);
         assert!(refused.stderr.contains("no other owner of it is up"), "{}", refused.stderr);
-        // An operator has dropped what would bring them to the others.
+        // An operator has dropped the hints that would bring the points to the other owners.
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
             client.hints_do(THREE, drop, PATIENCE).await.unwrap();

@@ -1,7 +1,7 @@
-//! Consistency levels: what is reached, refused and known, with 0, 1 and 2 of 3 nodes down.
+//! Consistency levels with none, one and two of three nodes down.
 //!
-//! On the simulated network, so that "at once" is a number: virtual time moves only when somebody
-//! waits for the network or a timer.
+//! The tests use the simulated network, so "at once" can be asserted as a number: virtual time passes only in waits for
+//! the network or a timer.
 
 use std::{sync::Arc, time::Duration};
 
@@ -83,7 +83,7 @@ fn levels_are_reached_or_refused_at_once_with_nodes_down() {
     });
 }
 
-/// What a receipt must say with `up` of three owners up, the highest ids down.
+/// Checks a receipt when `up` of three owners are up. The nodes with the highest ids are down.
 fn check_copies(copies: &[quorate_client::receipt::OwnerCopy], level: Level, up: u64) {
     let stored = copies.iter().filter(|copy| matches!(copy.state, CopyState::Stored { .. }));
     let stored = u64::try_from(stored.count()).unwrap();
@@ -154,7 +154,7 @@ fn a_write_ends_at_its_deadline_or_when_the_level_is_lost() {
         let client = cluster.client().await;
         let ledger = Ledger::new();
         warm_up(&client, "db", 3, &ledger).await;
-        // Two owners fall silent at this moment; nobody knows yet.
+        // Two owners fall silent now, and the client does not know yet.
         cluster.isolate(NodeId(2));
         cluster.isolate(NodeId(3));
         let options =
@@ -232,8 +232,8 @@ fn a_type_conflict_costs_only_its_own_point() {
         let failed = &error.failed[0];
         assert_eq!((failed.code, failed.certainty), (Code::TypeConflict, Certainty::Definite));
         assert_eq!(failed.rows.iter().map(|row| row.row).collect::<Vec<_>>(), [1]);
-        // What comes behind it is not held up, and nothing of the point is anywhere: the ledger
-        // would find its second field.
+        // Later points are not held up, and no part of the refused point is stored: the ledger would find its second
+        // field.
         let after = [sample(1, 3)];
         write(&client, "db", &after, &WriteOptions::at(Level::All), &ledger).await.unwrap();
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
@@ -302,7 +302,7 @@ fn racing_numbers_of_many_clients_become_one_type_and_every_point_has_one_fate()
                         0 => racing.field(&field, 1_i64),
                         _ => racing.field(&field, 1.0),
                     };
-                    // Beside it a point that nothing is wrong with.
+                    // The batch also has a valid point.
                     let sound = Point::builder("n").tag("w", n.to_string()).field("v", 1_i64);
                     let points = [racing.at(at).unwrap(), sound.at(at + 1 + round as i64).unwrap()];
                     let options = WriteOptions::at(Level::All);

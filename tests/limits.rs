@@ -43,7 +43,7 @@ async fn short_lived(seed: u64) -> (Cluster, Client, Ledger) {
 fn old_hints_expire_while_appends_and_retries_go_on() {
     simulated(async {
         let (cluster, client, ledger) = short_lived(111).await;
-        // A target that lets itself be found and then says nothing keeps the retries busy.
+        // A target that is known but silent keeps the retries busy.
         cluster.isolate(THREE);
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions::default();
@@ -68,7 +68,7 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
         let drained = wait_drained(&client, &cluster.ids()).await;
         assert!(drained.delivered > 200, "{drained:?}");
         ledger.check(&exports(&client, "db", &[ONE, TWO]).await).assert_whole();
-        // What they were too old for comes by repair.
+        // Repair brings the points of the expired hints.
         wait_for("equal replicas", PATIENCE, async || {
             let replicas = exports(&client, "db", &cluster.ids()).await;
             first_difference(&replicas).map_or(Ok(()), Err)
@@ -123,13 +123,13 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
         let sum = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         assert_eq!((sum.pending, sum.expired + sum.quarantined), (0, held.pending), "{sum:?}");
         assert!(sum.quarantined >= 3 && sum.expired >= 797, "{sum:?}");
-        // What they were too old for comes by repair.
+        // Repair brings the points of the expired hints.
         wait_for("equal replicas", PATIENCE, async || {
             let replicas = exports(&client, "broken", &cluster.ids()).await;
             first_difference(&replicas).map_or(Ok(()), Err)
         })
         .await;
-        // What has ended so keeps no room among what is set aside: others are delivered at once.
+        // Expired hints take no room among those that are set aside, so other hints are delivered at once.
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
         for node in [ONE, TWO] {
             let version = Version(EPOCH.cast_unsigned() + node.0);
@@ -263,7 +263,7 @@ fn no_code_looks_at_the_text_of_an_error() {
             continue;
         }
         let text = std::fs::read_to_string(&path).unwrap();
-        // Tests may look at what people will read.
+        // Tests may check messages.
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         let is_test = path.components().any(|part| {
             matches!(part.as_os_str().to_str(), Some("tests" | "tests.rs" | "vectors.rs"))

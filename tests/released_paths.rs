@@ -1,4 +1,4 @@
-//! Paths that a release had lead to the same things as before, wherever those have moved.
+//! Every released path still names the same item, wherever that item has moved.
 
 use std::any::TypeId;
 
@@ -7,7 +7,7 @@ use quorate_client::{config::CertificatesConfig, env::Env};
 use quorate_protocol::message::Ping;
 use tokio::sync::Notify;
 
-/// Holds each released path against where the type is now.
+/// Compares each released path with the type's current path.
 macro_rules! same {
     ($($released:ty => $now:ty,)*) => {
         $(assert_eq!(

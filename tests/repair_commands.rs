@@ -1,4 +1,4 @@
-//! What people type to repair copies and to replace lost ones, against processes.
+//! The commands that repair copies and replace lost ones, against processes.
 
 use std::{fs, process::Stdio};
 
@@ -119,7 +119,7 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
     });
 }
 
-/// Repeats a command until it succeeds: nodes that were killed a moment ago pass for such that answer.
+/// Repeats a command until it succeeds, because nodes that were just killed still count as up.
 async fn succeeds(cluster: &Processes, words: &[&str]) {
     wait_for("a command", PATIENCE, async || {
         let ended = cluster.quorate(words).await;

@@ -1,5 +1,5 @@
-//! Files of a shard that something else has changed, and disks with hardly any room: in processes
-//! of their own, because LMDB reads its files through memory and believes its own pages.
+//! Damaged shard files and nearly full disks. The store runs in its own process, because LMDB maps its files into
+//! memory and trusts its pages.
 
 use std::{
     fs,
@@ -38,7 +38,7 @@ fn run(words: &[&str]) -> Output {
     Command::new(BINARY).args(words).output().unwrap()
 }
 
-/// Some runs of packed blocks and larger ones; what they hold.
+/// Writes some runs of packed and larger blocks, and returns their content.
 async fn fill(dir: &Path) -> Content {
     let config = Config { merge_runs: 50, block_rows: 512, ..Config::default() };
     let store = open(config, dir).unwrap();
@@ -65,7 +65,7 @@ struct Outcomes {
     whole: usize,
     /// Damage was reported, or the scan refused.
     told: usize,
-    /// Something is missing or wrong and nobody said so.
+    /// Data is missing or wrong, and no error was reported.
     silent: usize,
 }
 
@@ -107,7 +107,7 @@ fn bytes_changed_anywhere_in_the_file_are_never_served_as_values() {
             }
             let cells = found["cells"].as_object().unwrap();
             for (at_cell, value) in cells {
-                // What is served was written: of that row, that field, that version.
+                // Every served value was written, with this row, field and version.
                 let version = value[0].as_u64().unwrap();
                 let text = value[1].as_str().unwrap();
                 let known = model.get(at_cell);
@@ -136,7 +136,7 @@ fn a_disk_with_any_little_room_left_never_ends_the_process() {
     let words = |shard: &str| run(&["fold", root.to_str().unwrap(), shard]);
     assert!(words("1").status.success());
     let mut refused = 0;
-    // Page by page: what is tried first finds no room at each of them in turn.
+    // The room grows page by page, so that each write in turn is the first to fail.
     for pages in 0..40_u64 {
         let shard = (pages + 2).to_string();
         disk.leave(pages * 4096);
@@ -153,7 +153,7 @@ fn a_disk_with_any_little_room_left_never_ends_the_process() {
             assert_eq!(answer["retryable"], true, "{answer}");
         }
         disk.clear();
-        // With room, the same shard is made after all, whatever is left of the attempt.
+        // Once there is room, the shard is created, whatever the failed attempt has left behind.
         let output = words(&shard);
         let answer: Value = serde_json::from_slice(&output.stdout).unwrap();
         assert!(answer["error"].is_null(), "{pages} pages left, then room: {answer}");
@@ -188,7 +188,7 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
         assert!(Command::new("cp").arg("-a").args([&home, &moved]).status().unwrap().success());
         fs::remove_dir_all(&home).unwrap();
         symlink(&moved, &home).unwrap();
-        // All but what LMDB looks at first.
+        // All pages are unreadable except those that LMDB reads first.
         disk.lose(disk.forget(&data, 8 << 10));
 
         cluster.respawn(THREE);

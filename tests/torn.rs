@@ -48,7 +48,7 @@ fn records(disk: &MemoryDisk) -> (PathBuf, Vec<u8>, Vec<(usize, usize)>) {
     panic!("no journal segment has records");
 }
 
-/// Gives the node that is down its disks of that moment, with another journal.
+/// Restores an image on the stopped node, with another journal.
 fn damage(cluster: &mut Cluster, image: &Image, path: &Path, bytes: Vec<u8>) {
     cluster.restore(ONE, image);
     cluster.memory(ONE).replace(path, bytes);
@@ -74,7 +74,7 @@ fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
         let (start, end) = found[4];
         let (mut torn, mut kept) = (0, 0);
         for cut in start..=end {
-            // What is behind the cut was never written: zeros, or the end of the file.
+            // The bytes behind the cut were never written: they are zeros, or the file ends.
             let mut bytes = intact.clone();
             if cut % 2 == 0 {
                 bytes[cut..].fill(0)
@@ -97,7 +97,7 @@ fn a_journal_torn_at_any_byte_of_its_last_record_keeps_the_others() {
                 torn += 1;
             }
             ledger.check(&[(ONE, text)]).assert_whole();
-            // And the node goes on: what it acknowledges now is there after the next start.
+            // The node continues, and its new writes survive the next start.
             if (cut - start) % 40 == 0 {
                 write(&client, "db", &[sample(7, 1)], &options, &ledger).await.unwrap();
                 cluster.stop(ONE).await;
@@ -192,7 +192,7 @@ fn what_a_restart_has_served_outlives_a_power_cut() {
         write(&client, "db", &[sample(0, 1)], &quick, &ledger).await.unwrap_err();
         assert_eq!(cluster.disk(ONE).injected().syncs, 1, "no sync has failed");
 
-        // Written and not synced: the next process reads it, and others read it there.
+        // The record is written but not synced. The next process finds it, and serves it to readers.
         cluster.kill(ONE);
         cluster.wait_up(&client, &[]).await;
         cluster.restart(ONE).await;

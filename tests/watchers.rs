@@ -1,4 +1,4 @@
-//! Those that follow the map: clients and nodes that were cut off while it changed a lot.
+//! Clients and nodes that follow the map, also after they were cut off while it changed a lot.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -120,7 +120,7 @@ fn a_change_costs_a_thousand_watchers_of_ten_thousand_groups_a_few_bytes_each() 
         );
         assert!(bytes / watchers.len() < 100, "{bytes} bytes");
         drop(watchers);
-        // Whoever comes back to another node with what it has gets what it lacks.
+        // A watcher that moves to another node gets only the changes that it lacks.
         let elsewhere = raw.connect(&map, NodeId(2)).await;
         let last = make_groups(&connection, policy, 10_001..10_033).await;
         raw.same_map(&map, &ids, last).await;
@@ -154,7 +154,7 @@ fn a_watcher_that_does_not_read_is_not_queued_for_and_gets_the_whole_map_later()
         let (newest, bytes, updates) = follow(&mut news, &map, last).await;
         assert_eq!(newest.shards().count(), 20_000);
         let whole = raw.map_of(&map, NodeId(1)).await.unwrap().1;
-        // What was under way to it, and the map: not all that has happened meanwhile.
+        // The watcher gets the updates that were in flight and then the map, not every change since.
         println!("{updates} updates of {bytes} bytes, of which the map {whole}");
         assert!(bytes > whole, "it had read nothing before");
         assert!(updates < 300, "{updates} updates of {}", 20_000 / 32);
@@ -245,7 +245,7 @@ async fn make_groups(
     last
 }
 
-/// Reads news until the map has this index; how many bytes that took, in how many updates.
+/// Reads updates until the map has this index, and counts their bytes and their number.
 async fn follow(
     news: &mut ReplyStream<MetaWatch>,
     map: &Arc<ClusterMap>,

@@ -27,7 +27,7 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-/// Notes what became of a push as the ledger of all writes has it.
+/// Records the outcome of a push in the ledger.
 fn note(ledger: &Ledger, point: &Point, outcome: &Result<Pushed, PushError>) {
     match outcome {
         Ok(Pushed::Written(version)) => ledger.stored(std::slice::from_ref(point), *version),
@@ -75,7 +75,7 @@ fn pushes_of_many_tasks_travel_together_and_each_hears_of_its_own() {
             })
         });
         let tasks: Vec<_> = tasks.collect();
-        // Among them one that can never be right, and one that nobody wants any more.
+        // One of the points is invalid, and the outcome of another is no longer awaited.
         let wrong = Point::builder("cpu").tag("host", "x").field("usage", 1_i64).at(EPOCH).unwrap();
         let error = writer.write(&wrong).await.unwrap_err();
         assert_eq!((error.code, error.retryable()), (Code::TypeConflict, false), "{error}");
@@ -147,7 +147,7 @@ fn what_may_still_succeed_is_tried_again_within_its_time_and_nothing_else_is() {
         write(&client, "db", &[sample(0, 0)], &all, &ledger).await.unwrap();
         cluster.stop(NodeId(3)).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
-        // Out of reach for two seconds, and in reach then.
+        // The nodes are unreachable for two seconds.
         let config =
             |attempts| WriterConfig { options: all.clone(), attempts, ..WriterConfig::default() };
         let patient = client.writer("db", config(100));
@@ -441,7 +441,7 @@ fn a_write_is_tried_for_as_long_as_it_is_given_and_stays_the_earlier_one() {
         cluster.wait_up(&other, &[NodeId(1)]).await;
         let retry_for = Duration::from_secs(30);
         let patient = WriteOptions { retry_for, ..WriteOptions::default() };
-        // What can never succeed is told at once.
+        // A write that can never succeed fails at once.
         let begun = Instant::now();
         let wrong = Point::builder("m").field("v", "text").at(EPOCH).unwrap();
         write(&client, "db", &[wrong], &patient, &ledger).await.unwrap_err();
@@ -460,7 +460,7 @@ fn a_write_is_tried_for_as_long_as_it_is_given_and_stays_the_earlier_one() {
         assert!(earlier.version < later.version);
         assert_eq!((earlier.parts.len(), earlier.rows()), (1, 1), "{earlier:?}");
         check(&cluster, &client, &ledger).await;
-        // Its time ends.
+        // The write reaches its timeout.
         cluster.stop(NodeId(2)).await;
         cluster.stop(NodeId(3)).await;
         cluster.wait_up(&client, &[NodeId(1)]).await;

@@ -1,10 +1,10 @@
-//! What `SPEC.md` says of the code beside its vectors: the ops, the fields of everything that travels, the codes of
-//! the minimal client, and its own links.
+//! Checks the rest of `SPEC.md` against the code: the ops, the fields of all types on the wire, the codes of the
+//! minimal client, and the document's own links.
 //!
 //! Invariant: what travels is in a table of parts I and II once, as its type says; the chapter "A minimal client"
 //! repeats the rows that it needs. A test that fails prints the rows as they must be.
 
-// Everything here is a test; clippy only knows the functions that are marked.
+// Clippy allows `unwrap` only in functions that are marked as tests, not in their helpers.
 #![allow(clippy::unwrap_used)]
 
 mod describe;
@@ -168,7 +168,7 @@ fn the_table_of_ops_has_every_request_with_its_answer() {
     assert_eq!(found, expected);
 }
 
-/// So that a new type in a payload does not stay out of the tables because nobody thought of it.
+/// A new type in a payload must not be forgotten in the tables.
 #[test]
 fn every_type_of_the_protocol_is_described() {
     let types = types();

@@ -1,7 +1,8 @@
-//! Who may write: nobody in the open by mistake, everybody over TLS, and with tokens those who have one.
+//! Access to the gateway. It never listens in the open by mistake, it serves TLS, and it admits only holders of tokens
+//! once tokens exist.
 //!
-//! Invariant: once a token is revoked no spelling of it is worth anything, also on connections that are open; and no secret
-//! reaches the gateway's log.
+//! Invariants: a revoked token is refused in every spelling, also on open connections. No secret reaches the gateway's
+//! log.
 
 use std::{ffi::OsString, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -103,7 +104,7 @@ async fn tls(cluster: &Processes) {
     let gateway = GatewayProcess::start(cluster, &flags).await;
     let write = Request::new("POST /write?db=metrics").body("m,over=tls v=1 1700000000000000000");
 
-    // As any client does that trusts an authority, and knows nothing else of certificates here.
+    // Connects like an ordinary TLS client that trusts the authority and has no certificate.
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(cluster.pki().join("ca.crt")).unwrap()).unwrap();
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
@@ -212,13 +213,13 @@ async fn others_are_refused(gateway: SocketAddr, secret: &str, reader: &str) {
         let asks = answer.header("www-authenticate") == Some("Basic realm=\"InfluxDB\"");
         assert_eq!(asks, status == 401, "{what}");
     }
-    // Who looks whether somebody is there needs no credentials.
+    // Health checks need no credentials.
     for (line, status) in [("GET /ping", 204), ("GET /health", 200)] {
         assert_eq!(ask(gateway, &Request::new(line)).await.unwrap().status, status, "{line}");
     }
 }
 
-/// Waits until a request gets this status, over a connection that stays: for no longer than a change of tokens may take.
+/// Waits until a request on an open connection gets this status, for at most the time that a change of tokens may take.
 async fn soon(connection: &mut Connection, request: &Request, status: u16) {
     wait_for("a change of tokens", CHANGED, async || {
         let answer = connection.ask(request).await.map_err(|error| error.to_string())?;

@@ -1,7 +1,7 @@
 //! Reads the cases of `cases.toml` and `cases_by_topic.toml`, and compares answers with them.
 //!
-//! Invariant: what every client relies on is checked for every answer, whether a case names it or not: who the server says
-//! it is, no body behind 204, and errors in the places where each client looks for them.
+//! Invariant: every answer is checked for the things that all clients rely on: the server's identifying headers, no
+//! body after 204, and errors in the places where each client looks for them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,7 +81,7 @@ impl Case {
         self.headers.get("Connection").is_some_and(|value| value.contains("close"))
     }
 
-    /// What is wrong with the answer to one of the requests.
+    /// The faults in the answer to one of the requests.
     pub fn faults(&self, line: &str, answer: &Answer) -> Vec<String> {
         let mut faults = common_faults(answer);
         if answer.status != self.status {
@@ -103,7 +103,7 @@ impl Case {
     }
 }
 
-/// What is wrong with any answer.
+/// Faults that any answer can have.
 fn common_faults(answer: &Answer) -> Vec<String> {
     let mut faults = Vec::new();
     // Without these, Java's client takes the server for dead and Go's for a proxy.
@@ -119,7 +119,7 @@ fn common_faults(answer: &Answer) -> Vec<String> {
     faults
 }
 
-/// What is wrong with how an error is told.
+/// Faults in the form of an error.
 fn error_faults(error: &str, is_v2: bool, answer: &Answer) -> Vec<String> {
     let mut faults = Vec::new();
     let body = answer.json();

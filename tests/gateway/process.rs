@@ -19,7 +19,7 @@ use tokio::{
 
 /// The command.
 pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
-/// The library with settings that no flag has.
+/// A program that runs the gateway library with settings that have no flag.
 const NARROW: &str = env!("CARGO_BIN_EXE_quorate-narrow-gateway-under-test");
 const ANYWHERE: &str = "127.0.0.2:0";
 /// How long a process may take to be ready, or to end.
@@ -39,7 +39,7 @@ pub async fn create_database(cluster: &Processes, name: &str) {
     assert_eq!(made.code, Some(0), "{}", made.stderr);
 }
 
-/// The arguments of whoever connects as the operator, whose certificate is there once a command has run.
+/// The arguments to connect as the operator. The certificate exists once a command has run.
 pub fn connection(cluster: &Processes) -> [OsString; 4] {
     let nodes: Vec<&str> = cluster.ids().into_iter().map(|node| cluster.addr(node)).collect();
     let certs = cluster.pki().join("operator");
@@ -48,7 +48,7 @@ pub fn connection(cluster: &Processes) -> [OsString; 4] {
 
 pub struct GatewayProcess {
     program: &'static str,
-    /// What stands before the address.
+    /// The arguments before the address.
     before: Vec<OsString>,
     after: Vec<OsString>,
     addr: SocketAddr,
@@ -65,7 +65,7 @@ impl GatewayProcess {
         Self::launch(cluster, "gateway", BINARY, before, after).await
     }
 
-    /// `quorate gateway` from a shell that allows so many open files.
+    /// `quorate gateway` from a shell that limits the number of open files.
     pub async fn with_files(cluster: &Processes, files: usize) -> Self {
         let script = format!("ulimit -S -n {files} && exec \"$0\" \"$@\"");
         let before = ["-c", &script, BINARY, "gateway", "--listen"].map(OsString::from).to_vec();

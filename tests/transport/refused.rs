@@ -1,5 +1,5 @@
-//! Certificates that must open no door, in either direction: both ends say why, and nothing that their
-//! holders send reaches a handler.
+//! Certificates that must be refused, in either direction. Both ends say why, and no request of their holders reaches a
+//! handler.
 
 use std::{
     sync::{Arc, Mutex},
@@ -35,7 +35,7 @@ use super::{
 };
 
 const DAY: u64 = 24 * 60 * 60;
-/// Whoever has this one is on the list of those it meets.
+/// The holder of this certificate is on the revocation list of its peers.
 const REVOKED: &str = "revoked";
 
 /// What a test's nodes log.
@@ -104,7 +104,7 @@ fn honest(identity: Identity) -> Forgery<'static> {
     }
 }
 
-/// Somebody who must not get in, and what each end says.
+/// A peer that must be refused, and the message at each end.
 struct Case {
     what: &'static str,
     credentials: Credentials,
@@ -226,7 +226,7 @@ fn whoever_does_not_belong_gets_no_further_than_the_handshake_and_both_ends_say_
             assert!(log.take().contains(listener), "{what}");
             assert_eq!(home.calls(), 0, "{what}");
         }
-        // The same request by somebody who belongs: what was pushed above would have been served.
+        // The same request from a legitimate peer is served, so the request above was valid.
         let honest = honest(client("prod")).make().unwrap();
         pushes(&net, &honest, NodeId(0)).await;
         assert_eq!(home.calls(), 1);
@@ -266,7 +266,7 @@ async fn pushes(net: &SimNet, credentials: &Credentials, node: NodeId) {
     sleep(Duration::from_secs(1)).await;
 }
 
-/// Until the node has let go of whoever came.
+/// Waits until the node has dropped the refused peer.
 async fn settle(node: &Counting) {
     sleep(Duration::from_millis(100)).await;
     while node.server.sessions() > 0 {

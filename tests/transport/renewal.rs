@@ -64,7 +64,7 @@ fn who_is_revoked_is_closed_and_told_why_and_nobody_else_is() {
         assert!(matches!(error, ConnectError::CertificateRefused { .. }), "{error:?}");
         assert!(error.to_string().contains("revoked"), "{error}");
         assert!(!error.retryable());
-        // Whoever comes with another certificate is somebody else.
+        // A peer with another certificate is not affected.
         goes.set_credentials(fresh_client()).unwrap();
         connect(&goes, &node).await;
         node.idle().await;
@@ -150,7 +150,7 @@ fn a_renewed_certificate_brings_no_other_node_in_the_place_of_the_one_that_was_d
         sleep(config.renew_spread + config.connect_timeout).await;
         let now = peer.wait_up().await.unwrap();
         assert_eq!((now.identity().name(), now.stable_id()), ("n1", before.stable_id()));
-        // Once it is itself again, the new certificate is used.
+        // Once the node has its own identity again, the new certificate is used.
         node.server.set_credentials(node_credentials("n1")).unwrap();
         sleep(config.backoff_max + config.renew_spread + config.connect_timeout).await;
         let now = peer.wait_up().await.unwrap();
