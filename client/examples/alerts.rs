@@ -1,13 +1,27 @@
-//! Says when a station gets too warm, and when that is over, as soon as the point is stored.
+//! Reports when a station gets too warm and when it cools down again, as soon as the point is stored.
 //!
 //! Usage: `alerts [DEGREES]`, 30 by default, until ctrl-c. Needs a database `metrics`, `QUORATE_CONNECT` and
-//! `QUORATE_CERTS` as in `quickstart`; `gateway` and `csv_import` write what this watches.
+//! `QUORATE_CERTS` as in `quickstart`; `gateway` and `csv_import` write the points that it watches.
 
 #![allow(clippy::print_stdout)]
 
 use std::{collections::HashMap, env, error::Error, time::SystemTime};
 
-use quorate_client::{Client, Event, Query, Rows, SubscribeOptions, Subscription, unix_ns};
+use quorate_client::{
+    Client, FromRow, Query,
+    read::Row,
+    subscribe::{Event, SubscribeOptions, Subscription},
+    write::unix_ns,
+};
+
+#[derive(FromRow)]
+struct Weather {
+    #[point(tag)]
+    station: String,
+    temperature: f64,
+    #[point(time)]
+    time: i64,
+}
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -24,29 +38,37 @@ async fn main() -> Result<(), Box<dyn Error>> {
     watched
 }
 
-/// Tells of every change from now on, until the subscription ends.
+/// Reports every change from now on, until the subscription ends.
 pub(crate) async fn run(
     client: &Client,
     mut subscription: Subscription,
     limit: f64,
     now: i64,
-    tell: impl Fn(String),
+    report: impl Fn(String),
 ) -> Result<(), Box<dyn Error>> {
     let mut watch = Watch { limit, last: now, stations: HashMap::new() };
     while let Some(event) = subscription.next().await {
         match event? {
             Event::Batch(batch) => {
                 for (series, rows) in batch.series()? {
-                    watch.look(&series, &rows, &tell);
+                    let rows =
+                        Row::split(series, rows).filter(|row| row.measurement() == "weather");
+                    // A row without a station or a temperature is of no interest here.
+                    for weather in rows.filter_map(|row| Weather::from_row(&row).ok()) {
+                        watch.check(weather, &report);
+                    }
                 }
             }
-            // Something was missed here. It is stored all the same, so it can be read.
+            // The subscription has missed batches. They are stored, so a query can read them.
             Event::Gap(_) => {
-                let missed = Query::builder("metrics").measurement("weather").range(watch.last..);
-                let mut missed = client.query(missed.build()?).await?;
-                while let Some(series) = missed.next().await {
-                    let (series, rows) = series?;
-                    watch.look(&series, &rows, &tell);
+                let missed = Query::builder("metrics").range(watch.last..).build()?;
+                let mut missed = client.query_as::<Weather>(missed).await?;
+                while let Some(weather) = missed.next().await {
+                    match weather {
+                        Ok(weather) => watch.check(weather, &report),
+                        Err(quorate_client::Error::Row(_)) => {}
+                        Err(error) => return Err(error.into()),
+                    }
                 }
             }
             _ => {}
@@ -60,29 +82,22 @@ struct Watch {
     /// The time of the newest row.
     last: i64,
     /// The newest row of each station: its time, and whether it was too warm.
-    stations: HashMap<Vec<u8>, (i64, bool)>,
+    stations: HashMap<String, (i64, bool)>,
 }
 
 impl Watch {
-    fn look(&mut self, series: &[u8], rows: &Rows, tell: impl Fn(String)) {
-        if !series.starts_with(b"weather,") {
+    fn check(&mut self, Weather { station, temperature, time }: Weather, report: impl Fn(String)) {
+        let newest = self.stations.entry(station.clone()).or_insert((i64::MIN, false));
+        // Points may come late, and more than once.
+        if time <= newest.0 {
             return;
         }
-        let Some(column) = rows.column_named("temperature") else { return };
-        let station = self.stations.entry(series.to_vec()).or_insert((i64::MIN, false));
-        for (row, time) in rows.times.iter().enumerate() {
-            let Some(degrees) = column.get(row).and_then(|value| value.as_f64()) else { continue };
-            // Points may come late, and more than once.
-            if *time <= station.0 {
-                continue;
-            }
-            let is_warm = degrees > self.limit;
-            if is_warm != station.1 {
-                let what = if is_warm { "too warm" } else { "well again" };
-                tell(format!("{}: {what}, {degrees} degrees", String::from_utf8_lossy(series)));
-            }
-            *station = (*time, is_warm);
-            self.last = self.last.max(*time);
+        let is_warm = temperature > self.limit;
+        if is_warm != newest.1 {
+            let state = if is_warm { "too warm" } else { "well again" };
+            report(format!("weather,station={station}: {state}, {temperature} degrees"));
         }
+        *newest = (time, is_warm);
+        self.last = self.last.max(time);
     }
 }

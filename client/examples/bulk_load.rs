@@ -1,7 +1,7 @@
-//! Loads a file of line protocol, a piece at a time in flat memory, and reports the lines that are none.
+//! Loads a file of line protocol, piece by piece in constant memory, and reports the invalid lines.
 //!
 //! Usage: `bulk_load FILE`. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in
-//! `quickstart`. A string value with a newline in it must not be cut; this one assumes there are none.
+//! `quickstart`. The file is cut at newlines, so its string values must not contain any.
 
 #![allow(clippy::print_stdout)]
 
@@ -12,9 +12,12 @@ use std::{
     io::{BufRead, BufReader, Read},
 };
 
-use quorate_client::{Client, Level, LineOptions, WriteOptions};
+use quorate_client::{
+    Client, Level, WriteOptions,
+    write::{LineOptions, LinesReceipt},
+};
 
-/// Bytes of a piece, about.
+/// The approximate size of a piece, in bytes.
 const PIECE: u64 = 1 << 20;
 
 #[tokio::main]
@@ -28,7 +31,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Points that were written and lines that were rejected.
+/// Returns the numbers of written points and of rejected lines.
 pub(crate) async fn run(
     client: &Client,
     mut file: impl BufRead,
@@ -40,23 +43,19 @@ pub(crate) async fn run(
     loop {
         text.clear();
         file.by_ref().take(piece).read_to_end(&mut text)?;
-        // The rest of the line that was cut.
+        // Read the rest of the last line.
         file.read_until(b'\n', &mut text)?;
         if text.is_empty() {
             return Ok((written, rejected));
         }
         let loaded = match client.write_lines("metrics", &text, &options).await {
             Ok(loaded) => loaded,
-            // A moment's trouble: what is left of the piece, once more.
+            // The failure is temporary, so the failed rows are sent once more.
             Err(error) if error.write.retryable() => {
                 let (batch, failed) = (&error.batch, &error.write);
                 let receipt = client.resend("metrics", batch, failed, &options.write).await?;
                 written += failed.receipt.rows();
-                quorate_client::LinesReceipt {
-                    receipt,
-                    lines: error.lines,
-                    rejected: error.rejected,
-                }
+                LinesReceipt { receipt, lines: error.lines, rejected: error.rejected }
             }
             Err(error) => return Err(error.into()),
         };

@@ -1,4 +1,4 @@
-//! A gateway that may be cut off from the cluster: devices send it readings, and hear `ok` once a reading is safe.
+//! A gateway that may be cut off from the cluster: devices send it readings, and get `ok` once a reading is safe.
 //!
 //! Usage: `gateway [ADDRESS]`, 127.0.0.1:7000 by default. Needs a database `metrics`, `QUORATE_CONNECT` and
 //! `QUORATE_CERTS` as in `quickstart`. A device connects over TCP and sends a line for each reading, a name and a
@@ -9,13 +9,13 @@
 //! ok
 //! ```
 //!
-//! While the cluster is away, readings are kept in the folder `readings.spool`, for as long as that takes.
+//! While the cluster is away, readings are kept in the directory `readings.spool`, for as long as that takes.
 
 #![allow(clippy::print_stdout)]
 
 use std::{env, error::Error, io, time::SystemTime};
 
-use quorate_client::{ClientBuilder, Point, Spool, Writer};
+use quorate_client::{ClientBuilder, Point, Writer, spool::Spool};
 use tokio::{
     io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},

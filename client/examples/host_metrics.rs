@@ -1,8 +1,8 @@
-//! An agent: samples this host once a second and writes what it found, by handles made once.
+//! An agent: samples this host once a second and writes the samples through a `Layout`.
 //!
 //! Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in `quickstart`. Samples
 //! `/proc/loadavg`, until ctrl-c or for `QUORATE_SAMPLES` times. While no write gets through it keeps
-//! sampling: what has failed goes with the next batch, up to a bound.
+//! sampling: the failed samples are sent with the next batch, up to a bound.
 
 #![allow(clippy::print_stdout)]
 
@@ -12,10 +12,13 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use quorate_client::{Batch, Client, Layout, unix_ns};
+use quorate_client::{
+    Batch, Client,
+    write::{Layout, unix_ns},
+};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Samples that are kept while the cluster takes none; then the batch is given up.
+/// The number of samples that are kept while writes fail. Beyond it, the batch is dropped.
 const KEPT: usize = 3_600;
 
 #[tokio::main]
@@ -35,7 +38,7 @@ fn now_ns() -> i64 {
     unix_ns(SystemTime::now())
 }
 
-/// Rows that were written.
+/// Returns the number of written rows.
 pub(crate) async fn run(
     client: &Client,
     host: &str,
@@ -54,7 +57,7 @@ pub(crate) async fn run(
         match client.write("metrics", &batch, client.options()).await {
             Ok(receipt) => {
                 written += receipt.rows();
-                // The series stay: only rows go.
+                // This keeps the series, so they need not be added again.
                 batch.clear_rows();
             }
             Err(error) => {

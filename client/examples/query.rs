@@ -1,13 +1,25 @@
-//! Reads back: the rows of one host, and their mean per minute.
+//! Reads the rows of one host into a struct, and aggregates them by the minute.
 //!
 //! Usage: `query [HOST]`. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS` as in
-//! `quickstart`, which writes what this reads.
+//! `quickstart`, which writes the points that this program reads.
 
 #![allow(clippy::print_stdout)]
 
-use std::{env, error::Error};
+use std::{
+    env,
+    error::Error,
+    time::{Duration, SystemTime},
+};
 
-use quorate_client::{Client, Level, Query};
+use futures_util::TryStreamExt;
+use quorate_client::{Client, FromRow, Level, Query};
+
+#[derive(FromRow)]
+struct Cpu {
+    usage: f64,
+    #[point(time)]
+    time: SystemTime,
+}
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -20,29 +32,26 @@ async fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// How many rows there are, and in how many minutes.
+/// Returns the number of rows, and the number of minutes that have a row.
 pub(crate) async fn run(client: &Client, host: &str) -> Result<(usize, usize), Box<dyn Error>> {
     let query = Query::builder("metrics")
         .measurement("cpu")
         .tag("host", host)
-        // What a quorum has acknowledged, a quorum reads.
+        // A read at quorum sees every write that was acknowledged at quorum.
         .level(Level::Quorum)
         .build()?;
-    let (mut count, mut minutes) = (0, 0);
-    let mut rows = client.query(query.clone()).await?;
-    // A stream that ends without an error is whole.
-    while let Some(series) = rows.next().await {
-        let (key, rows) = series?;
-        println!("{}: {} rows", String::from_utf8_lossy(&key), rows.len());
-        count += rows.len();
+    // Every result is a `Stream`. A stream that ends without an error is complete.
+    let rows: Vec<Cpu> = client.query_as(query.clone()).await?.try_collect().await?;
+    for cpu in &rows {
+        println!("{:?}: {}", cpu.time, cpu.usage);
     }
-    let mut windows = client.aggregate(query, 60_000_000_000).await?;
-    while let Some(series) = windows.next().await {
-        let series = series?;
+    let mut minutes = 0;
+    let mut windows = client.aggregate_every(query, Duration::from_secs(60)).await?;
+    while let Some(series) = windows.try_next().await? {
         for field in &series.fields {
-            println!("{}: {} windows", String::from_utf8_lossy(&series.key), field.windows.len());
+            println!("host {:?}: {} windows", series.tags().get("host"), field.windows.len());
             minutes += field.windows.len();
         }
     }
-    Ok((count, minutes))
+    Ok((rows.len(), minutes))
 }

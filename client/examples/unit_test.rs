@@ -1,7 +1,7 @@
 //! An application with a unit test: `cargo test` starts three nodes for it, and takes one away in the middle.
 //!
 //! Usage: `unit_test PAGE` counts a visit of a page. Needs a database `metrics`, `QUORATE_CONNECT` and `QUORATE_CERTS`
-//! as in `quickstart`. The test needs nothing but a line in `Cargo.toml`:
+//! as in `quickstart`. The test needs only one line in `Cargo.toml`:
 //!
 //! ```toml
 //! [dev-dependencies]
@@ -12,7 +12,7 @@
 
 use std::{env, error::Error, time::SystemTime};
 
-use quorate_client::{Batch, Client, Point, Query, unix_ns};
+use quorate_client::{Batch, Client, Point, Query, write::unix_ns};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -55,7 +55,7 @@ mod tests {
             .credentials(cluster.credentials())
             .connect()
             .await?;
-        client.create_database("metrics").await?;
+        client.admin().create_database("metrics").await?;
 
         visit(&client, "start", 1).await?;
         cluster.stop(2).await?;

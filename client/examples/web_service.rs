@@ -1,8 +1,8 @@
 //! A web service that writes a point for every request it answers, and loses none.
 //!
 //! Usage: `web_service [ADDRESS]`, 127.0.0.1:8080 by default. Needs a database `metrics`, `QUORATE_CONNECT` and
-//! `QUORATE_CERTS` as in `quickstart`. The requests share one [`Writer`], which sends their points together. What the
-//! cluster does not take at once is kept in the folder `requests.spool`, also if the service is killed.
+//! `QUORATE_CERTS` as in `quickstart`. The requests share one [`Writer`], which sends their points together. Points
+//! that the cluster does not take at once are kept in the directory `requests.spool`, even if the service is killed.
 
 #![allow(clippy::print_stdout)]
 
@@ -13,7 +13,7 @@ use std::{
     time::{Instant, SystemTime},
 };
 
-use quorate_client::{ClientBuilder, Point, Spool, Writer};
+use quorate_client::{ClientBuilder, Point, Writer, spool::Spool};
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpStream},
@@ -61,7 +61,7 @@ async fn answer(stream: TcpStream, writer: &Writer) -> Result<(), Box<dyn Error 
             return Err("a request without an end".into());
         }
     }
-    // What strangers type must not become a tag: every word would be a new series.
+    // The raw path must not become a tag, because every new path would create a series.
     let (route, status, page) = match request.split(' ').nth(1) {
         Some("/") => ("/", "200 OK", "hello\n"),
         _ => ("other", "404 Not Found", "there is only /\n"),
@@ -70,7 +70,7 @@ async fn answer(stream: TcpStream, writer: &Writer) -> Result<(), Box<dyn Error 
         .tag("route", route)
         .field("seconds", begun.elapsed().as_secs_f64())
         .at_time(SystemTime::now())?;
-    // In the cluster or on this disk: whoever gets an answer is counted.
+    // After this call the point is in the cluster or in the spool, so every answered request is counted.
     writer.write(&point).await?;
 
     let length = page.len();

@@ -1,7 +1,16 @@
-//! What all calls of a client share: connections, the map, the clock, the budget, the tasks.
+//! The state that all calls of a client share: connections, the map, versions, the write budget and the tasks.
 //!
-//! Invariant: whatever needs a node or the map has waited for [`Core::reached`] first, since a client may be older than
-//! its cluster, and its connections may have died while it did not run.
+//! Invariant: a call that needs a node or the map waits for [`Core::reached`] first. The client may have started before
+//! its cluster, and its connections may have died while its process was suspended.
+
+mod any_node;
+pub(crate) mod backlog;
+mod greeter;
+mod health;
+pub(crate) mod metadata_requests;
+mod refusals;
+pub(crate) mod topology;
+pub(crate) mod versions;
 
 use std::sync::{
     Arc, OnceLock,
@@ -9,55 +18,77 @@ use std::sync::{
 };
 
 use quorate_protocol::id::{BatchId, MetaIndex, NodeId, Version};
+use quorate_transport::{connection::Dialer, env::Env, pool::Pool};
 use tokio::{
     sync::{Notify, Semaphore},
     time::{Instant, timeout_at},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use crate::{
-    config::ClientConfig,
-    env::Env,
-    error::Error,
-    pool::Pool,
-    topology::Topology,
-    versions::Versions,
-    writable::Refusals,
-    write::{backlog::Backlog, metadata_requests::Asking},
-    writer::Writers,
+use self::{
+    backlog::Backlog, greeter::ClientGreeter, metadata_requests::MetadataRequests,
+    refusals::Refusals, topology::Topology, versions::Versions,
 };
+use crate::{config::ClientConfig, error::Error};
 
 pub(crate) struct Core {
     pub(crate) env: Env,
     pub(crate) config: ClientConfig,
     pub(crate) pool: Pool,
-    pub(crate) topology: Topology,
-    /// The nodes to begin with, as they were given.
+    pub(crate) topology: Arc<Topology>,
+    /// The seed addresses, as the application gave them.
     pub(crate) seeds: Vec<String>,
-    /// Seeds of another cluster.
+    /// The seeds that belong to another cluster.
     pub(crate) foreign_seeds: OnceLock<Vec<String>>,
-    /// Who asks for changes of it that writes need.
-    pub(crate) asking: Asking,
+    /// Metadata requests in progress, so that concurrent writes ask for a new field or group only once.
+    pub(crate) metadata_requests: MetadataRequests,
     pub(crate) versions: Arc<Versions>,
-    /// Bytes of encoded parts that may still be under way.
+    /// The write budget: bytes of encoded parts that may still be sent.
     pub(crate) budget: Arc<Semaphore>,
-    /// Which of these only slow owners hold.
+    /// The shares of the budget that wait for slow owners.
     pub(crate) backlog: Arc<Backlog>,
-    /// Nodes that have said lately that they cannot store anything.
+    /// Nodes that have recently refused a write because of their disks.
     pub(crate) refusals: Refusals,
-    /// The writers that [`Client::close`](crate::Client::close) flushes.
-    pub(crate) writers: Writers,
-    /// Whether a point or a copy was lost that the application may not know of.
+    /// Set when a point or a copy was lost and the application may not know of it.
     pub(crate) gave_up: AtomicBool,
-    /// Somebody says that there are new certificates.
+    /// Wakes the task that reloads the certificates.
     pub(crate) certificates: Notify,
     pub(crate) tasks: TaskTracker,
     pub(crate) cancel: CancellationToken,
 }
 
 impl Core {
-    /// Waits until a node has told the map, which only a client that has never reached its cluster lacks. Nobody is
-    /// waited for who refuses this client for good. After a pause of this client, waits for a new connection.
+    /// Creates the state of a client, and starts to dial its seeds.
+    pub(crate) fn new(dialer: Dialer, seeds: Vec<String>, config: ClientConfig) -> Self {
+        let env = dialer.env().clone();
+        let versions = Arc::new(Versions::new(Arc::clone(&env.clock), config.max_clock_skew));
+        let topology = Arc::new(Topology::new());
+        let greeter =
+            ClientGreeter { versions: Arc::clone(&versions), topology: Arc::clone(&topology) };
+        let dialer = dialer.with_greeter(Arc::new(greeter)).redialling_after_pauses();
+        let pool = Pool::new(Arc::new(dialer));
+        pool.seed(seeds.iter().cloned());
+        Self {
+            budget: Arc::new(Semaphore::new(config.budget_bytes)),
+            backlog: Arc::new(Backlog::new(&config)),
+            env,
+            pool,
+            topology,
+            seeds,
+            foreign_seeds: OnceLock::new(),
+            metadata_requests: MetadataRequests::default(),
+            refusals: Refusals::default(),
+            versions,
+            gave_up: AtomicBool::new(false),
+            certificates: Notify::new(),
+            tasks: TaskTracker::new(),
+            cancel: CancellationToken::new(),
+            config,
+        }
+    }
+
+    /// Waits until the client has its first map, and fails early if every seed refuses the client permanently. After
+    /// the process was suspended, waits for a new connection.
     ///
     /// # Errors
     /// [`Error::Unreachable`] with the seeds and the reason of one that failed; [`Error::Closed`].
@@ -77,13 +108,13 @@ impl Core {
         if known { Ok(()) } else { Err(self.unreached()) }
     }
 
-    /// Waits for a new connection if this client has just been paused.
+    /// Waits for a new connection if the process has just been resumed.
     pub(crate) async fn redialled(&self, deadline: Instant) {
-        // At the deadline the caller finds the nodes down, and says so.
+        // At the deadline the caller finds the nodes down, and reports that.
         let _ = timeout_at(deadline, self.pool.redialled()).await;
     }
 
-    /// This time, or the end of this client's last pause if that is later.
+    /// Returns `time`, or the moment when the process was last resumed if that is later.
     pub(crate) fn or_resumed(&self, time: Instant) -> Instant {
         self.pool.dialer().resumed().map_or(time, |resumed| resumed.max(time))
     }
@@ -110,8 +141,8 @@ impl Core {
         self.versions.next()
     }
 
-    /// Takes note of what a node's reply says about versions and metadata. Whether later versions are
-    /// higher than this one.
+    /// Records a version and a map index that another party has reported. Returns whether later versions of this client
+    /// will be higher than `version`.
     pub(crate) fn observe(&self, version: Version, index: MetaIndex) -> bool {
         self.topology.want(index);
         self.versions.observe(version)

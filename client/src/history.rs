@@ -19,7 +19,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use crate::error::Certainty;
+use crate::certainty::Certainty;
 
 /// The longest text kept of a reason, in bytes.
 const MAX_DETAIL: usize = 200;

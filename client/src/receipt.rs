@@ -3,6 +3,8 @@
 //! Invariant: a receipt says only what a node has answered, or what was never sent; whatever is not known is
 //! [`CopyState::Outstanding`].
 
+pub(crate) mod copy_progress;
+
 use std::fmt;
 
 use quorate_protocol::{
@@ -10,7 +12,8 @@ use quorate_protocol::{
     id::{BatchId, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
-use crate::{history::WriteHistory, write::copy_progress::Later};
+use self::copy_progress::Later;
+use crate::history::WriteHistory;
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -201,7 +204,7 @@ impl fmt::Debug for Receipt {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::write::copy_progress::Record;
+    use crate::receipt::copy_progress::Record;
 
     #[test]
     fn a_receipt_is_one_line() {

@@ -39,7 +39,7 @@ mod tests;
 #[cfg(test)]
 mod vectors;
 
-use std::{io, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use quorate_segment::{
     disk::{Disk, SystemDisk},
@@ -47,7 +47,9 @@ use quorate_segment::{
 };
 
 pub(crate) use self::{drain::Drain, entry::Entry, folder::Owner, store::Store};
-use crate::{config::FOREVER, databases::PolicyOptions, writer::WriterConfig};
+#[doc(hidden)]
+pub use crate::error::SpoolError;
+use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
 
 /// The folder of a writer, for points that the cluster does not take at once.
 ///
@@ -134,47 +136,4 @@ pub struct SpoolStats {
     pub refused: u64,
     /// Records that could not be read since the spool was opened; the files that had them are kept.
     pub damaged: u64,
-}
-
-/// Why a folder cannot be a writer's spool. Nothing in it was changed.
-#[derive(thiserror::Error)]
-#[non_exhaustive]
-pub enum SpoolError {
-    /// Another writer has it.
-    #[error(
-        "spool {folder} is in use by {}; give each writer a folder of its own",
-        .process.map_or_else(|| "another process".to_owned(), |id| format!("process {id}"))
-    )]
-    InUse {
-        /// The folder.
-        folder: PathBuf,
-        /// The id of the process, if that is known.
-        process: Option<u32>,
-    },
-    /// It belongs to another database or cluster.
-    #[error("spool {folder} is for {found}, this writer for {expected}; use another folder")]
-    OtherOwner {
-        /// The folder.
-        folder: PathBuf,
-        /// The database and cluster that it is for.
-        found: String,
-        /// The writer's.
-        expected: String,
-    },
-    /// It was written by a later version.
-    #[error("spool {0} was written by a later version; upgrade quorate-client")]
-    Newer(PathBuf),
-    /// The file that names its database and cluster is missing or damaged.
-    #[error(
-        "spool {0} has points, but its file 'identity' is missing or damaged; put it back, or use another folder"
-    )]
-    NoIdentity(PathBuf),
-    /// The system said no.
-    #[error("cannot use spool {folder}: {source}")]
-    Io {
-        /// The folder.
-        folder: PathBuf,
-        /// What the system said.
-        source: io::Error,
-    },
 }

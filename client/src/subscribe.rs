@@ -21,15 +21,15 @@
 //! # }
 //! ```
 //!
-//! **What comes.** Every batch that is stored after [`Client::subscribe`] has returned, in all shards of the policy,
-//! including those of later groups and batches that an owner gets late, as a hint. Batches that were on their way to an
-//! owner at that moment may come too. For each shard one owner sends the batches, in the order in which it stored them.
-//! This is not the order of their versions. If that owner lacks a batch for longer than [`SubscribeOptions::patience`]
-//! while another owner has it, the other one sends from then on.
+//! **What comes.** Every batch that is stored after [`Client::subscribe`](crate::Client::subscribe) has returned, in
+//! all shards of the policy, including those of later groups and batches that an owner gets late, as a hint. Batches
+//! that were on their way to an owner at that moment may come too. For each shard one owner sends the batches, in the
+//! order in which it stored them. This is not the order of their versions. If that owner lacks a batch for longer than
+//! [`SubscribeOptions::patience`] while another owner has it, the other one sends from then on.
 //!
 //! **How often.** At least once. After a change of owners, batches that have already come are left out, as far as they
-//! are remembered ([`SubscribeOptions::remembered`]). [`Client::resend`] writes rows again as a new batch, which also
-//! comes. Versions tell which row is newer.
+//! are remembered ([`SubscribeOptions::remembered`]). [`Client::resend`](crate::Client::resend) writes rows again as a
+//! new batch, which also comes. Versions tell which row is newer.
 //!
 //! **Gaps.** A [`Gap`] comes where batches were left out, or may have been. If the consumer is too slow, whole batches
 //! are left out and counted; writes never wait for it. If the followed owner goes down or falls silent, another one
@@ -79,7 +79,7 @@ pub use self::{
     events::{Event, Gap, GapReason},
 };
 use self::{events::Events, filter::Filter, shards::Shards};
-use crate::{Client, core::Core, error::Error, topology};
+use crate::{cluster, core::Core, error::Error};
 
 /// What a subscription brings, and its limits.
 ///
@@ -108,7 +108,7 @@ pub struct SubscribeOptions {
     /// that one. Default 2 s. With less, batches that reach an owner as hints arrive sooner; with more, the
     /// owner changes less often.
     pub patience: Duration,
-    /// How long [`Client::subscribe`] waits for an owner of every shard. Default 10 s.
+    /// How long [`Client::subscribe`](crate::Client::subscribe) waits for an owner of every shard. Default 10 s.
     pub start_timeout: Duration,
     /// How long a node may be silent before it gets a ping. Default 500 ms. A node that does not answer the ping
     /// is mute after the transport's `mute_after`. Less detects dead nodes sooner.
@@ -139,11 +139,11 @@ impl SubscribeOptions {
 }
 
 /// A running subscription. Dropping it ends everything at once. It keeps its client alive;
-/// [`Client::close`] ends it.
+/// [`Client::close`](crate::Client::close) ends it.
 #[derive(Debug)]
 pub struct Subscription {
     shared: Arc<Shared>,
-    _client: Client,
+    _alive: Arc<DropGuard>,
     _ends: DropGuard,
 }
 
@@ -213,18 +213,18 @@ impl std::fmt::Debug for Shared {
 
 /// Starts a subscription, and returns when every shard is followed.
 pub(crate) async fn start(
-    client: &Client,
+    core: &Arc<Core>,
+    alive: Arc<DropGuard>,
     database: &str,
     policy: Option<&str>,
     options: SubscribeOptions,
 ) -> Result<Subscription, Error> {
-    let core = &client.core;
     if core.cancel.is_cancelled() {
         return Err(Error::Closed);
     }
     let deadline = Instant::now() + options.start_timeout;
     core.reached(deadline).await?;
-    topology::refresh(core, deadline).await;
+    cluster::refresh(core, deadline).await;
     core.first_dials(deadline).await;
     let map = core.topology.map();
     let found = map.database_named(database).ok_or_else(|| {
@@ -250,7 +250,7 @@ pub(crate) async fn start(
     let stop = core.cancel.child_token();
     let subscription = Subscription {
         shared: Arc::clone(&shared),
-        _client: client.clone(),
+        _alive: alive,
         _ends: stop.clone().drop_guard(),
     };
     core.tasks.spawn(run(Arc::clone(&shared), stop));

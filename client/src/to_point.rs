@@ -1,6 +1,6 @@
-//! Types of an application as points.
+//! Converts an application's types into points.
 //!
-//! Invariant: what a type says of a point is judged as if it had been given to [`Point::builder`].
+//! Invariant: a derived point is validated exactly as if it had been built with [`Point::builder`].
 
 use quorate_protocol::point::{Point, PointBuilder, PointError};
 
@@ -12,18 +12,18 @@ use quorate_protocol::point::{Point, PointBuilder, PointError};
 /// use quorate_client::{Batch, ToPoint};
 ///
 /// #[derive(ToPoint)]
-/// #[point(measurement = "http")]            // without this: `http_request`
+/// #[point(measurement = "http")]            // the default is the struct's name: `http_request`
 /// struct HttpRequest {
 ///     #[point(tag)]
-///     method: String,                       // a tag is anything that prints
+///     method: String,                       // a tag can have any type that implements `Display`
 ///     #[point(tag, rename = "route")]
-///     path: Option<String>,                 // left out when it is `None`, as a field is
-///     status: u16,                          // what says nothing else is a field
+///     path: Option<String>,                 // a tag or field that is `None` is left out
+///     status: u16,                          // a member without an attribute is a field
 ///     seconds: f64,
 ///     #[point(skip)]
 ///     body: Vec<u8>,
 ///     #[point(time)]
-///     begun: SystemTime,                    // or what turns into one, or nanoseconds as `i64`
+///     begun: SystemTime,
 /// }
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -42,9 +42,15 @@ use quorate_protocol::point::{Point, PointBuilder, PointError};
 /// # }
 /// ```
 ///
-/// If the struct has no time, give it one when you write it: `load.to_builder().at_time(SystemTime::now())?`. A field
-/// may have any type that turns into a [`Value`](crate::Value); for a type of your own, implement `From<Mine> for
-/// Value`.
+/// **Fields** can have any type that converts into a [`Value`](crate::write::Value): numbers, `bool`, strings,
+/// `Duration` (stored as an integer of nanoseconds) and `IpAddr` (stored as a string). For a type of your own,
+/// implement `From<Mine> for Value`.
+///
+/// **The time** can be a `SystemTime`, any type that converts into it, nanoseconds since the Unix epoch as `i64` or
+/// `u64`, or a `Duration` since that epoch. If the struct has no time, a [`Writer`](crate::Writer) uses the time of the
+/// call. For a batch, give it one with `value.to_builder().at_time(SystemTime::now())?`.
+///
+/// [`FromRow`](trait@crate::FromRow) reads such a struct back.
 pub trait ToPoint {
     /// The point without its time.
     #[must_use]
@@ -62,9 +68,9 @@ pub trait ToPoint {
     }
 }
 
-/// A type that knows the time of its point: derived with [`ToPoint`] if a field is marked `#[point(time)]`.
+/// A type that knows the time of its point. `#[derive(ToPoint)]` implements this if a field is marked `#[point(time)]`.
 #[diagnostic::on_unimplemented(
-    message = "`{Self}` says no time for its point",
+    message = "`{Self}` has no time for its point",
     note = "mark a field with `#[point(time)]`, or give it a time: `value.to_builder().at_time(SystemTime::now())`"
 )]
 pub trait PointTime {
@@ -72,11 +78,16 @@ pub trait PointTime {
     fn point_time(&self) -> i64;
 }
 
+/// Marks a [`ToPoint`] type that has no time of its own. A [`Writer`](crate::Writer) gives its points the time of the
+/// call. `#[derive(ToPoint)]` implements this if no field is marked `#[point(time)]`.
+pub trait Untimed {}
+
 #[cfg(test)]
 #[cfg(feature = "derive")]
 mod tests {
     use std::{
         borrow::Cow,
+        net::IpAddr,
         time::{Duration, SystemTime},
     };
 
@@ -88,14 +99,14 @@ mod tests {
     }
 
     #[derive(Clone, Copy)]
-    enum State {
+    enum DoorState {
         Open,
     }
 
-    impl From<State> for Value {
-        fn from(state: State) -> Self {
+    impl From<DoorState> for Value {
+        fn from(state: DoorState) -> Self {
             match state {
-                State::Open => "open".into(),
+                DoorState::Open => "open".into(),
             }
         }
     }
@@ -108,7 +119,7 @@ mod tests {
         floor: Option<u8>,
         #[point(field)]
         r#type: Cow<'a, str>,
-        state: State,
+        state: DoorState,
         #[point(rename = "temp")]
         temperature: Option<f64>,
         #[point(skip)]
@@ -118,13 +129,13 @@ mod tests {
     }
 
     #[test]
-    fn a_struct_is_the_point_that_it_says() {
+    fn a_struct_becomes_a_point_with_its_tags_and_fields() {
         let house = String::from("a b");
         let mut event = DoorEvent {
             house: &house,
             floor: None,
             r#type: "front".into(),
-            state: State::Open,
+            state: DoorState::Open,
             temperature: None,
             _cache: vec![1],
             at: 7,
@@ -136,7 +147,7 @@ mod tests {
         assert_eq!(line(event.to_point()), text);
     }
 
-    /// Something of another crate that turns into a time.
+    /// Stands for a type of another crate that converts into `SystemTime`.
     #[derive(Clone)]
     struct Stamp(u64);
 
@@ -147,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_what_turns_into_one_or_are_given_later() {
+    fn a_time_comes_from_a_member_or_is_given_later() {
         #[derive(crate::ToPoint)]
         #[point(measurement = "load", crate = "crate")]
         struct Timed {
@@ -165,7 +176,36 @@ mod tests {
     }
 
     #[test]
-    fn a_struct_that_says_nothing_valid_is_refused_as_a_point_would_be() {
+    fn durations_addresses_and_unsigned_times_are_converted() {
+        #[derive(crate::ToPoint)]
+        struct Ping {
+            #[point(tag)]
+            from: IpAddr,
+            to: Option<IpAddr>,
+            took: Duration,
+            #[point(time)]
+            at: u64,
+        }
+        #[derive(crate::ToPoint)]
+        struct Tick {
+            on: bool,
+            #[point(time)]
+            at: Duration,
+        }
+        let (from, to) = ([10, 0, 0, 1].into(), "::1".parse().ok());
+        let ping = Ping { from, to, took: Duration::from_micros(3), at: 7 };
+        assert_eq!(line(ping.to_point()), r#"ping,from=10.0.0.1 to="::1",took=3000i 7"#);
+        let too_late = Err(PointError::TimeOutOfRange(i64::MAX));
+        assert_eq!(Ping { at: u64::MAX, ..ping }.to_point(), too_late);
+        assert_eq!(
+            line(Tick { on: true, at: Duration::from_secs(2) }.to_point()),
+            "tick on=true 2000000000"
+        );
+        assert_eq!(Tick { on: true, at: Duration::MAX }.to_point(), too_late);
+    }
+
+    #[test]
+    fn an_invalid_struct_is_refused_like_an_invalid_point() {
         #[derive(crate::ToPoint)]
         struct Empty {
             #[point(time)]

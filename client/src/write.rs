@@ -1,19 +1,40 @@
-//! `write`: resolve, split, encode once, send, and wait for the level of every shard.
+//! Writing: batches, points, and the receipts that say where they are stored.
 //!
-//! Invariants: every part is awaited, so the answer says what is durable where; rows that need
-//! metadata wait for it while the others are on their way; rows whose fate was decided before
-//! anything was sent are definite; rows of parts that are nowhere because their group has changed are
-//! routed again by the newer map, with the version they have, as long as the deadline is not over. The
-//! level itself is [`crate::write::part`]'s, further attempts are [`crate::write::retry`]'s.
+//! [`Client::write`] writes a [`Batch`] and returns a [`Receipt`]. [`Client::write_lines`] takes line protocol. To
+//! write single points from many tasks, use a [`Writer`](crate::Writer), which makes the batches for you.
+//!
+//! A batch is filled with [points](Point), with lines ([`line::parse_into`]), or through a [`Layout`]. A layout is the
+//! fastest way, because its names and series are validated only once:
+//!
+//! ```
+//! use quorate_client::write::{Batch, Layout};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let cpu = Layout::builder("cpu").float("usage").integer("procs").build()?;
+//! let host = cpu.series(&[("host", "a"), ("region", "eu")])?;
+//!
+//! let mut batch = Batch::new();
+//! batch.fill(&cpu).push(&host, 1_700_000_000_000_000_000, (12.5, 311_i64))?;
+//! // After `client.write("metrics", &batch, &options).await`, the batch takes the next rows.
+//! batch.clear_rows();
+//! batch.fill(&cpu).push_series(&host, &[10, 20], &[&[12.5, 13.0], &[311_i64, 312]])?;
+//! assert_eq!(batch.rows(), 2);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Client::write`]: crate::Client::write
+//! [`Client::write_lines`]: crate::Client::write_lines
 
-pub(crate) mod backlog;
-pub(crate) mod budget;
-pub(crate) mod converged;
+// Reading order: `call` runs one write. `route` splits its batch into parts, and `part` and `copy` send a part to its
+// owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again.
+
+mod budget;
+mod call;
+mod converged;
 mod copy;
-pub(crate) mod copy_progress;
 mod gate;
 mod metadata;
-pub(crate) mod metadata_requests;
 mod outcomes;
 mod part;
 mod renew;
@@ -23,489 +44,30 @@ mod retry;
 mod room;
 pub(crate) mod route;
 mod rows;
-pub(crate) mod sent;
+mod sent;
 pub(crate) mod target;
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use quorate_protocol::{
-    batch::{self, Batch, EncodeError, EncodedBatch, PartHeader, encode_part},
-    code::Code,
-    frame::MAX_PAYLOAD,
-    id::{DatabaseId, MetaIndex, PolicyId, Version},
-    map::{ClusterMap, Database, Policy},
-};
-use tokio::time::Instant;
-use tracing::Instrument;
-
-pub(crate) use self::rows::selection;
-use self::{
-    metadata::Rest,
-    outcomes::{Outcomes, Started},
-    report::Report,
-    rows::{all_rows, row_ids, split},
-};
-use crate::{
-    config::WriteOptions,
-    core::Core,
-    databases::PolicyOptions,
-    error::{Certainty, Error, FailedRows, RowId, WriteError},
-    history::{Notes, Step},
-    receipt::{Dropped, Receipt},
-    topology,
-    versions::Turn,
-    write::{
-        gate::Gate,
-        part::{Goal, Part},
-        retry::Retries,
-        route::{Routed, Selection, ShardRows, route},
-    },
+#[doc(inline)]
+pub use quorate_protocol::{
+    batch::{Batch, Cell, CellSlice, Cells, Filler, Layout, LayoutBuilder, Series},
+    id::Version,
+    line,
+    point::{Point, PointBuilder, Value, time::unix_ns},
 };
 
-/// What a task of a part takes in memory, beside the part's bytes: small parts would take several times
-/// their own size if it did not count. Measured, in a release build, with 10,000 parts under way.
-const TASK_BYTES: usize = 2 << 10;
-
-/// What a write does when the budget is full.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Full {
-    /// Waits for room until the deadline.
-    Wait,
-    /// Fails at once.
-    Refuse,
-}
-
-/// Writes a batch, or these rows of it. The version is given here and kept by everything that carries the
-/// batch.
-pub(crate) async fn write(
-    core: &Arc<Core>,
-    database: &str,
-    batch: &Batch,
-    only: Option<&Selection>,
-    options: &WriteOptions,
-    full: Full,
-) -> Result<Receipt, WriteError> {
-    Call::new(core, database, batch, only, options, full).reported(database, only, options).await
-}
-
-/// The error of a write that was dropped because its client was closed.
-pub(crate) fn interrupted(
-    batch: &Batch,
-    only: Option<&Selection>,
-    options: &WriteOptions,
-    certainty: Certainty,
-) -> WriteError {
-    let rows = only.map_or_else(|| all_rows(batch), row_ids);
-    let (code, detail) = Error::Closed.into_reason();
-    let receipt = Receipt {
-        version: options.version.unwrap_or(Version(0)),
-        meta_index: MetaIndex(0),
-        level: options.consistency,
-        parts: Vec::new(),
-        dropped: None,
-        history: None,
-    };
-    let failed = vec![FailedRows { rows, shard: None, code, certainty, detail }];
-    WriteError { receipt: Box::new(receipt), failed }
-}
-
-fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
-    only.map_or_else(|| batch.rows(), |only| only.iter().map(Vec::len).sum())
-}
-
-struct Call<'a> {
-    core: &'a Arc<Core>,
-    batch: &'a Batch,
-    /// Of the present attempt.
-    goal: Goal,
-    retries: Retries,
-    full: Full,
-    /// The settings with which a missing database is created, if it is.
-    create: Option<&'a PolicyOptions>,
-    started: Instant,
-    version: Version,
-    /// Whether the version stays as it is.
-    stamped: bool,
-    /// Its place among writes that have no version yet.
-    turn: Option<Turn>,
-    notes: Notes,
-    outcomes: Outcomes,
-}
-
-impl<'a> Call<'a> {
-    fn new(
-        core: &'a Arc<Core>,
-        database: &str,
-        batch: &'a Batch,
-        only: Option<&Selection>,
-        options: &WriteOptions,
-        full: Full,
-    ) -> Self {
-        let (started, level) = (Instant::now(), options.consistency);
-        let retries = Retries::new(options, started, core.pool.dialer().resumed());
-        let deadline = retries.deadline(started);
-        Self {
-            core,
-            batch,
-            goal: Goal { level, hint_copies: options.hint_copies(), deadline },
-            retries,
-            full,
-            create: None,
-            started,
-            version: options.version.unwrap_or(Version(0)),
-            stamped: options.version.is_some(),
-            turn: options.version.is_none().then(|| core.versions.begin()),
-            notes: Notes::new(options.history_bytes, database, level, || {
-                (count_rows(batch, only), core.topology.map())
-            }),
-            outcomes: Outcomes::default(),
-        }
-    }
-
-    /// Runs the write in a span of its own, and counts it.
-    async fn reported(
-        self,
-        database: &str,
-        only: Option<&Selection>,
-        options: &WriteOptions,
-    ) -> Result<Receipt, WriteError> {
-        let report = Report::begin(database, count_rows(self.batch, only), options.consistency);
-        let run = self.run(database, options.retention_policy.as_deref(), only);
-        let result = run.instrument(report.span.clone()).await;
-        report.end(&result);
-        result
-    }
-
-    async fn run(
-        mut self,
-        database: &str,
-        policy: Option<&str>,
-        only: Option<&Selection>,
-    ) -> Result<Receipt, WriteError> {
-        let mut index = self.attempt(database, policy, only).await;
-        while let Some(rows) = self.once_more().await {
-            index = self.attempt(database, policy, Some(&rows)).await;
-        }
-        let mut result = self.outcomes.finish(self.version, index, self.goal.level, &self.notes);
-        if let Err(error) = &mut result {
-            self.retries.doubt(&mut error.failed);
-        }
-        result
-    }
-
-    /// Sends all rows, or these, and waits for what comes of them. The index of the map that the last of them
-    /// went by.
-    async fn attempt(
-        &mut self,
-        database: &str,
-        policy: Option<&str>,
-        only: Option<&Selection>,
-    ) -> MetaIndex {
-        match self.start(database, policy, only).await {
-            Some((map, database, policy)) => self.collect_all(map, database, policy).await.index,
-            None => self.core.topology.map().index,
-        }
-    }
-
-    /// Sends all rows, or these. Where they go, and by which map; none if all of them have failed for want of that.
-    async fn start(
-        &mut self,
-        database: &str,
-        policy: Option<&str>,
-        only: Option<&Selection>,
-    ) -> Option<(Arc<ClusterMap>, DatabaseId, PolicyId)> {
-        match self.resolve(database, policy).await {
-            Ok((map, database, policy)) => {
-                self.send_all(&map, database, policy, only).await;
-                Some((map, database, policy))
-            }
-            Err(error) => {
-                self.take_version();
-                let rows = only.map_or_else(|| all_rows(self.batch), row_ids);
-                let (code, detail) = error.into_reason();
-                self.fail(rows, code, detail);
-                None
-            }
-        }
-    }
-
-    /// The newest map that has the database and the policy; asks once if the cached one has not. A client that has
-    /// never reached its cluster waits for it.
-    async fn resolve(
-        &self,
-        database: &str,
-        policy: Option<&str>,
-    ) -> Result<(Arc<ClusterMap>, DatabaseId, PolicyId), Error> {
-        self.core.reached(self.goal.deadline).await?;
-        let map = self.core.topology.map();
-        if let Ok((database, policy)) = find(&map, database, policy) {
-            return Ok((map, database, policy));
-        }
-        self.notes.add(|| Step::MapAsked);
-        topology::refresh(self.core, self.goal.deadline).await;
-        let map = self.core.topology.map();
-        if map.index == MetaIndex(0) {
-            let why = self.core.last_failure();
-            let why = why.unwrap_or_else(|| "no node has told what the cluster has".to_owned());
-            return Err(Error::refused(Code::Unavailable, why));
-        }
-        let map = self.create_database(map, database).await?;
-        let (database, policy) = find(&map, database, policy)?;
-        Ok((map, database, policy))
-    }
-
-    /// Sends what can go, of all rows or of these; then has metadata asked for what the rest needs, and
-    /// sends the rest.
-    async fn send_all(
-        &mut self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        only: Option<&Selection>,
-    ) {
-        let mut rest = self.send_known(map, database, policy, only).await;
-        loop {
-            let rows = rest.count();
-            if rows == 0 {
-                return;
-            }
-            let unmade = self.complete(&mut rest).await;
-            if !unmade.is_empty() || rest.count() >= rows {
-                return self.give_up(&rest, unmade);
-            }
-        }
-    }
-
-    /// Sends rows that lack nothing by this map. The others, and what they lack.
-    async fn send_known(
-        &mut self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Rest {
-        let routed = self.stamp_and_route(map, database, policy, only).await;
-        let Routed { shards, waiting, new_fields, new_times, refused, dropped } = routed;
-        self.refuse(refused);
-        // Even those that waited: the policy may have been shortened meanwhile.
-        if let Some(dropped) = dropped {
-            Dropped::join(&mut self.outcomes.dropped, dropped);
-        }
-        self.send(map, database, policy, shards).await;
-        Rest::new(waiting, (database, policy), new_fields, new_times)
-    }
-
-    /// Waits for the first dials of nodes, for some time. Whether all have come to something.
-    async fn first_dials(&self) -> bool {
-        let begun = Instant::now();
-        let all_tried = self.core.first_dials(self.patience()).await;
-        let took = begun.elapsed();
-        self.notes.note(None, || (!took.is_zero()).then_some(Step::NodesAwaited { took }));
-        all_tried
-    }
-
-    /// Routes rows as soon as nodes may be written to, and stamps the batch before anything of it is sent:
-    /// when a quorum of the owners has said what it has accepted.
-    async fn stamp_and_route(
-        &mut self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Routed {
-        let all_tried = self.first_dials().await;
-        if self.stamped {
-            return self.route(map, database, policy, only);
-        }
-        self.take_version();
-        let routed = self.route(map, database, policy, only);
-        if routed.shards.is_empty() {
-            return routed;
-        }
-        self.stamped = true;
-        if !all_tried {
-            let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
-            self.core.heard(&owners, self.patience()).await;
-        }
-        let version = self.turn.take().map_or(self.version, Turn::send);
-        if version == self.version {
-            return routed;
-        }
-        // What is too old is decided by the version.
-        self.version = version;
-        self.route(map, database, policy, only)
-    }
-
-    fn take_version(&mut self) {
-        if let Some(turn) = &self.turn {
-            self.version = turn.version();
-        }
-    }
-
-    /// How long the first dials of nodes may hold this write up: half of its time, so that a node
-    /// that swallows everything leaves the others enough.
-    fn patience(&self) -> Instant {
-        let now = Instant::now();
-        now + self.goal.deadline.saturating_duration_since(now) / 2
-    }
-
-    fn route(
-        &self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        only: Option<&Selection>,
-    ) -> Routed {
-        let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
-        match found {
-            Some((database, policy)) => route(database, policy, self.batch, self.version, only),
-            None => Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() },
-        }
-    }
-
-    /// Encodes and starts the parts of these shards.
-    async fn send(
-        &mut self,
-        map: &ClusterMap,
-        database: DatabaseId,
-        policy: PolicyId,
-        shards: Vec<ShardRows>,
-    ) {
-        let Some(schema) = map.database(database) else { return };
-        for shard in shards {
-            let mut todo = split(self.batch, shard.selection, self.core.config.max_part_rows);
-            while let Some(selection) = todo.pop() {
-                let header = PartHeader {
-                    batch: self.core.next_batch_id(),
-                    version: self.version,
-                    meta_index: map.index,
-                    database,
-                    policy,
-                    shard: shard.shard,
-                    epoch: shard.epoch,
-                };
-                let rows: usize = selection.iter().map(Vec::len).sum();
-                let bytes = match encode(self.batch, &header, &selection, schema) {
-                    Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
-                    Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
-                        let pieces = split(self.batch, selection.clone(), rows / 2);
-                        if pieces.len() > 1 {
-                            todo.extend(pieces);
-                        } else {
-                            // All of one series and time: they are one row on the wire.
-                            let detail = "rows of one series and time exceed a frame together";
-                            self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
-                        }
-                        continue;
-                    }
-                    Ok(bytes) => {
-                        let detail = format!("one row takes {} bytes encoded", bytes.len());
-                        self.fail(row_ids(&selection), Code::TooLarge, detail);
-                        continue;
-                    }
-                    Err(error) => {
-                        self.fail(row_ids(&selection), Code::TooLarge, error.to_string());
-                        continue;
-                    }
-                };
-                let tasks = 1 + shard.owners.len();
-                let Some(share) = self.room(bytes.len() + tasks * TASK_BYTES).await else {
-                    let detail = "the client's budget is full; wait or raise budget_bytes";
-                    self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
-                    continue;
-                };
-                let (from, to) = time_range(&bytes);
-                let part = Part {
-                    batch: header.batch,
-                    shard: shard.shard,
-                    epoch: shard.epoch,
-                    meta_index: map.index,
-                    owners: shard.owners.clone(),
-                    bytes,
-                    rows,
-                    from,
-                    to,
-                    renewed: false,
-                    gate: Gate::default(),
-                    notes: self.notes.part(),
-                };
-                let result = part::start(self.core, part, self.goal, share);
-                self.outcomes.started.push(Started { shard: shard.shard, rows: selection, result });
-            }
-        }
-    }
-
-    fn refuse(&mut self, refused: Vec<FailedRows>) {
-        for FailedRows { rows, code, .. } in &refused {
-            self.notes.add(|| Step::RowsRefused { rows: rows.len(), code: *code });
-        }
-        self.outcomes.failed.extend(refused);
-    }
-
-    fn fail(&mut self, rows: Vec<RowId>, code: Code, detail: String) {
-        if !rows.is_empty() {
-            let certainty = Certainty::Definite;
-            self.refuse(vec![FailedRows { rows, shard: None, code, certainty, detail }]);
-        }
-    }
-
-    /// Waits for every part, and routes again what its group has moved away from under it. Ends: each
-    /// turn goes by a newer map than the one before. The map of the last turn.
-    async fn collect_all(
-        &mut self,
-        mut map: Arc<ClusterMap>,
-        database: DatabaseId,
-        policy: PolicyId,
-    ) -> Arc<ClusterMap> {
-        loop {
-            let (moved, Some(index)) = self.outcomes.collect().await else { return map };
-            let newer = self.core.topology.reach(index, self.goal.deadline).await;
-            let exists = |map: &Arc<ClusterMap>| {
-                map.database(database).is_some_and(|database| database.policy(policy).is_some())
-            };
-            let in_time = Instant::now() < self.goal.deadline;
-            let Some(newer) = newer.filter(|newer| in_time && exists(newer)) else {
-                self.outcomes.give_up(moved);
-                return map;
-            };
-            metrics::counter!("quorate_client_rerouted_total").increment(1);
-            self.notes.add(|| Step::Rerouted { index: newer.index });
-            let rows = selection(self.batch, moved.iter().flat_map(|(_, failed)| &failed.rows));
-            self.send_all(&newer, database, policy, Some(&rows)).await;
-            map = newer;
-        }
-    }
-}
-
-fn find(
-    map: &ClusterMap,
-    database: &str,
-    policy: Option<&str>,
-) -> Result<(DatabaseId, PolicyId), Error> {
-    let found: &Database = map.database_named(database).ok_or_else(|| {
-        let detail = format!("{database:?}; create it with 'quorate db create {database}'");
-        Error::refused(Code::DatabaseNotFound, detail)
-    })?;
-    let policy: &Policy = found.policy_named(policy).ok_or_else(|| {
-        let name = policy.unwrap_or("the default one");
-        Error::refused(Code::PolicyNotFound, format!("{name:?} in database {database:?}"))
-    })?;
-    Ok((found.id, policy.id))
-}
-
-fn encode(
-    batch: &Batch,
-    header: &PartHeader,
-    selection: &Selection,
-    schema: &Database,
-) -> Result<Bytes, EncodeError> {
-    encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {
-        schema.field(measurement, field).filter(|known| known.kind == kind).map(|known| known.id)
-    })
-}
-
-fn time_range(bytes: &Bytes) -> (i64, i64) {
-    EncodedBatch::parse(bytes.clone())
-        .map_or((i64::MIN, i64::MAX), |batch| (batch.header().min_time, batch.header().max_time))
-}
+use self::call::Call;
+pub use self::sent::Sent;
+pub(crate) use self::{
+    call::{Full, interrupted, write},
+    converged::converged,
+    resend::resend,
+    rows::selection,
+    sent::send,
+};
+#[doc(inline)]
+pub use crate::{
+    history::{HistoryEntry, Step, WriteHistory},
+    lines::{LineOptions, LinesReceipt},
+    receipt::{CopyState, Dropped, OwnerCopy, PartReceipt, Receipt},
+    to_point::{PointTime, Untimed},
+};

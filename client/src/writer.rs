@@ -1,11 +1,11 @@
 //! Puts single points from many tasks into batches, and tells each task the outcome of its own point.
 //!
 //! Reading order: [`Writer`] here, its [`WriterConfig`]; `key` says with which others a point travels, `lane`
-//! which batch of those goes when, `state` keeps the order between them, `open` waits, `send` brings a batch to its end, and
-//! `spooled` does where there is a folder for what the cluster does not take ([`crate::spool`]); `close` ends a writer.
-//! Invariants: every push gets exactly one outcome; memory is bounded by the budget,
-//! a share of which each point holds until then; of two pushes of one series and time that one task makes
-//! one after the other, the later wins; nothing is awaited under the lock.
+//! which batch of those goes when, `state` keeps the order between them, `open` waits, `send` brings a batch to its
+//! end, and `spooled` does where there is a folder for what the cluster does not take ([`crate::spool`]); `close` ends
+//! a writer. Invariants: every push gets exactly one outcome; memory is bounded by the budget, a share of which each
+//! point holds until then; of two pushes of one series and time that one task makes one after the other, the later
+//! wins; nothing is awaited under the lock.
 
 mod close;
 mod config;
@@ -25,12 +25,11 @@ use std::{
     time::Duration,
 };
 
-pub use close::GivenUp;
 pub(crate) use close::Writers;
 pub use config::WriterConfig;
 use quorate_protocol::{
     batch::Batch,
-    code::{Class, Code},
+    code::Code,
     hash::series_hash,
     id::Version,
     point::{Point, Value},
@@ -41,6 +40,7 @@ use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore, oneshot},
     time::{Instant, timeout_at},
 };
+use tokio_util::sync::DropGuard;
 
 use self::{
     lane::Lane,
@@ -50,12 +50,14 @@ use self::{
     state::{Job, State},
     stats::Counters,
 };
+#[doc(hidden)]
+pub use crate::error::{GivenUp, PushError};
 use crate::{
-    Client,
+    admin::PolicyOptions,
     config::WriteOptions,
-    databases::PolicyOptions,
-    error::{Certainty, RowId},
-    spool::{Drain, Owner, Spool, SpoolError, SpoolStats, Store},
+    core::Core,
+    error::{RowId, SpoolError},
+    spool::{Drain, Owner, Spool, SpoolStats, Store},
     write::target::Target,
 };
 
@@ -63,7 +65,8 @@ use crate::{
 const OVERHEAD: usize = 256;
 
 /// Takes points from any number of tasks; clones share everything. When the last clone is dropped, the points
-/// that were pushed are still written, and the client stays alive until then. [`Client::close`] waits for them too.
+/// that were pushed are still written, and the client stays alive until then. [`Client::close`](crate::Client::close)
+/// waits for them too.
 #[derive(Clone)]
 pub struct Writer {
     shared: Arc<Shared>,
@@ -75,60 +78,11 @@ pub struct Writer {
 pub enum Pushed {
     /// The point reached its level, with this version.
     Written(Version),
-    /// It is synced in the folder of a [`Client::spooled_writer`], and goes to the cluster from there, under this
-    /// version.
+    /// It is synced in the folder of a [`Client::spooled_writer`](crate::Client::spooled_writer), and goes to the
+    /// cluster from there, under this version.
     Spooled(Version),
     /// The point was older than its policy's retention, and was dropped.
     Dropped,
-}
-
-/// Why a point did not reach its level. `{:?}` is the line that `{}` is; `{:#?}` is everything.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{code}{}{detail}", if detail.is_empty() { "" } else { ": " })]
-pub struct PushError {
-    /// Why.
-    pub code: Code,
-    /// Whether it can still appear.
-    pub certainty: Certainty,
-    /// The version under which it was tried, if it was.
-    pub version: Option<Version>,
-    /// One line for people.
-    pub detail: Arc<str>,
-}
-
-impl fmt::Debug for PushError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if !f.alternate() {
-            return fmt::Display::fmt(self, f);
-        }
-        f.debug_struct("PushError")
-            .field("code", &self.code)
-            .field("certainty", &self.certainty)
-            .field("version", &self.version)
-            .field("detail", &self.detail)
-            .finish()
-    }
-}
-
-impl PushError {
-    fn definite(code: Code, detail: &str) -> Self {
-        Self { code, certainty: Certainty::Definite, version: None, detail: detail.into() }
-    }
-
-    fn closed() -> Self {
-        Self::definite(Code::ShuttingDown, "the writer is closed")
-    }
-
-    fn runtime_stopped() -> Self {
-        let error = Self::definite(Code::ShuttingDown, "the runtime was stopped");
-        Self { certainty: Certainty::Indefinite, ..error }
-    }
-
-    /// Whether pushing it again may succeed.
-    #[must_use]
-    pub fn retryable(&self) -> bool {
-        self.code.class() != Class::Never
-    }
 }
 
 /// The result of a push, to be awaited. Dropping it does not cancel the push.
@@ -148,7 +102,9 @@ impl Future for Pending {
 
 /// What all handles and all batches of a writer share.
 struct Shared {
-    client: Client,
+    core: Arc<Core>,
+    /// Keeps the background tasks of the client running.
+    _alive: Arc<DropGuard>,
     target: Arc<Target>,
     config: WriterConfig,
     /// Bytes of points that may still be taken in.
@@ -162,41 +118,24 @@ struct Shared {
     runtime: Handle,
 }
 
-impl Client {
-    /// A writer into a database. Must be called within a Tokio runtime, which its batches are sent on.
-    #[must_use]
-    pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
-        let target = Target::new(&self.core, database.into(), None);
-        self.writer_with(Arc::new(target), config, None)
-    }
-
-    /// As [`Self::writer`], but the writer creates its database with these settings when its first points reach a
-    /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
-    /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.
-    #[must_use]
-    pub fn creating_writer(
+impl Writers {
+    /// Creates a writer. With `create`, the writer creates its database if the cluster lacks it.
+    pub(crate) fn open(
         &self,
-        database: impl Into<String>,
-        policy: PolicyOptions,
+        database: String,
+        create: Option<PolicyOptions>,
         config: WriterConfig,
     ) -> Writer {
-        let target = Target::new(&self.core, database.into(), Some(policy));
-        self.writer_with(Arc::new(target), config, None)
+        self.start(Arc::new(Target::new(&self.core, database, create)), config, None)
     }
 
-    /// A writer that keeps points in a folder while the cluster does not take them, also through a restart of the
-    /// application. It also sends what an earlier writer has left in the folder. See [`crate::spool`].
-    ///
-    /// Reads and writes some small files and the end of the last large one. Must be called within a Tokio runtime.
-    ///
-    /// # Errors
-    /// If another writer has the folder, if it is for another database or cluster, or if it cannot be used.
-    pub fn spooled_writer(
+    /// Creates a writer with a spool, and starts to send the points that the spool already has.
+    pub(crate) fn open_spooled(
         &self,
-        database: impl Into<String>,
+        database: String,
         spool: Spool,
     ) -> Result<Writer, SpoolError> {
-        let (core, database) = (&self.core, database.into());
+        let core = &self.core;
         let cluster = core.pool.dialer().identity().cluster;
         let owner = Owner { cluster, database: database.clone() };
         let (store, found) = Store::open(&spool, &owner, core.env.entropy.next_u64())?;
@@ -211,10 +150,10 @@ impl Client {
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
         let target = Arc::new(Target::new(core, database, spool.create_database));
         core.tasks.spawn(Drain::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
-        Ok(self.writer_with(target, config, Some(store)))
+        Ok(self.start(target, config, Some(store)))
     }
 
-    fn writer_with(
+    fn start(
         &self,
         target: Arc<Target>,
         config: WriterConfig,
@@ -222,7 +161,8 @@ impl Client {
     ) -> Writer {
         let budget = config.budget_bytes.clamp(1, Semaphore::MAX_PERMITS);
         let shared = Arc::new(Shared {
-            client: self.clone(),
+            core: Arc::clone(&self.core),
+            _alive: Arc::clone(&self.alive),
             target,
             config,
             budget: Arc::new(Semaphore::new(budget)),
@@ -233,7 +173,7 @@ impl Client {
             stall: Stall::new(),
             runtime: Handle::current(),
         });
-        self.core.writers.add(&shared);
+        self.add(&shared);
         Writer { shared }
     }
 }
@@ -349,8 +289,8 @@ impl Shared {
             return Err(PushError::closed());
         }
         // Under the lock, so that nobody goes by an older map after somebody has gone by a newer.
-        let key = state.key(&self.client.map(), &self.target.database, policy, point, hash);
-        let new = || Points::new(Batch::new(), self.client.core.next_version(), begun);
+        let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
+        let new = || Points::new(Batch::new(), self.core.next_version(), begun);
         let (points, number) = state.fill(key, new);
         let (measurement, row) = points.batch.push_row(point);
         let row = RowId { measurement: measurement as u32, row };
@@ -383,7 +323,7 @@ impl Shared {
         if points == 0 {
             return;
         }
-        self.client.core.note_loss();
+        self.core.note_loss();
         let stats = self.counters.snapshot();
         let name = "quorate_client_writer_given_up_points_total";
         if Counters::add(&self.counters.given_up, name, points) == 0 {
@@ -409,7 +349,7 @@ impl Shared {
 
     /// The writer's tasks belong to the client, so that closing it waits for them.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
-        self.client.core.tasks.spawn_on(work, &self.runtime);
+        self.core.tasks.spawn_on(work, &self.runtime);
     }
 }
 

@@ -12,7 +12,10 @@
 //! bits  15..0    tail        drawn
 //! ```
 
-use crate::id::ClusterId;
+use crate::{
+    id::{ClusterId, NodeId},
+    map::{ClusterMap, Node},
+};
 
 /// What another cluster is to this one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,8 +59,30 @@ impl ClusterId {
         if later { Kin::Successor } else { Kin::Predecessor }
     }
 
+    /// The last 16 bits of this id if `founder` has recovered the cluster. The present last 16 bits do not matter.
+    #[must_use]
+    pub fn founder_tail(self, founder: NodeId) -> u16 {
+        let bytes = [&(self.0 >> 16).to_le_bytes()[..], &founder.0.to_le_bytes()].concat();
+        crc32fast::hash(&bytes) as u16
+    }
+
     fn generation(self) -> u16 {
         (self.0 >> 48 & 0xffff) as u16
+    }
+}
+
+impl ClusterMap {
+    /// The node that has founded `successor`, if this map has replaced or removed that node. Such a successor was
+    /// recovered from an old data directory, so neither nodes nor clients follow it.
+    #[must_use]
+    pub fn former_founder(&self, successor: ClusterId) -> Option<&Node> {
+        if self.cluster.kin(successor) != Kin::Successor {
+            return None;
+        }
+        let named =
+            self.nodes.iter().filter(|node| successor.founder_tail(node.id) == successor.0 as u16);
+        // If two ids have the same tail, a member is believed.
+        named.max_by_key(|node| node.is_member()).filter(|founder| !founder.is_member())
     }
 }
 

@@ -1,7 +1,6 @@
-//! What stands in `#[point(...)]`, on a struct and on its fields.
+//! Parses `#[point(...)]` on a struct and on its members.
 //!
-//! Invariant: nothing in there is passed over: a word that is not known, or that contradicts another, is an error at
-//! that word.
+//! Invariant: no word is ignored. A word that is unknown, or that contradicts another, is an error at that word.
 
 use proc_macro2::{Ident, Span};
 use syn::{
@@ -9,15 +8,15 @@ use syn::{
     meta::ParseNestedMeta, parse_quote, spanned::Spanned,
 };
 
-/// What is said of the struct.
+/// The attributes of the struct itself.
 pub(crate) struct Container {
     /// Name of the measurement.
     pub(crate) measurement: String,
-    /// Where the client crate is.
+    /// The path of the client crate.
     pub(crate) client: Path,
 }
 
-/// What a field of the struct becomes.
+/// The part of a point that a member stands for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Tag,
@@ -26,23 +25,23 @@ pub(crate) enum Kind {
     Skip,
 }
 
-/// A field of the struct.
+/// A member of the struct. "Field" here always means a field of a point.
 pub(crate) struct Member<'a> {
     pub(crate) ident: &'a Ident,
     pub(crate) ty: &'a Type,
     pub(crate) kind: Kind,
     /// Name of the tag or field.
     pub(crate) name: String,
-    /// Where the name stands.
+    /// The position of the name, for errors.
     pub(crate) name_span: Span,
-    /// Whether it is left out when it is `None`.
+    /// Whether the type is an `Option`.
     pub(crate) optional: bool,
 }
 
 const KINDS: [(&str, Kind); 4] =
     [("tag", Kind::Tag), ("field", Kind::Field), ("time", Kind::Time), ("skip", Kind::Skip)];
 
-/// Goes through everything in the attributes that are ours.
+/// Calls `logic` for every item of every `#[point(...)]`.
 fn each(
     attributes: &[Attribute],
     mut logic: impl FnMut(ParseNestedMeta<'_>) -> Result<()>,
@@ -51,11 +50,11 @@ fn each(
     own.try_for_each(|attribute| attribute.parse_nested_meta(&mut logic))
 }
 
-/// A name behind an equals sign.
+/// Parses the string after an equals sign.
 fn name(meta: &ParseNestedMeta<'_>) -> Result<LitStr> {
     let name: LitStr = meta.value()?.parse()?;
     if name.value().is_empty() {
-        Err(Error::new(name.span(), "a name has at least one letter"))
+        Err(Error::new(name.span(), "a name must not be empty"))
     } else {
         Ok(name)
     }
@@ -72,7 +71,7 @@ impl Container {
                 client = name(&meta)?.parse_with(Path::parse_mod_style)?;
             } else {
                 return Err(meta.error(
-                    "of a struct this can say `measurement = \"...\"`, or `crate = \"...\"` where quorate_client has \
+                    "unknown attribute; a struct takes `measurement = \"...\"`, and `crate = \"...\"` if quorate_client has \
                      another name",
                 ));
             }
@@ -93,7 +92,7 @@ impl<'a> Member<'a> {
             let known = KINDS.iter().find(|(word, _)| meta.path.is_ident(word));
             let Some((_, new)) = known else {
                 return Err(meta.error(
-                    "of a field this can say one of `tag`, `field`, `time` and `skip`, and `rename = \"...\"`",
+                    "unknown attribute; a member takes one of `tag`, `field`, `time` and `skip`, and `rename = \"...\"`",
                 ));
             };
             match kind.replace(*new) {
@@ -129,14 +128,32 @@ fn is_option(ty: &Type) -> bool {
     })
 }
 
-/// Whether a type is written as `i64`.
-pub(crate) fn is_i64(ty: &Type) -> bool {
-    last_segment(ty).is_some_and(|(ident, _)| ident == "i64")
+/// How the member that holds the time represents it, judged by the name of its type.
+pub(crate) enum TimeType {
+    /// Nanoseconds as `i64`.
+    Signed,
+    /// Nanoseconds as `u64`.
+    Unsigned,
+    /// A `Duration` since the Unix epoch.
+    Duration,
+    /// A type that converts to and from `SystemTime`.
+    Other,
+}
+
+impl TimeType {
+    pub(crate) fn of(ty: &Type) -> Self {
+        match last_segment(ty) {
+            Some((ident, _)) if ident == "i64" => Self::Signed,
+            Some((ident, _)) if ident == "u64" => Self::Unsigned,
+            Some((ident, _)) if ident == "Duration" => Self::Duration,
+            _ => Self::Other,
+        }
+    }
 }
 
 fn last_segment(ty: &Type) -> Option<(&Ident, &PathArguments)> {
     match ty {
-        // What a macro was given comes within invisible brackets.
+        // A type that was passed through a macro is wrapped in an invisible group.
         Type::Group(group) => last_segment(&group.elem),
         Type::Paren(paren) => last_segment(&paren.elem),
         Type::Path(path) => path.path.segments.last().map(|last| (&last.ident, &last.arguments)),
@@ -144,7 +161,7 @@ fn last_segment(ty: &Type) -> Option<(&Ident, &PathArguments)> {
     }
 }
 
-/// `HttpRequest` and `HTTPRequest` as `http_request`.
+/// Converts both `HttpRequest` and `HTTPRequest` to `http_request`.
 fn snake_case(name: &str) -> String {
     let letters: Vec<char> = name.chars().collect();
     let mut out = String::with_capacity(name.len() + 4);

@@ -1,17 +1,26 @@
-//! `#[derive(ToPoint)]`, which `quorate-client` exports beside the trait. Its page says what can be said of a struct.
+//! `#[derive(ToPoint)]` and `#[derive(FromRow)]`. Use them through `quorate-client`, whose traits of the same names
+//! describe the attributes.
 //!
-//! Reading order: `attributes` reads what stands in `#[point(...)]`, `expand` writes the code. Invariant: whatever
-//! cannot become a point is refused where it stands in the struct, with what to write instead.
+//! Invariant: a mistake in a struct is reported at its position, with what to write instead.
 
 mod attributes;
-mod expand;
+mod from_row;
+mod input;
+mod to_point;
 
 use proc_macro::TokenStream;
 use syn::{DeriveInput, Error, parse_macro_input};
 
-/// Makes a point of a struct: see the trait `ToPoint` of `quorate-client`.
+/// Converts a struct into a point. See the trait `ToPoint` of `quorate-client`.
 #[proc_macro_derive(ToPoint, attributes(point))]
 pub fn to_point(input: TokenStream) -> TokenStream {
     let input = parse_macro_input!(input as DeriveInput);
-    expand::expand(&input).unwrap_or_else(Error::into_compile_error).into()
+    to_point::expand(&input).unwrap_or_else(Error::into_compile_error).into()
+}
+
+/// Converts a row into a struct. See the trait `FromRow` of `quorate-client`.
+#[proc_macro_derive(FromRow, attributes(point))]
+pub fn from_row(input: TokenStream) -> TokenStream {
+    let input = parse_macro_input!(input as DeriveInput);
+    from_row::expand(&input).unwrap_or_else(Error::into_compile_error).into()
 }

@@ -8,7 +8,7 @@ use std::fmt;
 use quorate_protocol::{code::Code, id::NodeId, map::ClusterMap};
 
 use super::{HistoryEntry, Step, WriteHistory};
-use crate::error::Certainty;
+use crate::certainty::Certainty;
 
 impl fmt::Display for WriteHistory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -246,7 +246,7 @@ async fn only_its_owner_may_use_a_folder() {
     assert_eq!(
         refusal(&owner("other")),
         "spool /spool is for database db of cluster tested, \
-         this writer for database other of cluster tested; use another folder"
+         this writer for database other of cluster tested; use another directory"
     );
     let elsewhere = Owner { cluster: "a\nb".to_owned(), ..owner("db") };
     assert!(refusal(&elsewhere).contains("for database db of cluster a\\nb;"));

@@ -43,7 +43,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::StoredBatch;
+    use crate::subscribe::StoredBatch;
 
     fn stored(measurements: &[&str], wanted: &[&'static str]) -> StoredBatch {
         let mut batch = Batch::new();

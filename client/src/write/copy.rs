@@ -2,7 +2,7 @@
 //!
 //! Down is not slow: an owner without a live connection gets a hint at once, on whoever is live; an
 //! owner that answers, but says busy or takes its time, is waited for until the deadline, or until others
-//! need the room once the level is reached ([`crate::write::backlog`]), and then gets a repair mark, since hints must
+//! need the room once the level is reached ([`crate::core::backlog`]), and then gets a repair mark, since hints must
 //! not amplify an overload. Called by the part's collector.
 
 use std::{sync::Arc, time::Duration};
@@ -27,8 +27,8 @@ use crate::{
     core::Core,
     history::Step,
     pool::Pass,
+    receipt::copy_progress::Later,
     write::{
-        copy_progress::Later,
         gate::UnderWay,
         part::{Goal, Part, hopeless},
     },

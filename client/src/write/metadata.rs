@@ -22,13 +22,11 @@ use super::{
     rows::{by_time, row_ids},
 };
 use crate::{
+    cluster,
+    core::metadata_requests::{MissingItem, OtherRequest},
     error::Error,
     history::Step as Note,
-    topology,
-    write::{
-        metadata_requests::{Asked, Lack},
-        route::Selection,
-    },
+    write::route::Selection,
 };
 
 /// Names of new fields that one command carries, in bytes: far below what a node takes, since every member
@@ -95,7 +93,7 @@ impl Call<'_> {
                 return unmade;
             }
             let question = if left < heard {
-                match core.asking.begin(rest.lacks.names(&step, &core.topology.map())) {
+                match core.metadata_requests.begin(rest.lacks.names(&step, &core.topology.map())) {
                     Ok(question) => Some(question),
                     Err(asked) => {
                         heard = left;
@@ -128,7 +126,7 @@ impl Call<'_> {
     }
 
     /// Waits for the end of another write's question, for half of the time that is left at most.
-    async fn hear(&self, asked: Asked) {
+    async fn hear(&self, asked: OtherRequest) {
         let begun = Instant::now();
         // If it takes too long, asking is all that is left.
         let _ = timeout_at(self.patience(), asked.over()).await;
@@ -213,7 +211,7 @@ impl Call<'_> {
 
     pub(super) async fn propose(&self, change: Change) -> Result<Proposed, Error> {
         let deadline = self.goal.deadline.min(Instant::now() + self.core.config.meta_timeout);
-        topology::propose(self.core, change, deadline).await
+        cluster::propose(self.core, change, deadline).await
     }
 }
 
@@ -306,12 +304,13 @@ impl Lacks {
     }
 
     /// What other writes may be asking for, too.
-    fn names(&self, step: &Step, map: &ClusterMap) -> Vec<Lack> {
-        let field =
-            |new: &NewField| Lack::Field(self.database, new.measurement.clone(), new.field.clone());
+    fn names(&self, step: &Step, map: &ClusterMap) -> Vec<MissingItem> {
+        let field = |new: &NewField| {
+            MissingItem::Field(self.database, new.measurement.clone(), new.field.clone())
+        };
         let policy = map.database(self.database).and_then(|known| known.policy(self.policy));
         let start = |time: &i64| policy.map_or(*time, |policy| policy.new_group_at(*time).0);
-        let groups = step.times.iter().map(|time| Lack::Group(self.policy, start(time)));
+        let groups = step.times.iter().map(|time| MissingItem::Group(self.policy, start(time)));
         step.fields.iter().map(field).chain(groups).collect()
     }
 }

@@ -35,16 +35,14 @@ use tokio::{
 use tracing::{Instrument, Span, field::Empty};
 
 use crate::{
-    core::Core,
+    core::{Core, backlog::Seat},
     error::Certainty,
     history::{Notes, Step},
     pool::Pass,
-    receipt::{CopyState, OwnerCopy, PartReceipt},
+    receipt::{CopyState, OwnerCopy, PartReceipt, copy_progress::Record},
     write::{
-        backlog::Seat,
         budget::Share,
         copy::{Carry, CopyTask, Event},
-        copy_progress::Record,
         gate::Gate,
         renew::renewed,
     },

@@ -1,7 +1,7 @@
 //! Waiting for room in the client's budget.
 //!
 //! Invariant: nobody who waits is overtaken; while somebody waits, what slow owners hold and the level does not
-//! need makes room ([`crate::write::backlog`]).
+//! need makes room ([`crate::core::backlog`]).
 
 use std::pin::pin;
 

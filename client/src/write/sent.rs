@@ -2,7 +2,7 @@
 //!
 //! Invariant: there is one attempt, because a second one would need the rows.
 
-use std::fmt;
+use std::{fmt, sync::Arc};
 
 use quorate_protocol::{
     batch::Batch,
@@ -12,9 +12,11 @@ use quorate_protocol::{
 use tracing::Instrument;
 
 use super::{Call, Full, outcomes::Outcomes, report::Report};
-use crate::{Client, config::WriteOptions, error::WriteError, history::Notes, receipt::Receipt};
+use crate::{
+    config::WriteOptions, core::Core, error::WriteError, history::Notes, receipt::Receipt,
+};
 
-/// A write that is on its way; see [`Client::send`]. Dropping it does not stop the write.
+/// A write that is on its way; see [`Client::send`](crate::Client::send). Dropping it does not stop the write.
 #[must_use = "only its outcome says whether the rows are stored"]
 pub struct Sent {
     version: Version,
@@ -25,30 +27,29 @@ pub struct Sent {
     report: Report,
 }
 
-impl Client {
-    /// Begins a write, and returns as soon as the rows are encoded and on their way: the batch can be filled again while
-    /// the cluster stores them. Waits for metadata and for room in the budget, as [`Client::write`] does.
-    ///
-    /// It is for callers that can make the rows again. Nothing is tried twice, whatever `options.retry_for` says, and rows
-    /// whose shard has just been replaced fail with a code that allows another try.
-    pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
-        let level = options.consistency;
-        let report = Report::begin(database, batch.rows(), level);
-        let mut call = Call::new(&self.core, database, batch, None, options, Full::Wait);
-        let start = call.start(database, options.retention_policy.as_deref(), None);
-        let started = start.instrument(report.span.clone()).await;
-        let meta_index = started.map_or_else(|| self.map(), |(map, ..)| map).index;
-        let Call { version, notes, outcomes, .. } = call;
-        Sent { version, meta_index, level, notes, outcomes, report }
-    }
+/// Starts a write, and returns as soon as its rows are on their way.
+pub(crate) async fn send(
+    core: &Arc<Core>,
+    database: &str,
+    batch: &Batch,
+    options: &WriteOptions,
+) -> Sent {
+    let level = options.consistency;
+    let report = Report::begin(database, batch.rows(), level);
+    let mut call = Call::new(core, database, batch, None, options, Full::Wait);
+    let start = call.start(database, options.retention_policy.as_deref(), None);
+    let started = start.instrument(report.span.clone()).await;
+    let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
+    let Call { version, notes, outcomes, .. } = call;
+    Sent { version, meta_index, level, notes, outcomes, report }
 }
 
 impl Sent {
     /// Waits until every shard that the batch touched has reached the level.
     ///
     /// # Errors
-    /// As [`Client::write`]. Rows are named by the places that they had in the batch, so [`Client::resend`] takes a batch
-    /// that was filled in the same way.
+    /// As [`Client::write`](crate::Client::write). Rows are named by the places that they had in the batch, so
+    /// [`Client::resend`](crate::Client::resend) takes a batch that was filled in the same way.
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);

@@ -12,12 +12,12 @@ use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
 
 use super::{Call, Full, route::Selection};
 use crate::{
+    admin::PolicyOptions,
+    cluster,
     config::WriteOptions,
     core::Core,
-    databases::PolicyOptions,
     error::{Error, WriteError},
     receipt::Receipt,
-    topology,
 };
 
 pub(crate) struct Target {
@@ -65,7 +65,7 @@ impl Call<'_> {
             Ok(_) => {}
             // Another client was faster, with other settings.
             Err(error) if error.code() == Code::AlreadyExists => {
-                topology::refresh(self.core, self.goal.deadline).await;
+                cluster::refresh(self.core, self.goal.deadline).await;
             }
             Err(error) if error.retryable() => return Err(error),
             // With this code a spool keeps its points until an operator has created the database.

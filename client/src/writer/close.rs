@@ -9,28 +9,21 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use tokio::time::Instant;
+use tokio_util::sync::DropGuard;
 
-use super::{PushError, Shared, Writer};
-
-/// The points that a writer has given up. `{:?}` is the line that `{}` is.
-#[derive(Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{points} of {pushed} points were given up; the last one because of: {last}")]
-#[non_exhaustive]
-pub struct GivenUp {
-    /// How many points have failed since the writer was created.
-    pub points: u64,
-    /// How many points the writer has accepted in all.
-    pub pushed: u64,
-    /// Why the last one failed.
-    pub last: PushError,
-}
+use super::{Shared, Writer};
+use crate::{
+    core::Core,
+    error::{GivenUp, PushError},
+};
 
 impl Writer {
     /// Accepts no more points, in any clone of this writer, and returns when all have a result.
     ///
     /// This is for a process that must end soon: from now on, points are tried for at most the `timeout` of the
-    /// writer's options (10 s), however much of their `retry_for` is left. [`Self::finish`] waits for all of it. A writer
-    /// with a folder then sends what is in the folder, for at most [`Spool::close_timeout`](crate::Spool::close_timeout).
+    /// writer's options (10 s), however much of their `retry_for` is left. [`Self::finish`] waits for all of it. A
+    /// writer with a folder then sends what is in the folder, for at most
+    /// [`Spool::close_timeout`](crate::Spool::close_timeout).
     pub async fn close(&self) {
         // The first call counts.
         let _ = self.shared.closed_at.set(Instant::now());
@@ -71,13 +64,21 @@ impl Writer {
     }
 }
 
-/// The writers of a client.
-#[derive(Default)]
-pub(crate) struct Writers(Mutex<Vec<Weak<Shared>>>);
+/// Creates the writers of a client, and keeps a list of them.
+pub(crate) struct Writers {
+    pub(super) core: Arc<Core>,
+    pub(super) alive: Arc<DropGuard>,
+    all: Mutex<Vec<Weak<Shared>>>,
+}
 
 impl Writers {
+    /// Every writer holds a clone of `alive`, so the client's tasks run as long as any writer does.
+    pub(crate) fn new(core: Arc<Core>, alive: Arc<DropGuard>) -> Self {
+        Self { core, alive, all: Mutex::default() }
+    }
+
     fn lock(&self) -> MutexGuard<'_, Vec<Weak<Shared>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn add(&self, writer: &Arc<Shared>) {

@@ -25,7 +25,7 @@ impl Drop for Opening {
 /// some time knows.
 pub(super) async fn open(opening: Opening) {
     let shared = &opening.0;
-    let core = &shared.client.core;
+    let core = &shared.core;
     let patience = shared.config.options.timeout / 2;
     let patience = shared.store.as_ref().map_or(patience, |store| patience.min(store.patience));
     // A spool takes the points at once if there is no node to wait for.
@@ -58,7 +58,7 @@ pub(super) async fn linger(shared: Arc<Shared>, key: Key, number: u64, end: Canc
     tokio::select! {
         biased;
         () = end.cancelled() => return,
-        () = shared.client.core.cancel.cancelled() => {}
+        () = shared.core.cancel.cancelled() => {}
         () = sleep(shared.config.linger) => {}
     }
     let jobs = {

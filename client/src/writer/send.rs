@@ -93,7 +93,7 @@ pub(super) async fn send(mut place: Place, points: Points) {
 async fn write(place: &mut Place, points: Points) {
     let Points { batch, mut pushes, version, begun } = points;
     let shared = Arc::clone(&place.shared);
-    let (core, config) = (&shared.client.core, &shared.config);
+    let (core, config) = (&shared.core, &shared.config);
     let until = || {
         // A pause of the client must not use up the time of points that could not be tried during it.
         let last = core.or_resumed(begun) + config.lasting();
@@ -136,7 +136,7 @@ pub(super) async fn attempt(
     only: Option<&Selection>,
     options: &WriteOptions,
 ) -> Result<Receipt, WriteError> {
-    let core = &shared.client.core;
+    let core = &shared.core;
     // Nothing is sent if the client is closed already.
     let certainty =
         if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
@@ -214,7 +214,7 @@ pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
     for (push, error) in failed {
         let is_unheard = push.done.send(Err(error)).is_err();
         if is_unheard || is_closed {
-            shared.client.core.note_loss();
+            shared.core.note_loss();
         }
     }
 }

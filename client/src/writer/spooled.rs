@@ -54,7 +54,7 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
-    let (core, stall) = (&shared.client.core, &shared.stall);
+    let (core, stall) = (&shared.core, &shared.stall);
     let attempt = async {
         let result = attempt(&shared, &batch, None, &options).await;
         if result.is_ok() {

@@ -3,7 +3,13 @@
 //! Invariant: two values are equal if their bits are, so that replicas agree on it. Nothing is rounded or cut to
 //! fit another type, apart from what [`Value::as_f64`] says of itself.
 
-use std::{borrow::Cow, cmp::Ordering, fmt};
+use std::{
+    borrow::Cow,
+    cmp::Ordering,
+    fmt,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    time::Duration,
+};
 
 use bytes::Bytes;
 
@@ -249,6 +255,26 @@ impl From<usize> for Value {
         Self::Unsigned(value as u64)
     }
 }
+
+/// A duration becomes an integer of nanoseconds. One of more than 292 years becomes `i64::MAX`.
+impl From<Duration> for Value {
+    fn from(value: Duration) -> Self {
+        Self::Integer(i64::try_from(value.as_nanos()).unwrap_or(i64::MAX))
+    }
+}
+
+macro_rules! value_from_address {
+    ($($from:ty),*) => {$(
+        /// An address becomes a string.
+        impl From<$from> for Value {
+            fn from(value: $from) -> Self {
+                value.to_string().into()
+            }
+        }
+    )*};
+}
+
+value_from_address!(IpAddr, Ipv4Addr, Ipv6Addr);
 
 impl From<&str> for Value {
     fn from(value: &str) -> Self {

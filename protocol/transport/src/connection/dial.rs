@@ -41,6 +41,14 @@ use crate::{
 pub trait Greeter: Send + Sync {
     /// Inspects the node's `Welcome`. The hook may also send requests, for at most `timeout`.
     fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()>;
+
+    /// Decides whether this side may follow a cluster that was recovered from its own. By default it may.
+    ///
+    /// # Errors
+    /// The reason for refusing the successor; the dial then fails with it.
+    fn check_successor(&self, _successor: ClusterId) -> Result<(), String> {
+        Ok(())
+    }
 }
 
 /// The identity that this side announces in `Hello`. It changes when a node joins a cluster.
@@ -380,6 +388,13 @@ impl Dialer {
         };
         let unread = |error: FrameError| refuse(Close::Protocol, garbled(error.to_string()));
         let welcome: Welcome = answer.message().map_err(unread)?;
+        if let Some(greeter) = &self.greeter
+            && self.local().cluster.kin(welcome.cluster) == Kin::Successor
+            && let Err(detail) = greeter.check_successor(welcome.cluster)
+        {
+            let error = ConnectError::WrongCluster { addr: addr.into(), detail };
+            return Err(refuse(Close::WrongCluster, error));
+        }
         self.met(welcome.cluster);
         check(&welcome, &identity, local, expect, addr)
             .map_err(|(code, error)| refuse(code, error))?;

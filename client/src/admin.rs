@@ -1,0 +1,141 @@
+//! Administration: databases, tokens, the status of the cluster, repairs and hints.
+//!
+//! [`Client::admin`](crate::Client::admin) returns an [`Admin`], which has all these calls. The command `quorate` is
+//! built on them.
+//!
+//! ```no_run
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+//! use std::time::Duration;
+//!
+//! let admin = client.admin();
+//! admin.create_database("metrics").await?;
+//! for (node, status) in admin.cluster_status(Duration::from_secs(2)).await?.members {
+//!     if let Err(reason) = status {
+//!         println!("{} does not answer: {reason}", client.map().name_of(node));
+//!     }
+//! }
+//! # Ok(())
+//! # }
+//! ```
+
+// Invariant: a call that names a node is answered by that node, and its errors name the node.
+
+mod databases;
+mod grants;
+mod hints;
+mod local;
+mod recovery;
+mod repair;
+mod shards;
+mod status;
+mod tokens;
+
+use std::{fmt, time::Duration};
+
+use bytes::Bytes;
+#[doc(inline)]
+pub use quorate_protocol::{
+    change::{Change, Outcome, PolicyChange, PolicySpec},
+    grant::{Access, ClientGrants, GrantScope},
+    id::{DatabaseId, NodeId, ShardId},
+    map::{ClusterMap, Database, Policy},
+    token::{Token, TokenHash},
+};
+use quorate_protocol::{code::Code, message::Request};
+use quorate_transport::connection::{Reply, RequestError};
+#[doc(inline)]
+pub use quorate_transport::usage::{ConnectionUsage, NodeTraffic};
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+pub use self::{
+    databases::PolicyOptions,
+    hints::HintStream,
+    local::{PeerUsage, Usage},
+    repair::{RepairRange, RepairReport},
+    shards::{BucketDigest, DigestRange},
+    status::ClusterReport,
+    tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
+};
+use crate::{cluster, core::Core, error::Error};
+
+/// The largest answer of a single node, in bytes.
+const MAX_ANSWER: usize = 64 << 20;
+
+/// The administrative calls of a client; [`Client::admin`](crate::Client::admin) returns this handle. Calls that change
+/// the cluster need a certificate with the role `admin`.
+#[derive(Clone, Copy)]
+pub struct Admin<'a> {
+    core: &'a Core,
+}
+
+impl<'a> Admin<'a> {
+    pub(crate) const fn new(core: &'a Core) -> Self {
+        Self { core }
+    }
+
+    /// Applies any change of metadata, and waits until this client's map has it. The common changes have methods of
+    /// their own, such as [`Self::create_database`].
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the code of the refusal, or with the code of the last failure if there was no leader
+    /// within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    pub async fn change_metadata(self, change: Change) -> Result<Outcome, Error> {
+        let deadline = Instant::now() + self.core.config.meta_timeout;
+        self.core.reached(deadline).await?;
+        cluster::propose(self.core, change, deadline).await.map(|proposed| proposed.outcome)
+    }
+
+    /// Sends a request with a small answer to one node, on a shared lane.
+    async fn request<R: Request>(
+        self,
+        node: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<R::Reply, Error> {
+        let deadline = Instant::now() + timeout;
+        let connection = self.core.dialled_connection(node, deadline).await?;
+        let reply = connection.request(request, Bytes::new(), deadline).await;
+        reply.map(|(body, _)| body).map_err(|error| node_error(&self.core.name_of(node), error))
+    }
+
+    /// Sends a request with a large or slow answer to one node, on a stream of its own.
+    async fn exchange<R: Request>(
+        self,
+        node: NodeId,
+        request: &R,
+        timeout: Duration,
+    ) -> Result<Reply<R>, Error> {
+        let deadline = Instant::now() + timeout;
+        let connection = self.core.dialled_connection(node, deadline).await?;
+        let reply = connection.exchange(request, Bytes::new(), deadline, MAX_ANSWER).await;
+        reply.map_err(|error| node_error(&self.core.name_of(node), error))
+    }
+
+    /// Decodes the list in the payload of a node's answer.
+    fn decode<T: DeserializeOwned>(self, node: NodeId, payload: &[u8]) -> Result<T, Error> {
+        postcard::from_bytes(payload).map_err(|error| {
+            let node = self.core.name_of(node);
+            Error::refused(
+                Code::Malformed,
+                format!("node {node} sent a list that cannot be read: {error}"),
+            )
+        })
+    }
+}
+
+impl fmt::Debug for Admin<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Admin").finish_non_exhaustive()
+    }
+}
+
+/// The error of a request to the node with this name.
+fn node_error(name: &str, error: RequestError) -> Error {
+    match error {
+        RequestError::Failure(failure) => {
+            Error::refused(failure.code, format!("node {name}: {}", failure.detail))
+        }
+        other => Error::Unreachable { seeds: format!("node {name}"), reason: other.to_string() },
+    }
+}

@@ -1,0 +1,81 @@
+//! Inspects and controls this client itself: its connections, its memory and its certificates. No node is asked.
+//!
+//! Invariant: usage is read from the structures that enforce the limits, so no use of a resource goes unreported.
+
+use quorate_protocol::id::NodeId;
+use quorate_transport::{
+    pool::{PeerHandle, PeerState},
+    usage::{ConnectionUsage, NodeTraffic},
+};
+
+use super::Admin;
+
+/// A client's connection to one node.
+#[derive(Clone, Debug)]
+pub struct PeerUsage {
+    /// The node.
+    pub node: NodeId,
+    /// Whether the node is connected, and if not, why.
+    pub state: PeerState,
+    /// The usage of its connection, if it has one.
+    pub connection: Option<ConnectionUsage>,
+}
+
+/// The resources that a client uses at one moment.
+#[derive(Clone, Debug)]
+pub struct Usage {
+    /// Bytes of `budget_bytes` that writes in progress take.
+    pub budget_bytes: usize,
+    /// Background tasks: copies, writers' batches, and the task that follows the map.
+    pub tasks: usize,
+    /// Connections of its endpoint, including those that are being opened or closed.
+    pub connections: usize,
+    /// The state of each node, in order of id.
+    pub peers: Vec<PeerUsage>,
+}
+
+impl<'a> Admin<'a> {
+    /// The memory, tasks and connections that this client and its clones use now. This is cheap enough to call every
+    /// second.
+    #[must_use]
+    pub fn usage(self) -> Usage {
+        let core = self.core;
+        let used = |peer: &PeerHandle| PeerUsage {
+            node: peer.node(),
+            state: peer.state(),
+            connection: peer.connection().map(|connection| connection.usage()),
+        };
+        Usage {
+            budget_bytes: core.config.budget_bytes.saturating_sub(core.budget.available_permits()),
+            tasks: core.tasks.len(),
+            connections: core.pool.dialer().endpoint().open_connections(),
+            peers: core.pool.peers().iter().map(used).collect(),
+        }
+    }
+
+    /// The nodes to which this client has a live connection.
+    #[must_use]
+    pub fn connected_nodes(self) -> Vec<NodeId> {
+        self.core.live()
+    }
+
+    /// The traffic of each live connection, as QUIC counts it: whole datagrams, including acknowledgements, probes and
+    /// retransmissions.
+    #[must_use]
+    pub fn traffic(self) -> Vec<NodeTraffic> {
+        self.core.pool.up().iter().map(|connection| connection.traffic()).collect()
+    }
+
+    /// The seeds that belong to another cluster of the same name. The client does not use them. There should be only
+    /// one cluster of a name; `quorate status` on each of them says more.
+    #[must_use]
+    pub fn foreign_seeds(self) -> &'a [String] {
+        self.core.foreign_seeds.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Reads the directory given to [`certificates`](crate::ClientBuilder::certificates) now, without waiting for the
+    /// next [`poll`](crate::config::CertificatesConfig::poll).
+    pub fn reload_certificates(self) {
+        self.core.certificates.notify_one();
+    }
+}

@@ -1,0 +1,85 @@
+//! Recovers a cluster that has permanently lost the majority of its voting nodes.
+//!
+//! Invariant: the node that founds the new cluster asks the other members itself before it does so. The status that is
+//! returned beforehand only informs the operator.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    message::{Recover, RecoverStep, Recovery, Standing},
+};
+use quorate_transport::connection::Connection;
+use tokio::time::Instant;
+
+use super::{Admin, node_error};
+use crate::error::Error;
+
+/// The first minor version of the protocol that supports recovery.
+const SINCE: u16 = 1;
+/// Extra time for the node that is asked, beyond the timeout that it gives the members.
+const GRACE: Duration = Duration::from_secs(2);
+/// The largest answer, in bytes.
+const MAX_ANSWER: usize = 1 << 20;
+
+impl Admin<'_> {
+    /// Asks a node how new the metadata of each member is, and whether a member may continue without a majority. The
+    /// members have `timeout` to answer.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if no node is up; [`Error::Refused`] with the node's code.
+    pub async fn recovery_status(
+        self,
+        timeout: Duration,
+    ) -> Result<(Recovery, Vec<Standing>), Error> {
+        self.core.reached(Instant::now() + timeout).await?;
+        let mut failed = None;
+        for connection in self.core.pool.up() {
+            match ask(self, &connection, RecoverStep::Look, timeout).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => failed = Some(error),
+            }
+        }
+        Err(failed.unwrap_or_else(|| down("no node is up".to_owned())))
+    }
+
+    /// Tells the node that [`Self::recovery_status`] names to continue without a majority, as the first node of a new
+    /// cluster. If lost nodes come back, they can join it with their data. Changes of metadata that only the lost nodes
+    /// had are lost. If no recovery is needed, the answer says so in `refused`, and nothing changes.
+    ///
+    /// # Errors
+    /// As [`Self::recovery_status`].
+    pub async fn recover(self, node: NodeId, timeout: Duration) -> Result<Recovery, Error> {
+        self.core.reached(Instant::now() + timeout).await?;
+        let up = self.core.pool.up();
+        let connection = up.iter().find(|connection| connection.node() == node);
+        let connection =
+            connection.ok_or_else(|| down(format!("node {} is down", self.core.name_of(node))))?;
+        ask(self, connection, RecoverStep::Begin, timeout).await.map(|(recovery, _)| recovery)
+    }
+}
+
+async fn ask(
+    admin: Admin<'_>,
+    connection: &Arc<Connection>,
+    step: RecoverStep,
+    timeout: Duration,
+) -> Result<(Recovery, Vec<Standing>), Error> {
+    let node = admin.core.name_of(connection.node());
+    if connection.welcome().minor < SINCE {
+        let detail = format!("node {node} runs an earlier version: upgrade it first");
+        return Err(Error::refused(Code::Unsupported, detail));
+    }
+    let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    let request = Recover { deadline_ms, step };
+    let deadline = Instant::now() + timeout + GRACE;
+    let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await;
+    let (recovery, list) = answer.map_err(|error| node_error(&node, error))?;
+    Ok((recovery, admin.decode(connection.node(), &list)?))
+}
+
+fn down(reason: String) -> Error {
+    Error::Unreachable { seeds: "the cluster".to_owned(), reason }
+}

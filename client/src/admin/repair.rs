@@ -1,0 +1,130 @@
+//! Asks a node to fetch the rows that its copy of a shard lacks from the other owners.
+//!
+//! Invariant: the node does the work, and continues if the caller goes away. The client only receives the progress.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::{Repair, RepairMode, Repaired},
+};
+use tokio::time::{Instant, timeout};
+
+use super::{Admin, node_error};
+use crate::error::Error;
+
+/// How long a node may be silent. While it works, it reports its progress four times a second.
+const SILENCE: Duration = Duration::from_secs(30);
+
+/// Selects the part of a shard to repair, and the mode.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RepairRange {
+    /// The first time, in ns.
+    pub from: i64,
+    /// The end, in ns, which is not included.
+    pub to: i64,
+    /// Values with a later version are not compared, because they may still be on their way to some owner.
+    pub up_to: Version,
+    /// Whether to repair now, to let the node do it later, or only to find out what is missing.
+    pub mode: RepairMode,
+    /// The only owner to compare with; `None` compares with all other owners.
+    pub with: Option<NodeId>,
+}
+
+impl Default for RepairRange {
+    /// Repairs the whole shard now.
+    fn default() -> Self {
+        Self {
+            from: i64::MIN,
+            to: i64::MAX,
+            up_to: Version(u64::MAX),
+            mode: RepairMode::Now,
+            with: None,
+        }
+    }
+}
+
+impl RepairRange {
+    /// Sets the first time, in ns.
+    #[must_use]
+    pub fn from(self, from: i64) -> Self {
+        Self { from, ..self }
+    }
+
+    /// Sets the end, in ns, which is not included.
+    #[must_use]
+    pub fn to(self, to: i64) -> Self {
+        Self { to, ..self }
+    }
+
+    /// Leaves out values with a later version.
+    #[must_use]
+    pub fn up_to(self, version: Version) -> Self {
+        Self { up_to: version, ..self }
+    }
+
+    /// Sets whether to repair now, later, or only to compare.
+    #[must_use]
+    pub fn mode(self, mode: RepairMode) -> Self {
+        Self { mode, ..self }
+    }
+
+    /// Compares with this owner only.
+    #[must_use]
+    pub fn with(self, owner: NodeId) -> Self {
+        Self { with: Some(owner), ..self }
+    }
+}
+
+/// The result of the repair of one node's copy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RepairReport {
+    /// What was compared, what was missing, and what was fetched.
+    pub done: Repaired,
+    /// Owners with which the copy could not be compared, and why.
+    pub unheard: Vec<(NodeId, String)>,
+}
+
+impl Admin<'_> {
+    /// Asks one owner of a shard to fetch the rows that it lacks from the other owners, and returns when that is done.
+    /// `progress` is called a few times per second. If the future is dropped, the node continues.
+    ///
+    /// # Errors
+    /// As [`Self::shard_digest`], and [`Code::Unsupported`] from nodes of the first release. Owners that are down are
+    /// not an error; the report names them.
+    pub async fn repair_shard(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        range: RepairRange,
+        mut progress: impl FnMut(&Repaired),
+    ) -> Result<RepairReport, Error> {
+        let core = self.core;
+        let name = core.name_of(node);
+        let down = |reason: String| Error::Unreachable { seeds: format!("node {name}"), reason };
+        let failed = |error| node_error(&name, error);
+        let deadline = Instant::now() + SILENCE;
+        let connection = core.dialled_connection(node, deadline).await?;
+        if connection.welcome().minor < Repair::MINOR {
+            let detail = format!("node {name} runs a version that cannot repair; upgrade it");
+            return Err(Error::refused(Code::Unsupported, detail));
+        }
+        let RepairRange { from, to, up_to, mode, with } = range;
+        let (meta_index, with) = (core.topology.map().index, with.unwrap_or(NodeId(0)));
+        let request = Repair { shard, meta_index, from, to, up_to, with, mode };
+        let mut stream =
+            connection.open_stream(&request, Bytes::new(), deadline).await.map_err(failed)?;
+        let mut last = (Repaired::default(), Bytes::new());
+        loop {
+            let next = timeout(SILENCE, stream.next()).await;
+            let next = next.map_err(|_| down(format!("it was silent for {SILENCE:?}")))?;
+            let Some(frame) = next.map_err(failed)? else { break };
+            progress(&frame.0);
+            last = frame;
+        }
+        let (done, payload) = last;
+        Ok(RepairReport { done, unheard: self.decode(node, &payload)? })
+    }
+}

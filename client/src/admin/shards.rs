@@ -1,0 +1,162 @@
+//! Inspects one node's copy of a shard: digests, sizes and verification.
+//!
+//! Invariant: the node that is asked answers for its own copy, and no other node answers in its place.
+
+use std::time::Duration;
+
+use bytes::{Buf, Bytes};
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::{Digest, Digested, ShardList, ShardState, Shards, Verified, Verify},
+};
+
+use super::Admin;
+use crate::error::Error;
+
+/// The encoded size of one bucket, in bytes.
+const BUCKET_BYTES: usize = 32;
+
+/// Selects the values that a digest covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DigestRange {
+    /// The first time, in ns.
+    pub from: i64,
+    /// The end, in ns, which is not included.
+    pub to: i64,
+    /// Length of the buckets, in ns, aligned as shard groups are; 0 for a single bucket.
+    pub bucket: u64,
+    /// Values with a later version are left out, because they may still be on their way to some replica.
+    pub up_to: Version,
+}
+
+impl Default for DigestRange {
+    /// The whole shard as one bucket.
+    fn default() -> Self {
+        Self { from: i64::MIN, to: i64::MAX, bucket: 0, up_to: Version(u64::MAX) }
+    }
+}
+
+impl DigestRange {
+    /// Sets the first time, in ns.
+    #[must_use]
+    pub fn from(self, from: i64) -> Self {
+        Self { from, ..self }
+    }
+
+    /// Sets the end, in ns, which is not included.
+    #[must_use]
+    pub fn to(self, to: i64) -> Self {
+        Self { to, ..self }
+    }
+
+    /// Sets the length of the buckets, in ns.
+    #[must_use]
+    pub fn bucket(self, bucket: u64) -> Self {
+        Self { bucket, ..self }
+    }
+
+    /// Leaves out values with a later version.
+    #[must_use]
+    pub fn up_to(self, version: Version) -> Self {
+        Self { up_to: version, ..self }
+    }
+}
+
+/// The digest of one bucket of time. Replicas that hold the same values have the same digest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BucketDigest {
+    /// The bucket's first time, in ns.
+    pub start: i64,
+    /// The number of values in the bucket.
+    pub values: u64,
+    /// The digest of all these values.
+    pub digest: u128,
+}
+
+impl Admin<'_> {
+    /// Returns the digests of one node's copy of a shard: one for each bucket of time that has values.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the node's code, such as `NotOwner`, or `Io` if stored data is damaged.
+    /// [`Error::Unreachable`] if the node is down or does not answer in time.
+    pub async fn shard_digest(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        range: DigestRange,
+        timeout: Duration,
+    ) -> Result<Vec<BucketDigest>, Error> {
+        let DigestRange { from, to, bucket, up_to } = range;
+        let meta_index = self.core.topology.map().index;
+        let request = Digest { shard, meta_index, from, to, bucket, up_to };
+        let (Digested { buckets }, payload) = self.exchange(node, &request, timeout).await?;
+        split(payload, buckets as usize).ok_or_else(|| {
+            let node = self.core.name_of(node);
+            Error::refused(
+                Code::Malformed,
+                format!("node {node} sent a digest that cannot be read"),
+            )
+        })
+    }
+
+    /// Returns how much data one node has of each of its shards.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if the node is down.
+    pub async fn shard_states(
+        self,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Vec<ShardState>, Error> {
+        let (ShardList {}, payload) = self.exchange(node, &Shards {}, timeout).await?;
+        self.decode(node, &payload)
+    }
+
+    /// Asks one node to read and check its whole copy of a shard. This may take a long time.
+    ///
+    /// # Errors
+    /// As [`Self::shard_digest`]. Damage is not an error, but part of the report.
+    pub async fn verify_shard(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Verified, Error> {
+        let request = Verify { shard, meta_index: self.core.topology.map().index };
+        self.exchange(node, &request, timeout).await.map(|(verified, _)| verified)
+    }
+}
+
+fn split(mut payload: Bytes, count: usize) -> Option<Vec<BucketDigest>> {
+    if payload.len() != count.checked_mul(BUCKET_BYTES)? {
+        return None;
+    }
+    let mut buckets = Vec::with_capacity(count);
+    while payload.has_remaining() {
+        buckets.push(BucketDigest {
+            start: payload.get_i64_le(),
+            values: payload.get_u64_le(),
+            digest: payload.get_u128_le(),
+        });
+    }
+    Some(buckets)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_digest_that_is_cut_off_is_no_digest() {
+        let mut bytes = vec![0; 64];
+        bytes[0] = 7;
+        bytes[8] = 3;
+        bytes[16] = 9;
+        let found = split(Bytes::from(bytes.clone()), 2).unwrap();
+        assert_eq!(found[0], BucketDigest { start: 7, values: 3, digest: 9 });
+        for count in [0, 1, 3, usize::MAX] {
+            assert_eq!(split(Bytes::from(bytes.clone()), count), None);
+        }
+    }
+}

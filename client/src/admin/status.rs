@@ -1,0 +1,134 @@
+//! Reads the status of one node, or of all members through any node that the client reaches.
+//!
+//! Invariants: one node answers for all members, and its map decides who they are. If it does not answer, another node
+//! is asked. A connected node that is reported as silent is asked too, because the first node may be the one that is
+//! cut off. A member counts as silent only if it has answered none of the asked nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::{MetaIndex, NodeId},
+    message::{Member, MemberReport, NodeStatus, Status, Survey, Surveyed},
+};
+use quorate_transport::connection::Connection;
+use tokio::time::{Instant, timeout_at};
+
+use super::{Admin, node_error};
+use crate::error::Error;
+
+/// The largest answer, in bytes. It suffices for many nodes with many shards.
+const MAX_ANSWER: usize = 256 << 20;
+/// Extra time for the node that is asked, beyond the timeout that it gives the members.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// The answer of every member, or the reason why there is none.
+#[derive(Clone, Debug)]
+pub struct ClusterReport {
+    /// The node that asked the others.
+    pub node: NodeId,
+    /// The index of its map.
+    pub meta_index: MetaIndex,
+    /// The members in that map, by id.
+    pub members: Vec<(NodeId, Result<MemberReport, String>)>,
+}
+
+impl Admin<'_> {
+    /// Returns the status of all members. One node asks the others, and gives them `timeout` to answer. For a member
+    /// that does not answer, the report has the reason.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if no node answers at all. [`Error::Refused`] if the last node that was asked refuses.
+    pub async fn cluster_status(self, timeout: Duration) -> Result<ClusterReport, Error> {
+        let begun = Instant::now();
+        self.core.reached(begun + timeout).await?;
+        survey(self, timeout.saturating_sub(begun.elapsed())).await
+    }
+
+    /// Returns the status of one node.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if the node is down.
+    pub async fn node_status(self, node: NodeId, timeout: Duration) -> Result<NodeStatus, Error> {
+        self.request(node, &Status {}, timeout).await
+    }
+}
+
+/// Asks the connected nodes in turn. Each gives the members `timeout` to answer.
+async fn survey(admin: Admin<'_>, timeout: Duration) -> Result<ClusterReport, Error> {
+    let core = admin.core;
+    let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    let request = Survey { deadline_ms, forwarded: false };
+    let mut changes = core.pool.changes();
+    if core.pool.up().is_empty() {
+        let up = async { while core.pool.up().is_empty() && changes.changed().await.is_ok() {} };
+        // If no node connects in time, the error below reports that.
+        let _ = timeout_at(Instant::now() + timeout, up).await;
+    }
+    let (mut asked, mut failed) = (Vec::new(), None);
+    let mut known: Option<ClusterReport> = None;
+    loop {
+        let may_add = |connection: &Arc<Connection>| {
+            let node = connection.node();
+            !asked.contains(&node)
+                && known.as_ref().is_none_or(|known| known.status_of(node).is_none())
+        };
+        let Some(connection) = core.pool.up().into_iter().find(may_add) else { break };
+        asked.push(connection.node());
+        match ask(admin, &connection, request, Instant::now() + timeout + GRACE).await {
+            Ok(report) => known = known.into_iter().chain([report]).reduce(ClusterReport::merge),
+            Err(error) => failed = Some(error),
+        }
+    }
+    known.ok_or_else(|| {
+        failed.unwrap_or_else(|| {
+            let why = core.last_failure().unwrap_or_else(|| "no node is up".to_owned());
+            Error::Unreachable { seeds: "all nodes".to_owned(), reason: why }
+        })
+    })
+}
+
+async fn ask(
+    admin: Admin<'_>,
+    connection: &Arc<Connection>,
+    request: Survey,
+    deadline: Instant,
+) -> Result<ClusterReport, Error> {
+    let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await;
+    let (core, asked) = (admin.core, connection.node());
+    let (surveyed, payload) = answer.map_err(|error| node_error(&core.name_of(asked), error))?;
+    let report = report(surveyed, admin.decode(asked, &payload)?);
+    // The client may be following the map of a node that is cut off.
+    core.topology.want(report.meta_index);
+    // A member that has answered another node is alive.
+    for (node, _) in report.members.iter().filter(|(_, status)| status.is_ok()) {
+        core.pool.nudge(*node);
+    }
+    Ok(report)
+}
+
+impl ClusterReport {
+    fn status_of(&self, node: NodeId) -> Option<&MemberReport> {
+        self.members.iter().find(|(member, _)| *member == node)?.1.as_ref().ok()
+    }
+
+    /// Keeps the report with the newer map, or else with more answers, and fills its gaps from the other report.
+    fn merge(self, other: Self) -> Self {
+        let worth = |report: &Self| {
+            (report.meta_index, report.members.iter().filter(|(_, status)| status.is_ok()).count())
+        };
+        let (mut better, worse) =
+            if worth(&other) > worth(&self) { (other, self) } else { (self, other) };
+        for (node, status) in better.members.iter_mut().filter(|(_, status)| status.is_err()) {
+            if let Some(answer) = worse.status_of(*node) {
+                *status = Ok(answer.clone());
+            }
+        }
+        better
+    }
+}
+
+fn report(Surveyed { node, meta_index }: Surveyed, members: Vec<Member>) -> ClusterReport {
+    let members = members.into_iter().map(|member| (member.node, member.report())).collect();
+    ClusterReport { node, meta_index, members }
+}

@@ -1,0 +1,235 @@
+//! Manages tokens. A sender without a certificate shows the secret of a token to a gateway.
+//!
+//! Invariants: the client generates the secret and returns it to the caller once. The cluster receives only its hash.
+//! No type that holds a secret can be printed by accident.
+
+use std::time::Duration;
+
+use aws_lc_rs::digest::{SHA256, digest};
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    grant::Access,
+    id::MetaIndex,
+    message::Tokens,
+    token::{Token, TokenHash},
+};
+
+use quorate_transport::env::Env;
+
+use super::Admin;
+use crate::error::Error;
+
+/// The prefix of every secret, so that people and scanners recognise a leaked secret.
+const PREFIX: &str = "quorate_";
+
+/// The rights of a token.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TokenRights {
+    /// Whether the token may create and drop databases, and read and write all of them.
+    pub admin: bool,
+    /// The access to every database, including databases that are created later.
+    pub all: Access,
+    /// Additional access to single databases, by name.
+    pub databases: Vec<(String, Access)>,
+}
+
+impl TokenRights {
+    /// Sets whether the token is an admin.
+    #[must_use]
+    pub fn admin(self, admin: bool) -> Self {
+        Self { admin, ..self }
+    }
+
+    /// Sets the access to every database.
+    #[must_use]
+    pub fn all(self, access: Access) -> Self {
+        Self { all: access, ..self }
+    }
+
+    /// Adds access to one database.
+    #[must_use]
+    pub fn database(mut self, name: impl Into<String>, access: Access) -> Self {
+        self.databases.push((name.into(), access));
+        self
+    }
+}
+
+/// The secret of a new token. It has no `Debug` and no `Display`.
+pub struct TokenSecret(String);
+
+impl TokenSecret {
+    fn generate(env: &Env) -> Self {
+        Self(format!("{PREFIX}{:032x}{:032x}", env.next_u128(), env.next_u128()))
+    }
+
+    /// The text that senders show to gateways. Keep it: the cluster has only its hash.
+    #[must_use]
+    pub fn reveal(&self) -> &str {
+        &self.0
+    }
+}
+
+/// The hash of a secret, as the cluster stores it in the token.
+#[must_use]
+pub fn token_hash(secret: &str) -> TokenHash {
+    let mut hash = [0; 32];
+    hash.copy_from_slice(digest(&SHA256, secret.as_bytes()).as_ref());
+    hash
+}
+
+/// The answer of [`Admin::tokens_if_changed`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TokenNews {
+    /// The index of the map with these tokens.
+    pub index: MetaIndex,
+    /// Whether the cluster has any token, even if none of them is visible to this client.
+    pub any: bool,
+    /// A number that identifies the set of tokens that is visible to this client.
+    pub edition: u64,
+    /// The visible tokens, sorted by name. `None` if the caller already has this edition.
+    pub tokens: Option<Vec<Token>>,
+}
+
+impl Admin<'_> {
+    /// Creates a token. A sender that shows its secret to a gateway gets these rights.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::admin::{Access, TokenRights};
+    ///
+    /// let rights = TokenRights::default().database("metrics", Access::WRITE);
+    /// let secret = client.admin().create_token("telegraf", &rights).await?;
+    /// std::fs::write("telegraf.token", secret.reveal()).expect("the directory is writable");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::AlreadyExists`] if a token has this name. If an earlier call got no answer, that call may have created
+    /// the token; its secret is lost, so revoke it. Also [`Code::DatabaseNotFound`], [`Code::Invalid`] and
+    /// [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier version; and the errors of
+    /// [`Self::change_metadata`].
+    pub async fn create_token(
+        self,
+        name: &str,
+        rights: &TokenRights,
+    ) -> Result<TokenSecret, Error> {
+        let secret = TokenSecret::generate(&self.core.env);
+        let TokenRights { admin, all, databases } = rights.clone();
+        let (name, hash) = (name.to_owned(), token_hash(secret.reveal()));
+        let create = Change::CreateToken { name, hash, admin, all, databases };
+        self.change_metadata(create).await.map_err(explain_old_node)?;
+        Ok(secret)
+    }
+
+    /// Adds rights to a token. Its secret stays the same. A token loses its rights in a database when the database is
+    /// dropped; this call gives it rights in a new database of the same name.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if there is no token of this name, or if `rights.admin` is set: only a new token can be an
+    /// admin. [`Code::DatabaseNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a node runs an earlier
+    /// version; as [`Self::change_metadata`].
+    pub async fn grant_token(self, name: &str, rights: &TokenRights) -> Result<(), Error> {
+        let TokenRights { admin, all, databases } = rights.clone();
+        if admin {
+            return Err(Error::refused(Code::Invalid, "only a new token can have the role admin"));
+        }
+        let grant = Change::GrantToken { name: name.to_owned(), all, databases };
+        self.change_metadata(grant).await.map(drop).map_err(explain_old_node)
+    }
+
+    /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
+        let revoke = Change::RevokeToken { name: name.to_owned() };
+        self.change_metadata(revoke).await.map(drop).map_err(explain_old_node)
+    }
+
+    /// Lists the tokens, sorted by name. An admin sees all tokens. Another client sees only the tokens that share a
+    /// right with it, reduced to the shared rights.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
+    /// `timeout`, [`Code::Unsupported`] if all run an earlier version.
+    pub async fn tokens(self, timeout: Duration) -> Result<Vec<Token>, Error> {
+        self.tokens_if_changed(0, timeout).await.map(|news| news.tokens.unwrap_or_default())
+    }
+
+    /// Like [`Self::tokens`], for polling: the answer leaves the tokens out if they have not changed since the answer
+    /// that named `edition`.
+    ///
+    /// # Errors
+    /// As [`Self::tokens`].
+    pub async fn tokens_if_changed(
+        self,
+        edition: u64,
+        timeout: Duration,
+    ) -> Result<TokenNews, Error> {
+        let request = |meta_index| Tokens { meta_index, edition };
+        let (reply, list) = self.core.ask_any(Tokens::MINOR, request, timeout).await?;
+        let read = || postcard::from_bytes(&list);
+        let tokens = (reply.edition != edition).then(read).transpose();
+        let tokens = tokens.map_err(|why| Error::refused(Code::Malformed, why.to_string()))?;
+        Ok(TokenNews { index: reply.index, any: reply.any, edition: reply.edition, tokens })
+    }
+}
+
+/// Explains a `Malformed` refusal: a node of an earlier version cannot decode the change.
+fn explain_old_node(error: Error) -> Error {
+    match error.code() {
+        Code::Malformed => {
+            let detail = "a node runs an earlier version, which does not know this command: upgrade all nodes";
+            Error::refused(Code::Unsupported, detail)
+        }
+        _ => error,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeSet, fmt::Debug, marker::PhantomData};
+
+    use super::*;
+
+    /// `Printable::<T>::IS` is the inherent constant if `T` can be printed, and that of the trait if not.
+    #[allow(dead_code)]
+    struct Printable<T>(PhantomData<T>);
+
+    trait Otherwise {
+        const IS: bool = false;
+    }
+
+    impl<T> Otherwise for Printable<T> {}
+
+    impl<T: Debug> Printable<T> {
+        const IS: bool = true;
+    }
+
+    #[test]
+    fn a_secret_cannot_be_printed() {
+        let printable = [Printable::<TokenRights>::IS, Printable::<TokenSecret>::IS];
+        assert_eq!(printable, [true, false]);
+    }
+
+    #[test]
+    fn secrets_have_256_bits_and_are_all_different() {
+        let env = Env::system();
+        let secrets: Vec<TokenSecret> = (0..100).map(|_| TokenSecret::generate(&env)).collect();
+        let digits = secrets.iter().map(|secret| secret.reveal().strip_prefix(PREFIX).unwrap());
+        let digits: BTreeSet<&str> = digits.collect();
+        assert_eq!(digits.len(), secrets.len());
+        for text in digits {
+            assert!(text.len() == 64 && text.bytes().all(|it| it.is_ascii_hexdigit()), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_hash_of_a_secret_is_that_of_its_text() {
+        let hash = token_hash("secret");
+        let hex: String = hash.iter().map(|byte| format!("{byte:02x}")).collect();
+        assert_eq!(hex, "2bb80d537b1da3e38bd30361aa855686bde0eacd7162fef6a25fe97bf527a25b");
+    }
+}

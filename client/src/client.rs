@@ -1,0 +1,387 @@
+//! [`Client`], with all its documented methods. Each method hands its work to the module for that job.
+//!
+//! Invariant: the background tasks run until the client is closed, or until its last clone, writer and subscription
+//! are gone.
+
+mod builder;
+mod released;
+mod variables;
+
+use std::{
+    fmt,
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use quorate_certs::Credentials;
+use quorate_protocol::{batch::Batch, consistency::Level, map::ClusterMap};
+use tokio::{sync::watch, time::Instant};
+use tokio_util::sync::DropGuard;
+
+pub use self::builder::ClientBuilder;
+use crate::{
+    admin::{Admin, PolicyOptions},
+    cluster,
+    config::{FOREVER, WriteOptions},
+    core::Core,
+    error::{Error, LinesError, NotConverged, SpoolError, WriteError},
+    lines::{self, LineOptions, LinesReceipt},
+    read::{self, FromRow, Query, RowStream, TypedStream, WindowStream},
+    receipt::Receipt,
+    spool::Spool,
+    subscribe::{self, SubscribeOptions, Subscription},
+    write::{self, Full, Sent},
+    writer::{Writer, WriterConfig, Writers},
+};
+
+/// A handle to a cluster. Clones are cheap, and share connections, the write budget and background work.
+///
+/// Call [`Self::close`] before the program ends: it waits for the points of writers and for copies in progress.
+/// Dropping the last clone does not wait, and gives up the copies that no node takes at once.
+#[derive(Clone)]
+pub struct Client {
+    pub(crate) core: Arc<Core>,
+    /// Cancels the background tasks when its last holder is dropped, without waiting for them.
+    alive: Arc<DropGuard>,
+    writers: Arc<Writers>,
+}
+
+/// # Connecting
+impl Client {
+    fn new(core: Arc<Core>) -> Self {
+        let alive = Arc::new(core.cancel.clone().drop_guard());
+        let writers = Arc::new(Writers::new(Arc::clone(&core), Arc::clone(&alive)));
+        Self { core, alive, writers }
+    }
+
+    /// Returns a builder for the settings of a client. [`ClientBuilder::connect`] then creates the client.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::new()
+    }
+
+    /// Connects to the cluster that these environment variables name, which the command `quorate` also reads:
+    ///
+    /// - `QUORATE_CONNECT`: the seeds, as `HOST:PORT[,HOST:PORT...]`. One seed that answers is enough.
+    /// - `QUORATE_CERTS`: the directory that `quorate certs client` has made.
+    ///
+    /// # Errors
+    /// [`Error::Setup`] if a variable is missing or wrong; otherwise as [`ClientBuilder::connect`].
+    pub async fn from_env() -> Result<Self, Error> {
+        ClientBuilder::from_env()?.connect().await
+    }
+
+    /// Waits until the client has reached a node. Only a client from [`ClientBuilder::connect_lazy`] needs this.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] after `timeout`, with the seeds and a reason.
+    pub async fn connected(&self, timeout: Duration) -> Result<(), Error> {
+        self.core.reached(Instant::now() + timeout).await
+    }
+
+    /// Replaces the credentials of this client, for applications whose certificates are not in files. Connections with
+    /// the old credentials are replaced within [`renew_spread`](crate::config::TransportConfig::renew_spread); writes
+    /// continue meanwhile. If a node was revoked, the connection to it closes at once. If only its CA is no longer
+    /// trusted, the connection closes after [`connect_timeout`](crate::config::TransportConfig::connect_timeout); until
+    /// then, a connection with the node's new certificate replaces it if the node has one.
+    ///
+    /// # Errors
+    /// If the TLS library cannot use the credentials. The old ones then stay in use.
+    pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
+        self.core.pool.dialer().set_credentials(credentials)
+    }
+
+    /// Flushes and closes every [`Writer`] of this client, also those that were dropped, and waits for copies in
+    /// progress. Both together take at most [`close_timeout`](crate::config::ClientConfig::close_timeout); unfinished
+    /// work is then given up. Then it closes this client and all of its clones.
+    ///
+    /// Returns true only if nothing was given up: every copy was stored, hinted or marked for repair, no point of a
+    /// writer failed during this call, and none failed earlier after its [`Pending`](crate::writer::Pending) was
+    /// dropped. Points in a spool are not given up: the next writer that opens its directory sends them.
+    pub async fn close(&self) -> bool {
+        let deadline = Instant::now() + self.core.config.close_timeout.min(FOREVER);
+        let writers = self.writers.close();
+        // Points that are left at the deadline fail below, or go to their spool.
+        let _ = tokio::time::timeout_at(deadline, writers.flush()).await;
+        let settled = self.settle(deadline.saturating_duration_since(Instant::now())).await;
+        if !settled {
+            let bytes = self.admin().usage().budget_bytes;
+            tracing::warn!(bytes, "copies are given up that had not ended within close_timeout");
+        }
+        self.core.cancel.cancel();
+        self.core.tasks.close();
+        self.core.pool.shutdown_endpoint().await;
+        self.core.tasks.wait().await;
+        writers.finish().await;
+        if !settled {
+            self.core.note_loss();
+        }
+        !self.core.gave_up.load(Ordering::Relaxed)
+    }
+}
+
+/// # Writing
+impl Client {
+    /// The default write options of this client.
+    #[must_use]
+    pub fn options(&self) -> &WriteOptions {
+        &self.core.config.write
+    }
+
+    /// Writes a batch, and waits until every shard that it touches has reached the consistency level. Dropping the
+    /// future does not stop the parts that were already sent.
+    ///
+    /// # Errors
+    /// [`WriteError`] names the rows that did not reach the level, and says whether they can still be stored.
+    /// [`Self::resend`] sends them again. Rows beyond retention are not an error: the receipt reports them.
+    pub async fn write(
+        &self,
+        database: &str,
+        batch: &Batch,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        write::write(&self.core, database, batch, None, options, Full::Wait).await
+    }
+
+    /// Like [`Self::write`], but fails at once if the client's write budget is full.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. Rows for which there is no room fail with [`Code::Busy`](crate::error::Code::Busy).
+    pub async fn try_write(
+        &self,
+        database: &str,
+        batch: &Batch,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        write::write(&self.core, database, batch, None, options, Full::Refuse).await
+    }
+
+    /// Writes the valid lines of a text in line protocol, and reports the invalid ones with line, column and reason.
+    /// A text without a valid line is not an error.
+    ///
+    /// The whole text becomes one batch and is parsed before anything is sent, so cut large files between lines, into
+    /// pieces of about 1 MiB. Pass text from Windows or in UTF-16 through [`quorate_protocol::text::clean`] first.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. The error has the batch of the valid lines, so that its rows can be sent again.
+    pub async fn write_lines(
+        &self,
+        database: &str,
+        text: impl AsRef<[u8]>,
+        options: &LineOptions,
+    ) -> Result<LinesReceipt, LinesError> {
+        lines::write_lines(&self.core, database, text, options).await
+    }
+
+    /// Starts a write, and returns as soon as the rows are encoded and on their way. The batch can then be filled again
+    /// while the cluster stores the rows. Like [`Self::write`], this waits for metadata and for room in the budget.
+    ///
+    /// Use it only if you can produce the rows again. The write is attempted once, whatever `options.retry_for` says.
+    /// Rows whose shard has just been replaced fail with a code that allows another attempt.
+    pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
+        write::send(&self.core, database, batch, options).await
+    }
+
+    /// Sends only the failed rows of a write again, with the version of the first attempt. So the rows overwrite no
+    /// later write, and rows that have arrived meanwhile are not duplicated. `options.version` is not used.
+    ///
+    /// # Errors
+    /// As [`Self::write`]. Rows that were refused permanently are refused again.
+    /// [`Code::Malformed`](crate::error::Code::Malformed) if `failed` names a row that the batch does not have.
+    pub async fn resend(
+        &self,
+        database: &str,
+        batch: &Batch,
+        failed: &WriteError,
+        options: &WriteOptions,
+    ) -> Result<Receipt, WriteError> {
+        write::resend(&self.core, database, batch, failed, options).await
+    }
+
+    /// Waits until every owner has every part of a write, following hints until they are delivered. The owners are
+    /// those of the newest map. An [`Outstanding`](crate::write::CopyState::Outstanding) copy is followed for as long
+    /// as the client that wrote it works on it. The call needs the role `write`; to follow a hint that has moved to
+    /// another node, it needs `read` too.
+    ///
+    /// # Errors
+    /// [`NotConverged`] at once if a copy will not arrive by itself: its hint was quarantined, was discarded or has
+    /// expired, or the copy was only marked for repair, refused or given up. Otherwise after `timeout`, with the last
+    /// known state. [`Lacking::pending`](crate::error::Lacking::pending) tells the two cases apart.
+    pub async fn converged(
+        &self,
+        receipt: &Receipt,
+        timeout: Duration,
+    ) -> Result<(), NotConverged> {
+        write::converged(&self.core, receipt, timeout).await
+    }
+
+    /// Waits until the background work of earlier writes has ended. Returns false if that takes longer than `timeout`.
+    pub async fn settle(&self, timeout: Duration) -> bool {
+        let all = u32::try_from(self.core.config.budget_bytes).unwrap_or(u32::MAX);
+        let everything = self.core.budget.acquire_many(all);
+        tokio::time::timeout(timeout, everything).await.is_ok()
+    }
+
+    /// Makes later writes of this client win over a write of another client. Returns false if that is impossible,
+    /// because the other client's clock is ahead by more than `max_clock_skew`.
+    pub fn observe(&self, receipt: &Receipt) -> bool {
+        self.core.observe(receipt.version, receipt.meta_index)
+    }
+
+    /// Returns a writer, which collects single points from many tasks into batches. Must be called within a Tokio
+    /// runtime; the writer sends its batches on that runtime.
+    #[must_use]
+    pub fn writer(&self, database: impl Into<String>, config: WriterConfig) -> Writer {
+        self.writers.open(database.into(), None, config)
+    }
+
+    /// Like [`Self::writer`], but the writer creates its database with these settings when its first points reach a
+    /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
+    /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.
+    #[must_use]
+    pub fn creating_writer(
+        &self,
+        database: impl Into<String>,
+        policy: PolicyOptions,
+        config: WriterConfig,
+    ) -> Writer {
+        self.writers.open(database.into(), Some(policy), config)
+    }
+
+    /// Returns a writer that keeps points in a directory while the cluster does not take them, even across a restart of
+    /// the application. It also sends the points that an earlier writer has left there. See [`crate::spool`].
+    ///
+    /// The call blocks to read and write a few small files and the end of the last segment. It must be made within a
+    /// Tokio runtime.
+    ///
+    /// # Errors
+    /// If another writer is using the directory, if it belongs to another database or cluster, or if it cannot be used.
+    pub fn spooled_writer(
+        &self,
+        database: impl Into<String>,
+        spool: Spool,
+    ) -> Result<Writer, SpoolError> {
+        self.writers.open_spooled(database.into(), spool)
+    }
+}
+
+/// # Reading
+impl Client {
+    /// Reads rows, as columns for each series. [`Query::builder`] creates a query, and [`Self::query_as`] returns
+    /// single rows instead.
+    ///
+    /// At quorum and all, the result includes every write that was acknowledged at quorum before this call. Without a
+    /// majority of the voting nodes, such a read fails unless all its times lie in shard groups that the client knows.
+    ///
+    /// # Errors
+    /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
+    /// node does not exist. Failures to read come through the stream.
+    pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
+        read::query(&self.core, &query).await
+    }
+
+    /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
+    /// measurement is read. With [`Row`](read::Row) as the type, tags and fields are looked up by name instead.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
+    pub async fn query_as<T: FromRow>(&self, query: Query) -> Result<TypedStream<T>, Error> {
+        read::query_as(&self.core, query).await
+    }
+
+    /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
+    /// zero gives one window over all times. The time of a window is its start, even if the query begins within it.
+    ///
+    /// At level one, or for a single node, the nodes compute the windows. At quorum and all, this client first merges
+    /// the rows of the replicas.
+    ///
+    /// # Errors
+    /// As [`Self::query`].
+    pub async fn aggregate_every(
+        &self,
+        query: Query,
+        every: Duration,
+    ) -> Result<WindowStream, Error> {
+        self.aggregate(query, u64::try_from(every.as_nanos()).unwrap_or(u64::MAX)).await
+    }
+
+    /// Like [`Self::aggregate_every`], with the length of a window in nanoseconds.
+    ///
+    /// # Errors
+    /// As [`Self::query`].
+    pub async fn aggregate(&self, query: Query, every: u64) -> Result<WindowStream, Error> {
+        read::aggregate(&self.core, &query, every).await
+    }
+
+    /// Follows the writes to a policy; `None` is the database's default policy. From now on, every batch that an owner
+    /// has synced arrives at least once, or a gap is reported. See [`subscribe`].
+    ///
+    /// # Errors
+    /// [`Error::Refused`] if the database or policy does not exist, if the nodes are too old (`Unsupported`) or have
+    /// too many followers (`Busy`), or if no owner of a shard is up (`Unavailable`).
+    pub async fn subscribe(
+        &self,
+        database: &str,
+        policy: Option<&str>,
+    ) -> Result<Subscription, Error> {
+        self.subscribe_with(database, policy, SubscribeOptions::default()).await
+    }
+
+    /// Like [`Self::subscribe`], with a filter or other limits.
+    ///
+    /// # Errors
+    /// As [`Self::subscribe`].
+    pub async fn subscribe_with(
+        &self,
+        database: &str,
+        policy: Option<&str>,
+        options: SubscribeOptions,
+    ) -> Result<Subscription, Error> {
+        subscribe::start(&self.core, Arc::clone(&self.alive), database, policy, options).await
+    }
+}
+
+/// # The cluster
+impl Client {
+    /// Returns the administrative calls: databases, tokens, status, repairs and hints.
+    #[must_use]
+    pub fn admin(&self) -> Admin<'_> {
+        Admin::new(&self.core)
+    }
+
+    /// The newest cluster map that this client has: nodes, databases, shards and fields. The map is empty until the
+    /// client has reached a node.
+    #[must_use]
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.core.topology.map()
+    }
+
+    /// Returns a receiver that is notified of every new map.
+    #[must_use]
+    pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.core.topology.watch()
+    }
+
+    /// Returns a map that has every change of metadata which was complete before this call. [`Self::map`] may be a
+    /// moment behind, or far behind if its node is cut off. Reads at quorum and all do this by themselves.
+    ///
+    /// # Errors
+    /// [`Code::Unavailable`](crate::error::Code::Unavailable) if no majority of the voting nodes confirms a map within
+    /// about `timeout`.
+    pub async fn current_map(&self, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
+        cluster::current::current_map(&self.core, timeout).await
+    }
+
+    /// Returns the reason why this client cannot write points of the present time at this level, if there is one: too
+    /// few nodes are connected, or they have just refused writes because of their disks. No node is asked, so health
+    /// checks may call this often.
+    #[must_use]
+    pub fn cannot_write(&self, level: Level) -> Option<String> {
+        cluster::cannot_write(&self.core, level)
+    }
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").field("up", &self.core.live()).finish_non_exhaustive()
+    }
+}

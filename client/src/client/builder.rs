@@ -1,0 +1,315 @@
+//! Creates a [`Client`] from its seeds, its certificates and its settings.
+//!
+//! Invariant: every mistake that can be found without a network is reported before anything is dialled.
+
+use std::{path::PathBuf, sync::Arc, time::Duration};
+
+use quorate_certs::{Credentials, Folder};
+use quorate_transport::{certificates, connection::Dialer, env::Env};
+use tokio::{runtime::Handle, time::Instant};
+
+use super::Client;
+use crate::{
+    cluster,
+    config::{ClientConfig, TransportConfig, WriteOptions},
+    core::Core,
+    error::{Error, SetupError},
+};
+
+/// Where the credentials come from.
+#[derive(Clone, Debug)]
+enum CredentialSource {
+    Directory(PathBuf),
+    Loaded(Box<Credentials>),
+}
+
+/// Collects the settings of a client; [`Self::connect`] creates it, or [`Self::connect_lazy`].
+///
+/// ```no_run
+/// use quorate_client::{Client, Level, WriteOptions};
+///
+/// # async fn example() -> Result<(), quorate_client::Error> {
+/// let client = Client::builder()
+///     .seeds(["n1.example:7100", "n2.example:7100"])
+///     .certificates("/etc/quorate/certs")
+///     .budget_bytes(32 << 20)
+///     .write_options(WriteOptions::at(Level::One))
+///     .connect()
+///     .await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Beside other users of rustls
+///
+/// A client always uses the cryptography provider aws-lc. If the crates of your application bring several providers,
+/// rustls panics in those crates that leave the choice to it. In that case, choose one at the start of `main`:
+///
+/// ```
+/// let provider = quorate_client::rustls::crypto::aws_lc_rs::default_provider();
+/// provider.install_default().expect("no provider was installed before");
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "nothing happens before connect"]
+pub struct ClientBuilder {
+    seeds: Vec<String>,
+    identity: Option<CredentialSource>,
+    config: ClientConfig,
+    env: Option<Env>,
+}
+
+impl ClientBuilder {
+    pub(crate) fn new() -> Self {
+        Self { seeds: Vec::new(), identity: None, config: ClientConfig::default(), env: None }
+    }
+
+    /// Adds a seed: the address of a node, as `HOST:PORT`. One seed that answers is enough, because it names the other
+    /// nodes.
+    pub fn seed(mut self, seed: impl Into<String>) -> Self {
+        self.seeds.push(seed.into());
+        self
+    }
+
+    /// Adds several seeds, as [`Self::seed`] does.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.seeds.extend(seeds.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets the directory of the client certificate (`ca.crt`, `tls.crt`, `tls.key`, and `ca.crl` if any
+    /// certificate was revoked). [`Self::connect`] reads it; from then on the client uses renewed files
+    /// without a restart. See [`CertificatesConfig`](crate::config::CertificatesConfig).
+    pub fn certificates(mut self, directory: impl Into<PathBuf>) -> Self {
+        self.identity = Some(CredentialSource::Directory(directory.into()));
+        self
+    }
+
+    /// Sets credentials that were loaded already, in place of [`Self::certificates`]. They stay until
+    /// [`Client::set_credentials`].
+    pub fn credentials(mut self, credentials: Credentials) -> Self {
+        self.identity = Some(CredentialSource::Loaded(Box::new(credentials)));
+        self
+    }
+
+    /// Replaces all settings. The methods below change single settings.
+    pub fn config(mut self, config: ClientConfig) -> Self {
+        self.config = config;
+        self
+    }
+
+    /// Sets [`ClientConfig::budget_bytes`].
+    pub fn budget_bytes(mut self, bytes: usize) -> Self {
+        self.config.budget_bytes = bytes;
+        self
+    }
+
+    /// Sets [`ClientConfig::query_bytes`].
+    pub fn query_bytes(mut self, bytes: usize) -> Self {
+        self.config.query_bytes = bytes;
+        self
+    }
+
+    /// Sets [`ClientConfig::connect_timeout`].
+    pub fn connect_timeout(mut self, timeout: Duration) -> Self {
+        self.config.connect_timeout = timeout;
+        self
+    }
+
+    /// Sets [`ClientConfig::meta_timeout`].
+    pub fn meta_timeout(mut self, timeout: Duration) -> Self {
+        self.config.meta_timeout = timeout;
+        self
+    }
+
+    /// Sets [`ClientConfig::transport`].
+    pub fn transport(mut self, transport: TransportConfig) -> Self {
+        self.config.transport = transport;
+        self
+    }
+
+    /// Sets the default write options, which [`Client::options`] returns.
+    pub fn write_options(mut self, options: WriteOptions) -> Self {
+        self.config.write = options;
+        self
+    }
+
+    /// Sets the clock, randomness and sockets. Default: the system's.
+    pub fn env(mut self, env: Env) -> Self {
+        self.env = Some(env);
+        self
+    }
+
+    /// Connects to the cluster through any of its nodes. If the certificates are given as a directory, this
+    /// reads them first: a few small files.
+    ///
+    /// # Errors
+    /// [`Error::Setup`] if a setting is wrong; nothing is dialled then. [`Error::Unreachable`] if no seed has
+    /// sent a map within [`ClientConfig::connect_timeout`], with the reason of the last seed that failed.
+    pub async fn connect(self) -> Result<Client, Error> {
+        let client = self.connect_lazy()?;
+        let deadline = Instant::now() + client.core.config.connect_timeout;
+        if let Err(unreached) = client.core.reached(deadline).await {
+            client.close().await;
+            return Err(unreached);
+        }
+        Ok(client)
+    }
+
+    /// Returns a client at once and connects in the background, so that an application can start while its cluster is
+    /// down. Until a node has been reached, each call that needs a node waits for its own timeout, and then fails with
+    /// [`Error::Unreachable`]; a write fails with the same text. [`Client::connected`] waits for the first connection.
+    /// Must be called within a Tokio runtime.
+    ///
+    /// ```no_run
+    /// # async fn example(batch: quorate_client::Batch) -> Result<(), Box<dyn std::error::Error>> {
+    /// use quorate_client::Client;
+    ///
+    /// let client = Client::builder().seed("n1.example:7100").certificates("pki/app").connect_lazy()?;
+    /// client.write("metrics", &batch, client.options()).await?; // waits up to `timeout`, 10 s
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Error::Setup`] if a setting is wrong, or the certificates cannot be used. [`Error::Unreachable`] if no socket
+    /// can be opened.
+    pub fn connect_lazy(self) -> Result<Client, Error> {
+        let Self { seeds, identity, config, env } = self;
+        let env = env.unwrap_or_else(Env::system);
+        if seeds.is_empty() {
+            return Err(SetupError::NoSeeds.into());
+        }
+        if let Some(bad) = seeds.iter().find(|seed| !is_host_port(seed)) {
+            return Err(SetupError::BadSeed(bad.clone()).into());
+        }
+        if config.budget_bytes == 0 {
+            return Err(SetupError::NoBudget.into());
+        }
+        let (credentials, loaded) = match identity {
+            None => return Err(SetupError::NoCertificates.into()),
+            Some(CredentialSource::Loaded(credentials)) => (*credentials, None),
+            Some(CredentialSource::Directory(directory)) => {
+                let time = Some(env.certificate_time());
+                let loaded = Folder::open(&directory, env.unix_time(), time)
+                    .map_err(SetupError::Certificates)?;
+                (loaded.credentials().clone(), Some(loaded))
+            }
+        };
+        if Handle::try_current().is_err() {
+            return Err(SetupError::NoRuntime.into());
+        }
+        let client = open(seeds, credentials, config, env)?;
+        if let Some(loaded) = loaded {
+            client.core.tasks.spawn(reload_certificates(Arc::clone(&client.core), loaded));
+        }
+        Ok(client)
+    }
+}
+
+/// Whether this is a host and a port that can be dialled.
+fn is_host_port(text: &str) -> bool {
+    let port = |port: &str| port.parse::<u16>().is_ok_and(|port| port > 0);
+    text.rsplit_once(':').is_some_and(|(host, p)| !host.is_empty() && port(p))
+}
+
+/// Creates the client, and starts the task that looks for its cluster.
+fn open(
+    seeds: Vec<String>,
+    credentials: Credentials,
+    config: ClientConfig,
+    env: Env,
+) -> Result<Client, Error> {
+    let unreachable = |reason: String| Error::Unreachable { seeds: seeds.join(","), reason };
+    let endpoint = env.client_endpoint(&config.transport);
+    let endpoint = endpoint.map_err(|error| unreachable(error.to_string()))?;
+    let dialer = Dialer::new(env, endpoint, credentials, config.transport.clone());
+    let dialer = dialer.map_err(|error| unreachable(error.to_string()))?;
+    let core = Arc::new(Core::new(dialer, seeds, config));
+    core.tasks.spawn(cluster::run(Arc::clone(&core)));
+    Ok(Client::new(core))
+}
+
+/// Reloads the certificates from their directory until the client is closed. Invalid files never end the client.
+async fn reload_certificates(core: Arc<Core>, directory: Folder) {
+    let apply = |new| core.pool.dialer().set_credentials(new);
+    let config = &core.config.certificates;
+    tokio::select! {
+        biased;
+        () = core.cancel.cancelled() => {}
+        () = certificates::follow(directory, config, &core.env, &core.certificates, apply) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn refusal(builder: ClientBuilder) -> String {
+        match builder.connect().await {
+            Err(Error::Setup(why)) => why.to_string(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_wrong_setting_is_reported_before_anything_is_dialled() {
+        let some = || Client::builder().seed("n1:7101");
+        assert!(refusal(Client::builder()).await.contains("HOST:PORT"));
+        for bad in ["", "n1", "n1:", ":7101", "n1:0", "n1:70000", "n1:http"] {
+            assert!(refusal(some().seed(bad)).await.contains("is not HOST:PORT"), "{bad}");
+        }
+        assert!(refusal(some()).await.contains("quorate certs client"));
+        assert!(refusal(some().budget_bytes(0)).await.contains("budget_bytes"));
+        let nowhere = some().certificates("/nowhere/at/all");
+        assert!(refusal(nowhere).await.contains("/nowhere/at/all"));
+    }
+
+    #[cfg(feature = "authority")]
+    fn at(seed: &str) -> ClientBuilder {
+        use quorate_certs::{Authority, Config, Role, UnixTime};
+        let now = UnixTime::now();
+        let authority = Authority::ephemeral("test", Config::default(), now).unwrap();
+        let credentials = authority.issue_client_in_memory("app", Role::Admin.into(), now);
+        Client::builder().seed(seed).credentials(credentials.unwrap())
+    }
+
+    #[cfg(feature = "authority")]
+    #[test]
+    fn a_missing_runtime_is_reported() {
+        let error = at("n1:7101").connect_lazy().unwrap_err();
+        assert!(matches!(error, Error::Setup(SetupError::NoRuntime)), "{error}");
+    }
+
+    #[cfg(feature = "authority")]
+    #[tokio::test]
+    async fn calls_of_a_client_without_a_cluster_end_in_time_and_name_the_seeds() {
+        use quorate_protocol::{batch::Batch, code::Code, point::Point};
+        // This socket receives packets and never answers.
+        let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        let seed = silent.local_addr().unwrap().to_string();
+        let short = Duration::from_millis(50);
+        let builder = at(&seed).connect_timeout(short).meta_timeout(short);
+        let client = builder.connect_lazy().unwrap();
+        assert_eq!(client.map().index.0, 0);
+
+        let mut batch = Batch::new();
+        batch.push(&Point::builder("m").field("f", 1.0).at(0).unwrap());
+        let options = WriteOptions { timeout: short, ..WriteOptions::default() };
+        let error = client.write("db", &batch, &options).await.unwrap_err();
+        assert_eq!((error.code(), error.retryable()), (Code::DeadlineExceeded, true));
+        assert!(error.to_string().contains(&seed), "{error}");
+        for error in [
+            client.connected(short).await.unwrap_err(),
+            client.admin().create_database("db").await.unwrap_err(),
+            client.query(crate::Query::all("db")).await.unwrap_err(),
+            client.admin().node_status(1.into(), short).await.unwrap_err(),
+        ] {
+            assert!(
+                matches!(&error, Error::Unreachable { seeds, .. } if *seeds == seed),
+                "{error}"
+            );
+        }
+        client.close().await;
+        assert!(matches!(client.connected(short).await, Err(Error::Closed)));
+    }
+}

@@ -1,0 +1,64 @@
+//! Reads the environment variables that the command `quorate` also uses.
+//!
+//! Invariant: a missing or invalid variable is reported by its name, before anything is dialled.
+
+use std::{env, ffi::OsString, path::PathBuf};
+
+use super::builder::ClientBuilder;
+use crate::error::SetupError;
+
+const CONNECT: &str = "QUORATE_CONNECT";
+const CERTS: &str = "QUORATE_CERTS";
+
+impl ClientBuilder {
+    /// Reads the variables of [`Client::from_env`](crate::Client::from_env), for applications that add other settings
+    /// or call
+    /// [`Self::connect_lazy`].
+    ///
+    /// # Errors
+    /// [`SetupError::Variable`] if a variable is missing.
+    pub fn from_env() -> Result<Self, SetupError> {
+        Self::new().variables(|name| env::var_os(name))
+    }
+
+    fn variables(self, get: impl Fn(&str) -> Option<OsString>) -> Result<Self, SetupError> {
+        let get = |name, wanted| {
+            let value = get(name).filter(|value| !value.is_empty());
+            let fault = "is not set";
+            value.ok_or(SetupError::Variable { name, fault, wanted })
+        };
+        let wanted = "HOST:PORT[,HOST:PORT...], nodes of the cluster";
+        let seeds = get(CONNECT, wanted)?.into_string();
+        let fault = "is not text";
+        let seeds = seeds.map_err(|_| SetupError::Variable { name: CONNECT, fault, wanted })?;
+        let certs = get(CERTS, "the directory that 'quorate certs client' makes")?;
+        Ok(self.seeds(seeds.split(',').map(str::trim)).certificates(PathBuf::from(certs)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn refusal(variables: &[(&str, &str)]) -> String {
+        let get = |name: &str| {
+            variables.iter().find(|(known, _)| *known == name).map(|(_, value)| value.into())
+        };
+        match ClientBuilder::new().variables(get) {
+            Err(why) => why.to_string(),
+            Ok(builder) => builder.connect().await.unwrap_err().to_string(),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_missing_or_wrong_variable_is_reported_by_its_name() {
+        let unset = refusal(&[(CERTS, "pki/app")]).await;
+        assert!(unset.starts_with("QUORATE_CONNECT is not set; set it to HOST:PORT"), "{unset}");
+        let empty = refusal(&[(CONNECT, "n1:7101"), (CERTS, "")]).await;
+        assert!(empty.starts_with("QUORATE_CERTS is not set"), "{empty}");
+        let bad = refusal(&[(CONNECT, "n1:7101, n2"), (CERTS, "/nowhere/at/all")]).await;
+        assert!(bad.contains("\"n2\" is not HOST:PORT"), "{bad}");
+        let nowhere = refusal(&[(CONNECT, "n1:7101, n2:7101"), (CERTS, "/nowhere/at/all")]).await;
+        assert!(nowhere.contains("/nowhere/at/all"), "{nowhere}");
+    }
+}

@@ -1,0 +1,180 @@
+//! Establishes that the client's map is current, so that a read at quorum misses no group, field or database.
+//!
+//! Invariant: a map counts as current only if a node has confirmed it with a majority of the voters after the call
+//! began. Nodes of earlier versions cannot confirm a map; the newest map of a majority of them is used instead.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    map::{ClusterMap, NodeState},
+    message::MetaSync,
+};
+use quorate_transport::connection::{Connection, RequestError};
+use tokio::time::{Instant, sleep, timeout_at};
+use tokio_util::sync::CancellationToken;
+
+use super::follow;
+use crate::{concurrent::Concurrent, core::Core, error::Error};
+
+/// The longest time that a node gets to catch up.
+const ATTEMPT: Duration = Duration::from_secs(2);
+/// How much longer than that the client waits for the node's answer.
+const GRACE: Duration = Duration::from_secs(1);
+/// How long the first node may be silent before the others are asked too.
+const HEDGE: Duration = Duration::from_millis(100);
+/// The pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(100);
+
+/// Why a map was not confirmed.
+pub(crate) struct Unconfirmed {
+    /// A majority has answered, but it has changes that only a leader can deliver.
+    is_pending: bool,
+    reason: String,
+}
+
+/// Returns a map that has every change of metadata which was complete before this call.
+pub(crate) async fn current_map(core: &Core, timeout: Duration) -> Result<Arc<ClusterMap>, Error> {
+    core.reached(Instant::now() + timeout).await?;
+    let confirmed = confirm(core, timeout, timeout, |_| false).await;
+    confirmed.map_err(|unconfirmed| unconfirmed.error(""))?;
+    Ok(core.topology.map())
+}
+
+impl Unconfirmed {
+    fn new(reason: String) -> Self {
+        Self { is_pending: false, reason }
+    }
+
+    pub(crate) fn error(&self, advice: &str) -> Error {
+        let detail = format!("the cluster map may be out of date ({}){advice}", self.reason);
+        Error::refused(Code::Unavailable, detail)
+    }
+}
+
+/// Asks until the map is confirmed. Without a majority, a map for which `suffices` holds is accepted too. A majority
+/// has `timeout` to appear, and `election` to elect a leader if that is needed.
+pub(crate) async fn confirm(
+    core: &Core,
+    timeout: Duration,
+    election: Duration,
+    suffices: impl Fn(&ClusterMap) -> bool,
+) -> Result<(), Unconfirmed> {
+    let begun = Instant::now();
+    let mut asked = core.pool.up().len();
+    let (mut confirmed, _) =
+        tokio::join!(attempt(core, timeout), core.first_dials(begun + timeout));
+    while let Err(unconfirmed) = confirmed {
+        let end = begun + if unconfirmed.is_pending { election } else { timeout };
+        let is_late = Instant::now() >= end || core.cancel.is_cancelled();
+        // If a node has connected since the attempt began, the next attempt follows at once.
+        if core.pool.up().len() <= asked {
+            if (is_late || !unconfirmed.is_pending) && suffices(&core.topology.map()) {
+                return Ok(());
+            }
+            if is_late {
+                return Err(unconfirmed);
+            }
+            sleep(PAUSE).await;
+        }
+        asked = core.pool.up().len();
+        confirmed = attempt(core, end.saturating_duration_since(Instant::now())).await;
+    }
+    Ok(())
+}
+
+/// Asks one node, and asks all others as soon as the first fails or is slow.
+async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
+    let timeout = timeout.clamp(HEDGE, ATTEMPT);
+    let mut up = core.pool.up();
+    up.sort_by_key(|connection| core.rank(connection.node()));
+    let is_able = |connection: &&Arc<Connection>| connection.welcome().minor >= MetaSync::MINOR;
+    let able: Vec<&Arc<Connection>> = up.iter().filter(is_able).collect();
+    let failed = &CancellationToken::new();
+    let asked = able.iter().enumerate().map(|(turn, connection)| async move {
+        if turn > 0 {
+            let _ = tokio::time::timeout(HEDGE, failed.cancelled()).await;
+        }
+        sync(core, connection, timeout).await
+    });
+    let mut asked = Concurrent::new(asked, able.len());
+    let mut worst =
+        Unconfirmed::new(core.last_failure().unwrap_or_else(|| "no node is up".to_owned()));
+    while let Some(answer) = asked.next().await {
+        let Err(unconfirmed) = answer else { return Ok(()) };
+        failed.cancel();
+        if !worst.is_pending {
+            worst = unconfirmed;
+        }
+    }
+    if able.len() < up.len() && !worst.is_pending {
+        return newest_of_majority(core, &up, Instant::now() + timeout + GRACE).await;
+    }
+    Err(worst)
+}
+
+/// Asks one node to confirm its map, and applies that map.
+async fn sync(
+    core: &Core,
+    connection: &Arc<Connection>,
+    timeout: Duration,
+) -> Result<(), Unconfirmed> {
+    let deadline = Instant::now() + timeout + GRACE;
+    let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    let request = MetaSync { after: core.topology.map().index, deadline_ms };
+    let most = core.config.transport.max_message as usize;
+    let (is_pending, reason) =
+        match connection.exchange(&request, Bytes::new(), deadline, most).await {
+            Ok((synced, updates)) => {
+                follow::take(core, connection, &updates);
+                if core.topology.reach(synced.index, deadline).await.is_some() {
+                    return Ok(());
+                }
+                (true, "its map has not arrived".to_owned())
+            }
+            Err(RequestError::Failure(failure)) => {
+                // A read within known groups needs the fields that their owners know.
+                if failure.meta_index > core.topology.map().index {
+                    follow::fetch(core, connection, Instant::now() + ATTEMPT + GRACE).await;
+                }
+                (failure.code == Code::DeadlineExceeded, failure.detail)
+            }
+            Err(error) => (false, error.to_string()),
+        };
+    Err(Unconfirmed {
+        is_pending,
+        reason: format!("node {}: {reason}", core.name_of(connection.node())),
+    })
+}
+
+/// Fetches the newest map from the nodes that answer, which must be a majority. The owners that have acknowledged a
+/// write have its group in their maps, so this misses a group only if all of those owners are silent.
+async fn newest_of_majority(
+    core: &Core,
+    up: &[Arc<Connection>],
+    mut deadline: Instant,
+) -> Result<(), Unconfirmed> {
+    let asked = up.iter().map(|connection| async move {
+        Some((connection.node(), follow::fetch(core, connection, deadline).await?))
+    });
+    let mut asked = Concurrent::new(asked, up.len());
+    let mut answers = Vec::new();
+    let is_majority = |answers: &[_]| {
+        let map = core.topology.map();
+        let voters = map.nodes.iter().filter(|node| node.state == NodeState::Active);
+        let heard = voters.clone().filter(|node| answers.iter().any(|(id, _)| *id == node.id));
+        2 * heard.count() > voters.count()
+    };
+    while let Ok(Some(answer)) = timeout_at(deadline, asked.next()).await {
+        answers.extend(answer);
+        if is_majority(&answers) {
+            deadline = deadline.min(Instant::now() + core.config.settle);
+        }
+    }
+    let newest = answers.iter().map(|(_, index)| *index).max().unwrap_or_default();
+    if is_majority(&answers) && core.topology.reach(newest, deadline).await.is_some() {
+        return Ok(());
+    }
+    Err(Unconfirmed::new("no majority of the voting nodes answers".to_owned()))
+}

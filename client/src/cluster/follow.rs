@@ -1,0 +1,215 @@
+//! Keeps the cached cluster map up to date over one long stream from any node, and proposes changes of metadata.
+//!
+//! Invariants: a write waits for the stream only if it needs a newer map. An update that does not apply to the cached
+//! map is dropped and requested again. After the client's identity has changed, the client fetches the whole map again,
+//! because the new identity may see other databases.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{Bytes, BytesMut};
+use quorate_protocol::{
+    change::{Change, Outcome},
+    code::{Class, Code},
+    id::MetaIndex,
+    message::{MetaChanged, MetaGet, MetaWatch, Propose, Proposed},
+};
+use quorate_transport::connection::{Connection, RequestError};
+use tokio::time::{Instant, sleep};
+
+use crate::{
+    core::{Core, topology::MapError},
+    error::Error,
+};
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+/// How long the watched node may lag behind a known map index before the client watches another node.
+const MAX_LAG: Duration = Duration::from_millis(500);
+
+/// Follows the map until the client is closed. Each client starts at a random node, to spread watchers across nodes.
+pub(crate) async fn follow(core: Arc<Core>) {
+    let mut turn = usize::from(core.env.entropy.next_u64() as u16);
+    let mut changes = core.pool.changes();
+    loop {
+        changes.mark_unchanged();
+        let is_offline = core.any(turn).is_none();
+        tokio::select! {
+            biased;
+            () = core.cancel.cancelled() => return,
+            () = listen(&core, turn) => {}
+        }
+        turn = turn.wrapping_add(1);
+        tokio::select! {
+            biased;
+            () = core.cancel.cancelled() => return,
+            // A caller may be waiting for the first map, so the first connection is used at once.
+            Ok(()) = changes.changed(), if is_offline => {}
+            () = sleep(RETRY_PAUSE) => {}
+        }
+    }
+}
+
+/// Watches the map on one node, until the stream ends or the node falls behind the others.
+async fn listen(core: &Core, turn: usize) {
+    let Some(connection) = core.any(turn) else { return };
+    let own = connection.own_identity();
+    // This connection has the old identity and will be replaced soon. The map already belongs to the new identity.
+    if *own != core.pool.dialer().identity() && !core.topology.is_own(own) {
+        return;
+    }
+    let mut wanted = core.topology.wanted.subscribe();
+    // The node counts as behind if it does not send an index that is known to exist.
+    let behind = async {
+        loop {
+            let lacks = |wanted: &MetaIndex| *wanted > core.topology.map().index;
+            if wanted.wait_for(lacks).await.is_err() {
+                return;
+            }
+            sleep(MAX_LAG).await;
+            if lacks(&wanted.borrow()) {
+                return;
+            }
+        }
+    };
+    let received = async {
+        if let Err(why) = receive(core, &connection).await {
+            metrics::counter!("quorate_client_map_watch_lost_total").increment(1);
+            tracing::debug!(%why, "the cluster map is followed elsewhere");
+        }
+    };
+    tokio::select! {
+        biased;
+        () = received => {}
+        () = behind => {}
+        () = renewed(core, turn, &connection) => {}
+    }
+}
+
+/// Returns when there is a connection with the client's new certificate. Otherwise the map stream would keep the old
+/// connection open.
+async fn renewed(core: &Core, turn: usize, old: &Connection) {
+    core.pool.dialer().replaced(old.own()).await;
+    let mut changes = core.pool.changes();
+    while core.any(turn).is_none_or(|it| it.own() == old.own()) {
+        if changes.changed().await.is_err() {
+            std::future::pending().await
+        }
+    }
+}
+
+/// Applies the map updates of one node until its stream ends.
+async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchError> {
+    let is_first = core.topology.map().index.0 == 0;
+    let request = MetaWatch { after: core.topology.map_of(connection.own_identity()).index };
+    // The first map comes from a seed and lists the nodes. The client then watches one of those instead.
+    let is_done = || is_first && core.topology.map().index.0 > 0;
+    let deadline = Instant::now() + core.config.connect_timeout;
+    let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
+    let most = core.config.transport.max_message as usize;
+    let mut update = BytesMut::new();
+    while !is_done()
+        && let Some((MetaChanged { left, .. }, piece)) = stream.next().await?
+    {
+        if update.len() + piece.len() > most {
+            return Err(WatchError::TooLarge(most));
+        }
+        if left == 0 && update.is_empty() {
+            core.topology.update(&core.pool, connection.own_identity(), &piece)?;
+            continue;
+        }
+        update.extend_from_slice(&piece);
+        if left == 0 {
+            core.topology.update(&core.pool, connection.own_identity(), &update.split())?;
+        }
+    }
+    Ok(())
+}
+
+/// Why a map stream has ended.
+#[derive(Debug, thiserror::Error)]
+enum WatchError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Map(#[from] MapError),
+    #[error("the map is over {0} bytes (max_message)")]
+    TooLarge(usize),
+}
+
+/// Asks one node once for a newer map.
+pub(crate) async fn refresh(core: &Core, deadline: Instant) {
+    if let Some(connection) = core.any(0) {
+        fetch(core, &connection, deadline).await;
+    }
+}
+
+/// Fetches the map of this node if it is newer. Returns the node's map index if the node has answered.
+pub(crate) async fn fetch(
+    core: &Core,
+    connection: &Arc<Connection>,
+    deadline: Instant,
+) -> Option<MetaIndex> {
+    let request = MetaGet { after: core.topology.map().index };
+    let most = core.config.transport.max_message as usize;
+    let (state, updates) =
+        connection.exchange(&request, Bytes::new(), deadline, most).await.ok()?;
+    take(core, connection, &updates);
+    Some(state.index)
+}
+
+/// Applies the map updates in a reply. Updates that do not apply are ignored, because the map stream delivers them too.
+pub(crate) fn take(core: &Core, connection: &Connection, updates: &[u8]) {
+    if !core.topology.is_own(connection.own_identity()) {
+        return;
+    }
+    if let Err(why) = core.topology.update(&core.pool, connection.own_identity(), updates) {
+        tracing::debug!(%why, "an answer's map updates are not used");
+    }
+}
+
+/// Proposes a change of metadata until it is applied or refused, or the deadline has passed.
+pub(crate) async fn propose(
+    core: &Core,
+    change: Change,
+    deadline: Instant,
+) -> Result<Proposed, Error> {
+    let change = change.encode();
+    let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
+    let mut last = Error::refused(Code::NoLeader, "no node answered in time");
+    let mut turn = 0usize;
+    loop {
+        if let Some(connection) = core.any(turn) {
+            let left = deadline.saturating_duration_since(Instant::now());
+            let request = Propose {
+                deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
+                forwarded: false,
+                after: core.topology.map().index,
+            };
+            let most = core.config.transport.max_message as usize;
+            match connection.exchange(&request, change.clone(), deadline, most).await {
+                Ok((proposed, updates)) => {
+                    take(core, &connection, &updates);
+                    if let Outcome::Refused { code, detail } = proposed.outcome {
+                        return Err(Error::Refused { code, detail });
+                    }
+                    if core.topology.reach(proposed.index, deadline).await.is_some() {
+                        return Ok(proposed);
+                    }
+                }
+                Err(RequestError::Failure(failure)) if failure.code.class() == Class::Never => {
+                    return Err(Error::refused(failure.code, failure.detail));
+                }
+                Err(RequestError::Failure(failure)) => {
+                    last = Error::refused(failure.code, failure.detail);
+                }
+                Err(error) => last = Error::refused(Code::NoLeader, error.to_string()),
+            }
+        } else if let Some(why) = core.last_failure() {
+            last = Error::refused(Code::NoLeader, why);
+        }
+        turn = turn.wrapping_add(1);
+        if Instant::now() + RETRY_PAUSE >= deadline {
+            return Err(last);
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,177 @@
+//! Decides which cluster a client belongs to.
+//!
+//! Two clusters can have the same name and certificates, if a cluster was bootstrapped twice. Invariant: a client
+//! chooses one cluster before its first map, and accepts no answer from another; [`Local::is_ours`] checks both
+//! connections and maps. If the seeds lead to several clusters, the client takes the cluster of most seeds (on a tie,
+//! the first), and reports the other seeds.
+//! A recovered cluster wins over its predecessor, unless the predecessor has replaced or removed its founder.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Close,
+    id::{ClusterId, MetaIndex},
+    map::apply_updates,
+    message::MetaGet,
+    succession::Kin,
+};
+use quorate_transport::{
+    connection::Local,
+    pool::{PeerHandle, PeerState},
+};
+use tokio::time::{Instant, sleep_until};
+
+use crate::core::Core;
+
+/// The state of a seed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Seed {
+    /// Its first dial is under way.
+    Dialled,
+    /// It does not answer.
+    Down,
+    /// It is in this cluster.
+    Of(ClusterId),
+}
+
+impl From<Option<PeerHandle>> for Seed {
+    fn from(seed: Option<PeerHandle>) -> Self {
+        let Some(seed) = seed else { return Self::Down };
+        match (seed.connection(), seed.state()) {
+            (Some(connection), _) => Self::Of(connection.welcome().cluster),
+            (None, PeerState::Connecting) => Self::Dialled,
+            (None, _) => Self::Down,
+        }
+    }
+}
+
+/// Returns the cluster to join as soon as further answers cannot change the choice. With `late`, decides by the answers
+/// so far.
+fn choose(seeds: &[Seed], late: bool) -> Option<ClusterId> {
+    let votes = |cluster| seeds.iter().filter(|seed| **seed == Seed::Of(cluster)).count();
+    let mut best: Option<(ClusterId, usize)> = None;
+    for seed in seeds {
+        if let Seed::Of(cluster) = *seed
+            && best.is_none_or(|(_, most)| votes(cluster) > most)
+        {
+            best = Some((cluster, votes(cluster)));
+        }
+    }
+    let (cluster, most) = best?;
+    let clear = most * 2 > seeds.len() || !seeds.contains(&Seed::Dialled);
+    // The nodes of a lost cluster will join its successor, so the successor wins whatever their number.
+    let newest = seeds.iter().fold(cluster, |newest, seed| match *seed {
+        Seed::Of(other) if newest.kin(other) == Kin::Successor => other,
+        _ => newest,
+    });
+    (clear || late).then_some(newest)
+}
+
+/// Whether a seed belongs to a predecessor of `cluster` that has replaced or removed the founder of `cluster`.
+async fn is_disowned(core: &Core, cluster: ClusterId) -> bool {
+    // The other half of the time is left for the client's own map.
+    let deadline = Instant::now() + core.config.connect_timeout / 2;
+    let (request, most) =
+        (MetaGet { after: MetaIndex(0) }, core.config.transport.max_message as usize);
+    for seed in core.pool.seeds() {
+        if let Some(connection) = seed.connection()
+            && connection.welcome().cluster.kin(cluster) == Kin::Successor
+            && let Ok((_, updates)) =
+                connection.exchange(&request, Bytes::new(), deadline, most).await
+            && let Ok(Some(map)) = apply_updates(&Arc::default(), &updates)
+            && map.former_founder(cluster).is_some()
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Waits until it is clear which cluster the seeds lead to, and binds the client to that cluster.
+pub(crate) async fn find(core: &Core) {
+    let seeds = &core.seeds;
+    let mut changes = core.pool.changes();
+    let mut deadline = None;
+    let mut refused = Vec::new();
+    let cluster = loop {
+        changes.mark_unchanged();
+        let state = |seed: &String| match core.pool.seed_at(seed).into() {
+            Seed::Of(cluster) if refused.contains(&cluster) => Seed::Down,
+            state => state,
+        };
+        let known: Vec<Seed> = seeds.iter().map(state).collect();
+        let late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
+        if let Some(cluster) = choose(&known, late) {
+            if !is_disowned(core, cluster).await {
+                break cluster;
+            }
+            refused.push(cluster);
+            continue;
+        }
+        // A dead node never answers a dial. So once one seed has answered, the others get only a short time.
+        if known.iter().any(|seed| matches!(seed, Seed::Of(_))) {
+            deadline.get_or_insert(Instant::now() + core.config.settle);
+        } else {
+            deadline = None;
+        }
+        let over = async {
+            match deadline {
+                Some(deadline) => sleep_until(deadline).await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            changed = changes.changed() => if changed.is_err() { return },
+            () = over => {}
+        }
+    };
+    let _ = core.topology.chosen_at.set(Instant::now());
+    let dialer = core.pool.dialer();
+    dialer.set_local(Local { cluster, ..dialer.local() });
+    let mut foreign = Vec::new();
+    for seed in seeds {
+        let Some(connection) = core.pool.seed_at(seed).and_then(|seed| seed.connection()) else {
+            continue;
+        };
+        if !dialer.local().is_ours(connection.welcome().cluster) {
+            connection.close(Close::WrongCluster, "this client belongs to another cluster");
+            tracing::warn!(seed, "it belongs to another cluster than other seeds, and is not used");
+            foreign.push(seed.clone());
+        }
+    }
+    let _ = core.foreign_seeds.set(foreign);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cluster_of_most_seeds_is_taken_as_soon_as_that_is_clear() {
+        let (a, b) = (Seed::Of(ClusterId(1)), Seed::Of(ClusterId(2)));
+        let (one, two) = (Some(ClusterId(1)), Some(ClusterId(2)));
+        let (dialled, down) = (Seed::Dialled, Seed::Down);
+        assert_eq!(choose(&[a], false), one);
+        assert_eq!(choose(&[a, dialled, dialled], false), None);
+        assert_eq!(choose(&[a, dialled, dialled], true), one);
+        assert_eq!(choose(&[a, b, dialled], false), None, "the last one decides");
+        assert_eq!(choose(&[a, b, b], false), two);
+        assert_eq!(choose(&[dialled, b, b], false), two, "the last one changes nothing");
+        assert_eq!(choose(&[a, b], false), one, "the first of equals");
+        assert_eq!(choose(&[b, a], false), two);
+        assert_eq!(choose(&[down, b], false), two);
+        assert_eq!(choose(&[down, dialled], true), None, "nobody has answered");
+        assert_eq!(choose(&[], true), None);
+    }
+
+    #[test]
+    fn a_recovered_cluster_is_taken_before_the_lost_one() {
+        let lost = ClusterId(0x0123_4567_89ab_cdef_0011_3210_fedc_ba98);
+        let next = lost.successor(1_800_000_000, 7);
+        let (old, new) = (Seed::Of(lost), Seed::Of(next));
+        assert_eq!(choose(&[old, old, new], false), Some(next));
+        assert_eq!(choose(&[new, old], false), Some(next));
+        assert_eq!(choose(&[old, old, Seed::Down], false), Some(lost));
+    }
+}

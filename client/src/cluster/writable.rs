@@ -1,0 +1,53 @@
+//! Tells health checks whether this client can write points of the present time.
+//!
+//! Invariants: the answer comes from memory, without asking a node. One policy that has lost its owners does not make a
+//! client unhealthy while the cluster works for other policies, because a load balancer would then drop every gateway.
+
+use quorate_protocol::{
+    consistency::Level,
+    id::NodeId,
+    map::{ClusterMap, NodeState, Shard},
+};
+
+use crate::core::Core;
+
+/// Returns the reason why writes at this level would fail now, if there is one.
+pub(crate) fn cannot_write(core: &Core, level: Level) -> Option<String> {
+    let (map, mut able) = (core.topology.map(), core.live());
+    if able.is_empty() {
+        return Some("no node of the cluster is reachable".to_owned());
+    }
+    able.retain(|node| !core.refusals.has(*node));
+    let now = i64::try_from(core.env.clock.wall_ns()).unwrap_or(i64::MAX);
+    if can_write(&map, &able, level, now) {
+        return None;
+    }
+    let others = map.active_nodes().filter(|node| !able.contains(&node.id));
+    let others = others.map(|node| {
+        let state = if core.is_live(node.id) { "refuses writes" } else { "is not reachable" };
+        format!("{} {state}", node.name)
+    });
+    let others = others.collect::<Vec<_>>().join(", ");
+    Some(format!("writes at consistency {level} fail: {others}; see 'quorate status'"))
+}
+
+/// With a majority of the nodes, it is enough that some policy can be written. With a minority, every policy in use
+/// must have its owners there, since no group can be created.
+fn can_write(map: &ClusterMap, able: &[NodeId], level: Level, now: i64) -> bool {
+    let reaches = |shard: &Shard| match level {
+        // Any node can keep a hint.
+        Level::Any => !able.is_empty(),
+        level => {
+            let owners = shard.owners.iter().filter(|owner| able.contains(owner));
+            owners.count() >= level.required(shard.owners.len())
+        }
+    };
+    let groups = map.policies().filter_map(|policy| policy.group_at(now));
+    let writable: Vec<bool> = groups.map(|group| group.shards.iter().all(reaches)).collect();
+    let voters = map.nodes.iter().filter(|node| node.state == NodeState::Active);
+    if 2 * voters.clone().filter(|node| able.contains(&node.id)).count() > voters.count() {
+        writable.is_empty() || writable.contains(&true)
+    } else {
+        !writable.is_empty() && !writable.contains(&false)
+    }
+}

@@ -1,0 +1,151 @@
+//! Tracks the copies that wait for slow owners, and decides which of them give up their budget for new writes.
+//!
+//! Invariants:
+//!
+//! - A part is released only if it has reached its level, and every owner that it still waits for is slow. An owner is
+//!   slow if it has not answered within `slow_after`, for this copy or for an older copy of the same shard. So an owner
+//!   that answers in time is always awaited, however full the budget is. A slow owner first causes back-pressure for
+//!   that time, which is also long enough to tell it from a mute one.
+//! - No more parts are released than needed, oldest first. The oldest copy of each slow owner and shard stays until it
+//!   has waited `slow_after` itself, because its answer shows when the owner has recovered.
+//! - A released part keeps its share of the budget until its repair mark is durable, so the budget bounds the marks
+//!   too.
+//!
+//! Memory: one entry for each part in progress, which the budget bounds, and one for each owner and shard of these
+//! parts. `write/part.rs` registers parts, `write/copy.rs` registers waiting copies, and `write/room.rs` asks for room.
+
+mod state;
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::id::{NodeId, ShardId};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use self::state::BacklogState;
+use crate::config::ClientConfig;
+
+/// The shares of a client's budget that wait for slow owners.
+#[derive(Debug)]
+pub(crate) struct Backlog {
+    slow_after: Duration,
+    state: Mutex<BacklogState>,
+}
+
+impl Backlog {
+    pub(crate) fn new(config: &ClientConfig) -> Self {
+        // This is longer than it takes to detect a mute owner, which gets a hint instead of a repair mark.
+        let slow_after = config.transport.mute_after * 2;
+        let node_budget = config.node_budget_bytes.unwrap_or(config.budget_bytes / 2);
+        let state = BacklogState::new(config.budget_bytes, node_budget, slow_after);
+        Self { slow_after, state: Mutex::new(state) }
+    }
+
+    fn with<T>(&self, act: impl FnOnce(&mut BacklogState) -> T) -> T {
+        // Only a failed allocation can have poisoned the lock, so the state is still valid.
+        act(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Registers a new part with its share of the budget.
+    pub(crate) fn enter(self: &Arc<Self>, shard: ShardId, bytes: usize) -> Seat {
+        let id = self.with(|state| state.enter(shard, bytes, Instant::now()));
+        Seat { backlog: Arc::clone(self), id }
+    }
+
+    /// The interval at which a write that waits for room calls [`Self::make_room`].
+    pub(crate) fn pause(&self) -> Duration {
+        (self.slow_after / 8).max(Duration::from_millis(1))
+    }
+
+    /// Registers that a write needs `bytes` of the budget, until the guard is dropped, and releases parts to make room.
+    pub(crate) fn want(&self, bytes: usize) -> Wanted<'_> {
+        self.with(|state| state.wanted += bytes);
+        self.make_room();
+        Wanted { backlog: self, bytes }
+    }
+
+    /// Releases as many parts as are needed and allowed.
+    pub(crate) fn make_room(&self) {
+        // Their tasks are woken outside the lock.
+        for token in self.with(|state| state.let_go(Instant::now())) {
+            token.cancel();
+        }
+    }
+}
+
+/// The registration of a part. It lasts as long as the part has its share of the budget.
+#[derive(Debug)]
+pub(crate) struct Seat {
+    backlog: Arc<Backlog>,
+    id: u64,
+}
+
+impl Seat {
+    /// The id by which the part's copies refer to it.
+    pub(crate) const fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Records that the part has reached its level, so its remaining copies may be released.
+    pub(crate) fn reached(&self) {
+        self.backlog.with(|state| state.reach(self.id));
+        self.backlog.make_room();
+    }
+}
+
+impl Drop for Seat {
+    fn drop(&mut self) {
+        self.backlog.with(|state| state.leave(self.id));
+    }
+}
+
+/// A copy that waits for its owner, until this is dropped.
+#[derive(Debug)]
+pub(crate) struct Waiting<'a> {
+    backlog: &'a Backlog,
+    part: u64,
+    owner: NodeId,
+    let_go: CancellationToken,
+}
+
+impl Backlog {
+    /// Registers a copy of this part that waits for its owner.
+    pub(crate) fn wait(&self, part: u64, owner: NodeId) -> Waiting<'_> {
+        let let_go = self.with(|state| state.wait(part, owner));
+        Waiting { backlog: self, part, owner, let_go }
+    }
+}
+
+impl Waiting<'_> {
+    /// Returns when the copy must make room.
+    pub(crate) async fn let_go(&self) {
+        self.let_go.cancelled().await;
+    }
+
+    /// Records that the owner has answered for this copy.
+    pub(crate) fn answered(self) {
+        self.backlog.with(|state| state.answered(self.part, self.owner, Instant::now()));
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.backlog.with(|state| state.end(self.part, self.owner, Instant::now()));
+    }
+}
+
+/// Bytes that a write waits for.
+#[derive(Debug)]
+pub(crate) struct Wanted<'a> {
+    backlog: &'a Backlog,
+    bytes: usize,
+}
+
+impl Drop for Wanted<'_> {
+    fn drop(&mut self) {
+        self.backlog.with(|state| state.wanted -= self.bytes);
+    }
+}

@@ -1,0 +1,46 @@
+//! Checks every new connection before the client uses it.
+//!
+//! Invariant: like a node, the client follows no recovered cluster whose founder its map has as a former member. Such
+//! a cluster was made from an old data directory, and lacks everything since.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_protocol::id::ClusterId;
+use quorate_transport::{
+    connection::{Connection, Greeter},
+    env::BoxFuture,
+};
+
+use super::{topology::Topology, versions::Versions};
+
+/// How long after choosing its cluster the client waits for the first map, before it follows a successor unchecked.
+const FIRST_MAP: Duration = Duration::from_secs(2);
+
+pub(super) struct ClientGreeter {
+    pub(super) versions: Arc<Versions>,
+    pub(super) topology: Arc<Topology>,
+}
+
+impl Greeter for ClientGreeter {
+    fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()> {
+        Box::pin(self.versions.greeted(connection, timeout))
+    }
+
+    fn check_successor(&self, successor: ClusterId) -> Result<(), String> {
+        let is_early = self.topology.chosen_at.get().is_some_and(|at| at.elapsed() < FIRST_MAP);
+        if is_early && !self.topology.is_known() {
+            return Err(
+                "it was recovered from ours, and this client has no map yet to judge that by"
+                    .to_owned(),
+            );
+        }
+        match self.topology.map().former_founder(successor) {
+            None => Ok(()),
+            Some(founder) => Err(format!(
+                "it was recovered from an old data directory of {} (id {}, which was replaced or removed), and this \
+                 client does not follow it; see 'quorate status'",
+                founder.name, founder.id
+            )),
+        }
+    }
+}

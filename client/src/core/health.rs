@@ -1,0 +1,232 @@
+//! Tells writes and reads which nodes are live.
+//!
+//! Invariants: nothing here dials. Calls wait for the first dial of a node ([`Core::first_dials`]), so that a node
+//! which was never tried does not count as down. A node that has failed recently counts as down if other nodes suffice,
+//! and as live if they do not.
+
+use std::sync::Arc;
+
+use quorate_protocol::{code::Close, consistency::Level, id::NodeId};
+use quorate_transport::{
+    connection::{Connection, Lost},
+    pool::{DownReason, Pass, PeerHandle, PeerState, Trust},
+};
+use tokio::time::{Instant, timeout_at};
+
+use super::Core;
+use crate::error::Error;
+
+impl Core {
+    /// The nodes with a connection, by id.
+    pub(crate) fn live(&self) -> Vec<NodeId> {
+        let peers = self.pool.peers();
+        peers.iter().filter(|peer| peer.connection().is_some()).map(PeerHandle::node).collect()
+    }
+
+    pub(crate) fn is_live(&self, node: NodeId) -> bool {
+        self.connection(node).is_some()
+    }
+
+    /// The order of preference among nodes: 0 if the node is healthy, 1 if it has failed recently, 2 if it is down.
+    pub(crate) fn rank(&self, node: NodeId) -> u8 {
+        match self.pool.peer(node) {
+            Some(peer) if peer.connection().is_some() => u8::from(peer.trust() != Trust::Full),
+            _ => 2,
+        }
+    }
+
+    /// The nodes that may hold hints: the healthy nodes, or all live nodes if fewer than `copies` are healthy.
+    pub(crate) fn holders(&self, copies: usize) -> Vec<NodeId> {
+        let live = self.live();
+        let healthy: Vec<NodeId> =
+            live.iter().copied().filter(|node| self.is_healthy(*node)).collect();
+        if healthy.len() < copies { live } else { healthy }
+    }
+
+    fn is_healthy(&self, node: NodeId) -> bool {
+        self.rank(node) == 0
+    }
+
+    /// Asks each owner's circuit breaker for permission to send a part; `None` means that the owner counts as down. A
+    /// breaker never makes a level unreachable: if `level` needs a connected owner, that owner gets a pass.
+    pub(crate) fn passes(&self, owners: &[NodeId], level: Level) -> Vec<Option<Pass>> {
+        let up = |node: &NodeId| self.pool.peer(*node).filter(|peer| peer.connection().is_some());
+        let peers: Vec<Option<PeerHandle>> = owners.iter().map(up).collect();
+        let mut passes: Vec<Option<Pass>> =
+            peers.iter().map(|peer| peer.as_ref()?.admit()).collect();
+        let needed = match level {
+            // Another node can keep a hint.
+            Level::Any if self.live().iter().any(|node| self.is_healthy(*node)) => 0,
+            Level::Any => 1,
+            level => level.required(owners.len()),
+        };
+        let mut missing = needed.saturating_sub(passes.iter().flatten().count());
+        for (pass, peer) in passes.iter_mut().zip(&peers) {
+            if missing > 0
+                && pass.is_none()
+                && let Some(peer) = peer
+            {
+                *pass = Some(peer.insist());
+                missing -= 1;
+            }
+        }
+        passes
+    }
+
+    pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<Connection>> {
+        self.pool.peer(node)?.connection()
+    }
+
+    /// Picks a live connection, rotating with `turn`, and prefers healthy nodes. Before the first map, the connection
+    /// leads to a seed.
+    pub(crate) fn any(&self, turn: usize) -> Option<Arc<Connection>> {
+        let mut up = self.pool.up();
+        if up.iter().any(|connection| self.is_healthy(connection.node())) {
+            up.retain(|connection| self.is_healthy(connection.node()));
+        }
+        let index = turn.checked_rem(up.len())?;
+        up.get(index).cloned()
+    }
+
+    /// Waits until the first dial of every node has succeeded or failed, and returns whether all have. If most nodes
+    /// are up, the wait is short, because a dead node never answers a dial.
+    pub(crate) async fn first_dials(&self, deadline: Instant) -> bool {
+        if self.reached(deadline).await.is_err() {
+            return false;
+        }
+        let moment = Instant::now() + self.config.settle;
+        let mut all_tried = true;
+        for peer in self.pool.peers() {
+            all_tried &= tried(&peer, moment.min(deadline)).await;
+        }
+        let (live, all) = (self.live().len(), self.pool.peers().len());
+        if live * 2 <= all {
+            all_tried = true;
+            for peer in self.pool.peers() {
+                all_tried &= tried(&peer, deadline).await;
+            }
+        }
+        all_tried
+    }
+
+    /// Waits until each list of owners has a quorum that has sent `Welcome`, or has no first dial in progress any more.
+    pub(crate) async fn heard(&self, shards: &[Vec<NodeId>], deadline: Instant) {
+        let mut changes = self.pool.changes();
+        let open = |owners: &Vec<NodeId>| {
+            let peers: Vec<PeerHandle> =
+                owners.iter().filter_map(|owner| self.pool.peer(*owner)).collect();
+            let up = peers.iter().filter(|peer| peer.connection().is_some()).count();
+            let dialled = |peer: &PeerHandle| matches!(peer.state(), PeerState::Connecting);
+            up < Level::Quorum.required(owners.len()) && peers.iter().any(dialled)
+        };
+        loop {
+            changes.mark_unchanged();
+            if !shards.iter().any(open) {
+                return;
+            }
+            if !matches!(timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return;
+            }
+        }
+    }
+
+    /// Returns the connection to a node. Waits for the first dial of this node only.
+    ///
+    /// # Errors
+    /// [`Error::Unreachable`] if it is down, or no node has been reached yet.
+    pub(crate) async fn dialled_connection(
+        &self,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Result<Arc<Connection>, Error> {
+        self.reached(deadline).await?;
+        let mut connection = None;
+        if let Some(peer) = self.pool.peer(node) {
+            tried(&peer, deadline).await;
+            connection = peer.connection();
+        }
+        connection.ok_or_else(|| Error::Unreachable {
+            seeds: format!("node {}", self.name_of(node)),
+            reason: "down".to_owned(),
+        })
+    }
+
+    /// Whether a node without a connection may soon have one: its first dial is in progress, or its connection was lost
+    /// and no dial has failed since.
+    pub(crate) fn may_reconnect(&self, node: NodeId) -> bool {
+        let may = |peer: PeerHandle| match peer.state() {
+            PeerState::Connecting | PeerState::Up(_) | PeerState::Trial(_) => true,
+            PeerState::Down { reason: DownReason::Lost(_), .. } => refusal(&peer).is_none(),
+            _ => false,
+        };
+        self.pool.peer(node).is_some_and(may)
+    }
+
+    /// Waits for a connection to a node. Returns whether there is one before the deadline.
+    pub(crate) async fn reconnects(&self, node: NodeId, deadline: Instant) -> bool {
+        let Some(peer) = self.pool.peer(node) else { return false };
+        matches!(timeout_at(deadline, peer.wait_up()).await, Ok(Some(_)))
+    }
+
+    /// Whether this client has never reached its cluster, and the dial of every seed has failed.
+    pub(crate) fn is_unreachable(&self) -> bool {
+        let is_down = |seed: &PeerHandle| matches!(seed.state(), PeerState::Down { .. });
+        !self.topology.is_known() && self.pool.seeds().iter().all(is_down)
+    }
+
+    /// Returns when every seed has refused this client, or was refused by it, for a reason that another dial cannot
+    /// change.
+    pub(crate) async fn refused_by_all(&self) {
+        let mut changes = self.pool.changes();
+        loop {
+            let seeds = self.pool.seeds();
+            if !seeds.is_empty() && seeds.iter().all(|peer| refusal(peer).is_some()) {
+                return;
+            }
+            if changes.changed().await.is_err() {
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// The reason why one of these nodes and this client refuse each other permanently, such as a revoked or expired
+    /// certificate.
+    pub(crate) fn refusal(&self, nodes: &[NodeId]) -> Option<String> {
+        let peers = nodes.iter().filter_map(|node| self.pool.peer(*node));
+        peers.filter_map(|peer| refusal(&peer)).next()
+    }
+
+    /// The reason why a seed or node is down, for the error of a call that found no connection.
+    pub(crate) fn last_failure(&self) -> Option<String> {
+        let peers = self.pool.seeds().into_iter().chain(self.pool.peers());
+        let mut down = peers.filter_map(|peer| match peer.state() {
+            PeerState::Down { reason, .. } => Some(reason.to_string()),
+            _ => None,
+        });
+        down.next()
+    }
+}
+
+fn refusal(peer: &PeerHandle) -> Option<String> {
+    match peer.state() {
+        PeerState::Down { reason: DownReason::Connect(error), .. } if !error.retryable() => {
+            Some(error.to_string())
+        }
+        PeerState::Down { reason: DownReason::Lost(lost), .. } => {
+            let refused = matches!(lost, Lost::Closed { code: Close::Unauthorised, .. });
+            refused.then(|| lost.to_string())
+        }
+        _ => None,
+    }
+}
+
+/// Waits until the first dial of a node has succeeded or failed. Returns false at the deadline.
+async fn tried(peer: &PeerHandle, deadline: Instant) -> bool {
+    if matches!(peer.state(), PeerState::Connecting) {
+        let mut watch = peer.watch();
+        let tried = watch.wait_for(|state| !matches!(state, PeerState::Connecting));
+        // At the deadline the node counts as down for this call.
+        return timeout_at(deadline, tried).await.is_ok();
+    }
+    true
+}

@@ -1,0 +1,125 @@
+//! The cached cluster map. `cluster/follow.rs` keeps it up to date.
+//!
+//! Invariants: the map never goes back, and belongs to the client's own cluster. The pool knows every node of the map.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use quorate_certs::Identity;
+use quorate_protocol::{
+    id::MetaIndex,
+    map::{ClusterMap, UpdateError, apply_updates},
+};
+use quorate_transport::pool::{Member, Pool};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+/// Why the updates from a node were not applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MapError {
+    #[error(transparent)]
+    Update(#[from] UpdateError),
+    #[error("the map is of another cluster")]
+    OtherCluster,
+}
+
+/// The cached map, and the highest map index that any node or receipt has mentioned.
+pub(crate) struct Topology {
+    map: watch::Sender<Arc<ClusterMap>>,
+    pub(crate) wanted: watch::Sender<MetaIndex>,
+    /// The identity that fetched this map. Each identity may be granted other databases.
+    fetched_by: Mutex<Option<Identity>>,
+    /// When the client chose its cluster among those of its seeds.
+    pub(crate) chosen_at: OnceLock<Instant>,
+}
+
+impl Topology {
+    pub(crate) fn new() -> Self {
+        Self {
+            map: watch::Sender::new(Arc::new(ClusterMap::default())),
+            wanted: watch::Sender::new(MetaIndex(0)),
+            fetched_by: Mutex::default(),
+            chosen_at: OnceLock::new(),
+        }
+    }
+
+    fn fetched_by(&self) -> MutexGuard<'_, Option<Identity>> {
+        self.fetched_by.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the map was fetched by this identity, or not at all.
+    pub(crate) fn is_own(&self, own: &Identity) -> bool {
+        self.fetched_by().as_ref().is_none_or(|fetched_by| fetched_by == own)
+    }
+
+    /// The map, or an empty map if another identity fetched it.
+    pub(crate) fn map_of(&self, own: &Identity) -> Arc<ClusterMap> {
+        if self.is_own(own) { self.map() } else { Arc::default() }
+    }
+
+    pub(crate) fn map(&self) -> Arc<ClusterMap> {
+        Arc::clone(&self.map.borrow())
+    }
+
+    /// Whether any node has sent a map yet.
+    pub(crate) fn is_known(&self) -> bool {
+        self.map.borrow().index.0 > 0
+    }
+
+    pub(crate) fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
+        self.map.subscribe()
+    }
+
+    /// Records that a map with this index exists. If the watched node does not send it, another node is watched.
+    pub(crate) fn want(&self, index: MetaIndex) {
+        self.wanted.send_if_modified(|wanted| {
+            let newer = index > *wanted;
+            if newer {
+                *wanted = index;
+            }
+            newer
+        });
+    }
+
+    /// Waits for a map at or beyond `index`.
+    pub(crate) async fn reach(
+        &self,
+        index: MetaIndex,
+        deadline: Instant,
+    ) -> Option<Arc<ClusterMap>> {
+        self.want(index);
+        let mut watch = self.map.subscribe();
+        let reached = watch.wait_for(|map| map.index >= index);
+        let map = timeout_at(deadline, reached).await.ok()?.ok()?;
+        Some(Arc::clone(&map))
+    }
+
+    /// Applies the updates that a node has sent to the identity `own`.
+    pub(crate) fn update(
+        &self,
+        pool: &Pool,
+        own: &Identity,
+        updates: &[u8],
+    ) -> Result<(), MapError> {
+        let old = self.map_of(own);
+        let Some(map) = apply_updates(&old, updates)? else { return Ok(()) };
+        if !pool.dialer().local().is_ours(map.cluster) {
+            return Err(MapError::OtherCluster);
+        }
+        let nodes: Vec<Member> = map.active_nodes().map(Member::from).collect();
+        self.map.send_if_modified(|current| {
+            let is_other = old.index < current.index;
+            let newer = map.index > current.index || is_other && map.index == current.index;
+            if newer {
+                // The pool is updated first, because a reader of the map may need its nodes at once. That happens under
+                // the lock, so that the older of two concurrent maps cannot overwrite the newer one.
+                pool.update(nodes);
+                *self.fetched_by() = Some(own.clone());
+                *current = map;
+            }
+            newer
+        });
+        Ok(())
+    }
+}

@@ -1,0 +1,46 @@
+//! The error of writing line protocol.
+//!
+//! Invariant: the rejected lines are reported even though the write of the valid lines has failed.
+
+use std::fmt;
+
+use quorate_protocol::{batch::Batch, line::LineError};
+
+use super::write::WriteError;
+
+/// Some of the valid lines did not reach their level.
+pub struct LinesError {
+    /// The rows that failed, as positions in `batch`, and the reasons.
+    pub write: WriteError,
+    /// The valid lines, for [`Client::resend`](crate::Client::resend).
+    pub batch: Box<Batch>,
+    /// The number of lines that were neither blank nor comments.
+    pub lines: usize,
+    /// The invalid lines, in order. Nothing of them was written.
+    pub rejected: Vec<LineError>,
+}
+
+impl fmt::Display for LinesError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.write)?;
+        match self.rejected.first() {
+            Some(first) => write!(f, "; {} lines rejected, first {first}", self.rejected.len()),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for LinesError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !f.alternate() {
+            return fmt::Display::fmt(self, f);
+        }
+        f.debug_struct("LinesError")
+            .field("write", &self.write)
+            .field("lines", &self.lines)
+            .field("rejected", &self.rejected)
+            .finish_non_exhaustive()
+    }
+}
+
+impl std::error::Error for LinesError {}

@@ -1,0 +1,56 @@
+//! The error of an invalid query.
+//!
+//! Invariant: nothing has been sent when this error is returned.
+
+use quorate_protocol::pattern::PatternError;
+
+/// The maximum size of a query's names, values and patterns together, in bytes. The header of a request holds 64 KiB.
+pub(crate) const MAX_QUERY_BYTES: usize = 60_000;
+
+/// Why a query is invalid.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum QueryError {
+    /// A name is empty.
+    #[error("a query's {0} needs a name")]
+    EmptyName(&'static str),
+    /// A condition on a tag has no value to compare with. An empty value counts as one.
+    #[error("the condition on tag {key:?} names no value")]
+    NoValues {
+        /// The tag's key.
+        key: String,
+    },
+    /// A condition on a tag has values and a pattern.
+    #[error("the condition on tag {key:?} has both values and a pattern; make it two")]
+    ValuesAndPattern {
+        /// The tag's key.
+        key: String,
+    },
+    /// A condition on a tag has a pattern that cannot be used.
+    #[error("the condition on tag {key:?}: {reason}")]
+    Pattern {
+        /// The tag's key.
+        key: String,
+        /// Why it cannot be used.
+        reason: PatternError,
+    },
+    /// The range of times is empty.
+    #[error("no time is from {from} on and before {to}")]
+    EmptyRange {
+        /// The first time, in ns.
+        from: i64,
+        /// The time after the last, in ns.
+        to: i64,
+    },
+    /// The limit is 0 rows.
+    #[error("a limit of 0 rows asks for nothing")]
+    ZeroLimit,
+    /// Names, values and patterns do not fit into a request.
+    #[error(
+        "names, values and patterns take {bytes} bytes, at most {MAX_QUERY_BYTES} fit; ask twice"
+    )]
+    TooLarge {
+        /// The bytes that they take.
+        bytes: usize,
+    },
+}

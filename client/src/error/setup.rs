@@ -1,0 +1,41 @@
+//! The error of creating a client.
+//!
+//! Invariant: nothing has been dialled when this error is returned.
+
+use quorate_certs::LoadError;
+
+/// Why a client cannot be created.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum SetupError {
+    /// No seed was given.
+    #[error("no node to begin with; give at least one seed, HOST:PORT")]
+    NoSeeds,
+    /// A seed is not `HOST:PORT`.
+    #[error("seed {0:?} is not HOST:PORT, such as 'n1.example:7100' or '[::1]:7100'")]
+    BadSeed(String),
+    /// Neither a directory of certificates nor credentials were given.
+    #[error("no certificate; give the directory that 'quorate certs client' makes")]
+    NoCertificates,
+    /// The certificates cannot be used.
+    #[error(transparent)]
+    Certificates(#[from] LoadError),
+    /// The budget is 0 bytes.
+    #[error("budget_bytes is 0; nothing could be written, 64 MiB is the default")]
+    NoBudget,
+    /// There is no Tokio runtime.
+    #[error(
+        "a client lives in a Tokio runtime; connect within one, such as in a function under #[tokio::main]"
+    )]
+    NoRuntime,
+    /// An environment variable is missing or cannot be used.
+    #[error("{name} {fault}; set it to {wanted}")]
+    Variable {
+        /// The name of the variable.
+        name: &'static str,
+        /// What is wrong with the variable.
+        fault: &'static str,
+        /// What the variable should contain.
+        wanted: &'static str,
+    },
+}

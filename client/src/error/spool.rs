@@ -1,0 +1,48 @@
+//! The error of opening a spool.
+//!
+//! Invariant: the spool's directory is unchanged when this error is returned.
+
+use std::{io, path::PathBuf};
+
+/// Why a directory cannot be used as a writer's spool. Nothing in it was changed.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum SpoolError {
+    /// Another writer is using the directory.
+    #[error(
+        "spool {folder} is in use by {}; give each writer a directory of its own",
+        .process.map_or_else(|| "another process".to_owned(), |id| format!("process {id}"))
+    )]
+    InUse {
+        /// The directory.
+        folder: PathBuf,
+        /// The id of the process, if that is known.
+        process: Option<u32>,
+    },
+    /// The spool belongs to another database or cluster.
+    #[error("spool {folder} is for {found}, this writer for {expected}; use another directory")]
+    OtherOwner {
+        /// The directory.
+        folder: PathBuf,
+        /// The database and cluster that the spool belongs to.
+        found: String,
+        /// The database and cluster of the writer.
+        expected: String,
+    },
+    /// The spool was written by a later version.
+    #[error("spool {0} was written by a later version; upgrade quorate-client")]
+    Newer(PathBuf),
+    /// The file that names the spool's database and cluster is missing or damaged.
+    #[error(
+        "spool {0} has points, but its file 'identity' is missing or damaged; put it back, or use another directory"
+    )]
+    NoIdentity(PathBuf),
+    /// A file operation failed.
+    #[error("cannot use spool {folder}: {source}")]
+    Io {
+        /// The directory.
+        folder: PathBuf,
+        /// The error of the operating system.
+        source: io::Error,
+    },
+}

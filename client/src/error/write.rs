@@ -1,0 +1,169 @@
+//! The error of a write.
+//!
+//! Invariant: the error names every row that did not reach its level, and says whether the row can still be stored.
+
+use std::fmt;
+
+use quorate_protocol::{
+    code::{Class, Code},
+    id::ShardId,
+};
+
+use crate::{certainty::Certainty, history::WriteHistory, receipt::Receipt};
+
+/// Identifies a row of the batch that was given to `write`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RowId {
+    /// Position of the row's measurement in the batch.
+    pub measurement: u32,
+    /// Position of the row in its measurement, in order of arrival.
+    pub row: u32,
+}
+
+/// Rows that failed for the same reason. `{:?}` prints only the first few; [`Self::rows`] has all.
+#[derive(Clone)]
+pub struct FailedRows {
+    /// The rows; the caller may send them again.
+    pub rows: Vec<RowId>,
+    /// Their shard, if it was known.
+    pub shard: Option<ShardId>,
+    /// The code of the failure.
+    pub code: Code,
+    /// Whether they can still be stored.
+    pub certainty: Certainty,
+    /// The reason in one line of text.
+    pub detail: String,
+}
+
+impl fmt::Debug for FailedRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FailedRows")
+            .field("rows", &FirstRows(&self.rows))
+            .field("shard", &self.shard)
+            .field("code", &self.code)
+            .field("certainty", &self.certainty)
+            .field("detail", &self.detail)
+            .finish()
+    }
+}
+
+/// Prints the number of rows and the first three of them.
+struct FirstRows<'a>(&'a [RowId]);
+
+impl fmt::Debug for FirstRows<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} (", self.0.len())?;
+        for (at, RowId { measurement, row }) in self.0.iter().take(3).enumerate() {
+            write!(f, "{}{measurement}/{row}", if at == 0 { "" } else { ", " })?;
+        }
+        f.write_str(if self.0.len() > 3 { ", ...)" } else { ")" })
+    }
+}
+
+/// How much of a write failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WriteErrorKind {
+    /// Nothing of the write was stored, and nothing will be.
+    Definite,
+    /// Some rows reached their level, the failed ones did not.
+    Partial,
+    /// No row is known to have reached its level; some may be stored.
+    Indefinite,
+}
+
+impl WriteErrorKind {
+    /// The name in traces.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Definite => "definite",
+            Self::Partial => "partial",
+            Self::Indefinite => "indefinite",
+        }
+    }
+}
+
+/// A write of which some rows did not reach their consistency level. `{:?}` prints the same line as `{}`, so that a
+/// `main` that returns the error is readable. `{:#?}` prints everything.
+pub struct WriteError {
+    /// The state of every part, including the parts that reached their level.
+    pub receipt: Box<Receipt>,
+    /// The rows that failed.
+    pub failed: Vec<FailedRows>,
+}
+
+impl WriteError {
+    /// How much of the write failed.
+    #[must_use]
+    pub fn kind(&self) -> WriteErrorKind {
+        if self.receipt.parts.iter().any(|part| part.reached) {
+            WriteErrorKind::Partial
+        } else if self.failed.iter().all(|rows| rows.certainty == Certainty::Definite) {
+            WriteErrorKind::Definite
+        } else {
+            WriteErrorKind::Indefinite
+        }
+    }
+
+    /// The rows that failed, as positions in the batch. [`Client::resend`] sends them again.
+    ///
+    /// [`Client::resend`]: crate::Client::resend
+    pub fn rows(&self) -> impl Iterator<Item = RowId> {
+        self.failed.iter().flat_map(|failed| failed.rows.iter().copied())
+    }
+
+    /// The history of the write, if `WriteOptions::history_bytes` asked for it.
+    #[must_use]
+    pub const fn history(&self) -> Option<&WriteHistory> {
+        self.receipt.history.as_ref()
+    }
+
+    /// The first failure's code.
+    #[must_use]
+    pub fn code(&self) -> Code {
+        self.failed.first().map_or(Code::Internal, |rows| rows.code)
+    }
+
+    /// Whether sending the failed rows again may succeed.
+    #[must_use]
+    pub fn retryable(&self) -> bool {
+        self.failed.iter().any(|rows| rows.code.class() != Class::Never)
+    }
+}
+
+impl fmt::Display for WriteError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let rows: usize = self.failed.iter().map(|failed| failed.rows.len()).sum();
+        let what = match self.kind() {
+            WriteErrorKind::Definite => "nothing was written",
+            WriteErrorKind::Partial => "partly written",
+            WriteErrorKind::Indefinite => "may or may not have been written",
+        };
+        write!(f, "{what}: {rows} rows failed")?;
+        for failed in self.failed.iter().take(3) {
+            write!(f, "; {}", failed.code)?;
+            if !failed.detail.is_empty() {
+                write!(f, ": {}", failed.detail)?;
+            }
+        }
+        if self.failed.len() > 3 {
+            write!(f, "; and {} more reasons", self.failed.len() - 3)?;
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for WriteError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !f.alternate() {
+            return fmt::Display::fmt(self, f);
+        }
+        f.debug_struct("WriteError")
+            .field("kind", &self.kind())
+            .field("failed", &self.failed)
+            .field("receipt", &self.receipt)
+            .finish()
+    }
+}
+
+impl std::error::Error for WriteError {}

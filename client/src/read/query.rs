@@ -1,0 +1,318 @@
+//! Describes a query, builds it step by step, and validates it before anything is sent.
+//!
+//! Invariant: a node never refuses a query as malformed if [`Query::check`] has accepted it.
+
+use std::{
+    ops::{Bound, RangeBounds},
+    time::SystemTime,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    consistency::Level, id::NodeId, message::TagMatch, pattern, point::time::unix_ns,
+};
+
+use crate::error::{MAX_QUERY_BYTES, QueryError};
+
+/// The maximum overhead of encoding one name or value, in bytes.
+const OVERHEAD: usize = 8;
+
+/// Selects the rows to read. [`Query::builder`] creates a query.
+#[derive(Clone, Debug)]
+pub struct Query {
+    /// Name of the database.
+    pub database: String,
+    /// Name of the retention policy; `None` for the default policy.
+    pub policy: Option<String>,
+    /// Unescaped name of the measurement; `None` for all measurements.
+    pub measurement: Option<Bytes>,
+    /// Conditions on tags, all of which must hold.
+    pub tags: Vec<TagMatch>,
+    /// Unescaped names of fields; empty for all.
+    pub fields: Vec<Bytes>,
+    /// First time, in ns.
+    pub from: i64,
+    /// The end, in ns, which is not included; `i64::MAX` for no end.
+    pub to: i64,
+    /// How many owners of each shard must answer; `any` means `one`.
+    pub level: Level,
+    /// Read from this node's disk alone, and only the shards it owns. It must be a member of the cluster.
+    pub node: Option<NodeId>,
+    /// The maximum number of rows, in order of series key and time, or of windows if the query is aggregated.
+    pub limit: Option<usize>,
+}
+
+impl Query {
+    /// Everything in a database's default policy, at level quorum.
+    #[must_use]
+    pub fn all(database: impl Into<String>) -> Self {
+        Self {
+            database: database.into(),
+            policy: None,
+            measurement: None,
+            tags: Vec::new(),
+            fields: Vec::new(),
+            from: i64::MIN,
+            to: i64::MAX,
+            level: Level::Quorum,
+            node: None,
+            limit: None,
+        }
+    }
+
+    /// Starts a query. Without further conditions, it reads all of a database's default policy at level quorum.
+    ///
+    /// ```
+    /// use quorate_client::{Level, Query};
+    ///
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let query = Query::builder("metrics")
+    ///     .measurement("cpu")
+    ///     .tag("host", "web1")
+    ///     .tag_in("region", ["eu", "us"])
+    ///     .tag_matches("rack", "^r[0-9]+$")
+    ///     .field("usage")
+    ///     .range(1_700_000_000_000_000_000..)
+    ///     .limit(1_000)
+    ///     .level(Level::Quorum)
+    ///     .build()?;
+    /// assert_eq!(query.limit, Some(1_000));
+    /// assert!(Query::builder("metrics").tag_matches("host", "web(").build().is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn builder(database: impl Into<String>) -> QueryBuilder {
+        QueryBuilder { query: Self::all(database) }
+    }
+
+    /// Checks whether the query is valid.
+    ///
+    /// # Errors
+    /// What is wrong with the query.
+    pub fn check(&self) -> Result<(), QueryError> {
+        if self.database.is_empty() {
+            return Err(QueryError::EmptyName("database"));
+        }
+        if self.measurement.as_ref().is_some_and(Bytes::is_empty) {
+            return Err(QueryError::EmptyName("measurement"));
+        }
+        if self.fields.iter().any(Bytes::is_empty) {
+            return Err(QueryError::EmptyName("field"));
+        }
+        self.tags.iter().try_for_each(check_tag)?;
+        if self.from >= self.to && self.to != i64::MAX {
+            return Err(QueryError::EmptyRange { from: self.from, to: self.to });
+        }
+        if self.limit == Some(0) {
+            return Err(QueryError::ZeroLimit);
+        }
+        let bytes = self.bytes();
+        if bytes > MAX_QUERY_BYTES { Err(QueryError::TooLarge { bytes }) } else { Ok(()) }
+    }
+
+    /// The bytes that names, values and patterns take in a request.
+    fn bytes(&self) -> usize {
+        let of = |names: &[Bytes]| names.iter().map(|name| name.len() + OVERHEAD).sum::<usize>();
+        let tags = self.tags.iter().map(|tag| {
+            tag.key.len() + tag.pattern.as_ref().map_or(0, String::len) + of(&tag.values) + OVERHEAD
+        });
+        let measurement = self.measurement.as_ref().map_or(0, Bytes::len);
+        measurement + of(&self.fields) + tags.sum::<usize>()
+    }
+}
+
+fn check_tag(tag: &TagMatch) -> Result<(), QueryError> {
+    let key = || String::from_utf8_lossy(&tag.key).into_owned();
+    match &tag.pattern {
+        _ if tag.key.is_empty() => Err(QueryError::EmptyName("tag")),
+        None if tag.values.is_empty() => Err(QueryError::NoValues { key: key() }),
+        None => Ok(()),
+        Some(_) if !tag.values.is_empty() => Err(QueryError::ValuesAndPattern { key: key() }),
+        Some(text) => match pattern::compile(text) {
+            Ok(_) => Ok(()),
+            Err(reason) => Err(QueryError::Pattern { key: key(), reason }),
+        },
+    }
+}
+
+/// Builds a query; [`Query::builder`] creates the builder. Names and values are unescaped.
+#[derive(Clone, Debug)]
+#[must_use = "a builder asks nothing by itself"]
+pub struct QueryBuilder {
+    query: Query,
+}
+
+impl QueryBuilder {
+    /// Reads this retention policy instead of the default one.
+    pub fn policy(mut self, name: impl Into<String>) -> Self {
+        self.query.policy = Some(name.into());
+        self
+    }
+
+    /// Reads only this measurement.
+    pub fn measurement(mut self, name: impl AsRef<[u8]>) -> Self {
+        self.query.measurement = Some(Bytes::copy_from_slice(name.as_ref()));
+        self
+    }
+
+    /// Reads only series with this tag value. An empty value selects the series without the tag. All conditions on tags
+    /// must hold.
+    pub fn tag(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        self.tag_in(key, [value])
+    }
+
+    /// Reads only series whose tag has one of these values.
+    pub fn tag_in<V: AsRef<[u8]>>(
+        mut self,
+        key: impl AsRef<[u8]>,
+        values: impl IntoIterator<Item = V>,
+    ) -> Self {
+        let values = values.into_iter().map(|value| Bytes::copy_from_slice(value.as_ref()));
+        let (key, values) = (Bytes::copy_from_slice(key.as_ref()), values.collect());
+        self.query.tags.push(TagMatch { key, values, pattern: None });
+        self
+    }
+
+    /// Reads only series whose tag value matches this regular expression, anywhere unless it is anchored. The syntax is
+    /// that of the `regex` crate, and a pattern has at most 4,096 bytes.
+    pub fn tag_matches(mut self, key: impl AsRef<[u8]>, pattern: impl Into<String>) -> Self {
+        let (key, pattern) = (Bytes::copy_from_slice(key.as_ref()), Some(pattern.into()));
+        self.query.tags.push(TagMatch { key, values: Vec::new(), pattern });
+        self
+    }
+
+    /// Adds a field to read. Without any such call, all fields are read. Rows that have none of the selected fields are
+    /// left out.
+    pub fn field(self, name: impl AsRef<[u8]>) -> Self {
+        self.fields([name])
+    }
+
+    /// Adds several fields, as [`Self::field`] does.
+    pub fn fields<F: AsRef<[u8]>>(mut self, names: impl IntoIterator<Item = F>) -> Self {
+        let names = names.into_iter().map(|name| Bytes::copy_from_slice(name.as_ref()));
+        self.query.fields.extend(names);
+        self
+    }
+
+    /// Reads only these times, in ns since the Unix epoch: `from..to`, `from..`, `..=last`.
+    pub fn range(mut self, times: impl RangeBounds<i64>) -> Self {
+        self.query.from = match times.start_bound() {
+            Bound::Unbounded => i64::MIN,
+            Bound::Included(from) => *from,
+            Bound::Excluded(before) => before.saturating_add(1),
+        };
+        self.query.to = match times.end_bound() {
+            Bound::Unbounded => i64::MAX,
+            Bound::Included(last) => last.saturating_add(1),
+            Bound::Excluded(to) => *to,
+        };
+        self
+    }
+
+    /// Like [`Self::range`], for `SystemTime` and for types of other crates that convert into it.
+    ///
+    /// ```
+    /// use std::time::{Duration, SystemTime};
+    ///
+    /// use quorate_client::Query;
+    ///
+    /// let hour_ago = SystemTime::now() - Duration::from_secs(3_600);
+    /// assert!(Query::builder("metrics").between(hour_ago..).build().is_ok());
+    /// ```
+    pub fn between<T: Clone + Into<SystemTime>>(self, times: impl RangeBounds<T>) -> Self {
+        let ns = |bound: Bound<&T>| bound.map(|time| unix_ns(time.clone()));
+        self.range((ns(times.start_bound()), ns(times.end_bound())))
+    }
+
+    /// Reads at most this many rows, in order of series key and time. For an aggregate, the limit counts windows.
+    pub const fn limit(mut self, rows: usize) -> Self {
+        self.query.limit = Some(rows);
+        self
+    }
+
+    /// Sets how many owners of each shard must answer. Default quorum.
+    pub const fn level(mut self, level: Level) -> Self {
+        self.query.level = level;
+        self
+    }
+
+    /// Reads only the data on this node's own disk.
+    pub const fn node(mut self, node: NodeId) -> Self {
+        self.query.node = Some(node);
+        self
+    }
+
+    /// Returns the query.
+    ///
+    /// # Errors
+    /// What is wrong with the query; nothing is sent.
+    pub fn build(self) -> Result<Query, QueryError> {
+        self.query.check()?;
+        Ok(self.query)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use quorate_protocol::point::time::system_time;
+
+    use super::*;
+
+    #[test]
+    fn ranges_of_times_are_those_of_their_nanoseconds() {
+        let ends = |query: QueryBuilder| query.build().map(|query| (query.from, query.to));
+        let (one, two) = (system_time(1_000), system_time(2_000));
+        let query = || Query::builder("db");
+        assert_eq!(ends(query().between(one..two)), Ok((1_000, 2_000)));
+        assert_eq!(ends(query().between(one..=two)), Ok((1_000, 2_001)));
+        assert_eq!(ends(query().between(..two)), Ok((i64::MIN, 2_000)));
+        assert_eq!(
+            ends(query().between(two..one)),
+            Err(QueryError::EmptyRange { from: 2_000, to: 1_000 })
+        );
+        let never = two + Duration::from_secs(400 * 365 * 86_400);
+        assert_eq!(ends(query().between(one..never)), Ok((1_000, i64::MAX)));
+    }
+
+    #[test]
+    fn the_builder_sets_every_part_of_the_query() {
+        let query = Query::builder("db").policy("week").measurement("cpu").tag("host", "a");
+        let query = query.tag_in("region", ["eu", "us"]).tag_matches("rack", "^r").field("f");
+        let query = query.fields(["g", "h"]).range(5..=9).limit(3).level(Level::One);
+        let query = query.node(NodeId(2)).build().unwrap();
+        assert_eq!((query.from, query.to, query.limit), (5, 10, Some(3)));
+        assert_eq!((query.policy.as_deref(), query.node), (Some("week"), Some(NodeId(2))));
+        assert_eq!((query.level, query.fields.len()), (Level::One, 3));
+        assert_eq!(query.tags[0].values, [Bytes::from("a")]);
+        assert_eq!(query.tags[1].values, [Bytes::from("eu"), Bytes::from("us")]);
+        assert_eq!(query.tags[2].pattern.as_deref(), Some("^r"));
+        let ends = |query: QueryBuilder| query.build().map(|query| (query.from, query.to));
+        assert_eq!(ends(Query::builder("db").range(..)), Ok((i64::MIN, i64::MAX)));
+        assert_eq!(ends(Query::builder("db").range(..=i64::MAX)), Ok((i64::MIN, i64::MAX)));
+    }
+
+    #[test]
+    fn an_invalid_query_is_refused_with_the_reason() {
+        use QueryError::{EmptyName, EmptyRange, NoValues, TooLarge, ZeroLimit};
+        let new = || Query::builder("db");
+        let none: [&str; 0] = [];
+        let key = || "k".to_owned();
+        for (builder, error) in [
+            (Query::builder(""), EmptyName("database")),
+            (new().measurement(""), EmptyName("measurement")),
+            (new().field(""), EmptyName("field")),
+            (new().tag("", "a"), EmptyName("tag")),
+            (new().tag_in("k", none), NoValues { key: key() }),
+            (new().range(7..7), EmptyRange { from: 7, to: 7 }),
+            (new().limit(0), ZeroLimit),
+            (new().fields(["f".repeat(70_000)]), TooLarge { bytes: 70_008 }),
+        ] {
+            assert_eq!(builder.build().unwrap_err(), error);
+        }
+        let pattern = new().tag_matches("k", "(").build().unwrap_err();
+        let text = "the condition on tag \"k\": \"(\" is no regular expression: unclosed group";
+        assert_eq!(pattern.to_string(), text);
+    }
+}

@@ -1,0 +1,225 @@
+//! A single row of a series, as a view into the columns that a query or a subscription returns.
+//!
+//! Invariant: the rows of a series share its columns and its parsed tags, so making a row copies no value.
+
+use std::{
+    any::type_name, borrow::Cow, fmt, ops::Range, str::FromStr, sync::Arc, time::SystemTime,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    point::{ValueRef, key::SeriesName, time::system_time},
+    rows::Rows,
+};
+
+use super::{tags::Tags, value::FromValue};
+use crate::error::{RowError, RowErrorKind};
+
+/// The number of characters of a value that an error message shows.
+const SHOWN: usize = 60;
+
+#[derive(Debug)]
+struct SeriesRows {
+    key: Bytes,
+    tags: Tags,
+    rows: Rows,
+}
+
+/// The tags and fields of one series at one time. [`Client::query_as`](crate::Client::query_as) returns such rows.
+///
+/// A row keeps the other rows of its series and shard group in memory. To keep only a few rows of a large result, copy
+/// their values, for example into a [`FromRow`](trait@crate::FromRow) type.
+#[derive(Clone)]
+pub struct Row {
+    series: Arc<SeriesRows>,
+    index: usize,
+}
+
+/// The rows of one series, in order of time. [`Row::split`] returns this iterator.
+#[derive(Clone, Debug)]
+pub struct RowIter {
+    series: Arc<SeriesRows>,
+    indexes: Range<usize>,
+}
+
+impl Iterator for RowIter {
+    type Item = Row;
+
+    fn next(&mut self) -> Option<Row> {
+        self.indexes.next().map(|index| Row { series: Arc::clone(&self.series), index })
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.indexes.size_hint()
+    }
+}
+
+impl ExactSizeIterator for RowIter {}
+
+impl Row {
+    /// Splits the columns of a series into rows. [`RowStream`](super::RowStream) and
+    /// [`StoredBatch::series`](crate::subscribe::StoredBatch::series) return such keys and columns.
+    #[must_use]
+    pub fn split(key: Bytes, rows: Rows) -> RowIter {
+        let (tags, indexes) = (Tags::parse(&key), 0..rows.len());
+        RowIter { series: Arc::new(SeriesRows { key, tags, rows }), indexes }
+    }
+
+    /// The canonical key of the series, such as `cpu,host=a`.
+    #[must_use]
+    pub fn series_key(&self) -> &Bytes {
+        &self.series.key
+    }
+
+    /// The name of the measurement.
+    #[must_use]
+    pub fn measurement(&self) -> &str {
+        self.series.tags.measurement()
+    }
+
+    /// The time, in ns since the Unix epoch.
+    #[must_use]
+    pub fn time(&self) -> i64 {
+        self.series.rows.times[self.index]
+    }
+
+    /// The time, as a `SystemTime`.
+    #[must_use]
+    pub fn system_time(&self) -> SystemTime {
+        system_time(self.time())
+    }
+
+    /// The time, in ns since the Unix epoch, without a sign.
+    ///
+    /// # Errors
+    /// If the time is before 1970.
+    pub fn unsigned_time(&self) -> Result<u64, RowError> {
+        u64::try_from(self.time()).map_err(|_| {
+            let detail = "the time is before 1970; read it as i64 or SystemTime".to_owned();
+            self.error(RowErrorKind::InvalidTime, "time", detail)
+        })
+    }
+
+    /// All tags of the series.
+    #[must_use]
+    pub fn tags(&self) -> &Tags {
+        &self.series.tags
+    }
+
+    /// The value of a tag, if the series has that tag.
+    #[must_use]
+    pub fn tag(&self, name: &str) -> Option<&str> {
+        self.series.tags.get(name)
+    }
+
+    /// Parses the value of a tag.
+    ///
+    /// # Errors
+    /// If the series lacks the tag, or its value cannot be parsed.
+    pub fn parse_tag<T: FromStr>(&self, name: &str) -> Result<T, RowError> {
+        self.parse_optional_tag(name)?.ok_or_else(|| {
+            let advice = match self.field(name) {
+                Some(_) => "it is a field, so read it as one",
+                None => "read it as an Option if some series lack it",
+            };
+            self.error(
+                RowErrorKind::MissingTag,
+                name,
+                format!("there is no tag {name:?}; {advice}"),
+            )
+        })
+    }
+
+    /// Parses the value of a tag, if the series has that tag.
+    ///
+    /// # Errors
+    /// If the value is not UTF-8, or cannot be parsed.
+    pub fn parse_optional_tag<T: FromStr>(&self, name: &str) -> Result<Option<T>, RowError> {
+        let Some(text) = self.tag(name) else { return Ok(None) };
+        // `Tags` has replaced invalid bytes, which could make two different series look alike.
+        let is_replaced = text.contains(char::REPLACEMENT_CHARACTER)
+            && SeriesName::parse(&self.series.key).tag(name.as_bytes()) != Some(text.as_bytes());
+        let reason = match text.parse() {
+            _ if is_replaced => "is not UTF-8".to_owned(),
+            Ok(value) => return Ok(Some(value)),
+            Err(_) => format!("cannot be parsed as {}", type_name::<T>()),
+        };
+        let detail =
+            format!("tag {name:?} is {}, which {reason}", shown(ValueRef::String(text.as_bytes())));
+        Err(self.error(RowErrorKind::InvalidTag, name, detail))
+    }
+
+    /// The names and values of all fields that this row has.
+    pub fn fields(&self) -> impl Iterator<Item = (Cow<'_, str>, ValueRef<'_>)> {
+        let columns = self.series.rows.columns.iter();
+        columns.filter_map(|column| {
+            Some((String::from_utf8_lossy(&column.name), column.get(self.index)?))
+        })
+    }
+
+    /// The value of a field, if this row has that field.
+    #[must_use]
+    pub fn field(&self, name: &str) -> Option<ValueRef<'_>> {
+        let columns = self.series.rows.columns.iter();
+        columns.filter(|column| column.name == name).find_map(|column| column.get(self.index))
+    }
+
+    /// Converts the value of a field.
+    ///
+    /// # Errors
+    /// If the row lacks the field, or its value does not fit the type.
+    pub fn get<T: FromValue>(&self, name: &str) -> Result<T, RowError> {
+        self.get_optional(name)?.ok_or_else(|| {
+            let advice = if self.tag(name).is_some() {
+                "it is a tag, so read it as one".to_owned()
+            } else {
+                let names: Vec<_> = self.fields().map(|(name, _)| name).collect();
+                format!("the row has {names:?}; read it as an Option if some rows lack it")
+            };
+            self.error(
+                RowErrorKind::MissingField,
+                name,
+                format!("there is no field {name:?}; {advice}"),
+            )
+        })
+    }
+
+    /// Converts the value of a field, if this row has that field.
+    ///
+    /// # Errors
+    /// If the value does not fit the type.
+    pub fn get_optional<T: FromValue>(&self, name: &str) -> Result<Option<T>, RowError> {
+        let Some(value) = self.field(name) else { return Ok(None) };
+        T::from_value(value).map(Some).ok_or_else(|| {
+            let (kind, value) = (value.field_type().name(), shown(value));
+            let detail =
+                format!("field {name:?} has the {kind} value {value}; expected {}", T::EXPECTED);
+            self.error(RowErrorKind::InvalidField, name, detail)
+        })
+    }
+
+    fn error(&self, kind: RowErrorKind, name: &str, detail: String) -> RowError {
+        let series = String::from_utf8_lossy(&self.series.key).into_owned();
+        RowError { kind, name: name.to_owned(), series, time: self.time(), detail }
+    }
+}
+
+/// Formats a value for an error message. A string is quoted and shortened.
+fn shown(value: ValueRef<'_>) -> String {
+    let ValueRef::String(bytes) = value else { return value.to_string() };
+    let text = String::from_utf8_lossy(bytes);
+    match text.char_indices().nth(SHOWN) {
+        Some((end, _)) => format!("{:?}...", &text[..end]),
+        None => format!("{text:?}"),
+    }
+}
+
+impl fmt::Debug for Row {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Row")
+            .field("series", self.series_key())
+            .field("time", &self.time())
+            .field("fields", &self.fields().collect::<Vec<_>>())
+            .finish()
+    }
+}

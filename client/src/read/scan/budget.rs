@@ -1,0 +1,114 @@
+//! Limits the memory of a query's pages, and the number of pages that are fetched at a time.
+//!
+//! Invariants: every owner that is read has one page, whatever the number of shards. A page that is read ahead needs a
+//! permit, so a query holds at most `query_bytes` in pages, or one page per owner plus a sixteenth if that is more.
+//! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
+//! budget.
+
+use std::sync::Arc;
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+/// The range of page sizes, in encoded bytes.
+const PAGE: std::ops::Range<usize> = 256 << 10..8 << 20;
+/// The number of pages that are fetched concurrently. By default a node serves 32 queries per certificate, and other
+/// clients may share the certificate.
+const AT_ONCE: usize = 16;
+/// For an aggregate with a limit: the bytes of the first page for each wanted window, and the smallest first page.
+const WINDOW: usize = 256;
+const FEW: usize = 4 << 10;
+/// The factor by which each page is larger than the one before, up to the maximum size.
+const GROWTH: u32 = 4;
+
+/// The page budget of one query.
+#[derive(Clone, Debug)]
+pub(crate) struct Budget {
+    /// Bytes of an owner's first page.
+    first: u32,
+    /// The maximum size of a page, in bytes.
+    page: u32,
+    ahead: Arc<Semaphore>,
+    turns: Arc<Semaphore>,
+}
+
+impl Budget {
+    /// The budget of a query that reads from `owners` owners at once, and has `bytes` for their pages.
+    pub(crate) fn new(bytes: usize, owners: usize) -> Self {
+        let owners = owners.max(1);
+        // Half of the bytes are reserved for reading ahead.
+        let page = (bytes / owners / 2).clamp(PAGE.start, PAGE.end);
+        let left = bytes.saturating_sub(page.saturating_mul(owners)) / page;
+        let ahead = left.max(owners / 16).min(owners);
+        // At most 8 MiB.
+        let page = page as u32;
+        let [ahead, turns] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
+        Self { first: page, page, ahead, turns }
+    }
+
+    /// Adapts the budget to an aggregate with a limit of `windows`. The bytes per window are unknown, so the first page
+    /// is small.
+    pub(crate) fn for_windows(self, windows: usize) -> Self {
+        let few = windows.saturating_mul(WINDOW).max(FEW);
+        Self { first: u32::try_from(few).unwrap_or(u32::MAX).min(self.page), ..self }
+    }
+
+    /// Bytes of an owner's first page.
+    pub(super) const fn first(&self) -> u32 {
+        self.first
+    }
+
+    /// The size of the page that follows a page of `bytes`.
+    pub(super) fn next(&self, bytes: u32) -> u32 {
+        bytes.saturating_mul(GROWTH).min(self.page)
+    }
+
+    /// Whether a page has ended at the maximum size, and not at the query's limit. Only then is the next page worth
+    /// reading ahead.
+    pub(super) const fn is_full(&self, bytes: usize) -> bool {
+        bytes >= self.page as usize
+    }
+
+    /// Takes a permit to read a page ahead, if one is free.
+    pub(super) fn room(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.ahead).try_acquire_owned().ok()
+    }
+
+    /// Waits until another page may be fetched.
+    pub(super) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
+        // The semaphore is never closed.
+        self.turns.acquire().await.ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_and_what_is_ahead_fit_into_what_a_query_may_have() {
+        for (bytes, owners) in [(64 << 20, 1), (64 << 20, 2), (64 << 20, 40), (64 << 20, 128)] {
+            let budget = Budget::new(bytes, owners);
+            let pages = owners + budget.ahead.available_permits();
+            assert!(budget.page as usize * pages <= bytes, "{owners}: {budget:?}");
+            assert!(budget.ahead.available_permits() >= owners.min(6), "{owners}: {budget:?}");
+        }
+        // Pages have a minimum size, so memory grows with the number of owners.
+        for owners in [300, 3_000] {
+            let budget = Budget::new(64 << 20, owners);
+            assert_eq!(budget.page, 256 << 10);
+            assert_eq!(budget.ahead.available_permits(), owners / 16);
+        }
+        assert_eq!(Budget::new(1, 2).ahead.available_permits(), 0);
+    }
+
+    #[test]
+    fn an_aggregate_with_a_small_limit_starts_with_a_small_page() {
+        let budget = Budget::new(64 << 20, 2).for_windows(2);
+        let mut sizes = vec![budget.first()];
+        while let Some(last) = sizes.last().filter(|last| !budget.is_full(**last as usize)) {
+            sizes.push(budget.next(*last));
+        }
+        assert_eq!(sizes, [4, 16, 64, 256, 1024, 4096, 8192].map(|kib| kib << 10));
+        assert_eq!(Budget::new(1, 2).for_windows(usize::MAX).first(), 256 << 10);
+    }
+}

@@ -1,0 +1,134 @@
+//! Records why an owner has failed during a read, and decides when it is tried again.
+//!
+//! Invariant: a read waits for a failed owner only when no unused owner is left, and only for a bounded time.
+
+use std::{collections::VecDeque, fmt, time::Duration};
+
+use quorate_protocol::{
+    code::Code,
+    id::{MetaIndex, NodeId},
+    message::Failure,
+};
+use quorate_transport::connection::{NotSent, RequestError};
+use tokio::time::Instant;
+
+use crate::core::Core;
+
+/// Why a read stopped using an owner. If no other owner is left, this becomes the error of the query.
+pub(crate) struct OwnerFailure {
+    pub(crate) code: Code,
+    /// The map index of the node that refused; 0 if no node answered.
+    pub(crate) index: MetaIndex,
+    /// The reason as text.
+    pub(crate) reason: String,
+    /// The owner, if it may answer on a new connection.
+    lost: Option<NodeId>,
+    /// The owner and the pause, if the owner has asked the reader to retry later.
+    deferred: Option<(NodeId, Duration)>,
+}
+
+/// How long a read waits for owners that are being compared or repaired, if it needs them.
+const DEFERRAL: Duration = Duration::from_secs(30);
+
+/// Failed owners that are worth another attempt. For example, a restarted node answers only on a new connection. When
+/// no unused owner is left, each of these is asked once more for the same series.
+#[derive(Default)]
+pub(crate) struct OwnerRetries {
+    /// Owners whose connection was lost, each with the deadline for a new connection.
+    lost: Vec<(NodeId, Instant)>,
+    /// The number of entries in `lost` that have been retried.
+    asked: usize,
+    /// Owners whose copies do not count yet, and when each may be asked again.
+    deferred: VecDeque<(NodeId, Instant)>,
+    /// When the read stops waiting for them.
+    deadline: Option<Instant>,
+}
+
+impl OwnerRetries {
+    /// Records a failed owner.
+    pub(crate) fn note(&mut self, core: &Core, why: &OwnerFailure) {
+        self.deferred.extend(why.deferred.map(|(node, pause)| (node, Instant::now() + pause)));
+        if let Some(node) = why.lost
+            && self.lost.iter().all(|(known, _)| *known != node)
+        {
+            self.lost.push((node, Instant::now() + core.config.connect_timeout));
+        }
+    }
+
+    /// Records that a series has arrived. A long read may lose the same owner again later, and then retries it again.
+    pub(crate) fn progressed(&mut self) {
+        self.lost.drain(..std::mem::take(&mut self.asked));
+        self.deadline = None;
+    }
+
+    /// Waits for the next owner whose pause is over, or that has a connection again.
+    pub(crate) async fn next(&mut self, core: &Core) -> Option<NodeId> {
+        if let Some((node, at)) = self.deferred.pop_front()
+            && at < *self.deadline.get_or_insert_with(|| Instant::now() + DEFERRAL)
+        {
+            tokio::time::sleep_until(at).await;
+            return Some(node);
+        }
+        while let Some((node, deadline)) = self.lost.get(self.asked).copied() {
+            self.asked += 1;
+            if core.reconnects(node, deadline).await {
+                return Some(node);
+            }
+        }
+        None
+    }
+}
+
+impl OwnerFailure {
+    /// The initial failure, before any owner was asked.
+    pub(crate) fn no_owner() -> Self {
+        let reason = "no owner is up".into();
+        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost: None, deferred: None }
+    }
+
+    pub(crate) fn down(core: &Core, node: NodeId) -> Self {
+        let name = core.name_of(node);
+        let reason = match core.refusal(&[node]) {
+            // The node may be up for other clients.
+            Some(why) => format!("node {name}: {why}"),
+            None => format!("node {name} is down"),
+        };
+        let lost = core.may_reconnect(node).then_some(node);
+        Self { code: Code::Unavailable, index: MetaIndex(0), reason, lost, deferred: None }
+    }
+
+    /// Counts the failure in a metric.
+    pub(crate) fn count(&self) {
+        metrics::counter!("quorate_client_query_owners_given_up_total", "code" => self.code.name())
+            .increment(1);
+    }
+
+    pub(crate) fn failed(core: &Core, node: NodeId, error: &RequestError) -> Self {
+        let index = match error {
+            RequestError::Failure(failure) => failure.meta_index,
+            _ => MetaIndex(0),
+        };
+        let lost = error.code() == Code::ShuttingDown
+            || matches!(
+                error,
+                RequestError::Lost(_) | RequestError::NotSent(NotSent::Disconnected(_))
+            );
+        let (reason, lost) =
+            (format!("node {}: {error}", core.name_of(node)), lost.then_some(node));
+        let deferred = match error {
+            RequestError::Failure(Failure {
+                code: Code::NotReady | Code::Io,
+                retry_after_ms: pause @ 1..,
+                ..
+            }) => Some((node, Duration::from_millis((*pause).into()))),
+            _ => None,
+        };
+        Self { code: error.code(), index, reason, lost, deferred }
+    }
+
+    /// The owner sent an answer that cannot be decoded.
+    pub(crate) fn unreadable(core: &Core, node: NodeId, what: impl fmt::Display) -> Self {
+        let reason = format!("node {} sent {what}", core.name_of(node));
+        Self { code: Code::Internal, index: MetaIndex(0), reason, lost: None, deferred: None }
+    }
+}
