@@ -22,10 +22,17 @@ use tokio::{
 
 use crate::fail::Fail;
 
+/// The name of the CA's directory within the cluster's directory.
+pub(crate) const PKI: &str = "pki";
 /// How long a node may take until it serves.
-const START: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a node may take to stop.
-const STOP: Duration = Duration::from_secs(15);
+const STOP_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// The name of the node at this index: n1, n2 and so on. Its data directory has the same name.
+pub(crate) fn node_name(index: usize) -> String {
+    format!("n{}", index + 1)
+}
 
 /// A node and its process.
 pub(crate) struct Member {
@@ -60,21 +67,52 @@ pub(crate) struct Setup<'a> {
 }
 
 impl Cluster {
-    /// Makes the certificates and starts the nodes.
-    pub(crate) async fn start(dir: &Path, setup: &Setup<'_>, now: UnixTime) -> Result<Self, Fail> {
-        let names: Vec<String> = (1..=setup.nodes).map(|at| format!("n{at}")).collect();
-        make_certificates(&dir.join("pki"), setup, &names, now).map_err(Fail::failed)?;
+    /// A cluster in this directory, without any running node yet.
+    pub(crate) fn new(dir: &Path) -> Result<Self, Fail> {
         let program = std::env::current_exe()
             .map_err(|error| Fail::failed(format!("cannot find this program: {error}")))?;
-        let mut cluster = Self { dir: dir.to_owned(), program, members: Vec::new() };
-        // One by one, so that ids follow names.
+        Ok(Self { dir: dir.to_owned(), program, members: Vec::new() })
+    }
+
+    /// Creates the certificates of a new cluster and starts its nodes.
+    pub(crate) async fn start(dir: &Path, setup: &Setup<'_>, now: UnixTime) -> Result<Self, Fail> {
+        let names: Vec<String> = (0..setup.nodes).map(node_name).collect();
+        make_certificates(&dir.join(PKI), setup, &names, now).map_err(Fail::failed)?;
+        let mut cluster = Self::new(dir)?;
+        // The nodes start one by one, so that their ids follow their names.
         for name in &names {
             let first = cluster.members.first().map(|first| first.addr.clone());
-            let how = first.as_ref().map_or(vec!["--bootstrap"], |first| vec!["--join", first]);
-            let member = cluster.launch(name, "127.0.0.1:0", &how).await?;
-            cluster.members.push(member);
+            let mode = first.as_ref().map_or(vec!["--bootstrap"], |first| vec!["--join", first]);
+            cluster.add(name, "127.0.0.1:0", &mode).await?;
         }
         Ok(cluster)
+    }
+
+    /// Starts a node whose certificate exists, with these further flags, and waits until it serves.
+    pub(crate) async fn add(
+        &mut self,
+        name: &str,
+        listen: &str,
+        flags: &[&str],
+    ) -> Result<&Member, Fail> {
+        let member = self.launch(name, listen, flags).await?;
+        self.members.push(member);
+        Ok(&self.members[self.members.len() - 1])
+    }
+
+    /// Finds a node whose process has ended by itself, and describes its end. Each end is reported once.
+    pub(crate) fn reap(&mut self) -> Option<String> {
+        let (name, status) = self.members.iter_mut().find_map(|member| {
+            let status = member.child.as_mut()?.try_wait().ok()??;
+            member.child = None;
+            Some((member.name.clone(), status))
+        })?;
+        let log = self.log_file(&name);
+        Some(format!("node {name} has ended ({status}); its log is {}", log.display()))
+    }
+
+    fn log_file(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.log"))
     }
 
     /// Addresses to begin with.
@@ -84,14 +122,14 @@ impl Cluster {
 
     /// The identity of one of the clients.
     pub(crate) fn credentials(&self, name: &str, now: UnixTime) -> Result<Credentials, Fail> {
-        Credentials::load(&self.dir.join("pki").join(name), now).map_err(Fail::failed)
+        Credentials::load(&self.dir.join(PKI).join(name), now).map_err(Fail::failed)
     }
 
     /// The command line that starts a node again, by hand.
     pub(crate) fn command(&self, member: &Member) -> String {
         let dir = self.dir.display();
         let Member { name, addr, .. } = member;
-        format!("quorate node --data {dir}/{name} --listen {addr} --certs {dir}/pki/{name}")
+        format!("quorate node --data {dir}/{name} --listen {addr} --certs {dir}/{PKI}/{name}")
     }
 
     /// The member with this id.
@@ -147,14 +185,14 @@ impl Cluster {
         }
         let mut ended = Ok(());
         for (name, mut child) in stopping {
-            let status = timeout(STOP, child.wait()).await;
+            let status = timeout(STOP_TIMEOUT, child.wait()).await;
             if !matches!(status, Ok(Ok(status)) if status.success()) {
                 let how = match status {
                     Ok(Ok(status)) => status.to_string(),
                     Ok(Err(error)) => error.to_string(),
                     Err(_) => "it took too long".to_owned(),
                 };
-                ended = Err(Fail::failed(format!("node {name} did not stop well: {how}")));
+                ended = Err(Fail::failed(format!("node {name} did not stop cleanly: {how}")));
                 // Gone either way; a second failure would tell nothing new.
                 let _ = child.kill().await;
             }
@@ -163,7 +201,7 @@ impl Cluster {
     }
 
     async fn launch(&self, name: &str, listen: &str, extra: &[&str]) -> Result<Member, Fail> {
-        let log_file = self.dir.join(format!("{name}.log"));
+        let log_file = self.log_file(name);
         let failed = |what: &str, error: std::io::Error| {
             Fail::failed(format!("cannot {what} for node {name}: {error}"))
         };
@@ -174,7 +212,7 @@ impl Cluster {
             .arg("--data")
             .arg(self.dir.join(name))
             .arg("--certs")
-            .arg(self.dir.join("pki").join(name))
+            .arg(self.dir.join(PKI).join(name))
             .args(["--listen", listen, "--exit-with-stdin"])
             .args(extra)
             .stdin(Stdio::piped())
@@ -185,9 +223,11 @@ impl Cluster {
             .kill_on_drop(true)
             .spawn()
             .map_err(|error| failed("start the process", error))?;
-        let ready = timeout(START, ready_line(&mut child)).await;
+        let ready = timeout(START_TIMEOUT, ready_line(&mut child)).await;
         let Ok(Some((id, addr))) = ready else {
-            let status = child.try_wait().ok().flatten();
+            // A process closes its standard output a moment before its exit status is available.
+            let status = timeout(Duration::from_secs(1), child.wait()).await;
+            let status = status.ok().and_then(Result::ok);
             return Err(Fail::failed(not_ready(name, status, &log_file)));
         };
         Ok(Member { name: name.to_owned(), id, addr, child: Some(child) })

@@ -1,11 +1,12 @@
 //! The arguments of every command that talks to a cluster: where it is, and which certificate to use.
 //!
-//! Invariant: the certificate files are checked before anything is dialled, so that a wrong path gets a clear
-//! error.
+//! Invariants: the certificate files are checked before anything is dialled, so that a wrong path gets a clear
+//! error. The cluster of `quorate dev` is used only if no flag and no variable names any part of another cluster, and
+//! the user is always told.
 
 use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
+    path::PathBuf,
+    sync::{Arc, Once},
     time::Duration,
 };
 
@@ -18,23 +19,26 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, timeout_at};
 
-use super::fail::Fail;
+use crate::{dev::directory, fail::Fail, tell};
 
-/// How long a name that is not in the map may be on its way here.
+pub(crate) const CONNECT_VARIABLE: &str = "QUORATE_CONNECT";
+pub(crate) const CERTS_VARIABLE: &str = "QUORATE_CERTS";
+
+/// How long a command waits for a database that its map lacks, in case another client has just created it.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
-/// Where the cluster is and who is asking.
+/// The flags that name a cluster and a client certificate.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Seeds {
-    /// Nodes of the cluster; one that answers is enough: HOST:PORT[,HOST:PORT...]
-    #[arg(long, env = "QUORATE_CONNECT", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    /// Addresses of nodes; one that answers is enough [default: the cluster of 'quorate dev']
+    #[arg(long, env = CONNECT_VARIABLE, value_name = "HOST:PORT,...", value_delimiter = ',')]
     pub(crate) connect: Vec<String>,
-    /// Folder of a client certificate made with 'quorate certs client'
-    #[arg(long, env = "QUORATE_CERTS", value_name = "DIR")]
+    /// Directory of a client certificate, as created by 'quorate certs client'
+    #[arg(long, env = CERTS_VARIABLE, value_name = "DIR")]
     certs: Option<PathBuf>,
 }
 
-/// The same, for a command that prints something.
+/// The flags of a command that talks to a cluster and prints a result.
 #[derive(Args, Clone, Debug)]
 pub(crate) struct Connect {
     #[command(flatten)]
@@ -42,6 +46,13 @@ pub(crate) struct Connect {
     /// Print JSON for scripts
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+/// The cluster that a command uses, with its checked certificate.
+struct Target {
+    seeds: Vec<String>,
+    certs: PathBuf,
+    credentials: Credentials,
 }
 
 impl Connect {
@@ -52,37 +63,63 @@ impl Connect {
 
     /// Connects.
     pub(crate) async fn open_with(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
-        let (credentials, folder) = self.seeds.check(env)?;
+        let Target { seeds, certs, credentials } = self.seeds.target(env)?;
         if let Some(soon) =
             credentials.expires_soon(env.unix_time(), config.certificates.warn_before)
         {
-            eprintln!("warning: {soon}");
+            tell(&format!("warning: {soon}"));
         }
-        // Long commands outlive certificates: the folder is followed.
-        let client = Client::builder().seeds(&self.seeds.connect).certificates(folder);
+        // A long command can outlive its certificate, so the client watches the directory.
+        let client = Client::builder().seeds(seeds).certificates(certs);
         let client = client.config(config).env(env.clone()).connect().await?;
         if let foreign @ [_, ..] = client.foreign_seeds() {
-            eprintln!(
+            tell(&format!(
                 "warning: {} belongs to another cluster of the same name and is not used; 'quorate status \
                  --connect' with that address alone tells more",
                 foreign.join(",")
-            );
+            ));
         }
         Ok(client)
     }
 
-    /// Connects for work on a database, which must be there.
+    /// Connects for writes to a database. The cluster of `quorate dev` gets the database if it is missing; in any
+    /// other cluster it must exist.
+    pub(crate) async fn open_for_write(
+        &self,
+        env: &Env,
+        database: &str,
+    ) -> Result<(Client, Arc<ClusterMap>), Fail> {
+        let creates = directory::owns_certificates(&self.seeds.target(env)?.certs);
+        self.open_database(env, database, creates).await
+    }
+
+    /// Connects for work on a database, which must exist.
     pub(crate) async fn open_for(
         &self,
         env: &Env,
         database: &str,
     ) -> Result<(Client, Arc<ClusterMap>), Fail> {
+        self.open_database(env, database, false).await
+    }
+
+    async fn open_database(
+        &self,
+        env: &Env,
+        database: &str,
+        creates: bool,
+    ) -> Result<(Client, Arc<ClusterMap>), Fail> {
         let client = self.open(env).await?;
-        match map_with(&client, database).await {
+        let map = async {
+            if creates && client.map().database_named(database).is_none() {
+                client.create_database(database).await?;
+            }
+            map_with(&client, database).await
+        };
+        match map.await {
             Ok(map) => Ok((client, map)),
-            Err(unknown) => {
+            Err(fail) => {
                 client.close().await;
-                Err(unknown)
+                Err(fail)
             }
         }
     }
@@ -98,25 +135,37 @@ impl Connect {
         client.close().await;
         done
     }
-
-    /// Reads the certificates; nothing is dialled.
-    pub(crate) fn credentials(&self, env: &Env) -> Result<Credentials, Fail> {
-        self.seeds.check(env).map(|(credentials, _)| credentials)
-    }
 }
 
 impl Seeds {
-    /// Connects in the background, for as long as that takes.
+    /// Returns a client at once; it keeps connecting in the background.
     pub(crate) fn open_lazy(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
-        let (_, folder) = self.check(env)?;
-        let client = Client::builder().seeds(&self.connect).certificates(folder);
+        let Target { seeds, certs, .. } = self.target(env)?;
+        let client = Client::builder().seeds(seeds).certificates(certs);
         Ok(client.config(config).env(env.clone()).connect_lazy()?)
     }
 
-    fn check(&self, env: &Env) -> Result<(Credentials, &Path), Fail> {
+    /// Whether a flag or a variable names a cluster or a certificate.
+    pub(crate) const fn are_given(&self) -> bool {
+        !self.connect.is_empty() || self.certs.is_some()
+    }
+
+    /// Checks the flags and the certificate without dialling.
+    pub(crate) fn check(&self, env: &Env) -> Result<(), Fail> {
+        self.target(env).map(drop)
+    }
+
+    fn target(&self, env: &Env) -> Result<Target, Fail> {
+        let (seeds, certs) = if self.are_given() { self.given()? } else { dev_cluster()? };
+        let credentials = Credentials::load(&certs, unix_time(env)).map_err(Fail::failed)?;
+        Ok(Target { seeds, certs, credentials })
+    }
+
+    fn given(&self) -> Result<(Vec<String>, PathBuf), Fail> {
         if self.connect.is_empty() {
             return Err(Fail::usage(
-                "no cluster given: use --connect HOST:PORT or set QUORATE_CONNECT",
+                "no cluster given: use --connect HOST:PORT or set QUORATE_CONNECT; for the cluster \
+                 of 'quorate dev', omit --certs and unset QUORATE_CERTS",
             ));
         }
         if let Some(bad) = self.connect.iter().find(|seed| !is_host_port(seed)) {
@@ -128,9 +177,24 @@ impl Seeds {
                  client' creates one",
             ));
         };
-        let credentials = Credentials::load(certs, unix_time(env)).map_err(Fail::failed)?;
-        Ok((credentials, certs))
+        Ok((self.connect.clone(), certs.clone()))
     }
+}
+
+/// The addresses and the certificate of the running `quorate dev`.
+fn dev_cluster() -> Result<(Vec<String>, PathBuf), Fail> {
+    static NOTE: Once = Once::new();
+    let Some(cluster) = directory::find_running()? else {
+        return Err(Fail::usage(
+            "no cluster given, and 'quorate dev' is not running in its default directory: start \
+             'quorate dev', or name a cluster with --connect HOST:PORT and --certs DIR (or \
+             QUORATE_CONNECT and QUORATE_CERTS)",
+        ));
+    };
+    NOTE.call_once(|| {
+        tell(&format!("note: using the cluster of 'quorate dev' in {}", cluster.dir.display()));
+    });
+    Ok((cluster.seeds, cluster.certs))
 }
 
 /// Whether this is a host and a port that can be dialled.

@@ -150,7 +150,7 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
         }
     }
     if !connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }

@@ -89,7 +89,7 @@ impl Findings {
     pub(crate) fn finish(mut self) -> Result<(), Fail> {
         self.bar.finish_and_clear();
         if !self.json {
-            self.out.bytes(self.table.render().as_bytes())?;
+            self.out.table(&self.table)?;
             for problem in &self.problems {
                 self.out.line(problem)?;
             }

@@ -11,6 +11,7 @@ mod connect;
 mod db;
 mod deletion;
 mod demo;
+mod dev;
 mod export;
 mod fail;
 mod fields;
@@ -24,6 +25,7 @@ mod hints;
 mod hints_import;
 mod http;
 mod legacy;
+mod manual;
 mod node;
 mod node_ctl;
 mod other_policies;
@@ -38,6 +40,7 @@ mod serving;
 mod shard;
 mod signals;
 mod status;
+mod style;
 mod survey;
 mod table;
 mod time;
@@ -45,19 +48,22 @@ mod token;
 mod write;
 pub mod writers;
 
-use std::{future::Future, io::IsTerminal, pin::Pin, process::ExitCode};
+use std::{future::Future, pin::Pin, process::ExitCode};
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use quorate_client::Env;
 use tracing_subscriber::EnvFilter;
 
 use fail::Fail;
 
 const EXAMPLES: &str = "\
-See it work on this machine, in less than a minute:
+Start a node on this machine; it prints what to try next:
+  quorate dev
+
+Watch three nodes survive a crash, in less than a minute:
   quorate demo
 
-Three nodes on this machine, step by step:
+Set up three nodes by hand, as you would on three hosts:
   quorate certs ca --dir pki
   quorate certs node --dir pki --name n1          (and n2, n3)
   quorate certs client --dir pki --name me --role admin
@@ -70,7 +76,8 @@ Three nodes on this machine, step by step:
   echo 'room,floor=2 temperature=21.5' | quorate write metrics
   quorate query metrics room
 
-Exit codes: 0 all done; 1 something was rejected, dropped or failed; 2 wrong usage.";
+Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
+Output to a terminal has colours, unless NO_COLOR is set.";
 
 /// Quorate: a replicated time-series write network.
 #[derive(Debug, Parser)]
@@ -85,6 +92,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    Dev(dev::Dev),
     Demo(demo::Demo),
     #[command(subcommand)]
     Certs(certs::Certs),
@@ -113,6 +121,8 @@ enum Command {
     Repair(repair::RepairArgs),
     #[command(subcommand)]
     Bench(bench::Bench),
+    Completions(manual::Completions),
+    Man(manual::Man),
 }
 
 /// Runs the command line of this process.
@@ -127,6 +137,7 @@ pub fn main() -> ExitCode {
     };
     let default = match cli.command {
         Command::Node(_) | Command::Gateway(_) => "info,openraft=off",
+        Command::Dev(_) => "warn",
         _ => "error",
     };
     let ended = start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command));
@@ -145,6 +156,9 @@ fn run(command: Command) -> Result<(), Fail> {
     match command {
         Command::Bench(command) => bench::run(&command, &env),
         Command::Certs(command) => certs::run(&command, &env),
+        Command::Completions(command) => manual::completions(&command, Cli::command()),
+        Command::Man(command) => manual::man(&command, Cli::command()),
+        Command::Dev(command) => block_on(dev::run(command, env)),
         Command::Demo(command) => block_on(demo::run(command, env)),
         Command::Node(command) => block_on(node::run(command)),
         Command::Gateway(command) => block_on(gateway::run(command, env)),
@@ -192,22 +206,25 @@ fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
     let logs = tracing_subscriber::fmt()
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
+        .with_ansi(style::has_colour(&std::io::stderr()));
     // Fails only if this process logs already, which is as good.
     let _ = logs.try_init();
     Ok(())
 }
 
-/// One line to standard error. If that is closed there is nobody to tell.
+/// Writes a line to standard error. A leading `quorate:`, `warning:` or `note:` gets its colour on a terminal.
 fn tell(line: &str) {
     use std::io::Write as _;
-    let _ = writeln!(std::io::stderr(), "{}", table::printable_lines(line));
+    let (mut stderr, mut line) = (std::io::stderr(), table::printable_lines(line));
+    if style::has_colour(&stderr) {
+        line = style::paint_label(&line).into();
+    }
+    // If standard error is closed, there is nowhere to report that.
+    let _ = writeln!(stderr, "{line}");
 }
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

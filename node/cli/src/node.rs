@@ -3,8 +3,8 @@
 //! Invariants: standard output has exactly one line, when the node is ready. The first SIGTERM or SIGINT stops
 //! the node properly with exit code 0, even while it still waits to join.
 
-mod folders;
-mod hosted;
+pub(crate) mod directories;
+pub(crate) mod hosted;
 pub(crate) mod notify;
 pub(crate) mod print;
 pub(crate) mod settings;
@@ -209,7 +209,7 @@ async fn live(
     let world = NodeEnv { writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
     // The command line has it, or there is nothing to run.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
-    folders::check(&settings.node.data, &certs)?;
+    directories::check(&settings.node.data, &certs)?;
     let time = Some(world.env.certificate_time());
     let folder = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
     let credentials = folder.credentials().clone();

@@ -5,11 +5,16 @@
 
 use std::io::{self, BufWriter, Stdout, Write};
 
+use anstyle::Style;
 use serde_json::Value;
 
-use super::{fail::Fail, table::printable_lines};
+use crate::{
+    fail::Fail,
+    style::{HEADING, has_colour, paint},
+    table::{Table, printable_lines},
+};
 
-/// Tells whoever has started this process that it serves. They need not read it.
+/// Tells the parent process that this one is ready. It is no error if the parent does not read the line.
 pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
     let mut out = Output::new();
     match out.json(ready).and_then(|()| out.flush()) {
@@ -21,11 +26,13 @@ pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
 /// Buffered standard output.
 pub(crate) struct Output {
     out: BufWriter<Stdout>,
+    has_colour: bool,
 }
 
 impl Output {
     pub(crate) fn new() -> Self {
-        Self { out: BufWriter::with_capacity(64 << 10, io::stdout()) }
+        let stdout = io::stdout();
+        Self { has_colour: has_colour(&stdout), out: BufWriter::with_capacity(64 << 10, stdout) }
     }
 
     /// Writes bytes as they are.
@@ -39,13 +46,33 @@ impl Output {
         self.bytes(b"\n")
     }
 
+    /// Writes a line like [`Self::line`], in this style if the reader gets colours.
+    pub(crate) fn styled(&mut self, style: Style, text: &str) -> Result<(), Fail> {
+        self.bytes(self.paint(style, text).as_bytes())?;
+        self.bytes(b"\n")
+    }
+
+    /// The text with control characters shown as text, in this style if the reader gets colours.
+    pub(crate) fn paint(&self, style: Style, text: &str) -> String {
+        let text = printable_lines(text);
+        if self.has_colour { paint(style, &text) } else { text.into_owned() }
+    }
+
+    /// Writes a table, with a bold header if the reader gets colours.
+    pub(crate) fn table(&mut self, table: &Table) -> Result<(), Fail> {
+        let text = table.render();
+        let (header, rows) = text.split_once('\n').unwrap_or((&text, ""));
+        self.styled(HEADING, header)?;
+        self.bytes(rows.as_bytes())
+    }
+
     /// Writes one JSON document on one line.
     pub(crate) fn json(&mut self, value: &Value) -> Result<(), Fail> {
         self.bytes(value.to_string().as_bytes())?;
         self.bytes(b"\n")
     }
 
-    /// Hands what is buffered to the reader.
+    /// Writes the buffered bytes to standard output.
     pub(crate) fn flush(&mut self) -> Result<(), Fail> {
         self.out.flush().map_err(Fail::output)
     }

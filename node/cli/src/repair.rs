@@ -334,7 +334,7 @@ impl<'a> Report<'a> {
                 ]);
             }
             if !self.lacked.is_empty() {
-                self.out.bytes(table.render().as_bytes())?;
+                self.out.table(&table)?;
             }
             let shards = count(self.shards, "shard", "shards");
             let what = match (self.lacked.is_empty(), self.dry_run) {

@@ -165,7 +165,7 @@ impl Replicas {
     }
 
     /// What is to be told of a replica in that state, if anything.
-    pub(crate) fn odd(&self, node: NodeId, shard: &Shard, health: Health) -> Option<String> {
+    pub(crate) fn fault(&self, node: NodeId, shard: &Shard, health: Health) -> Option<String> {
         if !health.is_usable() {
             return Some(health.word().to_owned());
         }
@@ -184,7 +184,7 @@ impl Replicas {
     pub(crate) fn sound(&self, shard: &Shard) -> (usize, bool) {
         let usable = self.healths(shard).filter(|(_, health)| health.is_usable());
         let usable: Vec<NodeId> = usable.map(|(node, _)| node).collect();
-        let is_equal = |node: &&NodeId| self.odd(**node, shard, Health::Ok).is_none();
+        let is_equal = |node: &&NodeId| self.fault(**node, shard, Health::Ok).is_none();
         (usable.iter().filter(is_equal).count(), usable.len() > shard.owners.len() / 2)
     }
 }

@@ -3,7 +3,7 @@
 //! Invariant: columns are aligned and two spaces apart. If a table is too wide, the widest text column is
 //! shortened, and this is visible. Control characters are shown as text, so that stored text cannot drive a terminal.
 
-use std::borrow::Cow;
+use std::borrow::{Borrow, Cow};
 
 /// Columns of a terminal that everybody has.
 pub(crate) const WIDTH: usize = 80;
@@ -11,10 +11,12 @@ pub(crate) const WIDTH: usize = 80;
 const MIN_WIDTH: usize = 8;
 
 /// A table being filled.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
+    /// Whether each column is aligned to the right.
     right: Vec<bool>,
+    max_width: usize,
 }
 
 impl Table {
@@ -25,7 +27,13 @@ impl Table {
             None => (printable(name.as_ref()).into_owned(), false),
         };
         let (header, right) = header.iter().map(split).unzip();
-        Self { rows: vec![header], right }
+        Self { rows: vec![header], right, max_width: WIDTH }
+    }
+
+    /// Allows wider lines, for a table whose columns cannot fit into [`WIDTH`].
+    pub(crate) const fn with_max_width(mut self, max_width: usize) -> Self {
+        self.max_width = max_width;
+        self
     }
 
     /// Adds a row with as many cells as the header has.
@@ -51,7 +59,7 @@ impl Table {
     pub(crate) fn render(&self) -> String {
         let mut widths = self.widths();
         let gaps = 2 * widths.len().saturating_sub(1);
-        while widths.iter().sum::<usize>() + gaps > WIDTH {
+        while widths.iter().sum::<usize>() + gaps > self.max_width {
             let text = (0..widths.len()).filter(|column| !self.right[*column]);
             match text.max_by_key(|column| widths[*column]) {
                 Some(widest) if widths[widest] > MIN_WIDTH => widths[widest] -= 1,
@@ -150,6 +158,15 @@ pub(crate) fn grouped(number: u64) -> String {
 /// A number of things, by their name.
 pub(crate) fn count(number: usize, one: &str, many: &str) -> String {
     format!("{} {}", grouped(number as u64), if number == 1 { one } else { many })
+}
+
+/// The first `limit` items with commas between them, and the number of the others.
+pub(crate) fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
+    let listed = items[..items.len().min(limit)].join(", ");
+    match items.len().saturating_sub(limit) {
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
 }
 
 /// Bytes in the largest unit that leaves a whole part.

@@ -55,7 +55,7 @@ pub(super) async fn run(args: Grants, env: Env) -> Result<(), Fail> {
         }
     }
     if !args.connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }

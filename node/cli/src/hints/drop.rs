@@ -84,7 +84,7 @@ async fn drop(client: &Client, args: &DropArgs) -> Result<(), Fail> {
         }
     }
     if !args.connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()?;
     if let Some(error) = failed {

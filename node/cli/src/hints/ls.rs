@@ -96,7 +96,7 @@ fn list_queues(survey: &Survey, json: bool) -> Result<(), Fail> {
         ]);
     }
     if !json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }
@@ -159,7 +159,7 @@ fn list_marks(survey: &Survey, marks: &[(NodeId, MarkInfo)], json: bool) -> Resu
         ]);
     }
     if !json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }

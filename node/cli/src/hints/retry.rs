@@ -65,7 +65,7 @@ async fn retry(client: &Client, args: &RetryArgs) -> Result<(), Fail> {
         }
     }
     if !args.connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()?;
     if let Some(error) = failed {

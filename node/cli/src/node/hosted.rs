@@ -68,7 +68,7 @@ impl Hosted {
         let mut config = self.gateway_settings.clone();
         config.max_connections = files::connections(config.max_connections);
         let client = ClientConfig { close_timeout: CLOSE, ..config.client_config() };
-        let client = Client::builder().seed(from_here(node).to_string()).config(client);
+        let client = Client::builder().seed(local_address(node).to_string()).config(client);
         // The folder is followed, as the node follows it.
         let client = client.certificates(certs).connect_lazy()?;
         Gateway::start(client, addr, config).await.map(Some).map_err(refused)
@@ -76,7 +76,7 @@ impl Hosted {
 }
 
 /// The address that leads to a listener on this machine.
-fn from_here(listener: SocketAddr) -> SocketAddr {
+pub(crate) fn local_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
         IpAddr::V6(ip) if ip.is_unspecified() => Ipv6Addr::LOCALHOST.into(),
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn a_wildcard_address_is_dialled_on_this_machine() {
-        let dialled = |addr: &str| from_here(addr.parse().unwrap()).to_string();
+        let dialled = |addr: &str| local_address(addr.parse().unwrap()).to_string();
         assert_eq!(dialled("0.0.0.0:7100"), "127.0.0.1:7100");
         assert_eq!(dialled("[::]:7100"), "[::1]:7100");
         assert_eq!(dialled("10.0.0.1:7100"), "10.0.0.1:7100");

@@ -44,7 +44,7 @@ pub(super) async fn run(args: Ls, env: Env) -> Result<(), Fail> {
         ]);
     }
     if !args.connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }

@@ -298,7 +298,7 @@ impl<'a> Report<'a> {
     /// Prints the table. Returns the number of buckets in which owners differ.
     fn finish(mut self) -> Result<usize, Fail> {
         if !self.json {
-            self.out.bytes(self.table.render().as_bytes())?;
+            self.out.table(&self.table)?;
         }
         self.out.flush()?;
         if let Some((node, why)) = self.unasked.first_key_value() {

@@ -14,6 +14,11 @@ use crate::{
     time::format_time,
 };
 
+/// Scripts read columns by position, so new columns go at the end.
+const HEADER: [&str; 10] = [
+    ">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", "state", ">proved",
+];
+
 /// How long ago a time was, in its largest whole unit.
 fn ago(now_ns: u64, then_ns: i64) -> String {
     let seconds = now_ns.saturating_sub(then_ns.unsigned_abs()) / 1_000_000_000;
@@ -28,9 +33,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let (survey, kept) = Survey::with_replicas(&client, PATIENCE).await;
     client.close().await;
     let (mut out, now) = (Output::new(), env.clock.wall_ns());
-    let header =
-        [">id", "database", "policy", "from", "owners", ">series", ">size", ">proved", "state"];
-    let mut table = Table::new(&header);
+    let mut table = Table::new(&HEADER).with_max_width(100);
     let name = |id| survey.name(id);
     for place in survey.map.shards() {
         let (group, shard) = (place.group, place.shard);
@@ -75,7 +78,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
         let owners: Vec<String> = shard.owners.iter().map(|id| name(*id)).collect();
         let odd: Vec<String> = replicas()
             .filter_map(|(node, (_, health))| {
-                let word = kept.odd(node, shard, health)?;
+                let word = kept.fault(node, shard, health)?;
                 Some(format!("{} {word}", name(node)))
             })
             .collect();
@@ -86,13 +89,14 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             format_time(group.start).trim_end_matches("T00:00:00Z").to_owned(),
             owners.join(","),
             grouped(most(|state| state.series)),
+            grouped(most(|state| state.runs)),
             bytes(most(|state| state.bytes)),
-            kept.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
             if odd.is_empty() { "ok".to_owned() } else { odd.join(", ") },
+            kept.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
         ]);
     }
     if !connect.json {
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
     }
     out.flush()
 }

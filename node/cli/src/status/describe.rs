@@ -7,7 +7,7 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
-use super::Look;
+use super::Snapshot;
 use crate::{replicas::Health, survey::accounting};
 
 /// What the keys mean; a test holds it against what is printed.
@@ -47,10 +47,10 @@ add keys. While a node is down, values that only the node itself knows are null.
               bytes: size on disk
               oldest_ns: when the oldest pending hint arrived (ns since 1970); 0 if none";
 
-pub(super) fn describe(look: &Look) -> Value {
-    let survey = &look.survey;
-    let nodes: Vec<Value> = survey.map.active_nodes().map(|known| node(look, known)).collect();
-    let shards: Vec<Value> = survey.map.shards().map(|place| shard(look, &place)).collect();
+pub(super) fn describe(status: &Snapshot) -> Value {
+    let survey = &status.survey;
+    let nodes: Vec<Value> = survey.map.active_nodes().map(|known| node(status, known)).collect();
+    let shards: Vec<Value> = survey.map.shards().map(|place| shard(status, &place)).collect();
     let queues: Vec<Value> = survey.queues().map(|(holder, held)| queue(holder, held)).collect();
     json!({
         "cluster": survey.map.name,
@@ -64,8 +64,8 @@ pub(super) fn describe(look: &Look) -> Value {
     })
 }
 
-fn node(look: &Look, node: &Node) -> Value {
-    let answer = look.survey.answer(node.id);
+fn node(status: &Snapshot, node: &Node) -> Value {
+    let answer = status.survey.answer(node.id);
     json!({
         "id": node.id,
         "name": node.name,
@@ -73,9 +73,9 @@ fn node(look: &Look, node: &Node) -> Value {
         "zone": node.zone,
         "member": if node.state == NodeState::NonVoter { "non-voter" } else { "active" },
         "state": if answer.is_some() { "alive" } else { "down" },
-        "reason": look.survey.reasons.get(&node.id),
+        "reason": status.survey.reasons.get(&node.id),
         "role": answer.map(|answer| answer.role.name()),
-        "lag": look.survey.lag(node.id),
+        "lag": status.survey.lag(node.id),
         "version": answer.map(|answer| answer.version.clone()),
         "poisoned": answer.map(|answer| answer.poisoned),
         "meta_index": answer.map(|answer| answer.meta_index),
@@ -85,31 +85,31 @@ fn node(look: &Look, node: &Node) -> Value {
         "journal_bytes": answer.map(|answer| answer.journal_bytes),
         "sync_interval_ms": answer.map(|answer| answer.sync_interval_ms),
         "certificate_expires_s": answer.map(|answer| answer.certificate_expires_s),
-        "notices": look.survey.notices.get(&node.id).map(|notices| {
+        "notices": status.survey.notices.get(&node.id).map(|notices| {
             let notice = |it: &Notice| json!({"kind": it.kind, "detail": it.detail, "stops": it.stops});
             notices.iter().map(notice).collect::<Vec<_>>()
         }),
     })
 }
 
-fn shard(look: &Look, place: &ShardPlace<'_>) -> Value {
+fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {
     let replica = |(node, health): (NodeId, Health)| {
-        let behind = look.replicas.behind(node, place.shard.id);
+        let behind = status.replicas.behind(node, place.shard.id);
         json!({
             "node": node,
-            "name": look.survey.name(node),
+            "name": status.survey.name(node),
             "state": health.word(),
             "behind": behind.is_behind(),
             "hints": behind.hints,
             "marks": behind.marks,
-            "compared": !look.replicas.is_uncompared(node, place.shard),
-            "proved": look.replicas.proved(node, place.shard.id),
+            "compared": !status.replicas.is_uncompared(node, place.shard),
+            "proved": status.replicas.proved(node, place.shard.id),
         })
     };
-    let replicas: Vec<Value> = look.replicas.healths(place.shard).map(replica).collect();
-    let (_, quorum) = look.replicas.sound(place.shard);
+    let replicas: Vec<Value> = status.replicas.healths(place.shard).map(replica).collect();
+    let (_, quorum) = status.replicas.sound(place.shard);
     // As scripts know it: also those that are behind.
-    let usable = look.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());
+    let usable = status.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());
     json!({
         "id": place.shard.id,
         "owners": place.shard.owners,

@@ -1,4 +1,4 @@
-//! The output for states that the tests make up.
+//! Tests of all forms of the status, with invented clusters.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -10,9 +10,10 @@ use quorate_protocol::{
 use serde_json::Value;
 
 use super::{
-    Look,
+    Snapshot,
     describe::{KEYS, describe},
-    picture::picture,
+    overview::{Size, overview},
+    report::report,
 };
 use crate::{replicas::Replicas, survey::Survey, table::WIDTH};
 
@@ -49,7 +50,7 @@ fn answer(id: u64, role: RaftRole, queues: Vec<QueueStatus>) -> NodeStatus {
 }
 
 /// Five nodes with 40 shards of three owners; node five is down and node four has a damaged shard.
-fn look() -> Look {
+fn example() -> Snapshot {
     let shard = |n: u64| Shard {
         id: ShardId(n),
         owners: (0..3).map(|step| NodeId(1 + (n + step) % 5)).collect(),
@@ -124,12 +125,12 @@ fn look() -> Look {
     let reasons = BTreeMap::from([(NodeId(5), why.to_owned())]);
     let asked = Some(NodeId(2));
     let survey = Survey { map: Arc::new(map), nodes, asked, reasons, ..Survey::default() };
-    Look { survey, replicas }
+    Snapshot { survey, replicas }
 }
 
 #[test]
 fn no_line_is_wider_than_a_terminal() {
-    let text = picture(&look());
+    let text = report(&example());
     let wide: Vec<&str> = text.lines().filter(|line| line.chars().count() > WIDTH).collect();
     assert!(wide.is_empty(), "{wide:?} in\n{text}");
     for part in [
@@ -153,13 +154,13 @@ fn no_line_is_wider_than_a_terminal() {
 
 #[test]
 fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
-    let mut look = look();
+    let mut status = example();
     // One group, of shards 4 and 5, and node five is back.
-    let map = Arc::make_mut(&mut look.survey.map);
+    let map = Arc::make_mut(&mut status.survey.map);
     let policy = map.databases[0].policies[0].id;
     map.policy_mut(policy).unwrap().groups.retain(|group| group.id == GroupId(2));
-    look.replicas.add(NodeId(5), Vec::new(), &[]);
-    let text = picture(&look);
+    status.replicas.add(NodeId(5), Vec::new(), &[]);
+    let text = report(&status);
     for part in [
         "telemetry  ninety_days       1       2         6      4       2               0\n",
         "  shard 4 (telemetry.ninety_days): storage-5 behind by up to 1,000,003 other hi…\n",
@@ -167,7 +168,7 @@ fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
     ] {
         assert!(text.contains(part), "{part:?} not in\n{text}");
     }
-    let object = describe(&look);
+    let object = describe(&status);
     let replica = |shard: usize, place: usize| object["shards"][shard]["replicas"][place].clone();
     for (shard, place, node, expected) in
         [(0, 0, 5, (true, 0, 0)), (0, 1, 1, (false, 0, 0)), (1, 0, 1, (true, 2_001, 2))]
@@ -178,12 +179,12 @@ fn a_replica_that_lacks_something_is_not_sound_and_the_cluster_is_healthy() {
         assert_eq!(found["behind"], behind, "{found}");
         assert_eq!((&found["hints"], &found["marks"]), (&hints.into(), &marks.into()));
     }
-    assert!(look.complaints().iter().all(|what| !what.contains("shard")), "healthy all the same");
+    assert!(status.complaints().iter().all(|what| !what.contains("shard")), "healthy all the same");
 }
 
 #[test]
 fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
-    let mut look = look();
+    let mut status = example();
     let notice = |kind: &str, stops| Notice {
         kind: kind.to_owned(),
         detail: format!(
@@ -191,17 +192,17 @@ fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
         ),
         stops,
     };
-    let notices = &mut look.survey.notices;
+    let notices = &mut status.survey.notices;
     notices.insert(NodeId(1), vec![notice("clock", false), notice("copies", false)]);
     notices.insert(NodeId(2), vec![notice("clock", false), notice("certificate", true)]);
-    look.survey.joining.extend(["storage-5", "storage-6"].map(str::to_owned));
+    status.survey.joining.extend(["storage-5", "storage-6"].map(str::to_owned));
     // One owner of each shard has left.
-    let map = Arc::make_mut(&mut look.survey.map);
+    let map = Arc::make_mut(&mut status.survey.map);
     let policy = map.databases[0].policies[0].id;
     for group in &mut map.policy_mut(policy).unwrap().groups {
         Arc::make_mut(group).shards.iter_mut().for_each(|shard| shard.owners.truncate(2));
     }
-    let text = picture(&look);
+    let text = report(&status);
     assert!(text.lines().all(|line| line.chars().count() <= WIDTH), "{text}");
     let words = text.split_whitespace().collect::<Vec<_>>().join(" ");
     for part in [
@@ -215,11 +216,11 @@ fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
         assert!(words.contains(part), "{part:?} not in\n{text}");
     }
     assert!(!words.contains("quorate copies"), "{text}");
-    let complaints = look.complaints();
+    let complaints = status.complaints();
     let told = |part: &str| complaints.iter().any(|what| what.contains(part));
     assert!(told("storage-6 is still joining") && told("storage-2: certificate"), "{complaints:?}");
     assert!(!told("storage-5 is still") && !told("clock") && !told("copies"), "{complaints:?}");
-    let object = describe(&look);
+    let object = describe(&status);
     assert_eq!(object["nodes"][1]["notices"][1]["stops"], true);
     assert_eq!(object["nodes"][2]["notices"], Value::Null, "an earlier version cannot say");
     assert_eq!(
@@ -230,7 +231,7 @@ fn what_somebody_must_act_on_is_told_whole_and_so_are_missing_copies() {
 
 #[test]
 fn what_is_missing_is_told_in_full() {
-    let missing = look().complaints();
+    let missing = example().complaints();
     assert_eq!(
         missing,
         [
@@ -239,13 +240,104 @@ fn what_is_missing_is_told_in_full() {
             "shard 2 on node storage-4 is damaged"
         ]
     );
-    let missing = look().survey.undrained();
+    let missing = example().survey.undrained();
     assert_eq!(missing[0], "node storage-5 is down");
     assert_eq!(missing[1], "storage-1 has 1,000,000 hints for storage-5");
     assert_eq!(missing.len(), 4);
 }
 
-/// All keys of an object and of what is in it.
+/// The lines of the overview.
+fn screen(status: &Snapshot, lines: Option<usize>, columns: usize) -> Vec<String> {
+    overview(status, Size { lines, columns }).into_iter().map(|(_, line)| line).collect()
+}
+
+/// Replaces the databases by 200 with one shard each. Only the last one has a replica on node 5.
+fn with_200_databases(mut status: Snapshot) -> Snapshot {
+    let map = Arc::make_mut(&mut status.survey.map);
+    let model = map.databases.remove(0);
+    for number in 1..=200 {
+        let mut database = Database { name: format!("db{number:03}"), ..(*model).clone() };
+        let policy = Arc::make_mut(&mut database.policies[0]);
+        policy.groups.truncate(1);
+        let shards = &mut Arc::make_mut(&mut policy.groups[0]).shards;
+        shards.truncate(1);
+        shards[0].id = ShardId(100 + number);
+        shards[0].owners = [1, 2, if number == 200 { 5 } else { 3 }].map(NodeId).into();
+        map.databases.push(database.into());
+    }
+    status
+}
+
+#[test]
+fn problems_come_first_and_200_databases_fit_on_one_screen() {
+    let status = with_200_databases(example());
+    let lines = screen(&status, Some(24), 80);
+    let text = lines.join("\n");
+    assert_eq!(lines.len(), 24, "{text}");
+    assert_eq!(lines[0], "cluster 'production-east', leader storage-1: 2 problems");
+    assert_eq!(lines[2], "  error: storage-3 sees no leader");
+    assert!(lines[3].starts_with("  error: storage-5 is down: node 5 at"), "{text}");
+    let after = |header: &str| &lines[1 + lines.iter().position(|it| it.contains(header)).unwrap()];
+    assert!(after("address").contains("storage-5") && after("policy").starts_with("db200"));
+    for part in [
+        " more policies\n",
+        "4 of 5 nodes up; 200 databases, 200 shards; 599 of 600 replicas sound\n",
+        "'quorate status --all' shows everything",
+    ] {
+        assert!(text.contains(part), "{part:?} not in\n{text}");
+    }
+    let all = screen(&status, None, 80);
+    assert_eq!(all.iter().filter(|line| line.starts_with("db")).count(), 200);
+    assert!(all.iter().all(|line| !line.contains("--all") && !line.starts_with("  and ")));
+}
+
+#[test]
+fn many_problems_fit_on_any_screen_and_the_worst_is_first() {
+    let mut status = with_200_databases(example());
+    // Only node 1 reports replicas, so no shard has a quorum.
+    status.replicas = Replicas::default();
+    status.replicas.add(NodeId(1), Vec::new(), &[]);
+    let notice = |number| Notice {
+        kind: "disk".to_owned(),
+        detail: format!("notice {number} \x1b[2J{}", "has many words ".repeat(8)),
+        stops: number == 29,
+    };
+    status.survey.notices.insert(NodeId(2), (0..30).map(notice).collect());
+    for (height, width) in [(3, 80), (8, 40), (21, 80), (21, 60), (50, 200), (150, 80)] {
+        let lines = screen(&status, Some(height), width);
+        let text = lines.join("\n");
+        assert!(lines.len() <= height && !text.contains('\x1b'), "{text}");
+        assert!(lines.iter().all(|line| line.chars().count() <= width), "{text}");
+        assert!(lines[2].starts_with("  error: no quorum for 200 shards"), "{text}");
+    }
+    let text = screen(&status, Some(21), 80).join("\n");
+    assert!(text.contains("33 problems") && text.contains(" more problems\n"), "{text}");
+    assert!(text.contains("(db001, db002, db003 and 197 more)"), "{text}");
+    assert!(text.contains("error: storage-2: notice 29"), "{text}");
+}
+
+#[test]
+fn the_overview_names_damaged_and_lagging_replicas_and_otherwise_says_healthy() {
+    let mut status = example();
+    let text = screen(&status, None, 200).join("\n");
+    for part in [
+        "error: storage-4 has damaged replicas of 1 shard (telemetry)",
+        "warning: storage-1 is behind in 1 shard (telemetry)",
+    ] {
+        assert!(text.contains(part), "{part:?} not in\n{text}");
+    }
+    status.replicas = Replicas::default();
+    for id in 1..=5 {
+        let role = if id == 1 { RaftRole::Leader } else { RaftRole::Follower };
+        status.survey.nodes.insert(NodeId(id), Some(answer(id, role, Vec::new())));
+        status.replicas.add(NodeId(id), Vec::new(), &[]);
+    }
+    let lines = screen(&status, Some(21), 80);
+    assert_eq!(lines[0], "cluster 'production-east', leader storage-1: healthy");
+    assert!(lines.iter().all(|line| !line.contains("--all")), "{lines:?}");
+}
+
+/// Collects the keys of an object and of all objects within it.
 fn keys(value: &Value, into: &mut Vec<String>) {
     match value {
         Value::Object(object) => {
@@ -261,7 +353,7 @@ fn keys(value: &Value, into: &mut Vec<String>) {
 
 #[test]
 fn every_key_of_the_json_is_explained() {
-    let object = describe(&look());
+    let object = describe(&example());
     let mut all = Vec::new();
     keys(&object, &mut all);
     let words: Vec<&str> = KEYS.split(|c: char| !c.is_alphanumeric() && c != '_').collect();

@@ -1,7 +1,7 @@
-//! `--watch`: asks repeatedly.
+//! `--watch`: asks for the status repeatedly.
 //!
-//! Invariant: a terminal shows one picture that is drawn again. Elsewhere each look prints a complete block: one
-//! JSON line, or one picture and an empty line.
+//! Invariant: a terminal shows one overview that is redrawn in place. Elsewhere each round prints a complete block: one
+//! line of JSON, or one report and an empty line.
 
 use std::{
     io::{IsTerminal, stdout},
@@ -11,31 +11,34 @@ use std::{
 use quorate_client::Client;
 use tokio::time::{MissedTickBehavior, interval};
 
-use super::{Look, Status, picture::picture, show};
+use super::{Snapshot, Status, show, text};
 use crate::{fail::Fail, output::Output, time::format_duration};
 
-/// Goes to the first line.
+/// Moves the cursor to the top left corner.
 const HOME: &str = "\x1b[H";
-/// Clears the rest of the line, or of the screen.
+/// Clears the rest of the line.
 const CLEAR_LINE: &str = "\x1b[K";
+/// Clears the rest of the screen.
 const CLEAR_BELOW: &str = "\x1b[J";
 
-/// Ends only with an error: with the process, or when nobody reads any more.
+/// Runs until the process is stopped or standard output is closed.
 pub(super) async fn run(client: &Client, args: &Status) -> Result<(), Fail> {
-    let in_place = stdout().is_terminal() && !args.connect.json;
+    // The output of --all may be higher than the screen, and then it cannot be redrawn.
+    let in_place = stdout().is_terminal() && !args.connect.json && !args.all;
     let mut timer = interval(Duration::from_nanos(args.every));
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut out = Output::new();
     loop {
         timer.tick().await;
-        let look = Look::take(client).await;
+        let status = Snapshot::take(client).await;
         if in_place {
             let title = format!("every {}, Ctrl-C stops\n", format_duration(args.every));
-            out.bytes(over(&(title + &picture(&look))).as_bytes())?;
+            let screen = title + &text(&status, args, &out);
+            out.bytes(redraw(&screen).as_bytes())?;
             out.flush()?;
             continue;
         }
-        show(&look, &args.connect, &mut out)?;
+        show(&status, args, &mut out)?;
         if !args.connect.json {
             out.line("")?;
             out.flush()?;
@@ -43,18 +46,19 @@ pub(super) async fn run(client: &Client, args: &Status) -> Result<(), Fail> {
     }
 }
 
-/// The text as it is drawn over an older one, without clearing the screen first, which flickers.
-fn over(text: &str) -> String {
-    let lines: String = text.lines().map(|line| format!("{line}{CLEAR_LINE}\r\n")).collect();
+/// Adds the escape sequences that draw the text over an older one. Clearing the whole screen first would flicker.
+fn redraw(text: &str) -> String {
+    // Each line is cleared first: after a line of full width, clearing would erase its last character.
+    let lines: String = text.lines().map(|line| format!("{CLEAR_LINE}{line}\r\n")).collect();
     format!("{HOME}{lines}{CLEAR_BELOW}")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::over;
+    use super::redraw;
 
     #[test]
-    fn a_shorter_picture_leaves_nothing_of_a_longer_one() {
-        assert_eq!(over("ab\nc\n"), "\x1b[Hab\x1b[K\r\nc\x1b[K\r\n\x1b[J");
+    fn a_shorter_text_leaves_nothing_of_a_longer_one() {
+        assert_eq!(redraw("ab\nc\n"), "\x1b[H\x1b[Kab\r\n\x1b[Kc\r\n\x1b[J");
     }
 }

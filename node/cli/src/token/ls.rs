@@ -49,7 +49,7 @@ pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
             table.row([token.name.clone(), place, may, created.clone()]);
         }
     }
-    out.bytes(table.render().as_bytes())?;
+    out.table(&table)?;
     out.flush()
 }
 

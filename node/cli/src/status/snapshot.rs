@@ -11,12 +11,12 @@ use crate::{
 };
 
 /// What all nodes said about themselves and about their shards.
-pub(super) struct Look {
+pub(super) struct Snapshot {
     pub(super) survey: Survey,
     pub(super) replicas: Replicas,
 }
 
-impl Look {
+impl Snapshot {
     pub(super) async fn take(client: &Client) -> Self {
         Self::within(client, PATIENCE).await
     }

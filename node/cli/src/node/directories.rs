@@ -10,10 +10,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use crate::fail::Fail;
+use quorate_certs::files::LEAF_KEY;
 
-/// A node's private key, in the folder of its certificates.
-const LEAF_KEY: &str = "tls.key";
+use crate::fail::Fail;
 
 /// Types of file systems whose files other hosts change.
 const NETWORK: [&str; 14] = [
@@ -33,9 +32,14 @@ const NETWORK: [&str; 14] = [
     "smb3",
 ];
 
+/// Whether a node has used this data directory before.
+pub(crate) fn has_identity(data: &Path) -> bool {
+    data.join("identity.json").exists()
+}
+
 /// Looks at the data directory and the folder of certificates.
 pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
-    let is_new = !data.join("identity.json").exists();
+    let is_new = !has_identity(data);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
     let network = network(&existing(data), &mounts).map(|kind| {
         format!(

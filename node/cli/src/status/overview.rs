@@ -1,0 +1,196 @@
+//! The status for a terminal: problems first, and then as many details as the screen has room for.
+//!
+//! Invariants: with a limit on lines, the overview fits into the given size. Each list begins with its worst entries,
+//! and says how many it leaves out. Problems get their room before any table does.
+
+use std::cmp::Reverse;
+
+use anstyle::Style;
+use quorate_protocol::map::Node;
+
+use super::{
+    Snapshot,
+    problems::{Severity, problems},
+    tables::{PolicyTotals, policy_table, wrap},
+};
+use crate::{
+    style::{ERROR, GOOD, HEADING, PLAIN, WARNING},
+    table::{Table, count, cut, first_few, grouped, printable},
+};
+
+/// A line of text and its colour.
+pub(super) type Line = (Style, String);
+
+/// The room that the overview may take.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    /// None for no limit.
+    pub(super) lines: Option<usize>,
+    pub(super) columns: usize,
+}
+
+/// A list of which the first entries are shown.
+struct Section {
+    header: Option<String>,
+    /// An entry is shown with all of its lines, or not at all.
+    entries: Vec<Line>,
+    /// The name of one entry and of several, for the line that counts the hidden ones.
+    nouns: (&'static str, &'static str),
+    shown: usize,
+}
+
+impl Section {
+    fn new(entries: Vec<Line>, nouns: (&'static str, &'static str)) -> Self {
+        Self { header: None, entries, nouns, shown: 0 }
+    }
+
+    /// The section of a table whose rows have these styles.
+    fn of_table(
+        table: &Table,
+        styles: impl Iterator<Item = Style>,
+        nouns: (&'static str, &'static str),
+    ) -> Self {
+        let text = table.render();
+        let mut lines = text.lines().map(str::to_owned);
+        let header = lines.next();
+        Self { header, ..Self::new(styles.zip(lines).collect(), nouns) }
+    }
+
+    /// The visible lines, after an empty one. A section without visible entries has no lines at all.
+    fn lines(&self) -> Vec<Line> {
+        if self.shown == 0 {
+            return Vec::new();
+        }
+        let mut lines = vec![(PLAIN, String::new())];
+        lines.extend(self.header.clone().map(|header| (HEADING, header)));
+        for (style, text) in &self.entries[..self.shown] {
+            lines.extend(text.lines().map(|line| (*style, line.to_owned())));
+        }
+        if let hidden @ 1.. = self.entries.len() - self.shown {
+            let noun = if hidden == 1 { self.nouns.0 } else { self.nouns.1 };
+            lines.push((PLAIN, format!("  and {} more {noun}", grouped(hidden as u64))));
+        }
+        lines
+    }
+}
+
+pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
+    let problems = problems(status);
+    let mut sections = [
+        problem_section(&problems, size.columns),
+        node_section(status),
+        policy_section(status),
+        shard_section(status),
+        queue_section(status),
+    ];
+    let mut footer = footer(status);
+    sections.iter_mut().for_each(|section| section.shown = section.entries.len());
+    if let Some(lines) = size.lines.filter(|lines| 1 + height(&sections) + footer.len() > *lines) {
+        footer.push((PLAIN, "'quorate status --all' shows everything".to_owned()));
+        share_lines(&mut sections, lines.saturating_sub(1 + footer.len()));
+    }
+    let body = sections.iter().flat_map(Section::lines);
+    let all = [headline(status, &problems)].into_iter().chain(body).chain(footer);
+    // Without a limit on lines, nothing is cut: the terminal wraps long lines.
+    let fit = |text: &str| cut(text, size.lines.map_or(usize::MAX, |_| size.columns));
+    let visible = all.take(size.lines.unwrap_or(usize::MAX));
+    visible.map(|(style, text)| (style, fit(&printable(&text)))).collect()
+}
+
+fn height(sections: &[Section]) -> usize {
+    sections.iter().map(|section| section.lines().len()).sum()
+}
+
+/// Decides how many entries of each section are shown: first the problems, then the nodes, then the others in turn.
+fn share_lines(sections: &mut [Section; 5], room: usize) {
+    sections.iter_mut().for_each(|section| section.shown = 0);
+    // The worst problem is shown even on a tiny screen, where it pushes the footer out.
+    sections[0].shown = sections[0].entries.len().min(1);
+    let mut grow = |index: usize| {
+        sections[index].shown += 1;
+        let is_valid = sections[index].shown <= sections[index].entries.len();
+        let fits = is_valid && height(sections) <= room;
+        sections[index].shown -= usize::from(!fits);
+        fits
+    };
+    while grow(0) {}
+    while grow(1) {}
+    while grow(2) | grow(3) | grow(4) {}
+}
+
+fn headline(status: &Snapshot, problems: &[(Severity, String)]) -> Line {
+    let (style, verdict) = match problems.first() {
+        None => (GOOD, "healthy".to_owned()),
+        Some((worst, _)) => (colour(*worst).bold(), count(problems.len(), "problem", "problems")),
+    };
+    (style, format!("{}: {verdict}", status.title()))
+}
+
+const fn colour(severity: Severity) -> Style {
+    match severity {
+        Severity::Error => ERROR,
+        Severity::Warning => WARNING,
+    }
+}
+
+fn problem_section(problems: &[(Severity, String)], columns: usize) -> Section {
+    let entry = |(severity, text): &(Severity, String)| {
+        let label = if *severity == Severity::Error { "error" } else { "warning" };
+        (colour(*severity), wrap(&format!("{label}: {}", printable(text)), columns))
+    };
+    Section::new(problems.iter().map(entry).collect(), ("problem", "problems"))
+}
+
+fn node_section(status: &Snapshot) -> Section {
+    let works = |node: &&Node| status.survey.answer(node.id).is_some_and(|it| !it.poisoned);
+    let mut nodes: Vec<&Node> = status.survey.map.active_nodes().collect();
+    nodes.sort_by_key(works);
+    let styles = nodes.iter().map(|node| if works(node) { PLAIN } else { ERROR });
+    Section::of_table(&status.node_table(nodes.iter().copied()), styles, ("node", "nodes"))
+}
+
+fn policy_section(status: &Snapshot) -> Section {
+    let mut policies = status.policy_totals();
+    policies.sort_by_key(|(_, it)| Reverse((it.without_quorum, it.replicas - it.sound)));
+    let styles = policies.iter().map(|(_, totals)| match totals {
+        PolicyTotals { without_quorum: 1.., .. } => ERROR,
+        _ if totals.sound < totals.replicas => WARNING,
+        _ => PLAIN,
+    });
+    Section::of_table(&policy_table(&policies), styles, ("policy", "policies"))
+}
+
+fn shard_section(status: &Snapshot) -> Section {
+    let entries = status.unsound_shards().into_iter().map(|line| (PLAIN, line)).collect();
+    let header = Some("shards with replicas that are not sound".to_owned());
+    Section { header, ..Section::new(entries, ("shard", "shards")) }
+}
+
+fn queue_section(status: &Snapshot) -> Section {
+    let queues = status.open_queues();
+    let styles = queues.iter().map(|(_, it)| if it.quarantined > 0 { WARNING } else { PLAIN });
+    Section::of_table(&status.queue_table(&queues), styles, ("queue", "queues"))
+}
+
+/// The totals, which also count the entries that the sections leave out.
+fn footer(status: &Snapshot) -> Vec<Line> {
+    let (survey, policies) = (&status.survey, status.policy_totals());
+    let sum = |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, it)| of(it)).sum::<u64>();
+    let totals = format!(
+        "{} of {} up; {}, {}; {} of {} sound",
+        survey.answers().count(),
+        count(survey.nodes.len(), "node", "nodes"),
+        count(survey.map.databases.len(), "database", "databases"),
+        count(sum(|it| it.shards) as usize, "shard", "shards"),
+        grouped(sum(|it| it.sound)),
+        count(sum(|it| it.replicas) as usize, "replica", "replicas"),
+    );
+    let unknown = if survey.complete() { "" } else { ", on nodes that are up" };
+    let mut lines = vec![String::new(), totals, status.hints_line() + unknown];
+    let late: Vec<String> = status.late_syncs().map(|(node, ms)| format!("{node} {ms} ms")).collect();
+    if !late.is_empty() {
+        lines.push(format!("syncs after acknowledging: {}", first_few(&late, 2)));
+    }
+    lines.extend(status.expiry_line());
+    lines.into_iter().map(|line| (PLAIN, line)).collect()
+}

@@ -1,0 +1,135 @@
+//! Finds everything in a status that needs attention, and says it in a few sentences.
+//!
+//! Invariants: errors come before warnings. The number of sentences grows with the number of nodes, never with the number
+//! of databases or shards. Every reason for which `--wait healthy` would still wait is among the problems.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{id::NodeId, map::ShardPlace, message::RaftRole};
+
+use super::Snapshot;
+use crate::{
+    replicas::Health,
+    table::{count, first_few},
+};
+
+/// Maximum number of databases that one sentence names.
+const NAMED: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Severity {
+    /// Some part of the cluster cannot do its work.
+    Error,
+    /// The cluster works, but with less redundancy than it should have, or not for long.
+    Warning,
+}
+
+/// All problems, the worst first.
+pub(super) fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
+    let mut errors = Vec::new();
+    if status.survey.leader().is_none() {
+        errors.push("there is no leader; more than half of the voting nodes must be up".to_owned());
+    }
+    errors.extend(shards_where(status, |place| !status.replicas.sound(place.shard).1).map(|it| {
+        format!("no quorum for {it}: reads and writes at quorum fail; see 'quorate shard ls'")
+    }));
+    errors.extend(failed_nodes(status));
+    let (stopping, other): (Vec<_>, Vec<_>) = status.notices().into_iter().partition(|it| it.1);
+    errors.extend(stopping.into_iter().map(|(text, _)| text));
+    errors.extend(unusable_replicas(status));
+
+    let mut warnings: Vec<String> = other.into_iter().map(|(text, _)| text).collect();
+    warnings.extend(shards_where(status, |place| status.missing_copies(place) > 0).map(|it| {
+        format!("fewer copies than the policy wants for {it}; see 'quorate shard ls'")
+    }));
+    warnings.extend(hint_problems(status));
+    warnings.extend(replicas_behind(status));
+    warnings.extend(status.survey.joining.iter().map(|name| format!("{name} is still joining")));
+    warnings.extend(status.uncompared_line());
+
+    let errors = errors.into_iter().map(|text| (Severity::Error, text));
+    errors.chain(warnings.into_iter().map(|text| (Severity::Warning, text))).collect()
+}
+
+fn failed_nodes(status: &Snapshot) -> impl Iterator<Item = String> {
+    let survey = &status.survey;
+    survey.nodes.iter().filter_map(|(id, answer)| {
+        let fault = match answer {
+            None => survey.reasons.get(id).map_or("is down".into(), |why| format!("is down: {why}")),
+            Some(node) if node.poisoned => {
+                "stopped writing after a failed sync; see its log and its disk".to_owned()
+            }
+            // If there is no leader at all, one sentence says so for all nodes.
+            Some(node) if node.role == RaftRole::Candidate || node.leader.is_none() => {
+                survey.leader().map(|_| "sees no leader".to_owned())?
+            }
+            Some(_) => return None,
+        };
+        Some(format!("{} {fault}", survey.name(*id)))
+    })
+}
+
+/// Replicas that cannot be used although their node is up.
+fn unusable_replicas(status: &Snapshot) -> impl Iterator<Item = String> {
+    let mut found: BTreeMap<(NodeId, &str), ShardSet<'_>> = BTreeMap::new();
+    for place in status.survey.map.shards() {
+        for (node, health) in status.replicas.healths(place.shard) {
+            if !health.is_usable() && health != Health::Down {
+                found.entry((node, health.word())).or_default().add(&place);
+            }
+        }
+    }
+    found.into_iter().map(|((node, word), shards)| {
+        let (node, shards) = (status.survey.name(node), shards.describe());
+        format!("{node} has {word} replicas of {shards}; see 'quorate shard ls'")
+    })
+}
+
+/// Usable replicas that lack some writes.
+fn replicas_behind(status: &Snapshot) -> impl Iterator<Item = String> {
+    let mut found: BTreeMap<NodeId, ShardSet<'_>> = BTreeMap::new();
+    for place in status.survey.map.shards() {
+        for (node, health) in status.replicas.healths(place.shard) {
+            if health.is_usable() && status.replicas.behind(node, place.shard.id).is_behind() {
+                found.entry(node).or_default().add(&place);
+            }
+        }
+    }
+    found.into_iter().map(|(node, shards)| {
+        let (node, shards) = (status.survey.name(node), shards.describe());
+        format!("{node} is behind in {shards}; see 'quorate hints ls'")
+    })
+}
+
+fn hint_problems(status: &Snapshot) -> Option<String> {
+    let quarantined = usize::try_from(status.survey.hints().quarantined).unwrap_or(usize::MAX);
+    let hints = count(quarantined, "hint is", "hints are");
+    (quarantined > 0).then(|| format!("{hints} in quarantine; see 'quorate hints ls'"))
+}
+
+/// Describes the shards that meet a condition, if there are any.
+fn shards_where(status: &Snapshot, meets: impl Fn(&ShardPlace<'_>) -> bool) -> Option<String> {
+    let mut shards = ShardSet::default();
+    status.survey.map.shards().filter(meets).for_each(|place| shards.add(&place));
+    (shards.count > 0).then(|| shards.describe())
+}
+
+/// A number of shards, and the databases that they belong to.
+#[derive(Default)]
+struct ShardSet<'a> {
+    count: usize,
+    databases: BTreeSet<&'a str>,
+}
+
+impl<'a> ShardSet<'a> {
+    fn add(&mut self, place: &ShardPlace<'a>) {
+        self.count += 1;
+        self.databases.insert(&place.database.name);
+    }
+
+    /// For example "12 shards (db1, db2, db3 and 9 more)".
+    fn describe(&self) -> String {
+        let databases: Vec<&str> = self.databases.iter().copied().collect();
+        format!("{} ({})", count(self.count, "shard", "shards"), first_few(&databases, NAMED))
+    }
+}

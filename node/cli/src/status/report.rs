@@ -1,0 +1,101 @@
+//! The status as plain text, for pipes and files. Scripts read it, so its form stays as it was released.
+//!
+//! Invariant: with ordinary names no line is wider than 80 columns. Only the first problems of each kind are listed.
+
+use std::collections::BTreeMap;
+
+use super::{
+    Snapshot,
+    tables::{policy_table, wrap},
+};
+use crate::table::{WIDTH, count, cut};
+
+/// Maximum number of listed nodes that are down, of unsound shards, and of hint queues.
+const LISTED: usize = 10;
+
+pub(super) fn report(status: &Snapshot) -> String {
+    let late = status.late_syncs().map(|(node, ms)| {
+        fit(&format!("note: {node} acknowledges before it syncs, which it does every {ms} ms"))
+    });
+    let notes: String = late.chain(status.expiry_line().as_deref().map(fit)).collect();
+    let (title, nodes, shards) = (status.title(), nodes(status), shards(status));
+    format!("{title}\n\n{nodes}\n{shards}\n{}{notes}", hints(status))
+}
+
+/// The table of nodes, followed by the reasons of those that are down, the notices, and the nodes that are joining.
+fn nodes(status: &Snapshot) -> String {
+    let survey = &status.survey;
+    let mut text = status.node_table(survey.map.active_nodes()).render();
+    let down = survey.reasons.iter().take(LISTED);
+    text.extend(down.map(|(node, why)| fit(&format!("  {}: {why}", survey.name(*node)))));
+    text.extend(status.notices().iter().map(|(notice, _)| paragraph(notice)));
+    text.extend(survey.joining.iter().map(|name| format!("  {name} is joining\n")));
+    text
+}
+
+fn shards(status: &Snapshot) -> String {
+    let policies = status.policy_totals();
+    if policies.is_empty() {
+        return "no shards yet: they come with the first writes\n".to_owned();
+    }
+    let mut text = policy_table(&policies).render();
+    let unsound = status.unsound_shards();
+    text.extend(unsound.iter().take(LISTED).map(|line| fit(line)));
+    text += &more(unsound.len(), "quorate shard ls");
+    text += &missing_copies(status);
+    text.extend(status.uncompared_line().as_deref().map(paragraph));
+    text
+}
+
+/// Lists the policies with shards that have fewer copies than the policy wants, even if those copies are sound.
+fn missing_copies(status: &Snapshot) -> String {
+    let map = &status.survey.map;
+    let mut counts: BTreeMap<(&str, &str, u32, usize), usize> = BTreeMap::new();
+    for place in map.shards().filter(|place| status.missing_copies(place) > 0) {
+        let (policy, copies) = (place.policy, place.shard.owners.len());
+        let key = (&place.database.name[..], &policy.name[..], policy.replication, copies);
+        *counts.entry(key).or_default() += 1;
+    }
+    let lines = counts.into_iter().map(|((database, policy, wanted, copies), shards)| {
+        let remedy = if map.active_nodes().count() < wanted as usize {
+            format!("new groups have {wanted} once there are so many nodes ('quorate node --join')")
+        } else {
+            format!("new groups have {wanted}")
+        };
+        let shards = count(shards, "shard", "shards");
+        paragraph(&format!(
+            "{database}.{policy}: {shards} with {copies} of the {wanted} copies that the policy wants; {remedy}"
+        ))
+    });
+    lines.collect()
+}
+
+fn hints(status: &Snapshot) -> String {
+    let queues = status.open_queues();
+    let mut text = String::new();
+    if !queues.is_empty() {
+        let table = status.queue_table(&queues[..queues.len().min(LISTED)]);
+        text = format!("{}{}\n", table.render(), more(queues.len(), "quorate hints ls"));
+    }
+    text += &(status.hints_line() + "\n");
+    if !status.survey.complete() {
+        text += "note: nodes that are down may keep more hints\n";
+    }
+    text
+}
+
+fn more(all: usize, command: &str) -> String {
+    match all.saturating_sub(LISTED) {
+        0 => String::new(),
+        more => format!("  and {more} more: see '{command}'\n"),
+    }
+}
+
+fn paragraph(text: &str) -> String {
+    wrap(text, WIDTH) + "\n"
+}
+
+/// One line, cut if it is too wide.
+fn fit(line: &str) -> String {
+    cut(line, WIDTH) + "\n"
+}
