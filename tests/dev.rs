@@ -63,7 +63,8 @@ impl User {
     /// Runs a line of shell, and checks its exit code.
     async fn run(&self, line: &str, code: i32) -> Ended {
         let output = self.shell(line).output().await.unwrap();
-        let [stdout, stderr] = [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
+        let [stdout, stderr] =
+            [output.stdout, output.stderr].map(|it| String::from_utf8(it).unwrap());
         let ended = Ended { code: output.status.code(), stdout, stderr };
         assert_eq!(ended.code, Some(code), "{line}: {ended:?}");
         ended
@@ -138,7 +139,10 @@ fn the_printed_commands_work_and_the_data_survives_a_kill() {
         assert!(dev.banner.contains("\n  quorate status\n"), "{}", dev.banner);
         let [write, query, _] = user.follow(&dev).await;
         assert!(write.stdout.starts_with("HTTP/1.1 204"), "{write:?}");
-        let note = format!("note: using the cluster of 'quorate dev' in {}\n", user.default_dir().display());
+        let note = format!(
+            "note: using the cluster of 'quorate dev' in {}\n",
+            user.default_dir().display()
+        );
         assert_eq!(query.stderr, note);
         assert_eq!(fs::metadata(user.default_dir()).unwrap().permissions().mode() & 0o777, 0o700);
         user.run("echo 'm v=1' | quorate write created_by_write", 0).await;
@@ -149,7 +153,7 @@ fn the_printed_commands_work_and_the_data_survives_a_kill() {
         user.fails("QUORATE_CERTS=elsewhere quorate db ls", 2, &["--connect"]).await;
         user.fails("XDG_DATA_HOME=$HOME/other quorate db ls", 2, &["start 'quorate dev'"]).await;
         // After this, the gateway refuses a plain curl, so the next start must print another command.
-        user.run("quorate token create reader --read metrics", 0).await;
+        user.run("quorate token create reader --database metrics --role read", 0).await;
 
         dev.child.kill().await.unwrap();
         user.fails("quorate db ls", 2, &["start 'quorate dev'", "--connect"]).await;
@@ -172,11 +176,14 @@ fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
         dev.interrupt().await;
 
         let dev = user.dev(&format!("{dir} --nodes 3 --json")).await;
-        let flags = |dev: &Dev| format!("--connect {} --certs {}", dev.json()["connect"], dev.json()["certs"]);
+        let flags = |dev: &Dev| {
+            format!("--connect {} --certs {}", dev.json()["connect"], dev.json()["certs"])
+        };
         user.finds_the_point(&flags(&dev)).await;
         let nodes = dev.json()["nodes"].as_array().unwrap().clone();
         assert_eq!(nodes.len(), 3, "{}", user.dev_errors());
-        let write = format!("echo 'm v=7' | quorate write copied --consistency all {}", flags(&dev));
+        let write =
+            format!("echo 'm v=7' | quorate write copied --consistency all {}", flags(&dev));
         user.run(&write, 0).await;
         signal(nodes[2]["pid"].as_u64().unwrap(), Signal::KILL);
         wait_for("a warning", TIMEOUT, async || {
@@ -194,7 +201,8 @@ fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
         let dev = user.dev(&format!("{dir} --json")).await;
         assert!(user.dev_errors().contains("is in use, so n2 uses"), "{}", user.dev_errors());
         assert_eq!(dev.json()["nodes"].as_array().unwrap().len(), 3, "{}", user.dev_errors());
-        let read = user.run(&format!("quorate query copied m --format lp {}", flags(&dev)), 0).await;
+        let read =
+            user.run(&format!("quorate query copied m --format lp {}", flags(&dev)), 0).await;
         assert!(read.stdout.starts_with("m v=7"), "{read:?}");
         dev.interrupt().await;
     });

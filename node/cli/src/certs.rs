@@ -36,13 +36,13 @@ While the cluster runs:
   quorate certs renew --dir pki --name n1        a new certificate and key
   quorate certs revoke --dir pki --name app      lock a certificate out
   quorate certs rollover --dir pki               a new CA, in three steps: see its --help
-Copy the changed folders to the machines that use them. Nodes and clients notice the change and
+Copy the changed directories to the machines that use them. Nodes and clients notice the change and
 need no restart.
 
-Keep pki/ca.key safe: whoever has it can join the cluster. A node or client needs only its own
-folder (pki/n1, pki/app), which is what --certs takes.";
+Keep pki/ca.key safe: anybody who has it can join the cluster. A node or client needs only its own
+directory (pki/n1, pki/app), which is what --certs takes.";
 
-/// Create and inspect the CA and certificates
+/// Create and inspect certificates and their certificate authority (CA)
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Certs {
@@ -68,7 +68,7 @@ pub(crate) enum Certs {
 
 #[derive(Args, Debug)]
 pub(crate) struct Ca {
-    /// Folder for the CA
+    /// Directory for the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Name of the cluster, which is part of every certificate
@@ -97,14 +97,14 @@ pub(crate) struct Client {
     /// What the client may do: admin, write or read; may repeat [default: write and read]
     #[arg(long, value_name = "ROLE")]
     role: Vec<Role>,
-    /// Refused with a reason: nobody dials a client
+    /// Accepted only so that the command can explain why a client needs no --san
     #[arg(long, value_name = "NAME", hide = true)]
     san: Vec<String>,
 }
 
 #[derive(Args, Debug)]
 pub(crate) struct Request {
-    /// Folder for the key and the request
+    /// Directory for the key and the request
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Name of the node or client: letters, digits, '.', '_' and '-'
@@ -119,7 +119,7 @@ pub(crate) struct Request {
 
 #[derive(Args, Debug)]
 pub(crate) struct Sign {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Whether the certificate is for a node or a client
@@ -146,7 +146,7 @@ enum Kind {
 
 #[derive(Args, Debug)]
 pub(crate) struct Leaf {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Name of the node or client: letters, digits, '.', '_' and '-'
@@ -171,7 +171,7 @@ pub(crate) struct Common {
 
 #[derive(Args, Debug)]
 pub(crate) struct Show {
-    /// A certificate, or a folder made by 'quorate certs'
+    /// A certificate, or a directory made by 'quorate certs'
     #[arg(value_name = "PATH", default_value = ".")]
     path: PathBuf,
     /// Print JSON for scripts, one object per certificate
@@ -184,7 +184,7 @@ impl Common {
         if self.force { Existing::Replace } else { Existing::Refuse }
     }
 
-    /// Says what was made.
+    /// Reports the files that were created.
     fn made(&self, kind: &str, name: &str, dir: &std::path::Path) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.json {

@@ -1,7 +1,7 @@
 //! A cluster of child processes on this machine, with its certificates.
 //!
-//! Invariant: no child outlives this process. A node stops when its standard input closes, which the system does
-//! however we end, and it is killed when its handle is dropped. Used by `demo` and `bench write`.
+//! Invariant: no child outlives this process. A node stops when its standard input closes, which happens however
+//! this process ends, and a node is killed when its handle is dropped. Used by `dev`, `demo` and `bench write`.
 
 use std::{
     fs::{self, File},
@@ -43,26 +43,26 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    /// Its process, while it has one.
+    /// The id of the node's process, while the node runs.
     pub(crate) fn pid(&self) -> Option<u32> {
         self.child.as_ref().and_then(Child::id)
     }
 }
 
-/// The processes.
+/// The nodes of a cluster, with the directory of their data, certificates and logs.
 pub(crate) struct Cluster {
     dir: PathBuf,
     program: PathBuf,
     pub(crate) members: Vec<Member>,
 }
 
-/// What to start.
+/// The description of a new cluster.
 pub(crate) struct Setup<'a> {
     /// The cluster's name.
     pub(crate) name: &'a str,
-    /// Nodes, which are called n1, n2 and so on.
+    /// The number of nodes, which are called n1, n2 and so on.
     pub(crate) nodes: usize,
-    /// Clients and what they may do.
+    /// The names and roles of the clients.
     pub(crate) clients: &'a [(&'a str, &'a [Role])],
 }
 
@@ -115,7 +115,7 @@ impl Cluster {
         self.dir.join(format!("{name}.log"))
     }
 
-    /// Addresses to begin with.
+    /// The addresses of all nodes, as seeds for a client.
     pub(crate) fn seeds(&self) -> Vec<String> {
         self.members.iter().map(|member| member.addr.clone()).collect()
     }
@@ -125,7 +125,7 @@ impl Cluster {
         Credentials::load(&self.dir.join(PKI).join(name), now).map_err(Fail::failed)
     }
 
-    /// The command line that starts a node again, by hand.
+    /// The command line with which a user can start this node again.
     pub(crate) fn command(&self, member: &Member) -> String {
         let dir = self.dir.display();
         let Member { name, addr, .. } = member;
@@ -135,7 +135,7 @@ impl Cluster {
     /// The member with this id.
     pub(crate) fn member(&self, id: NodeId) -> Result<&Member, Fail> {
         let found = self.members.iter().find(|member| member.id == id);
-        found.ok_or_else(|| Fail::failed(format!("node {id} is none of these")))
+        found.ok_or_else(|| Fail::failed(format!("node {id} is not a node of this cluster")))
     }
 
     /// Ends a node as a power cut would: SIGKILL. Returns when the process is gone.
@@ -151,7 +151,7 @@ impl Cluster {
         Ok(pid)
     }
 
-    /// Stops a node in the middle of whatever it does (SIGSTOP), or lets it go on.
+    /// Suspends a node with SIGSTOP, or resumes it.
     pub(crate) fn freeze(&self, id: NodeId, frozen: bool) -> Result<(), Fail> {
         if let Some(child) = &self.member(id)?.child {
             signal(child, if frozen { Signal::STOP } else { Signal::CONT });
@@ -159,7 +159,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts a node again, with its data, where it was.
+    /// Starts a node again with its data and its former address.
     pub(crate) async fn restart(&mut self, id: NodeId) -> Result<(), Fail> {
         let member = self.member(id)?;
         let again = self.launch(&member.name, &member.addr, &[]).await?;
@@ -177,7 +177,7 @@ impl Cluster {
         let mut stopping = Vec::new();
         for member in &mut self.members {
             if let Some(child) = member.child.take() {
-                // One that was stopped sees no other signal.
+                // A suspended process handles SIGTERM only after it has been resumed.
                 signal(&child, Signal::CONT);
                 signal(&child, Signal::TERM);
                 stopping.push((member.name.clone(), child));
@@ -193,7 +193,7 @@ impl Cluster {
                     Err(_) => "it took too long".to_owned(),
                 };
                 ended = Err(Fail::failed(format!("node {name} did not stop cleanly: {how}")));
-                // Gone either way; a second failure would tell nothing new.
+                // The first failure is reported already, so a failure of the kill adds nothing.
                 let _ = child.kill().await;
             }
         }
@@ -218,7 +218,7 @@ impl Cluster {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(log)
-            // Ctrl-C is for this process, which then ends its children.
+            // In its own process group the node does not get Ctrl-C. This process gets it, and stops the nodes in order.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -234,7 +234,7 @@ impl Cluster {
     }
 }
 
-/// Sends a signal to a process. If it has ended already, there is nothing to ask.
+/// Sends a signal to a process. A process that has ended already is ignored.
 fn signal(child: &Child, signal: Signal) {
     let pid = child.id().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
     if let Some(pid) = pid {
@@ -242,7 +242,7 @@ fn signal(child: &Child, signal: Signal) {
     }
 }
 
-/// The id and address in the line a node prints when it serves; none if it ended before.
+/// Reads the id and address from the line that a node prints when it is ready. Returns none if the node ends first.
 async fn ready_line(child: &mut Child) -> Option<(NodeId, String)> {
     let mut lines = BufReader::new(child.stdout.take()?).lines();
     while let Ok(Some(line)) = lines.next_line().await {
@@ -257,7 +257,7 @@ async fn ready_line(child: &mut Child) -> Option<(NodeId, String)> {
     None
 }
 
-/// Why a node did not come up, with its own last words.
+/// Explains why a node did not start, with the last line of its log.
 fn not_ready(name: &str, status: Option<ExitStatus>, log: &Path) -> String {
     let how = match status {
         Some(status) => format!("ended with {status}"),
@@ -268,7 +268,7 @@ fn not_ready(name: &str, status: Option<ExitStatus>, log: &Path) -> String {
     format!("node {name} {how}; its log {} ends with: {last}", log.display())
 }
 
-/// A CA, a certificate per node and per client.
+/// Creates a CA, and a certificate for each node and each client.
 fn make_certificates(
     dir: &Path,
     setup: &Setup<'_>,

@@ -56,12 +56,12 @@ struct Target {
 }
 
 impl Connect {
-    /// Connects, with the defaults.
+    /// Connects with the default configuration.
     pub(crate) async fn open(&self, env: &Env) -> Result<Client, Fail> {
         self.open_with(env, ClientConfig::default()).await
     }
 
-    /// Connects.
+    /// Connects with this configuration, and warns of expiring certificates and foreign seeds.
     pub(crate) async fn open_with(&self, env: &Env, config: ClientConfig) -> Result<Client, Fail> {
         let Target { seeds, certs, credentials } = self.seeds.target(env)?;
         if let Some(soon) =
@@ -124,7 +124,7 @@ impl Connect {
         }
     }
 
-    /// Connects, does the work, and closes the client whatever came of it, so that nodes see a proper end.
+    /// Connects, does the work, and closes the client even if the work fails, so that nodes see a clean close.
     pub(crate) async fn with<T>(
         &self,
         env: &Env,
@@ -203,12 +203,12 @@ pub(crate) fn is_host_port(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, p)| !host.is_empty() && port(p))
 }
 
-/// The time as certificates want it.
+/// The current time, in the type that certificates use.
 pub(crate) fn unix_time(env: &Env) -> UnixTime {
     env.unix_time()
 }
 
-/// The map once it has this database: another client may have just made it.
+/// Waits briefly for a map that has this database, because another client may have just created it.
 pub(crate) async fn map_with(client: &Client, database: &str) -> Result<Arc<ClusterMap>, Fail> {
     let mut watch = client.watch();
     let there = watch.wait_for(|map| map.database_named(database).is_some());
@@ -254,7 +254,7 @@ pub(crate) async fn resolve<T>(
     }
 }
 
-/// The database in a map that was made sure to have it.
+/// Looks up a database that an earlier map had.
 pub(crate) fn database<'a>(map: &'a ClusterMap, name: &str) -> Result<&'a Database, Fail> {
     map.database_named(name).ok_or_else(|| Fail::failed(format!("database {name:?} was dropped")))
 }

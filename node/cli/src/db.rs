@@ -55,10 +55,10 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: u32,
-    /// How long points are kept: 1y, 30d, 12h; 0 for ever
+    /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, value_name = "D", default_value = "0", value_parser = parse_retention)]
     retention: u64,
-    /// Time range of one shard [default: depends on the retention; 7d if that is for ever]
+    /// Time range of one shard [default: depends on the retention; 7d if points are kept forever]
     #[arg(long, value_name = "D", value_parser = parse_positive)]
     shard_duration: Option<u64>,
     #[command(flatten)]
@@ -67,9 +67,9 @@ pub(crate) struct Create {
 
 #[derive(Args, Debug)]
 pub(crate) struct Drop {
-    /// Name
+    /// The database
     name: String,
-    /// Do not ask on a terminal
+    /// Do not ask for confirmation on a terminal
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

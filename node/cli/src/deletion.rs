@@ -1,7 +1,7 @@
 //! Tells how much data a command deletes, and asks first on a terminal.
 //!
 //! Invariants: everything here goes to standard error, and a script is never asked, so scripts read the same output and
-//! need no flag. A size that no node has told is called unknown, never zero.
+//! need no flag. A size that no node has reported is called unknown, never zero.
 
 use std::{io::IsTerminal, sync::Arc};
 
@@ -17,7 +17,7 @@ use crate::{
     time::format_time,
 };
 
-/// The sizes of shards, as the nodes tell them.
+/// The sizes of shards, as the nodes report them.
 pub(crate) struct Sizes(Replicas);
 
 impl Sizes {

@@ -1,6 +1,6 @@
 //! `quorate demo`: a three-node cluster loses a node but no data, in less than a minute.
 //!
-//! Invariants: processes, certificates and metrics are real. The processes always end. The temporary folder is
+//! Invariants: processes, certificates and metrics are real. The processes always end. The temporary directory is
 //! removed unless something went wrong.
 
 mod fleet;
@@ -55,7 +55,7 @@ const SETUP: Setup<'_> = Setup {
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 pub(crate) struct Demo {
-    /// Folder for certificates, data and logs; it is kept [default: a temporary folder]
+    /// Directory for certificates, data and logs; it is kept [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Seconds of writing
@@ -70,8 +70,8 @@ pub(crate) struct Demo {
 pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
     let began = Instant::now();
     let dir = match &args.dir {
-        Some(dir) => own_folder(dir)?,
-        None => temporary_folder(&env)?,
+        Some(dir) => own_directory(dir)?,
+        None => temporary_directory(&env)?,
     };
     let own = args.dir.is_none();
     let kept = |fail: Fail| match fail {
@@ -111,7 +111,7 @@ pub(crate) async fn run(args: Demo, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-/// Starts the nodes, tells the story, stops the nodes; none if it was interrupted.
+/// Starts the nodes, runs the scenario, and stops the nodes. Returns none if the user interrupts it.
 async fn perform(args: &Demo, dir: &Path, env: &Env) -> Result<Option<(Facts, Vec<String>)>, Fail> {
     let mut screen = Screen::new();
     let mut cluster = tokio::select! {
@@ -153,23 +153,23 @@ async fn interrupt() -> Result<(), Fail> {
     }
 }
 
-/// The folder that was asked for; new or empty, so that nothing is mixed up.
-fn own_folder(dir: &Path) -> Result<PathBuf, Fail> {
+/// Prepares the directory of `--dir`. It must be new or empty, so that the demo does not mix its files with others.
+fn own_directory(dir: &Path) -> Result<PathBuf, Fail> {
     let failed = |error: io::Error| {
         Fail::failed(format!("cannot use {}: {error}; choose another --dir", dir.display()))
     };
     fs::create_dir_all(dir).map_err(failed)?;
     if fs::read_dir(dir).map_err(failed)?.next().is_some() {
         return Err(Fail::usage(format!(
-            "{} is not empty; choose a new folder, so that nothing is mixed up",
+            "{} is not empty; choose a new or empty directory",
             dir.display()
         )));
     }
-    // Nodes are started with it, and their command lines are shown.
+    // The path is made absolute, because it appears in the command lines that the demo prints.
     dir.canonicalize().map_err(failed)
 }
 
-fn temporary_folder(env: &Env) -> Result<PathBuf, Fail> {
+fn temporary_directory(env: &Env) -> Result<PathBuf, Fail> {
     let name = format!("quorate-demo-{:016x}", env.entropy.next_u64());
     let dir = std::env::temp_dir().join(name);
     fs::create_dir(&dir).map_err(|error| {
@@ -184,13 +184,14 @@ fn remove(dir: &Path) {
     }
 }
 
-/// What to try next.
+/// The commands that the user may try next.
 fn next_steps(dir: Option<&Path>, commands: &[String]) -> String {
     let Some(dir) = dir else {
         return "\nTry next:\n  \
+                quorate dev                  starts a node and a gateway for your own data\n  \
                 quorate demo --dir DIR       keeps the cluster, and says how to go on with it\n  \
                 quorate --help               three nodes of your own, step by step\n  \
-                quorate write --help         line protocol in\n"
+                quorate write --help         loads line protocol or CSV\n"
             .to_owned();
     };
     let addr = |command: &String| {

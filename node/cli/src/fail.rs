@@ -8,21 +8,21 @@ use std::{fmt, io};
 use quorate_client::Error;
 use quorate_protocol::code::Code;
 
-/// The end of a command that did not do all it was asked to.
+/// The reason why a command did not do everything that it was asked to do.
 #[derive(Debug)]
 pub(crate) enum Fail {
     /// The command line makes no sense: exit code 2.
     Usage(String),
     /// Something was rejected or failed: exit code 1.
     Failed(String),
-    /// As [`Fail::Failed`], but everything has been said already.
+    /// Like [`Fail::Failed`], but the command has printed its own explanation already.
     Told,
     /// Nobody reads standard output any more: exit code 0.
     Closed,
 }
 
 impl Fail {
-    /// A failure with this one line.
+    /// A failure with this message.
     pub(crate) fn failed(text: impl fmt::Display) -> Self {
         Self::Failed(text.to_string())
     }
@@ -45,7 +45,7 @@ impl Fail {
 impl From<Error> for Fail {
     fn from(error: Error) -> Self {
         let advice = match &error {
-            // The connection knows what it met, and says what to do.
+            // The text of this error includes its own advice.
             Error::Unreachable { .. } => None,
             Error::ReadLevel { code: Code::Busy, .. } => Some("try again in a moment"),
             Error::ReadLevel { required: 2.., .. } => Some(
@@ -63,7 +63,7 @@ impl From<Error> for Fail {
     }
 }
 
-/// `text`, on one line, with the next step behind it if there is one.
+/// Puts the text on one line, and appends the advice if there is any.
 pub(crate) fn with_advice(text: &str, advice: Option<&str>) -> String {
     let text = text.replace(['\n', '\r'], " ");
     match advice {
@@ -72,7 +72,7 @@ pub(crate) fn with_advice(text: &str, advice: Option<&str>) -> String {
     }
 }
 
-/// What a person can do about a code.
+/// The next step that a user can take after an error with this code.
 pub(crate) fn advice(code: Code) -> Option<&'static str> {
     Some(match code {
         Code::DatabaseNotFound => {

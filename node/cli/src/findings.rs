@@ -16,14 +16,14 @@ pub(crate) struct Findings {
     json: bool,
     out: Output,
     table: Table,
-    /// One line each.
+    /// One line for each problem.
     problems: Vec<String>,
     found: u64,
     bar: ProgressBar,
 }
 
 impl Findings {
-    /// A table with this header, or JSON lines; so many steps to go.
+    /// Starts a report with a progress bar of `steps` steps. It becomes JSON lines, or a table with this header.
     pub(crate) fn new(json: bool, steps: usize, header: &[&str]) -> Self {
         let bar = ProgressBar::new(steps as u64);
         if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg} left {eta}") {
@@ -39,40 +39,39 @@ impl Findings {
         }
     }
 
-    /// One step is done; `what` is being looked at.
+    /// Advances the progress bar, and shows `what` beside it.
     pub(crate) fn step(&self, what: String) {
         self.bar.set_message(what);
         self.bar.inc(1);
     }
 
-    /// Takes the problems of a place: all of those `found` that have a text, and the number of the
-    /// others.
+    /// Records `found` problems at a location. `texts` describes some of them; the others are only counted.
     pub(crate) fn problems(
         &mut self,
-        place: &str,
+        location: &str,
         found: u64,
         texts: impl ExactSizeIterator<Item = String>,
         advice: &str,
     ) {
         self.found += found;
-        let untold = found.saturating_sub(texts.len() as u64);
+        let undescribed = found.saturating_sub(texts.len() as u64);
         for text in texts {
             let text = text.replace(['\n', '\r'], " ");
-            self.problems.push(format!("{place}: {text}; {advice}"));
+            self.problems.push(format!("{location}: {text}; {advice}"));
         }
-        if untold > 0 {
-            self.problems.push(format!("{place}: {} more; {advice}", grouped(untold)));
+        if undescribed > 0 {
+            self.problems.push(format!("{location}: {} more; {advice}", grouped(undescribed)));
         }
     }
 
-    /// Takes note of a place that gave no report.
-    pub(crate) fn unread(&mut self, place: &str, why: &str, line: &Value) -> Result<(), Fail> {
+    /// Records that a location could not be checked, which counts as one problem.
+    pub(crate) fn unread(&mut self, location: &str, why: &str, line: &Value) -> Result<(), Fail> {
         self.found += 1;
-        self.problems.push(format!("{place}: not verified: {why}"));
+        self.problems.push(format!("{location}: not verified: {why}"));
         if self.json { self.out.json(line) } else { Ok(()) }
     }
 
-    /// What a place has, both ways; the header has as many columns.
+    /// Adds the result of one check, as a JSON line or as a row with as many cells as the header.
     pub(crate) fn entry<const N: usize>(
         &mut self,
         line: &Value,
@@ -85,7 +84,7 @@ impl Findings {
         Ok(())
     }
 
-    /// Shows what is not shown yet; an error if there are problems.
+    /// Prints the table and the problems. Fails if there are problems.
     pub(crate) fn finish(mut self) -> Result<(), Fail> {
         self.bar.finish_and_clear();
         if !self.json {
@@ -100,7 +99,9 @@ impl Findings {
             found => {
                 let found =
                     count(usize::try_from(found).unwrap_or(usize::MAX), "problem", "problems");
-                Err(Fail::failed(format!("{found}; keep the other owners up until it is mended")))
+                Err(Fail::failed(format!(
+                    "{found}; keep the other owners up until the damage is repaired"
+                )))
             }
         }
     }

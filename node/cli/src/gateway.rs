@@ -24,8 +24,8 @@ use crate::{
 };
 
 /// How long the line on standard output waits for a first node, so that it can say whether there is one.
-const FIRST_NODE: Duration = Duration::from_secs(1);
-/// Longer than any cluster is down.
+const FIRST_NODE_TIMEOUT: Duration = Duration::from_secs(1);
+/// A timeout that stands for waiting without a limit.
 const FOREVER: Duration = Duration::from_secs(365 * 86_400);
 
 const EXAMPLES: &str = "\
@@ -60,7 +60,7 @@ Once it listens, it prints one line to standard output; \"connected\" says wheth
 All limits are settings of a TOML file; flags override it. Print all settings with their meaning:
   quorate gateway --print-config
 
-Changed certificates count without a restart: on SIGHUP, or within 30 s.";
+Changed certificates take effect without a restart: on SIGHUP, or within 30 s.";
 
 /// Run a gateway: HTTP for Telegraf, Prometheus, Home Assistant and others
 #[derive(Args, Debug)]
@@ -71,22 +71,22 @@ pub(crate) struct GatewayArgs {
     /// TCP address to listen on; port 0 takes a free port
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8086")]
     listen: SocketAddr,
-    /// Certificate for HTTPS: a PEM file with the chain, or a folder made with 'quorate certs node'
+    /// Certificate for HTTPS: a PEM file with the chain, or a directory made with 'quorate certs node'
     #[arg(long, value_name = "PATH")]
     tls_cert: Option<PathBuf>,
-    /// Private key of --tls-cert, a PEM file; not needed for a folder
+    /// Private key of --tls-cert, a PEM file; not needed for a directory
     #[arg(long, value_name = "FILE", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
     /// Allow other machines to send without TLS: everybody on the way can read data and tokens
     #[arg(long, conflicts_with = "tls_cert")]
     plain: bool,
-    /// Ask nobody for a token: everybody who reaches the address may write
+    /// Require no token: everybody who reaches the address has full access
     #[arg(long)]
     open: bool,
     /// Database of Prometheus and OTLP requests that name none
     #[arg(long, value_name = "DB")]
     database: Option<String>,
-    /// Create a database when somebody writes to it; needs a certificate with --role admin
+    /// Create a missing database on the first write to it; needs a certificate with --role admin
     #[arg(long)]
     create_databases: bool,
     /// Durable copies to wait for if a request does not say: any, one, quorum or all [default: quorum]
@@ -100,7 +100,7 @@ pub(crate) struct GatewayArgs {
 }
 
 impl GatewayArgs {
-    /// The configuration file's settings under the flags'.
+    /// The settings of the configuration file, overridden by the flags.
     fn settings(&self) -> Result<GatewayConfig, Fail> {
         let file =
             self.serving.config.as_deref().map(|file| settings::open(file, settings::read_one));
@@ -136,7 +136,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let mut hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
     let stop = stop_signal(args.serving.exit_with_stdin)?;
-    // Before the client, so that it counts from the beginning.
+    // The metrics recorder starts before the client, so that it counts from the beginning.
     let http = Http::start(args.http, HttpConfig::default()).await.map_err(Fail::failed)?;
     let client = args.cluster.open_lazy(&env, config.client_config())?;
     http.watch(Subject::Gateway(client.clone(), config.consistency));
@@ -158,15 +158,15 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     ended
 }
 
-/// Says that the gateway serves, and whether it has a cluster, and looks after its certificates. Ends only if nobody can
-/// be told.
+/// Prints the ready line, logs when the cluster first answers, and reloads certificates on SIGHUP. Returns only if the
+/// ready line cannot be written.
 async fn serve(
     gateway: &Gateway,
     client: &Client,
     mut ready: serde_json::Value,
     hangups: &mut Signal,
 ) -> Result<(), Fail> {
-    let reached = client.connected(FIRST_NODE).await;
+    let reached = client.connected(FIRST_NODE_TIMEOUT).await;
     ready["connected"] = json!(reached.is_ok());
     announce(&ready)?;
     notify::tell(notify::ServiceState::Ready);

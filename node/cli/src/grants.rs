@@ -21,8 +21,8 @@ use serde_json::{Value, json};
 pub(crate) use self::{give::Grant, ls::Grants, take::Revoke};
 use super::{connect::Connect, fail::Fail, output::Output};
 
-/// How long a node may take to tell of grants.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for reading the list of grants.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What can be granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -33,7 +33,7 @@ enum Role {
     Write,
 }
 
-/// These roles; all of them if none is named.
+/// The access that these roles give; full access if the list is empty.
 fn access(roles: &[Role]) -> Access {
     if roles.is_empty() {
         return Access::ALL;
@@ -41,7 +41,7 @@ fn access(roles: &[Role]) -> Access {
     Access { read: roles.contains(&Role::Read), write: roles.contains(&Role::Write) }
 }
 
-/// A client's name, or `*`.
+/// Parses the name of a client, or `*`.
 fn client_name(text: &str) -> Result<String, String> {
     let valid = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     if text == OTHERS || (1..=64).contains(&text.len()) && text.bytes().all(valid) {
@@ -62,7 +62,7 @@ pub(super) async fn list(args: Grants, env: Env) -> Result<(), Fail> {
     ls::run(args, env).await
 }
 
-/// Makes changes in order, and says what holds for the client then.
+/// Applies the changes in order, and prints the resulting rights of the client.
 async fn change(
     connect: &Connect,
     env: &Env,
@@ -94,7 +94,7 @@ async fn make(client: &Client, changes: Vec<Change>) -> Result<Vec<ClientGrants>
     for change in changes {
         client.change(change).await?;
     }
-    Ok(client.grants(PATIENCE).await?)
+    Ok(client.grants(TIMEOUT).await?)
 }
 
 /// An entry as `--json` shows it.
@@ -110,7 +110,7 @@ fn describe(map: &ClusterMap, entry: &ClientGrants) -> Value {
     })
 }
 
-/// The names of what is allowed.
+/// The names of the roles in this access.
 pub(crate) fn roles(access: Access) -> Vec<&'static str> {
     let all = [(access.read, "read"), (access.write, "write")];
     all.into_iter().filter_map(|(has, name)| has.then_some(name)).collect()
@@ -121,7 +121,7 @@ pub(crate) fn database(map: &ClusterMap, id: quorate_protocol::id::DatabaseId) -
     map.database(id).map_or_else(|| id.to_string(), |database| database.name.clone())
 }
 
-/// Of whom an entry speaks.
+/// Names the clients that an entry applies to.
 fn subject(client: &str) -> String {
     if client == OTHERS {
         "clients without grants of their own".to_owned()

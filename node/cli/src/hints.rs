@@ -21,11 +21,11 @@ A hint is a write that a node keeps for another node (its target) that is down. 
 pending, delivered, quarantined, expired or discarded:
   quorate hints ls
   quorate hints ls --json | jq -s 'map(.pending) | add'
-A hint that its target refuses for good is quarantined. Look at it, remove the cause, and try again:
+A hint that its target refuses permanently is quarantined. Look at it, remove the cause, and try again:
   quorate hints show n3 --quarantined
   quorate hints retry n3";
 
-/// The hint queues: writes kept for nodes that are down
+/// Inspect and manage hints: writes that are kept for nodes that are down
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Hints {

@@ -83,7 +83,7 @@ Output to a terminal has colours, unless NO_COLOR is set.";
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, after_help = EXAMPLES)]
 struct Cli {
-    /// What to log to standard error, for example 'info' or 'quorate_node=debug' [env: RUST_LOG]
+    /// Filter for the log on standard error, for example 'info' or 'quorate_node=debug' [env: RUST_LOG]
     #[arg(long, global = true, value_name = "FILTER")]
     log: Option<String>,
     #[command(subcommand)]
@@ -130,7 +130,7 @@ pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // Help goes to standard output and is no error; a closed one is none either.
+            // Help goes to standard output and is not an error, even if standard output is closed.
             let _ = error.print();
             return ExitCode::from(if error.use_stderr() { 2 } else { 0 });
         }
@@ -184,19 +184,19 @@ fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail>
     run_boxed(Box::pin(command))
 }
 
-/// Not generic: tokio compiles a future of a known type once for each kind of runtime.
+/// This function is not generic, because tokio would compile each command's future once for each kind of runtime.
 #[inline(never)]
 fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime =
         runtime.map_err(|error| Fail::failed(format!("cannot start threads: {error}")))?;
     let ended = runtime.block_on(command);
-    // A thread may still be blocked in a read of standard input; nobody waits for it.
+    // A thread may still be blocked in a read of standard input, so the shutdown must not wait for threads.
     runtime.shutdown_background();
     ended
 }
 
-/// Logs to standard error, what `--log` says, else `RUST_LOG`, else `default`.
+/// Starts logging to standard error. The filter is `--log`, or else `RUST_LOG`, or else `default`.
 fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
     let filter = match filter {
         Some(text) => EnvFilter::try_new(text)
@@ -207,7 +207,7 @@ fn start_logging(filter: Option<&str>, default: &str) -> Result<(), Fail> {
         .with_env_filter(filter)
         .with_writer(std::io::stderr)
         .with_ansi(style::has_colour(&std::io::stderr()));
-    // Fails only if this process logs already, which is as good.
+    // This fails only if the process has a subscriber already, which then does the logging.
     let _ = logs.try_init();
     Ok(())
 }

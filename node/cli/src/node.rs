@@ -37,7 +37,7 @@ The first node creates the cluster, the others join it:
   quorate node --data d1 --listen 127.0.0.1:7100 --certs pki/n1 --bootstrap
   quorate node --data d2 --listen 127.0.0.1:7101 --certs pki/n2 --join 127.0.0.1:7100
 
-Use the same command line to start a node again. Once its data folder belongs to a cluster, the node
+Use the same command line to start a node again. Once its data directory belongs to a cluster, the node
 stays in that cluster and looks for the others at the addresses of --join too. When it is ready, it
 prints one line to standard output:
   {\"ready\":true,\"id\":1,\"name\":\"n1\",\"addr\":\"127.0.0.1:7100\"}
@@ -55,7 +55,7 @@ For example:
   rate_limit = 67108864
 
 With --gateway 127.0.0.1:8086 Telegraf, Prometheus and others write into the cluster over HTTP, through
-this process. See 'quorate gateway --help', and the settings gateway_settings for TLS and access.
+this process. See 'quorate gateway --help', and the table gateway_settings for TLS and access.
 
 /health answers 200 if the node can do its work, else 503 with \"reasons\". Its \"warnings\" name other
 things that need attention. /metrics and /health have no TLS: other machines read /metrics on the
@@ -65,17 +65,17 @@ On SIGHUP a node reads the file again: changes of [drain] take effect at once, o
 A node also loads changed certificates and ca.crl without a restart: on SIGHUP, or within 30 s
 (certificates.poll). Only connections of revoked certificates close.";
 
-/// Run a node
+/// Run a node, which stores and replicates data
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct NodeArgs {
-    /// Folder for this node's data; created if missing
+    /// Directory for this node's data; created if missing
     #[arg(long, value_name = "DIR", required_unless_present_any = ["config", "print_config"])]
     data: Option<PathBuf>,
     /// UDP address to listen on; port 0 takes a free port
     #[arg(long, value_name = "IP:PORT", required_unless_present_any = ["config", "print_config"])]
     listen: Option<SocketAddr>,
-    /// Folder of this node's certificate, made with 'quorate certs node'
+    /// Directory of this node's certificate, as created by 'quorate certs node'
     #[arg(
         long,
         env = "QUORATE_CERTS",
@@ -83,13 +83,13 @@ pub(crate) struct NodeArgs {
         required_unless_present = "print_config"
     )]
     certs: Option<PathBuf>,
-    /// Create a new cluster; with --join, only if those nodes are in none
+    /// Create a new cluster; with --join, only if those nodes are not in a cluster yet
     #[arg(long)]
     bootstrap: bool,
     /// Join the cluster of these nodes; one that answers is enough
     #[arg(long, value_name = "HOST:PORT,...", value_delimiter = ',')]
     join: Vec<String>,
-    /// Address that others dial [default: --listen; required if that is a wildcard]
+    /// Address at which clients and other nodes reach this node [default: --listen; required if that is a wildcard]
     #[arg(long, value_name = "HOST:PORT")]
     advertise: Option<String>,
     /// Loopback address for /metrics (Prometheus) and /health over HTTP; port 0 takes a free port
@@ -106,7 +106,7 @@ pub(crate) struct NodeArgs {
 }
 
 impl NodeArgs {
-    /// The configuration file's settings under the flags'.
+    /// The settings of the configuration file, overridden by the flags.
     fn settings(&self) -> Result<Settings, Fail> {
         let file = self.serving.config.as_deref().map(|file| settings::open(file, settings::read));
         let Settings { node: mut config, mut hosted } = file.transpose()?.unwrap_or_default();
@@ -160,7 +160,7 @@ impl NodeArgs {
 }
 
 pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
-    // From here on a SIGHUP ends no process: it is answered once the node serves.
+    // From here on SIGHUP does not end the process. It is handled once the node serves.
     let hangups = signal(SignalKind::hangup());
     let mut hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
@@ -175,7 +175,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     settings.hosted.try_port()?;
     let stop = stop_signal(args.serving.exit_with_stdin)?;
     tokio::pin!(stop);
-    // Before the node starts, so that it counts from the beginning.
+    // The metrics recorder starts before the node, so that it counts from the beginning.
     let mut http = None;
     if settings.node.http.is_some() || settings.hosted.gateway.is_some() {
         let limits = settings.node.http_limits.clone();
@@ -183,23 +183,23 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     }
     let mut is_first = true;
     while let Some(again) =
-        live(&args, &settings, http.as_ref(), (stop.as_mut(), &mut hangups), is_first).await?
+        run_once(&args, &settings, http.as_ref(), (stop.as_mut(), &mut hangups), is_first).await?
     {
-        // Where they are known to be.
+        // A restart keeps the ports that peers and senders know, also if the flags said port 0.
         (settings.node.listen, settings.hosted.gateway) = (again.node, again.gateway);
         is_first = false;
     }
     Ok(())
 }
 
-/// Where a process listens.
+/// The addresses on which the node and its gateway listen.
 struct Addresses {
     node: SocketAddr,
     gateway: Option<SocketAddr>,
 }
 
-/// Runs the node until it stops for good, or has to start again at these addresses: see [`Node::outlived`].
-async fn live(
+/// Runs the node until it stops. Returns its addresses if it must start again: see [`Node::outlived`].
+async fn run_once(
     args: &NodeArgs,
     settings: &Settings,
     http: Option<&Http>,
@@ -207,12 +207,12 @@ async fn live(
     is_first: bool,
 ) -> Result<Option<Addresses>, Fail> {
     let world = NodeEnv { writers: Some(Arc::new(Clients)), ..NodeEnv::system() };
-    // The command line has it, or there is nothing to run.
+    // clap requires --certs unless --print-config is given, which never gets here.
     let certs = args.certs.clone().ok_or_else(|| Fail::usage("--certs DIR is missing"))?;
     directories::check(&settings.node.data, &certs)?;
     let time = Some(world.env.certificate_time());
-    let folder = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
-    let credentials = folder.credentials().clone();
+    let watched = Folder::open(&certs, unix_time(&world.env), time).map_err(Fail::failed)?;
+    let credentials = watched.credentials().clone();
     let start = Node::start(settings.node.clone(), credentials, world, args.mode());
     let node = tokio::select! {
         biased;
@@ -233,9 +233,9 @@ async fn live(
         http.share_with(gateway);
     }
     if is_first {
-        tell_ready(&node, http, gateway.as_ref())?;
+        announce_ready(&node, http, gateway.as_ref())?;
     }
-    node.follow_certificates(folder);
+    node.follow_certificates(watched);
     notify::tell(notify::ServiceState::Ready);
     let (mut again, mut broken) = (false, None);
     tokio::select! {
@@ -261,8 +261,8 @@ async fn live(
     })
 }
 
-/// Says on standard output that the node serves.
-fn tell_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -> Result<(), Fail> {
+/// Prints the line that says that the node is ready.
+fn announce_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -> Result<(), Fail> {
     let mut ready = json!({
         "ready": true,
         "id": node.id(),
@@ -278,7 +278,7 @@ fn tell_ready(node: &Node, http: Option<&Http>, gateway: Option<&Gateway>) -> Re
     announce(&ready)
 }
 
-/// Reads the configuration file and the certificates again whenever SIGHUP comes; never ends.
+/// Reads the configuration file and the certificates again on each SIGHUP. Never returns.
 async fn reload(
     node: &Node,
     gateway: Option<&Gateway>,
@@ -301,7 +301,7 @@ async fn reload(
                     tracing::warn!(others, "read again; these settings need a restart");
                 }
             }
-            // The node goes on with what it has.
+            // The node keeps its current settings.
             Err(Fail::Usage(why) | Fail::Failed(why)) => {
                 tracing::error!(why, "the configuration was not read again");
             }

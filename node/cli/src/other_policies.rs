@@ -15,9 +15,9 @@ pub(crate) async fn note(client: &Client, query: &Query) {
         let Ok(mut rows) = client.query(probe).await else { continue };
         if matches!(rows.next().await, Some(Ok(_))) {
             let (read, other) = (&read.name, &other.name);
-            eprintln!(
+            crate::tell(&format!(
                 "note: only policy '{read}' was read; '{other}' has matching points: use --rp {other}"
-            );
+            ));
         }
     }
 }

@@ -28,13 +28,13 @@ use crate::{
     time::{Time, parse_time},
 };
 
-/// How long an owner may take to note what it is to repair by itself.
-const NOTE: Duration = Duration::from_secs(5);
+/// Timeout for an owner to record a repair that it will do later by itself.
+const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 
 const ABOUT: &str = "\
 Each owner of a shard compares its copy with those of the other owners and fetches the points that it
 lacks. Nothing is deleted, so you can run this at any time, during writes, and repeatedly. Nodes also
-repair by themselves what they know to be missing ('quorate hints ls --marks'). The owners read every
+repair known gaps by themselves ('quorate hints ls --marks'). The owners read every
 value for this command, so a copy with a damaged block is reported and never counts as equal.
 
   quorate repair                      everything
@@ -75,8 +75,8 @@ pub(crate) struct RepairArgs {
     connect: Connect,
 }
 
-/// What an owner's copy of a shard came to.
-type Ended = (NodeId, Result<RepairReport, Error>);
+/// An owner, and the result of repairing its replica.
+type OwnerResult = (NodeId, Result<RepairReport, Error>);
 
 pub(crate) async fn run(args: RepairArgs, env: Env) -> Result<(), Fail> {
     let now = env.clock.wall_ns();
@@ -101,7 +101,7 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     let only = args.node.as_deref().map(|name| node(&map, name)).transpose()?;
     let mut shards = wanted(&map, args.target.as_deref(), None, (range.from, range.to))?;
     for shard in &mut shards {
-        // One copy has nobody to agree with.
+        // A shard with a single replica has nothing to be compared with.
         let alone = shard.owners.len() < 2;
         shard.owners.retain(|owner| !alone && only.is_none_or(|only| only == *owner));
     }
@@ -123,7 +123,7 @@ async fn repair(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     report.finish()
 }
 
-/// Has shards go on with the copies that are there. Those that lost none, or not too many, stay as they are.
+/// Lets shards continue with their remaining copies. Shards that have not lost too many copies are left unchanged.
 async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Result<(), Fail> {
     let map = client.map();
     let shards = wanted(&map, args.target.as_deref(), None, (range.from, range.to))?;
@@ -141,8 +141,8 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
     for shard in &shards {
         let mut done = false;
         for owner in &shard.owners {
-            let told = |far: &Repaired| bar.set_message(so_far(far));
-            match client.repair(shard.id, *owner, range, told).await {
+            let on_progress = |progress: &Repaired| bar.set_message(so_far(progress));
+            match client.repair(shard.id, *owner, range, on_progress).await {
                 Ok(_) => done = true,
                 Err(error) => why = Some(error),
             }
@@ -173,37 +173,37 @@ fn node(map: &ClusterMap, name: &str) -> Result<NodeId, Fail> {
     })
 }
 
-/// Has all owners of a shard repair their copies at the same time.
+/// Lets all owners of a shard repair their replicas concurrently.
 async fn owners(
     client: &Client,
     shard: &Wanted,
     range: RepairRange,
     report: &Report<'_>,
-) -> Vec<Ended> {
-    let (tell, mut told) = mpsc::unbounded_channel();
+) -> Vec<OwnerResult> {
+    let (sender, mut updates) = mpsc::unbounded_channel();
     let mut asked = JoinSet::new();
     for owner in shard.owners.iter().copied() {
-        let (client, id, tell) = (client.clone(), shard.id, tell.clone());
+        let (client, id, sender) = (client.clone(), shard.id, sender.clone());
         asked.spawn(async move {
-            let far = |far: &Repaired| {
-                // Nobody may listen any more.
-                let _ = tell.send((owner, *far));
+            let progress = |progress: &Repaired| {
+                // The receiver is gone if the command was interrupted.
+                let _ = sender.send((owner, *progress));
             };
-            (owner, client.repair(id, owner, range, far).await)
+            (owner, client.repair(id, owner, range, progress).await)
         });
     }
-    drop(tell);
-    let mut far = BTreeMap::new();
-    while let Some((owner, now)) = told.recv().await {
-        far.insert(owner, now);
-        report.show(far.values());
+    drop(sender);
+    let mut progress = BTreeMap::new();
+    while let Some((owner, now)) = updates.recv().await {
+        progress.insert(owner, now);
+        report.show(progress.values());
     }
     let mut ended = asked.join_all().await;
     ended.sort_by_key(|(owner, _)| *owner);
     ended
 }
 
-/// Leaves the rest to the owners.
+/// After Ctrl-C, asks the owners to repair the remaining shards by themselves.
 async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Result<(), Fail> {
     if range.mode == RepairMode::Look {
         return Err(Fail::Told);
@@ -214,7 +214,10 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
         for owner in shard.owners.iter().copied() {
             let (client, id) = (client.clone(), shard.id);
             noted.spawn(async move {
-                matches!(timeout(NOTE, client.repair(id, owner, later, |_| {})).await, Ok(Ok(_)))
+                matches!(
+                    timeout(MARK_TIMEOUT, client.repair(id, owner, later, |_| {})).await,
+                    Ok(Ok(_))
+                )
             });
         }
     }
@@ -233,7 +236,7 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
     )))
 }
 
-/// So many shards to go; hidden where nobody looks.
+/// A progress bar over this many shards. It is hidden unless standard error is a terminal.
 pub(crate) fn progress_bar(shards: usize) -> ProgressBar {
     let bar = ProgressBar::new(shards as u64);
     let style = "{bar:24} shards {pos}/{len}  {msg}  {elapsed}  left {eta}";
@@ -246,11 +249,11 @@ pub(crate) fn progress_bar(shards: usize) -> ProgressBar {
     bar
 }
 
-pub(crate) fn so_far(far: &Repaired) -> String {
-    format!("compared {} values  got {}", grouped(far.compared), bytes(far.bytes))
+pub(crate) fn so_far(progress: &Repaired) -> String {
+    format!("compared {} values  got {}", grouped(progress.compared), bytes(progress.bytes))
 }
 
-/// What was found, as it is shown.
+/// Collects the results and prints them.
 struct Report<'a> {
     map: &'a ClusterMap,
     json: bool,
@@ -258,10 +261,10 @@ struct Report<'a> {
     out: Output,
     bar: ProgressBar,
     shards: usize,
-    /// By node: the shards it lacked something of, and how much.
+    /// For each node: the number of shards in which it lacked values, and the totals of those repairs.
     lacked: BTreeMap<NodeId, (u64, Repaired)>,
     total: Repaired,
-    /// By pair of nodes, the reason and how many shards it concerns.
+    /// For each pair of nodes that could not be compared: the reason, and the number of affected shards.
     unheard: BTreeMap<(NodeId, NodeId), (String, usize)>,
 }
 
@@ -280,14 +283,14 @@ impl<'a> Report<'a> {
         }
     }
 
-    /// How far the owners of a shard are.
-    fn show<'b>(&self, far: impl Iterator<Item = &'b Repaired>) {
+    /// Shows the progress of the current shard's owners, added to the totals so far.
+    fn show<'b>(&self, progress: impl Iterator<Item = &'b Repaired>) {
         let mut all = self.total;
-        far.for_each(|far| sum(&mut all, far));
+        progress.for_each(|progress| sum(&mut all, progress));
         self.bar.set_message(so_far(&all));
     }
 
-    fn add(&mut self, shard: &Wanted, ended: Vec<Ended>) -> Result<(), Fail> {
+    fn add(&mut self, shard: &Wanted, ended: Vec<OwnerResult>) -> Result<(), Fail> {
         for (owner, ended) in ended {
             let (done, unheard) = match ended {
                 Ok(RepairReport { done, unheard, .. }) => (done, unheard),
@@ -315,7 +318,7 @@ impl<'a> Report<'a> {
             }
         }
         self.bar.inc(1);
-        // Programs may want to follow it.
+        // JSON lines are flushed at once, so that a program can follow the progress.
         if self.json { self.out.flush() } else { Ok(()) }
     }
 

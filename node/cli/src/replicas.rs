@@ -14,25 +14,25 @@ use quorate_protocol::{
 
 use super::table::count;
 
-/// How a replica is.
+/// The condition of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Health {
-    /// It is there and can be read.
+    /// The replica exists and can be read.
     Ok,
     /// Nothing has been written to it.
     Empty,
     /// Its node does not answer.
     Down,
-    /// Something of it cannot be read.
+    /// A part of it cannot be read.
     Damaged,
     /// It takes no writes after a failed sync.
     Stopped,
-    /// Its own node says that it lacks something.
+    /// Its own node reports that it lacks data.
     Incomplete,
 }
 
 impl Health {
-    /// As reports say it.
+    /// The word that the output uses.
     pub(crate) const fn word(self) -> &'static str {
         match self {
             Self::Ok => "ok",
@@ -50,7 +50,7 @@ impl Health {
     }
 }
 
-/// What a replica lacks, as the nodes that answered know.
+/// The writes that a replica lacks, as far as the nodes that answered know.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Behind {
     /// Pending hints for it.
@@ -62,12 +62,12 @@ pub(crate) struct Behind {
 }
 
 impl Behind {
-    /// Whether it lacks something, or may.
+    /// Whether the replica lacks writes, or may lack some.
     pub(crate) const fn is_behind(self) -> bool {
         self.hints > 0 || self.marks > 0 || self.others > 0
     }
 
-    /// As reports say it.
+    /// The phrase that the output uses.
     pub(crate) fn words(self) -> String {
         let number = |number: u64, one, more| {
             count(usize::try_from(number).unwrap_or(usize::MAX), one, more)
@@ -86,20 +86,20 @@ impl Behind {
     }
 }
 
-/// What every node has of every shard; nothing of a node that did not answer.
+/// The replicas of all nodes that answered.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Replicas {
     kept: BTreeMap<NodeId, BTreeMap<ShardId, ShardState>>,
-    /// Of shard 0 are hints whose shards are not known.
+    /// Hints whose shard is unknown are listed under shard 0.
     behind: BTreeMap<(ShardId, NodeId), Behind>,
-    /// What nodes say that they lack themselves.
+    /// The replicas that their own nodes report as incomplete.
     incomplete: BTreeSet<(ShardId, NodeId)>,
     /// How far each node has compared its replicas. Nodes of earlier versions do not compare.
     comparisons: BTreeMap<NodeId, Comparisons>,
 }
 
 impl Replicas {
-    /// What a node has, and what it says that others lack.
+    /// Adds a node's report: the states of its replicas, and the writes that it knows to be missing on any owner.
     pub(crate) fn add(&mut self, node: NodeId, states: Vec<ShardState>, lacking: &[Lacking]) {
         let states = states.into_iter().map(|state| (state.shard, state)).collect();
         self.kept.insert(node, states);
@@ -142,13 +142,13 @@ impl Replicas {
         shard.owners.iter().map(|owner| self.proved(*owner, shard.id)).min()?
     }
 
-    /// What a replica lacks.
+    /// The writes that a replica lacks.
     pub(crate) fn behind(&self, node: NodeId, shard: ShardId) -> Behind {
         let of = |shard| self.behind.get(&(shard, node)).copied().unwrap_or_default();
         Behind { others: of(ShardId(0)).hints, ..of(shard) }
     }
 
-    /// What a node has of a shard, and how that is.
+    /// The reported state and the condition of a node's replica.
     pub(crate) fn of(&self, node: NodeId, shard: ShardId) -> (Option<&ShardState>, Health) {
         match self.kept.get(&node) {
             None => (None, Health::Down),
@@ -164,7 +164,7 @@ impl Replicas {
         }
     }
 
-    /// What is to be told of a replica in that state, if anything.
+    /// Describes why a replica in this condition is not sound; none if it is sound.
     pub(crate) fn fault(&self, node: NodeId, shard: &Shard, health: Health) -> Option<String> {
         if !health.is_usable() {
             return Some(health.word().to_owned());
@@ -174,7 +174,7 @@ impl Replicas {
         behind.or_else(|| self.is_uncompared(node, shard).then(|| "not compared yet".to_owned()))
     }
 
-    /// The owners of a shard, with how their replicas are.
+    /// The owners of a shard, each with the condition of its replica.
     pub(crate) fn healths(&self, shard: &Shard) -> impl Iterator<Item = (NodeId, Health)> {
         shard.owners.iter().map(|owner| (*owner, self.of(*owner, shard.id).1))
     }

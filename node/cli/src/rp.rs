@@ -37,7 +37,7 @@ Existing shard groups keep their time range and their copies. Altered settings a
 stored points some minutes later. 'alter' says how much data that deletes, and on a terminal it asks first.
 In a duration, m is minutes and y is 365 days.";
 
-/// Retention policies: how long points are kept, and in how many copies
+/// Manage retention policies: how long points are kept, and in how many copies
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Rp {
@@ -85,7 +85,7 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
     })
 }
 
-/// Makes changes of one database, in order, and says what that was.
+/// Applies changes to one database in order, and reports them.
 async fn change(
     connect: &Connect,
     env: &Env,
@@ -97,7 +97,7 @@ async fn change(
     report(connect, database, done)
 }
 
-/// Says what was done to a policy.
+/// Reports that a policy was created, altered or dropped.
 fn report(connect: &Connect, database: &str, (what, name): (&str, &str)) -> Result<(), Fail> {
     let mut out = Output::new();
     if connect.json {

@@ -1,10 +1,10 @@
-//! The flags that every command has which serves until it is stopped.
+//! The flags that `quorate node` and `quorate gateway` share.
 
 use std::path::PathBuf;
 
 use clap::Args;
 
-/// Where the settings are, and when to stop.
+/// The flags for the configuration file and for stopping.
 #[derive(Args, Debug)]
 pub(crate) struct Serving {
     /// Configuration file
@@ -13,7 +13,7 @@ pub(crate) struct Serving {
     /// Print all settings with their meaning as a configuration file, and exit
     #[arg(long)]
     pub(crate) print_config: bool,
-    /// Stop when standard input is closed, so that this process never outlives the one that needs it
+    /// Stop when standard input is closed, so that this process never outlives its parent
     #[arg(long, hide = true)]
     pub(crate) exit_with_stdin: bool,
 }

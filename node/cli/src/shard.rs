@@ -12,7 +12,7 @@ use quorate_client::Env;
 
 use super::{connect::Connect, fail::Fail};
 
-/// Shards: list them, compare their copies, check their files
+/// List shards, compare their copies, and check their files
 #[derive(Debug, Subcommand)]
 pub(crate) enum Shard {
     /// List shards with their owners and sizes

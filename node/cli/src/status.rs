@@ -21,7 +21,11 @@ use std::io::{IsTerminal, stdout};
 use clap::Args;
 use quorate_client::Env;
 
-use self::{overview::{Size, overview}, snapshot::Snapshot, wait::Wait};
+use self::{
+    overview::{Size, overview},
+    snapshot::Snapshot,
+    wait::Wait,
+};
 use super::{connect::Connect, fail::Fail, output::Output, table::WIDTH, time::parse_positive};
 
 const EXAMPLES: &str = "\

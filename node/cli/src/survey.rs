@@ -23,26 +23,26 @@ use tokio::{
 
 use super::{replicas::Replicas, table::count};
 
-/// How long a node may take to say how it is.
+/// Timeout for a node to report its status.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// What every member said, or that it said nothing.
+/// The status of every member; none for a member that did not answer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Survey {
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) nodes: BTreeMap<NodeId, Option<NodeStatus>>,
-    /// Who asked the others, if anybody could be asked to.
+    /// The node that asked the others; none if no node could be reached.
     pub(crate) asked: Option<NodeId>,
-    /// Why those said nothing that said nothing, for people.
+    /// For each node that did not answer, the reason in words.
     pub(crate) reasons: BTreeMap<NodeId, String>,
-    /// What somebody must act on at each node; nothing of nodes of an earlier version, which cannot say it.
+    /// The notices of each node. Nodes of earlier versions send none, and have no entry.
     pub(crate) notices: BTreeMap<NodeId, Vec<Notice>>,
     /// The names of nodes that are joining.
     pub(crate) joining: BTreeSet<String>,
 }
 
-/// Notices of what complaints about a node or a replica say already.
-const SEEN: [&str; 2] = ["journal_stopped", "shards_stopped"];
+/// Kinds of notices that would repeat a complaint about a node or a replica.
+const REDUNDANT_NOTICES: [&str; 2] = ["journal_stopped", "shards_stopped"];
 
 impl Survey {
     /// Asks all active members.
@@ -50,11 +50,11 @@ impl Survey {
         Self::with_replicas(client, PATIENCE).await.0
     }
 
-    /// Asks all active members for all they say, and gives them so long to answer.
-    pub(crate) async fn with_replicas(client: &Client, patience: Duration) -> (Self, Replicas) {
-        match client.survey(patience).await {
+    /// Asks all active members for their status and their replicas.
+    pub(crate) async fn with_replicas(client: &Client, timeout: Duration) -> (Self, Replicas) {
+        match client.survey(timeout).await {
             Ok(report) => {
-                let map = caught_up(client, report.meta_index, patience).await;
+                let map = caught_up(client, report.meta_index, timeout).await;
                 Self::of_report(map, report)
             }
             Err(error) => {
@@ -104,7 +104,7 @@ impl Survey {
         (Self { map, ..survey }, replicas)
     }
 
-    /// Asks the active members that are wanted, each from here, and waits for no other.
+    /// Asks only the wanted members, each over a direct connection.
     pub(crate) async fn of(client: &Client, wanted: impl Fn(NodeId) -> bool) -> Self {
         let map = client.map();
         let mut asked = JoinSet::new();
@@ -116,12 +116,12 @@ impl Survey {
         Self { map, nodes, ..Self::default() }
     }
 
-    /// What the nodes that answered said.
+    /// The statuses of the nodes that answered.
     pub(crate) fn answers(&self) -> impl Iterator<Item = &NodeStatus> {
         self.nodes.values().flatten()
     }
 
-    /// What this node said.
+    /// The status of this node, if it answered.
     pub(crate) fn answer(&self, id: NodeId) -> Option<&NodeStatus> {
         self.nodes.get(&id)?.as_ref()
     }
@@ -131,7 +131,7 @@ impl Survey {
         self.nodes.values().all(Option::is_some)
     }
 
-    /// The node that leads: it says so itself and is not behind another that says so.
+    /// The leader. If several nodes claim to lead, the one with the newest metadata counts.
     pub(crate) fn leader(&self) -> Option<NodeId> {
         let leading = self.answers().filter(|node| node.role == RaftRole::Leader);
         leading.max_by_key(|node| node.meta_index).map(|node| node.node)
@@ -149,7 +149,7 @@ impl Survey {
         sum
     }
 
-    /// The name of a node, or its number.
+    /// The name of a node, or its id if the map lacks the node.
     pub(crate) fn name(&self, id: NodeId) -> String {
         self.map.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
     }
@@ -161,8 +161,8 @@ impl Survey {
         Some(leader.log_index.saturating_sub(self.answer(id)?.applied_index))
     }
 
-    /// What keeps the cluster from being healthy: all members up, arrived, doing their work, and voting or
-    /// learning under one leader.
+    /// The reasons why the cluster is not healthy. In a healthy cluster all members are up, have finished joining, can
+    /// do their work, and follow one leader.
     pub(crate) fn complaints(&self) -> Vec<String> {
         if self.nodes.is_empty() {
             return vec!["there are no nodes".to_owned()];
@@ -179,7 +179,7 @@ impl Survey {
             Some(format!("node {} {what}", self.name(*id)))
         };
         let mut all: Vec<String> = self.nodes.iter().filter_map(of_node).collect();
-        // Of one that is down more is not known.
+        // A node that is down is reported as down only, because its progress in joining is unknown.
         let is_down = |name: &String| {
             let named = |id: &NodeId| self.name(*id) == *name;
             self.nodes.iter().any(|(id, answer)| answer.is_none() && named(id))
@@ -187,7 +187,8 @@ impl Survey {
         let joining = self.joining.iter().filter(|name| !is_down(name));
         all.extend(joining.map(|name| format!("node {name} is still joining")));
         for (node, notices) in &self.notices {
-            let stops = notices.iter().filter(|it| it.stops && !SEEN.contains(&&it.kind[..]));
+            let stops =
+                notices.iter().filter(|it| it.stops && !REDUNDANT_NOTICES.contains(&&it.kind[..]));
             all.extend(stops.map(|it| format!("node {}: {}", self.name(*node), it.detail)));
         }
         if self.leader().is_none() {
@@ -196,8 +197,7 @@ impl Survey {
         all
     }
 
-    /// What keeps hints from being drained: a node that does not say what it keeps, or a queue that
-    /// is not empty.
+    /// The reasons why hints do not count as drained: nodes that do not answer, and queues that are not empty.
     pub(crate) fn undrained(&self) -> Vec<String> {
         let down = self.nodes.iter().filter(|(_, answer)| answer.is_none());
         let mut all: Vec<String> =
@@ -213,15 +213,15 @@ impl Survey {
     }
 }
 
-/// The map once it includes what a node has answered from, or what there is of it in time.
-async fn caught_up(client: &Client, index: MetaIndex, patience: Duration) -> Arc<ClusterMap> {
+/// Waits until the client's map has reached this index, and returns it. After the timeout it returns the older map.
+async fn caught_up(client: &Client, index: MetaIndex, timeout: Duration) -> Arc<ClusterMap> {
     let mut watch = client.watch();
     let included = watch.wait_for(|map| map.index >= index);
-    let _ = timeout_at(Instant::now() + patience, included).await;
+    let _ = timeout_at(Instant::now() + timeout, included).await;
     client.map()
 }
 
-/// A queue's accounting as `--json` shows it.
+/// A queue's counters as `--json` shows it.
 pub(crate) fn accounting(queue: &QueueStatus) -> Value {
     json!({
         "accepted": queue.accepted,

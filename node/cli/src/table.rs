@@ -5,7 +5,7 @@
 
 use std::borrow::{Borrow, Cow};
 
-/// Columns of a terminal that everybody has.
+/// The width that every terminal is assumed to have.
 pub(crate) const WIDTH: usize = 80;
 /// A column is never cut to less than this.
 const MIN_WIDTH: usize = 8;
@@ -42,7 +42,7 @@ impl Table {
             .push(cells.into_iter().map(|cell| printable(&cell.into()).into_owned()).collect());
     }
 
-    /// The lines' width if nothing is cut.
+    /// The width of the table if no column is cut.
     pub(crate) fn natural_width(&self) -> usize {
         let widths = self.widths();
         widths.iter().sum::<usize>() + 2 * widths.len().saturating_sub(1)
@@ -55,7 +55,7 @@ impl Table {
         (0..self.right.len()).map(|column| width(column).unwrap_or(0)).collect()
     }
 
-    /// The table as text, header first, every line ended.
+    /// The table as text. The header comes first, and every line ends with a newline.
     pub(crate) fn render(&self) -> String {
         let mut widths = self.widths();
         let gaps = 2 * widths.len().saturating_sub(1);
@@ -97,7 +97,7 @@ pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
 }
 
 fn escaped<'t>(text: &'t str, kept: &[char]) -> Cow<'t, str> {
-    // These two ranges turn the direction of the text behind them.
+    // The characters in these two ranges change the direction of the text that follows.
     let turns = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let controls = |c: char| (c.is_control() || turns(c)) && !kept.contains(&c);
     if !text.contains(controls) {
@@ -107,7 +107,7 @@ fn escaped<'t>(text: &'t str, kept: &[char]) -> Cow<'t, str> {
     text.chars().map(show).collect::<String>().into()
 }
 
-/// The text in at most `width` characters.
+/// Shortens the text to `width` characters, and marks a cut with an ellipsis.
 pub(crate) fn cut(text: &str, width: usize) -> String {
     if text.chars().count() <= width {
         return text.to_owned();
@@ -155,7 +155,7 @@ pub(crate) fn grouped(number: u64) -> String {
     out
 }
 
-/// A number of things, by their name.
+/// A number followed by the singular or plural of a noun.
 pub(crate) fn count(number: usize, one: &str, many: &str) -> String {
     format!("{} {}", grouped(number as u64), if number == 1 { one } else { many })
 }
@@ -169,7 +169,7 @@ pub(crate) fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
     }
 }
 
-/// Bytes in the largest unit that leaves a whole part.
+/// A number of bytes, in the largest unit in which it is at least 1.
 pub(crate) fn bytes(count: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut unit = 0;

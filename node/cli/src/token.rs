@@ -1,4 +1,4 @@
-//! `quorate token`: what senders without a certificate may do through a gateway.
+//! `quorate token`: manages the tokens with which HTTP senders authenticate to a gateway.
 //!
 //! Invariant: a secret is printed once, by the command that makes its token, and alone on standard output.
 
@@ -14,8 +14,8 @@ use quorate_client::{Code, Env, Error};
 
 use crate::fail::{Fail, with_advice};
 
-/// How long a node may take to tell of tokens.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for reading the list of tokens.
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,12 +25,12 @@ Examples:
   quorate token ls
   quorate token revoke telegraf
 
-A token is for a sender that speaks HTTP and has no certificate, such as Telegraf. The sender shows the
-secret of the token to a gateway. While the cluster has no token, gateways serve only programs on their
-own machine, and whoever comes through a plain reverse proxy there. From the first token on, everybody
-needs one.";
+A token is for a sender that speaks HTTP and has no certificate, such as Telegraf. The sender sends the
+secret of the token with each request. While the cluster has no token, a gateway serves only programs on
+its own machine; note that a reverse proxy on that machine can make any sender look local. Once the first
+token exists, every sender needs one.";
 
-/// Tokens: what senders without a certificate may do through a gateway
+/// Manage the tokens that HTTP senders use at a gateway
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum Token {
@@ -49,7 +49,7 @@ pub(crate) async fn run(command: Token, env: Env) -> Result<(), Fail> {
     }
 }
 
-/// The failure of a command that names a token.
+/// Converts an error. If the token is unknown, the message says how to list tokens.
 fn fail(error: Error) -> Fail {
     match error.code() {
         Code::Invalid => {

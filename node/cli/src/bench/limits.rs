@@ -1,6 +1,6 @@
 //! `quorate bench limits`: runs the measurements one after the other and shows them.
 //!
-//! Invariant: the keys of the JSON object never change their meaning. The folder with the files is always
+//! Invariant: the keys of the JSON object never change their meaning. The directory with the files is always
 //! removed.
 
 use std::{
@@ -48,7 +48,7 @@ Examples:
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
 pub(crate) struct Limits {
-    /// Folder on the disk to measure; needs about 64 MiB [default: the current folder]
+    /// Directory on the disk to measure; needs about 64 MiB [default: the current directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Seconds for each of the 27 measurements

@@ -22,7 +22,7 @@ const MAX_MESSAGE: u32 = 4 << 20;
 /// The other process of 'quorate bench limits'
 #[derive(Args, Debug)]
 pub(crate) struct Peer {
-    /// Folder with ca.crt, tls.crt and tls.key of a node
+    /// Directory with ca.crt, tls.crt and tls.key of a node
     #[arg(long, value_name = "DIR")]
     certs: PathBuf,
 }

@@ -24,7 +24,7 @@ pub(super) fn rss_anon_mb(pid: u32) -> Option<f64> {
     Some(kib * 1024.0 / 1e6)
 }
 
-/// Bytes that a folder takes on its disk. What vanishes meanwhile does not count.
+/// Bytes that a directory takes on its disk. What vanishes meanwhile does not count.
 pub(super) fn disk_bytes(path: &Path) -> u64 {
     let Ok(about) = path.symlink_metadata() else { return 0 };
     let inside = if about.is_dir() { fs::read_dir(path).ok() } else { None };
@@ -50,7 +50,7 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_takes_what_is_in_it() {
+    fn a_directory_takes_what_is_in_it() {
         let directory = tempfile::tempdir().unwrap();
         let empty = disk_bytes(directory.path());
         fs::create_dir(directory.path().join("in")).unwrap();

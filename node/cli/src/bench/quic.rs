@@ -106,7 +106,7 @@ impl Link {
     }
 }
 
-/// A CA in `dir`, and the folders of a node and of a client.
+/// A CA in `dir`, and the directories of a node and of a client.
 fn make_certificates(dir: &Path, now: UnixTime) -> Result<(PathBuf, PathBuf), IssueError> {
     let refuse = Existing::Refuse;
     let authority = Authority::create(dir, "bench", Config::default(), now, refuse)?;

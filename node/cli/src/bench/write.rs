@@ -1,7 +1,7 @@
 //! `quorate bench write`: measures how fast a cluster takes points, and what that costs.
 //!
 //! Invariants: the preparation of points is not measured. Every acknowledged row is read back and compared. The
-//! keys of the JSON object never change their meaning. Child processes always end, and temporary folders are
+//! keys of the JSON object never change their meaning. Child processes always end, and temporary directories are
 //! always removed.
 
 mod drive;
@@ -45,7 +45,7 @@ const PATIENCE: Duration = Duration::from_secs(300);
 const ABOUT: &str = "\
 Writes the reports of a generated fleet (10 tags, 10 float fields, one report every 10 s) into a
 cluster as fast as the cluster takes them, or at --rate. Then it reads every acknowledged row back.
-Without --connect it starts --nodes nodes on this machine, with data in a temporary folder.
+Without --connect it starts --nodes nodes on this machine, with data in a temporary directory.
 
   --input api      builds a Point for each row and adds it to a Batch
   --input writer   builds a Point for each row and pushes it into a Writer that all tasks share
@@ -127,8 +127,8 @@ pub(crate) struct Write {
     /// Time range of one shard, such as 1d [default: all rows in one shard]
     #[arg(long, value_name = "D", value_parser = parse_positive)]
     shard_duration: Option<u64>,
-    /// Where to create the folder with the data of --nodes, which is removed at the end [default: the
-    /// system's folder for temporary files]
+    /// Where to create the directory with the data of --nodes, which is removed at the end [default: the
+    /// system's directory for temporary files]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
     /// How long a batch may take to reach its level

@@ -14,7 +14,7 @@ Examples:
   quorate certs renew --dir pki --all --days 90
 
 The new certificate has the same name, roles and --san. It also has a new key, unless the key is on
-another machine ('certs sign'): then that key stays in use. Copy the folder to the machine that uses
+another machine ('certs sign'): then that key stays in use. Copy the directory to the machine that uses
 it. A running node or client loads it within 30 s, a node at once on SIGHUP.
 
 Earlier releases wrote keys that OpenSSL 3.0 cannot load (PKCS #8 version 2). Renewing writes version 1,
@@ -23,13 +23,13 @@ and converts ca.key too. For a key on another machine, run 'certs request --forc
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Renew {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Name of the node or client; may repeat
     #[arg(long, value_name = "NAME", required_unless_present = "all")]
     name: Vec<String>,
-    /// Renew all certificates in the folder
+    /// Renew all certificates in the directory
     #[arg(long, conflicts_with = "name")]
     all: bool,
     /// Days until the certificates expire

@@ -13,17 +13,17 @@ Examples:
   quorate certs revoke --dir pki --name app
   quorate certs revoke --dir pki --serial 23:10:ce:53:9a:33:51:96:09:71:0c:28:ac:52:37:1c:14:ec:9f:34
 
-This updates the list of revoked certificates, pki/ca.crl, and its copy in every folder of pki. Copy
+This updates the list of revoked certificates, pki/ca.crl, and its copy in every directory of pki. Copy
 it to all nodes and clients. They load it within 30 s, nodes at once on SIGHUP, and close the
 connections of revoked certificates. To admit the same name again, renew its certificate.
 
-Use --serial for older certificates that are no longer in the folder because they were renewed. Their
+Use --serial for older certificates that are no longer in the directory because they were renewed. Their
 numbers are in the output of 'quorate certs show'.";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Revoke {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// Name of the node or client; may repeat
@@ -55,7 +55,7 @@ pub(super) fn run(args: &Revoke, now: UnixTime) -> Result<(), Fail> {
     } else {
         let list = args.dir.join(quorate_certs::revocation::CRL);
         out.line(&format!("revoked {}", serials.join(", ")))?;
-        out.line(&format!("bring {} to all nodes and clients", list.display()))?;
+        out.line(&format!("copy {} to all nodes and clients", list.display()))?;
     }
     out.flush()
 }

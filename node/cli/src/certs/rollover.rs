@@ -14,16 +14,16 @@ Three steps:
   quorate certs renew --dir pki --all         everybody has a certificate of the new CA
   quorate certs rollover --dir pki --finish   nobody trusts the old CA
 
-After each step, copy the changed folders to all nodes and clients. They load them within 30 s, nodes
+After each step, copy the changed directories to all nodes and clients. They load them within 30 s, nodes
 at once on SIGHUP, as their logs say, and connect again within 5 s. So begin the next step after 35 s.";
 
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Rollover {
-    /// Folder of the CA
+    /// Directory of the CA
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// Stop trusting the old CA; refused while the folder still has certificates of it
+    /// Stop trusting the old CA; refused while the directory still has certificates of it
     #[arg(long)]
     finish: bool,
     /// Days until the new CA expires
@@ -47,9 +47,11 @@ pub(super) fn run(args: &Rollover, now: UnixTime) -> Result<(), Fail> {
     if args.json {
         out.json(&json!({"cas": cas, "finished": args.finish}))?;
     } else if args.finish {
-        out.line("the old CA is gone; bring the ca.crt of every folder to where it is used")?;
+        out.line(
+            "the old CA is gone; copy the ca.crt of every directory to the machine that uses it",
+        )?;
     } else {
-        out.line("there is a new CA; bring the ca.crt of every folder to where it is used, then")?;
+        out.line("there is a new CA; copy the ca.crt of every directory to the machine that uses it, then")?;
         out.line(&format!("  quorate certs renew --dir {} --all", args.dir.display()))?;
     }
     out.flush()

@@ -216,7 +216,8 @@ fn lock_holder(file: &File) -> Option<Flock> {
 
 fn already_running(dir: &Path, lock: &File) -> Fail {
     let pid = lock_holder(lock).and_then(|lock| lock.pid);
-    let process = pid.map_or_else(String::new, |pid| format!(" (process {})", pid.as_raw_nonzero()));
+    let process =
+        pid.map_or_else(String::new, |pid| format!(" (process {})", pid.as_raw_nonzero()));
     Fail::failed(format!(
         "'quorate dev' is already running in {}{process}; use it or stop it, or start a second \
          cluster with another --dir and --listen",

@@ -1,9 +1,9 @@
-//! `quorate grants`.
+//! `quorate grants`: lists the grants of clients.
 
 use clap::Args;
 use quorate_client::Env;
 
-use super::{PATIENCE, client_name, database, describe, roles};
+use super::{TIMEOUT, client_name, database, describe, roles};
 use crate::{connect::Connect, fail::Fail, output::Output, table::Table};
 
 const EXAMPLES: &str = "\
@@ -31,7 +31,7 @@ pub(crate) struct Grants {
 
 pub(super) async fn run(args: Grants, env: Env) -> Result<(), Fail> {
     let client = args.connect.open(&env).await?;
-    let (map, grants) = (client.map(), client.grants(PATIENCE).await);
+    let (map, grants) = (client.map(), client.grants(TIMEOUT).await);
     client.close().await;
     let mut grants = grants?;
     grants.retain(|entry| args.client.as_ref().is_none_or(|client| *client == entry.client));

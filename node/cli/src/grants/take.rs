@@ -19,7 +19,7 @@ A client without any grant left may do nothing. 'quorate grant CLIENT --by-certi
 certificate decide again. Requests in progress finish, subscriptions end. If a key was stolen, also
 revoke its certificate ('quorate certs revoke'). This command needs a certificate with role admin.";
 
-/// Take grants away from a client
+/// Revoke a client's access to a database
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Revoke {
@@ -29,10 +29,10 @@ pub(crate) struct Revoke {
     /// The databases
     #[arg(value_name = "DATABASE", required_unless_present_any = ["all_databases", "everything"])]
     databases: Vec<String>,
-    /// The grant of --all-databases; grants of single databases stay
+    /// Revoke the grant for all databases; grants for single databases stay
     #[arg(long, conflicts_with = "databases")]
     all_databases: bool,
-    /// All access, even if the client had no grants and only its certificate decided
+    /// Revoke all access, even if the client had no grants and only its certificate decided
     #[arg(long, conflicts_with_all = ["databases", "all_databases"])]
     everything: bool,
     /// What the client may no longer do; may repeat [default: both]

@@ -25,7 +25,7 @@ Dropped hints never reach their target. Save their points first:
 A hint of a write at level 'any' may be the only copy of its points: only --force-any drops it. A hint
 that cannot be read stays until the node moves it to quarantine. With --quarantined and without
 --shard, unreadable segments are dropped too; each counts as one hint.
-Needs a certificate with role admin. Exit code 1: some hints stay, or a node failed.";
+It needs a certificate with role admin. Exit code 1: some hints stay, or a node failed.";
 
 /// Delete hints that were not delivered
 #[derive(Args, Debug)]
@@ -46,7 +46,7 @@ pub(crate) struct DropArgs {
     /// Also drop hints that may be the only copy of a write at level 'any'
     #[arg(long)]
     force_any: bool,
-    /// Confirm
+    /// Confirm the deletion; without this flag, nothing is deleted
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -1,8 +1,8 @@
 //! `quorate hints export`: prints the points in hints as canonical line protocol.
 //!
-//! Invariants: nothing changes, and a data directory is read only while no node uses it. A damaged hint is a
-//! comment in its place, and the command then fails at the end. A batch contains everything about its points
-//! except the names of database and policy.
+//! Invariants: nothing changes, and a data directory is read only while no node uses it. A damaged hint is replaced by
+//! a comment, and the command then fails at the end. A batch contains everything about its points except the names of
+//! its database and policy.
 
 use std::{io, path::PathBuf};
 
@@ -14,7 +14,7 @@ use quorate_protocol::{
     message::{HintBatch, HintInfo, Hints},
 };
 
-use super::holders::{Holders, called, place, stopped, stopped_target};
+use super::holders::{Holders, hint_name, policy_names, stopped, stopped_target};
 use crate::{
     connect::Connect, fail::Fail, output::Output, series::Series, survey::PATIENCE, table::count,
 };
@@ -70,7 +70,7 @@ async fn online(client: &Client, args: &ExportArgs) -> Result<(), Fail> {
         let mut stream = client.hints(holder, request, PATIENCE).await?;
         while let Some(hint) = stream.next().await {
             let (info, batch) = hint?;
-            let named = info.batch.as_ref().and_then(|batch| place(holders.map(), batch));
+            let named = info.batch.as_ref().and_then(|batch| policy_names(holders.map(), batch));
             lines.add(&info, batch, named, &origin)?;
         }
     }
@@ -107,18 +107,18 @@ async fn offline(args: &ExportArgs) -> Result<(), Fail> {
     lines.finish()
 }
 
-/// Lines on their way out.
+/// Writes hints to standard output as line protocol, and counts the damaged ones.
 struct Lines {
     out: Output,
     buffer: Vec<u8>,
     /// The last comment that named a database and policy.
-    place: String,
+    heading: String,
     damaged: usize,
 }
 
 impl Lines {
     fn new() -> Self {
-        Self { out: Output::new(), buffer: Vec::new(), place: String::new(), damaged: 0 }
+        Self { out: Output::new(), buffer: Vec::new(), heading: String::new(), damaged: 0 }
     }
 
     fn add(
@@ -131,10 +131,10 @@ impl Lines {
         let Some(batch) = &info.batch else {
             return self.damaged(info, origin);
         };
-        let place = comment(batch, named);
-        if self.place != place {
-            self.out.line(&place)?;
-            self.place = place;
+        let heading = comment(batch, named);
+        if self.heading != heading {
+            self.out.line(&heading)?;
+            self.heading = heading;
         }
         self.buffer.clear();
         if write_lines(bytes, &mut self.buffer).is_err() {
@@ -146,7 +146,7 @@ impl Lines {
     fn damaged(&mut self, info: &HintInfo, origin: &str) -> Result<(), Fail> {
         let count = usize::try_from(info.count.max(1)).unwrap_or(usize::MAX);
         self.damaged = self.damaged.saturating_add(count);
-        self.out.line(&format!("# damaged: {} {origin}, shard {}", called(info), info.shard))
+        self.out.line(&format!("# damaged: {} {origin}, shard {}", hint_name(info), info.shard))
     }
 
     fn finish(mut self) -> Result<(), Fail> {
@@ -161,7 +161,7 @@ impl Lines {
     }
 }
 
-/// Names database and policy of the lines that follow.
+/// The comment that names the database and policy of the following lines.
 fn comment(batch: &HintBatch, named: Option<(String, String)>) -> String {
     match named {
         Some((database, policy)) => format!("# db={database} rp={policy}"),

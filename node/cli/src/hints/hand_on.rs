@@ -13,8 +13,8 @@ Use this before a node leaves for good. The node gives the hints that it keeps t
 first to the owners of their shards. Hints whose target is up are delivered meanwhile:
   quorate hints hand-on n3
 
-Exit code 1: the time was over, and some hints are still on the node. Run the command again; nothing is
-lost. Needs a certificate with role admin.";
+Exit code 1: the timeout has passed, and some hints are still on the node. Run the command again; nothing is
+lost. It needs a certificate with role admin.";
 
 /// Move the hints of a node to other nodes
 #[derive(Args, Debug)]
@@ -23,7 +23,7 @@ pub(crate) struct HandOnArgs {
     /// The node that gives its hints away: its name or id
     #[arg(value_name = "NODE")]
     node: String,
-    /// How long it may take: 5m, 90s; a plain number is seconds
+    /// Timeout, such as 5m or 90s; a plain number is seconds
     #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
     timeout: Duration,
     #[command(flatten)]

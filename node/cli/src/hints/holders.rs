@@ -1,4 +1,4 @@
-//! Finds out which node keeps hints for which target, and names hints.
+//! Finds the nodes that keep hints for a target, and describes hints in words.
 //!
 //! Invariant: a node that does not answer is reported, never ignored.
 
@@ -14,19 +14,19 @@ use quorate_protocol::{
 use crate::{export::node_id, fail::Fail, survey::Survey};
 use quorate_node::{disk::SystemDisk, handoff::Stopped, tools::DataDir};
 
-/// How long one node may take to retry or drop hints.
-const ACTION: Duration = Duration::from_secs(3600);
+/// Timeout for one node to retry or drop its hints.
+const ACTION_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The queues that are meant.
+/// The hint queues that a command line selects.
 pub(super) struct Holders {
     survey: Survey,
     target: Option<NodeId>,
 }
 
 impl Holders {
-    /// Asks all members that may keep such hints; no node keeps any for itself, so that a target
-    /// that is down costs no time. `target`: for whom the hints are, everybody if it is not given;
-    /// `on`: the only node that is meant.
+    /// Asks the members that may keep such hints. The target itself is not asked, because no node keeps hints for
+    /// itself, and so a target that is down causes no delay. Without `target`, the hints for all nodes are selected.
+    /// `on` limits the search to one holder.
     pub(super) async fn find(
         client: &Client,
         target: Option<&str>,
@@ -49,15 +49,16 @@ impl Holders {
         self.survey.name(id)
     }
 
-    /// Who keeps hints for whom.
+    /// The holder and the target of each selected queue.
     pub(super) fn pairs(&self) -> Vec<(NodeId, NodeId)> {
         let queues = self.survey.queues().map(|(holder, queue)| (holder, queue.target));
-        let meant = |(_, target): &(NodeId, NodeId)| self.target.is_none_or(|one| one == *target);
-        queues.filter(meant).collect()
+        let is_selected =
+            |(_, target): &(NodeId, NodeId)| self.target.is_none_or(|one| one == *target);
+        queues.filter(is_selected).collect()
     }
 
-    /// Has every holder do something with the hints that are meant: holder, target and result of each, and the first
-    /// error. If one fails, the others are still asked.
+    /// Applies an action to every selected queue. Returns the holder, target and result of each, and the first error.
+    /// If one holder fails, the others are still asked.
     pub(super) async fn act(
         &self,
         client: &Client,
@@ -68,7 +69,7 @@ impl Holders {
         let (mut all, mut failed) = (Vec::new(), None);
         for (node, target) in self.pairs() {
             let request = HintsDo { target, action, shard: shard.map(ShardId), force_any };
-            match client.hints_do(node, request, ACTION).await {
+            match client.hints_do(node, request, ACTION_TIMEOUT).await {
                 Ok(done) => all.push((node, target, done)),
                 Err(error) => failed = failed.or(Some(error)),
             }
@@ -88,7 +89,7 @@ impl Holders {
     }
 }
 
-/// The node that a person means as the target of hints, which may have left long ago.
+/// Resolves the name or id of a target. An id need not be in the map, because the node may have left long ago.
 fn target_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
     match text.parse() {
         Ok(id) if map.node_named(text).is_none() => Ok(NodeId(id)),
@@ -96,7 +97,7 @@ fn target_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
     }
 }
 
-/// As [`target_id`], where there is no map: only the number can be known.
+/// Resolves a target for the data directory of a stopped node. Without a map, only an id can be resolved.
 pub(super) fn stopped_target(text: &str) -> Result<NodeId, Fail> {
     text.parse().map(NodeId).map_err(|_| {
         Fail::usage(format!(
@@ -107,11 +108,11 @@ pub(super) fn stopped_target(text: &str) -> Result<NodeId, Fail> {
 
 /// The hint queues in the data directory of a node that is stopped, and its lock.
 pub(super) fn stopped(data: &Path) -> Result<(Stopped, DataDir), Fail> {
-    // Opening it would make one that is not there.
+    // Opening the data directory would create it if it is missing, so its existence is checked first.
     let root = data.join("handoff");
     if let Err(error) = std::fs::metadata(&root) {
         return Err(Fail::failed(format!(
-            "cannot read {}: {error}; --data is the directory that 'quorate node --data' got",
+            "cannot read {}: {error}; --data must be the data directory of a node",
             root.display()
         )));
     }
@@ -122,8 +123,8 @@ pub(super) fn stopped(data: &Path) -> Result<(Stopped, DataDir), Fail> {
     Ok((found, locked))
 }
 
-/// What a hint is called: `hint 7`, `hints 7 to 9`, or that its number is not known.
-pub(super) fn called(info: &HintInfo) -> String {
+/// Names hints for people: `hint 7`, `hints 7 to 9`, or `a hint` if the sequence number is unknown.
+pub(super) fn hint_name(info: &HintInfo) -> String {
     match (info.sequence.0, info.count) {
         (0, 1) => "a hint".to_owned(),
         (0, count) => format!("{count} hints"),
@@ -132,8 +133,8 @@ pub(super) fn called(info: &HintInfo) -> String {
     }
 }
 
-/// Database and policy of a batch by their names, where the map has them.
-pub(super) fn place(map: &ClusterMap, batch: &HintBatch) -> Option<(String, String)> {
+/// The names of a batch's database and policy, if the map still has them.
+pub(super) fn policy_names(map: &ClusterMap, batch: &HintBatch) -> Option<(String, String)> {
     let database = map.database(batch.database)?;
     let policy = database.policy(batch.policy)?;
     Some((database.name.clone(), policy.name.clone()))

@@ -1,4 +1,4 @@
-//! `quorate hints ls`: lists the hint queues with their accounts, or the repair marks.
+//! `quorate hints ls`: lists the hint queues with their counters, or the repair marks.
 
 use clap::Args;
 use quorate_client::{Client, Env};
@@ -164,7 +164,7 @@ fn list_marks(survey: &Survey, marks: &[(NodeId, MarkInfo)], json: bool) -> Resu
     out.flush()
 }
 
-/// The edge of a range; a mark whose times are not known covers them all.
+/// Formats the start or end of a mark. A mark whose times are unknown covers all times.
 fn edge(time: i64) -> String {
     if matches!(time, i64::MIN | i64::MAX) { "any".to_owned() } else { format_time(time) }
 }

@@ -14,15 +14,15 @@ use crate::{
 };
 
 const ABOUT: &str = "\
-A hint is quarantined if its target refuses it for good. So is a hint that is too old, but may be the
+A hint is quarantined if its target refuses it permanently. So is a hint that is too old, but may be the
 only copy of a write at level 'any'. Remove the cause first, for example by an upgrade of the target.
 This command then puts the hints back at the end of their queue:
   quorate hints show n3 --quarantined
   quorate hints retry n3
   quorate hints retry n3 --shard 7
 
-The accounts still count such a hint as quarantined, and count it as accepted once more. Damaged
-hints stay in quarantine. Needs a certificate with role admin. Exit code 1: a hint was damaged, or a
+The counters still count such a hint as quarantined, and count it as accepted once more. Damaged
+hints stay in quarantine. It needs a certificate with role admin. Exit code 1: a hint was damaged, or a
 node failed.";
 
 /// Put quarantined hints back into their queue

@@ -10,7 +10,7 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
-use super::holders::{Holders, called, place};
+use super::holders::{Holders, hint_name, policy_names};
 use crate::{
     connect::Connect,
     fail::Fail,
@@ -25,7 +25,7 @@ use quorate_node::handoff::Terminal;
 const ABOUT: &str = "\
 Examples:
   quorate hints show n3                    hints that nodes keep for n3, oldest first
-  quorate hints show n3 --quarantined      hints that n3 refuses for good, with the reason
+  quorate hints show n3 --quarantined      hints that n3 refuses permanently, with the reason
   quorate hints show 3 --on n1 --limit 0 --json
 
 Two nodes may keep a hint of the same points. A damaged hint goes to quarantine when the node reads it
@@ -44,7 +44,7 @@ pub(crate) struct ShowArgs {
     /// Quarantined hints instead of pending ones
     #[arg(long)]
     quarantined: bool,
-    /// Most hints to show of each queue; 0 for all
+    /// Maximum number of hints to show from each queue; 0 for all
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: u64,
     #[command(flatten)]
@@ -59,7 +59,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
     let holders = Holders::find(client, Some(&args.target), args.on.as_deref()).await?;
     let mut out = Output::new();
     for (holder, target) in holders.pairs() {
-        // One more than is shown tells whether there are more.
+        // The request asks for one hint more than is shown, to learn whether there are more.
         let limit = if args.limit == 0 { 0 } else { args.limit.saturating_add(1) };
         let request = Hints { target, quarantined: args.quarantined, content: false, limit };
         let mut stream = client.hints(holder, request, PATIENCE).await?;
@@ -86,7 +86,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
 
 fn object(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> Value {
     let batch = info.batch.as_ref();
-    let place = batch.and_then(|batch| place(holders.map(), batch));
+    let names_in_map = batch.and_then(|batch| policy_names(holders.map(), batch));
     let names = batch.map(|batch| {
         let names = batch.names.iter().map(|name| String::from_utf8_lossy(name).into_owned());
         names.collect::<Vec<_>>()
@@ -99,8 +99,8 @@ fn object(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> V
         "sequence": info.sequence,
         "count": info.count,
         "shard": info.shard,
-        "database": place.as_ref().map(|(database, _)| database),
-        "policy": place.as_ref().map(|(_, policy)| policy),
+        "database": names_in_map.as_ref().map(|(database, _)| database),
+        "policy": names_in_map.as_ref().map(|(_, policy)| policy),
         "database_id": batch.map(|batch| batch.database),
         "policy_id": batch.map(|batch| batch.policy),
         "measurements": names,
@@ -117,12 +117,12 @@ fn object(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> V
     })
 }
 
-/// Two lines or more, for people.
+/// Describes a hint for people, in two lines or more.
 fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -> String {
     let what = match &info.batch {
         None => "damaged".to_owned(),
         Some(batch) => {
-            let into = match place(holders.map(), batch) {
+            let into = match policy_names(holders.map(), batch) {
                 Some((database, policy)) => format!("{database}.{policy}"),
                 None => format!("database {} policy {}", batch.database, batch.policy),
             };
@@ -136,7 +136,7 @@ fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -
         }
     };
     let (on, to) = (holders.name(node), holders.name(target));
-    let head = format!("{} on {on} for {to}: {what}\n", called(info));
+    let head = format!("{} on {on} for {to}: {what}\n", hint_name(info));
     let mut words = Vec::new();
     if info.shard.0 > 0 {
         words.push(format!("shard={}", info.shard));
@@ -158,7 +158,7 @@ fn paragraph(holders: &Holders, node: NodeId, target: NodeId, info: &HintInfo) -
     head + &pack(words, "  ")
 }
 
-/// Why it is quarantined, in words.
+/// The reason why a hint is quarantined, in words.
 fn reason(info: &HintInfo) -> Option<String> {
     if info.reason == 0 {
         return None;

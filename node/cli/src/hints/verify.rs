@@ -1,7 +1,7 @@
 //! `quorate hints verify`: checks every record of the hint queues, on running nodes or in a data directory.
 //!
-//! Invariants: nothing changes, and a data directory is read only while no node uses it. Every problem is one
-//! line that says what to do.
+//! Invariants: nothing changes, and a data directory is read only while no node uses it. Every problem is reported in
+//! one line that says what to do.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,19 +17,21 @@ use tokio::task::JoinSet;
 use super::holders::stopped;
 use crate::{connect::Connect, fail::Fail, findings::Findings, table::grouped};
 
-/// How long one node may take.
-const PATIENCE: Duration = Duration::from_secs(3600);
+/// Timeout for the check of one node.
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
 const ABOUT: &str = "\
-Reads all files of the hint queues: the records, the accounts, the quarantine and the repair marks. It
+Reads all files of the hint queues: the records, the counters, the quarantine and the repair marks. It
 changes nothing, and deliveries go on.
 
   quorate hints verify                             all nodes
   quorate hints verify --data /var/lib/quorate     a stopped node
 
 The column 'books' says whether accepted = delivered + pending + quarantined + expired + discarded.
-A torn tail is normal: a crash leaves it, and its hint was never accepted. Foreign files are ignored.
-Needs a certificate with role admin, or the data directory. Exit code 1: there are problems, or
+A torn tail (an incomplete last record) is normal after a crash: that hint was never accepted.
+Foreign files are ignored.
+
+It needs a certificate with role admin, or the data directory. Exit code 1: there are problems, or
 something could not be read.";
 
 /// Check the files of hint queues and repair marks
@@ -50,13 +52,13 @@ pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
     args.connect.with(&env, async |client| online(client, &args).await).await
 }
 
-/// All nodes at the same time.
+/// Checks all running nodes concurrently.
 async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     let map = client.map();
     let mut asked = JoinSet::new();
     for node in map.active_nodes() {
         let (client, id) = (client.clone(), node.id);
-        asked.spawn(async move { (id, client.hints_verify(id, PATIENCE).await) });
+        asked.spawn(async move { (id, client.hints_verify(id, TIMEOUT).await) });
     }
     let mut findings = Findings::new(args.connect.json, asked.len(), &HEADER);
     let mut answers = Vec::new();
@@ -84,7 +86,7 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     findings.finish()
 }
 
-/// Every queue in a data directory that no node has.
+/// Checks every queue in the data directory of a stopped node.
 fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
     let (found, _locked) = stopped(data)?;
     let targets = found.targets();
@@ -101,7 +103,7 @@ fn name(map: &ClusterMap, id: NodeId) -> String {
     map.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
 }
 
-/// Takes what a node, or the directory, has for one target; of target 0, its marks.
+/// Adds the report of one queue. Target 0 stands for the repair marks. `on` is the node, or none for a data directory.
 fn add(
     findings: &mut Findings,
     on: Option<(NodeId, &str)>,
@@ -110,11 +112,11 @@ fn add(
 ) -> Result<(), Fail> {
     let marks = queue.target == NodeId(0);
     let target = if marks { "(marks)" } else { target };
-    let place = match on {
+    let location = match on {
         Some((_, on)) => format!("{on} for {target}"),
         None => format!("for {target}"),
     };
-    findings.problems(&place, queue.found, queue.problems.iter().cloned(), ADVICE);
+    findings.problems(&location, queue.found, queue.problems.iter().cloned(), ADVICE);
     let line = json!({
         "node": on.map(|(node, _)| node), "node_name": on.map(|(_, name)| name),
         "target": queue.target, "target_name": target, "marks": marks,
@@ -151,6 +153,6 @@ const HEADER: [&str; 10] = [
     "books",
 ];
 
-/// What to do about damage: what a hint would have brought, another owner has.
+/// The advice for damage. Another owner has the points that a damaged hint would have delivered.
 const ADVICE: &str = "what cannot be read is quarantined by the drain; the node it was for gets it \
                       from other owners, if there are any";

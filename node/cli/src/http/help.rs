@@ -109,26 +109,26 @@ const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Times that rows of a write were routed again because their shard group or its owners had changed.",
     ),
-    ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's folder."),
+    ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's directory."),
     (
         "quorate_client_spool_damaged_records_total",
         Counter,
-        "Records in writers' folders that could not be read.",
+        "Records in writers' directories that could not be read.",
     ),
     (
         "quorate_client_spool_points",
         Gauge,
-        "Points that wait for the cluster in a writer's folder.",
+        "Points that wait for the cluster in a writer's directory.",
     ),
     (
         "quorate_client_spool_refused_points_total",
         Counter,
-        "Points from writers' folders that the cluster refused for good; they are kept in files.",
+        "Points from writers' directories that the cluster refused for good; they are kept in files.",
     ),
     (
         "quorate_client_spool_sent_points_total",
         Counter,
-        "Points from writers' folders that the cluster has taken.",
+        "Points from writers' directories that the cluster has taken.",
     ),
     (
         "quorate_client_write_seconds",
@@ -156,7 +156,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_client_writer_spooled_points_total",
         Counter,
-        "Points given to writers that were synced in their folder, to be sent from there.",
+        "Points given to writers that were synced in their directory, to be sent from there.",
     ),
     (
         "quorate_client_writer_written_points_total",
@@ -423,7 +423,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_tls_reloads_total",
         Counter,
-        "Changes of the certificate folder, by whether the process accepted them.",
+        "Changes of the certificate directory, by whether the process accepted them.",
     ),
     (
         "quorate_tls_sessions_revoked_total",

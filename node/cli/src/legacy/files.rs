@@ -40,10 +40,10 @@ pub(crate) fn find(directory: &Path) -> io::Result<Found> {
     // A directory given as `.` has a name all the same.
     let name = directory.canonicalize()?.file_name().and_then(|name| number(name.to_str()?));
     let own = Queue { node: name, files: Vec::new() };
-    let folders = read(directory, own, &mut found)?;
+    let subdirectories = read(directory, own, &mut found)?;
     let of_one_node = !found.queues.is_empty();
-    for (node, path) in folders {
-        // Folders beside segments are no nodes.
+    for (node, path) in subdirectories {
+        // A directory beside segment files does not stand for a node.
         if of_one_node {
             found.strangers.push(path);
             continue;

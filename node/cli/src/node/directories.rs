@@ -1,6 +1,6 @@
-//! Checks whether the folders of a node are suitable.
+//! Checks whether the directories of a node are suitable.
 //!
-//! Invariant: a new node refuses them at its first start; a node that already has data there starts with a
+//! Invariant: a new node refuses unsuitable directories at its first start; a node that already has data there starts with a
 //! warning. LMDB needs memory and locks that all users of a file share, and network file systems do not have
 //! these.
 
@@ -14,7 +14,7 @@ use quorate_certs::files::LEAF_KEY;
 
 use crate::fail::Fail;
 
-/// Types of file systems whose files other hosts change.
+/// The types of network file systems.
 const NETWORK: [&str; 14] = [
     "afs",
     "beegfs",
@@ -37,7 +37,7 @@ pub(crate) fn has_identity(data: &Path) -> bool {
     data.join("identity.json").exists()
 }
 
-/// Looks at the data directory and the folder of certificates.
+/// Checks that the data directory is on a local disk, and that other users cannot read the private key.
 pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
     let is_new = !has_identity(data);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -62,21 +62,21 @@ pub(super) fn check(data: &Path, certs: &Path) -> Result<(), Fail> {
     Ok(())
 }
 
-/// The directory, or the nearest one above it that exists, by its real name.
+/// The canonical path of the directory, or of its nearest ancestor that exists.
 fn existing(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_default();
     absolute.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default()
 }
 
-/// The type of the file system that `path` is on, by the system's list of mounts, if it is a network's.
+/// The type of the file system that `path` is on, if that is a network file system. `mounts` is the text of `mountinfo`.
 fn network<'m>(path: &Path, mounts: &'m str) -> Option<&'m str> {
     let mount = |line: &'m str| {
-        let (place, kind) = line.split_once(" - ")?;
+        let (fields, kind) = line.split_once(" - ")?;
         // Spaces and the like are written as octal numbers.
-        let at = place.split(' ').nth(4)?.replace("\\040", " ");
+        let at = fields.split(' ').nth(4)?.replace("\\040", " ");
         path.starts_with(&at).then_some((at.len(), kind.split(' ').next()?))
     };
-    // The last one of the longest lies on top.
+    // The longest mount point wins; among equal ones, the last mount hides the earlier ones.
     let (_, kind) = mounts.lines().filter_map(mount).max_by_key(|(length, _)| *length)?;
     NETWORK.contains(&kind).then_some(kind)
 }

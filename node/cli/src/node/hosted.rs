@@ -1,8 +1,8 @@
 //! `quorate node --gateway`: a gateway in the process of a node.
 //!
-//! Invariants: it is an application of the cluster like any other, with a client of its own and the node's certificate.
-//! It begins when the node serves, and has answered its requests before the node stops. The node's library knows nothing
-//! of it, so its settings stand here, beside those of the node and in the same file.
+//! Invariants: the gateway is an ordinary application of the cluster, with its own client and the node's certificate.
+//! It starts when the node serves, and finishes its requests before the node stops. The node's library does not know the
+//! gateway, so its settings are defined here; they share the node's configuration file.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener},
@@ -16,14 +16,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{fail::Fail, files};
 
-/// This file: the comments of [`Hosted`] are those of the file of settings.
+/// The source of this file. `--print-config` takes its text from the comments of [`Hosted`].
 pub(super) const SOURCE: &str = include_str!("hosted.rs");
 
 /// How long copies that are still on their way may take when the node stops. `quorate.service` gives it 30 s
 /// for everything.
-const CLOSE: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a node's file of settings says of a gateway.
+/// The gateway's part of a node's configuration file.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Hosted {
@@ -38,27 +38,27 @@ impl Hosted {
     /// The names of its fields.
     pub(super) const NAMES: [&str; 2] = ["gateway", "gateway_settings"];
 
-    /// Finds out before the node starts what would keep the gateway from starting after it.
+    /// Checks the gateway's settings before the node starts.
     pub(super) fn check(&self) -> Result<(), Fail> {
         let Some(addr) = self.gateway else { return Ok(()) };
         Gateway::check(addr, &self.gateway_settings).map_err(refused)
     }
 
-    /// Finds out whether the gateway's port is free: a node should not join its cluster and then end for it.
+    /// Checks that the gateway's port is free, so that a node does not join its cluster and then exit because of the port.
     pub(super) fn try_port(&self) -> Result<(), Fail> {
         let Some(addr) = self.gateway else { return Ok(()) };
         let tried = TcpListener::bind(addr).map(drop);
         tried.map_err(|source| refused(GatewayError::Bind { addr, source }))
     }
 
-    /// Settings that another file has otherwise. All need a restart.
+    /// The names of the settings that differ in `other`. Changing any of them needs a restart.
     pub(super) fn differences(&self, other: &Self) -> Vec<String> {
         let same = [self.gateway == other.gateway, self.gateway_settings == other.gateway_settings];
         let names = Self::NAMES.into_iter().zip(same);
         names.filter(|(_, same)| !same).map(|(name, _)| name.to_owned()).collect()
     }
 
-    /// Starts the gateway, if there is to be one, for the node at this address.
+    /// Starts the gateway, if one is configured, for the node at this address.
     pub(super) async fn start(
         &self,
         node: SocketAddr,
@@ -67,15 +67,15 @@ impl Hosted {
         let Some(addr) = self.gateway else { return Ok(None) };
         let mut config = self.gateway_settings.clone();
         config.max_connections = files::connections(config.max_connections);
-        let client = ClientConfig { close_timeout: CLOSE, ..config.client_config() };
+        let client = ClientConfig { close_timeout: CLOSE_TIMEOUT, ..config.client_config() };
         let client = Client::builder().seed(local_address(node).to_string()).config(client);
-        // The folder is followed, as the node follows it.
+        // Like the node, the client watches the directory for renewed certificates.
         let client = client.certificates(certs).connect_lazy()?;
         Gateway::start(client, addr, config).await.map(Some).map_err(refused)
     }
 }
 
-/// The address that leads to a listener on this machine.
+/// The address at which a program on this machine reaches a listener, which may be bound to a wildcard.
 pub(crate) fn local_address(listener: SocketAddr) -> SocketAddr {
     let ip = match listener.ip() {
         IpAddr::V4(ip) if ip.is_unspecified() => Ipv4Addr::LOCALHOST.into(),
@@ -89,7 +89,7 @@ fn refused(error: GatewayError) -> Fail {
     match error {
         GatewayError::Unprotected(addr) => Fail::usage(format!(
             "--gateway {addr}: other machines reach this address, and without TLS everybody on the way could read \
-             data and tokens; set gateway_settings.tls_cert in the file of settings, or gateway_settings.plain = \
+             data and tokens; set gateway_settings.tls_cert in the configuration file, or gateway_settings.plain = \
              true to allow it"
         )),
         GatewayError::Contradiction(why) => Fail::usage(format!("gateway_settings: {why}")),

@@ -1,6 +1,6 @@
 //! `quorate rp alter`.
 //!
-//! Invariant: a retention is never shortened without a word on what that deletes.
+//! Invariant: a shorter retention is always reported together with the data that it deletes.
 
 use clap::Args;
 use quorate_client::{Client, Env};
@@ -28,7 +28,7 @@ pub(crate) struct Alter {
     /// Copies of each shard, for new groups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: Option<u32>,
-    /// How long points are kept: 1y, 30d, 12h; 0 for ever
+    /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, alias = "duration", value_name = "D", value_parser = parse_retention)]
     retention: Option<u64>,
     /// Time range of one shard, for new groups [default: unchanged, or shorter if the new retention is
@@ -79,14 +79,14 @@ async fn apply(
     let map = map_with(client, &args.database).await?;
     let old = policy(&map, &args.database, Some(&args.name))?;
     let work = make(client, &args.database, changes);
-    // 0 is for ever.
+    // A retention of 0 keeps points forever.
     let is_shorter = |new: &u64| *new > 0 && (old.duration == 0 || *new < old.duration);
     let Some(duration) = args.retention.filter(is_shorter) else { return work.await };
     let new = Policy { duration, ..old.clone() };
     delete(&effect(&new, &Sizes::ask(client).await, now_ns), args.yes, work).await
 }
 
-/// What the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.
+/// Describes the data that the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.
 fn effect(policy: &Policy, sizes: &Sizes, now_ns: u64) -> String {
     let horizon = i128::from(now_ns) - i128::from(policy.duration);
     let old = policy.groups.iter().filter(|group| i128::from(group.start) < horizon);

@@ -23,10 +23,10 @@ pub(crate) struct Create {
     #[arg(long, value_name = "N", default_value_t = 3,
           value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: u32,
-    /// How long points are kept: 1y, 30d, 12h; 0 for ever
+    /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, alias = "duration", value_name = "D", default_value = "0", value_parser = parse_retention)]
     retention: u64,
-    /// Time range of one shard [default: depends on the retention; 7d if that is for ever]
+    /// Time range of one shard [default: depends on the retention; 7d if points are kept forever]
     #[arg(long, value_name = "D", value_parser = parse_positive)]
     shard_duration: Option<u64>,
     /// Make it the default policy, for writes and queries that name none

@@ -22,7 +22,7 @@ pub(crate) struct DeleteGroup {
     /// The group's number, from 'quorate rp groups'
     #[arg(value_name = "GROUP")]
     group: u64,
-    /// Confirm
+    /// Confirm the deletion; without this flag, nothing is deleted
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -19,7 +19,7 @@ pub(crate) struct Drop {
     database: String,
     /// The policy
     name: String,
-    /// Confirm
+    /// Confirm the deletion; without this flag, nothing is deleted
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

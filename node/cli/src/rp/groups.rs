@@ -1,4 +1,4 @@
-//! `quorate rp groups`.
+//! `quorate rp groups`: lists the shard groups of a policy.
 
 use std::collections::BTreeSet;
 
@@ -41,8 +41,8 @@ pub(super) async fn run(args: Groups, env: Env) -> Result<(), Fail> {
     let policy = policy(&map, &args.database, args.rp.as_deref())?;
     let mut out = Output::new();
     match (args.deleted, args.connect.json) {
-        (false, false) => out.bytes(live(policy).render().as_bytes())?,
-        (true, false) => out.bytes(deleted(policy).render().as_bytes())?,
+        (false, false) => out.table(&live(policy))?,
+        (true, false) => out.table(&deleted(policy))?,
         (false, true) => {
             for group in &policy.groups {
                 out.json(&json!({
@@ -56,14 +56,14 @@ pub(super) async fn run(args: Groups, env: Env) -> Result<(), Fail> {
             }
         }
         (true, true) => {
-            for stone in &policy.deleted {
+            for tombstone in &policy.deleted {
                 out.json(&json!({
-                    "group": stone.group,
-                    "start_ns": stone.start,
-                    "end_ns": stone.end,
-                    "shards": stone.shards,
-                    "deleted_ns": stone.at_ns,
-                    "reason": reason(stone.reason),
+                    "group": tombstone.group,
+                    "start_ns": tombstone.start,
+                    "end_ns": tombstone.end,
+                    "shards": tombstone.shards,
+                    "deleted_ns": tombstone.at_ns,
+                    "reason": reason(tombstone.reason),
                 }))?;
             }
         }
@@ -89,13 +89,13 @@ fn live(policy: &Policy) -> Table {
 
 fn deleted(policy: &Policy) -> Table {
     let mut table = Table::new(&[">group", "from", "to", "deleted", "reason"]);
-    for stone in &policy.deleted {
+    for tombstone in &policy.deleted {
         table.row([
-            stone.group.to_string(),
-            format_time(stone.start),
-            format_time(stone.end),
-            format_time(i64::try_from(stone.at_ns).unwrap_or(i64::MAX)),
-            reason(stone.reason).to_owned(),
+            tombstone.group.to_string(),
+            format_time(tombstone.start),
+            format_time(tombstone.end),
+            format_time(i64::try_from(tombstone.at_ns).unwrap_or(i64::MAX)),
+            reason(tombstone.reason).to_owned(),
         ]);
     }
     table
@@ -105,7 +105,7 @@ fn nodes(group: &Group) -> BTreeSet<NodeId> {
     group.shards.iter().flat_map(|shard| shard.owners.iter().copied()).collect()
 }
 
-/// How the last truncation stands, if it has not changed the group.
+/// The state of the last truncation, if that truncation has not changed the group.
 fn state(group: &Group) -> Option<&'static str> {
     group.truncation.as_ref().map(|it| match it.state {
         TruncationState::Closing => "under way",

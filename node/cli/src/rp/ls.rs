@@ -1,4 +1,4 @@
-//! `quorate rp ls`.
+//! `quorate rp ls`: lists the retention policies of a database.
 
 use clap::Args;
 use quorate_client::Env;

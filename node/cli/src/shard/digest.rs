@@ -1,7 +1,7 @@
 //! `quorate shard digest`: compares the copies of a shard by digests.
 //!
-//! Invariant: all owners answer for the same values: those up to one version. If they differ, the command asks a
-//! few more times, so that it does not report a write in progress.
+//! Invariant: all owners compute their digests from the values up to the same version. If the digests differ, the
+//! command asks a few more times, so that it does not report a write in progress.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,10 +25,10 @@ use crate::{
     time::{Time, format_time, parse_positive, parse_time},
 };
 
-/// How long one owner may take for one shard.
-const PATIENCE: Duration = Duration::from_secs(600);
-/// How often owners that differ are asked again, and after what time.
-const AGAIN: u32 = 3;
+/// Timeout for one owner to compute the digests of one shard.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// Number of retries while owners differ, and the pause before each retry.
+const RETRIES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(700);
 /// Digits of a digest in tables.
 const DIGITS: usize = 8;
@@ -75,7 +75,7 @@ pub(crate) struct DigestArgs {
     connect: Connect,
 }
 
-/// What each owner said, or why it said nothing.
+/// The digests or the error of each owner.
 type Answers = BTreeMap<NodeId, Result<Vec<BucketDigest>, Error>>;
 
 pub(super) async fn run(args: DigestArgs, env: Env) -> Result<(), Fail> {
@@ -97,7 +97,7 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
     let mut unequal = Vec::new();
     for shard in &shards {
         let mut answers = ask(client, shard, range).await;
-        for _ in 0..AGAIN {
+        for _ in 0..RETRIES {
             if agree(&answers) {
                 break;
             }
@@ -119,7 +119,7 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
     }
 }
 
-/// What makes these shards equal. Waiting helps only if hints for their owners are pending.
+/// Advises how to make these shards equal. Waiting helps only if hints for their owners are pending.
 async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> String {
     let members = client.survey(survey::PATIENCE).await.map(|report| report.members);
     let reports = members.into_iter().flatten().filter_map(|(_, said)| said.ok());
@@ -137,7 +137,7 @@ async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> Stri
     format!("'quorate repair {}' makes them equal", args.target)
 }
 
-/// The policy that is meant: of a database the default one, if none is named.
+/// The selected policy of a database: the one that `--rp` names, or the default. None if the target is a shard.
 fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail> {
     let Some(database) = map.database_named(&args.target) else { return Ok(None) };
     match database.policy_named(args.rp.as_deref()) {
@@ -169,10 +169,10 @@ async fn read(
     range: DigestRange,
 ) -> Result<Vec<BucketDigest>, Error> {
     if range.bucket > 0 {
-        return client.shard_digest(shard, owner, range, PATIENCE).await;
+        return client.shard_digest(shard, owner, range, TIMEOUT).await;
     }
     let range = DigestRange { bucket: u64::MAX, ..range };
-    let buckets = client.shard_digest(shard, owner, range, PATIENCE).await?;
+    let buckets = client.shard_digest(shard, owner, range, TIMEOUT).await?;
     let sum = buckets.into_iter().reduce(|a, b| BucketDigest {
         values: a.values.saturating_add(b.values),
         digest: a.digest.wrapping_add(b.digest),
@@ -181,14 +181,14 @@ async fn read(
     Ok(sum.map(|sum| BucketDigest { start: i64::MIN, ..sum }).into_iter().collect())
 }
 
-/// Whether all owners that answered hold the same.
+/// Whether all owners that answered have the same digests.
 fn agree(answers: &Answers) -> bool {
     let mut good = answers.values().flatten();
     let first = good.next();
     good.all(|other| Some(other) == first)
 }
 
-/// What was found, as it is shown.
+/// Collects the results and prints them.
 struct Report<'a> {
     map: &'a ClusterMap,
     /// All owners of all shards.
@@ -197,7 +197,7 @@ struct Report<'a> {
     out: Output,
     table: Table,
     differing: usize,
-    unasked: BTreeMap<NodeId, String>,
+    errors: BTreeMap<NodeId, String>,
 }
 
 impl<'a> Report<'a> {
@@ -214,13 +214,13 @@ impl<'a> Report<'a> {
             .chain([String::new()])
             .collect();
         let (table, out) = (Table::new(&header), Output::new());
-        Self { map, nodes, json, out, table, differing: 0, unasked: BTreeMap::new() }
+        Self { map, nodes, json, out, table, differing: 0, errors: BTreeMap::new() }
     }
 
     fn add(&mut self, shard: &Wanted, answers: &Answers) -> Result<(), Fail> {
         for (node, answer) in answers {
             if let Err(error) = answer {
-                self.unasked.entry(*node).or_insert_with(|| error.to_string());
+                self.errors.entry(*node).or_insert_with(|| error.to_string());
             }
         }
         let mut starts: Vec<i64> =
@@ -231,7 +231,7 @@ impl<'a> Report<'a> {
             let at = |node: &NodeId| {
                 let buckets = answers.get(node)?.as_ref().ok()?;
                 let found = buckets.binary_search_by_key(&start, |bucket| bucket.start).ok();
-                // An owner without values there has a digest too.
+                // An owner without values in this bucket counts as having an empty digest.
                 let nothing = BucketDigest { start, values: 0, digest: 0 };
                 Some(found.and_then(|at| buckets.get(at)).copied().unwrap_or(nothing))
             };
@@ -301,7 +301,7 @@ impl<'a> Report<'a> {
             self.out.table(&self.table)?;
         }
         self.out.flush()?;
-        if let Some((node, why)) = self.unasked.first_key_value() {
+        if let Some((node, why)) = self.errors.first_key_value() {
             return Err(Fail::failed(format!(
                 "{} could not be asked: {why}; see 'quorate status'",
                 name_of(self.map, *node)

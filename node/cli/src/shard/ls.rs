@@ -19,7 +19,7 @@ const HEADER: [&str; 10] = [
     ">id", "database", "policy", "from", "owners", ">series", ">runs", ">size", "state", ">proved",
 ];
 
-/// How long ago a time was, in its largest whole unit.
+/// The age of a moment, in its largest whole unit.
 fn ago(now_ns: u64, then_ns: i64) -> String {
     let seconds = now_ns.saturating_sub(then_ns.unsigned_abs()) / 1_000_000_000;
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
@@ -30,18 +30,18 @@ fn ago(now_ns: u64, then_ns: i64) -> String {
 
 pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
-    let (survey, kept) = Survey::with_replicas(&client, PATIENCE).await;
+    let (survey, states) = Survey::with_replicas(&client, PATIENCE).await;
     client.close().await;
     let (mut out, now) = (Output::new(), env.clock.wall_ns());
     let mut table = Table::new(&HEADER).with_max_width(100);
     let name = |id| survey.name(id);
     for place in survey.map.shards() {
         let (group, shard) = (place.group, place.shard);
-        let replicas = || shard.owners.iter().map(|node| (*node, kept.of(*node, shard.id)));
+        let replicas = || shard.owners.iter().map(|node| (*node, states.of(*node, shard.id)));
         if connect.json {
             let replicas: Vec<Value> = replicas()
                 .map(|(node, (state, health))| {
-                    let behind = kept.behind(node, shard.id);
+                    let behind = states.behind(node, shard.id);
                     json!({
                         "node": node,
                         "name": name(node),
@@ -49,8 +49,8 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
                         "behind": behind.is_behind(),
                         "hints": behind.hints,
                         "marks": behind.marks,
-                        "compared": !kept.is_uncompared(node, shard),
-                        "proved": kept.proved(node, shard.id),
+                        "compared": !states.is_uncompared(node, shard),
+                        "proved": states.proved(node, shard.id),
                         "series": state.map(|state| state.series),
                         "runs": state.map(|state| state.runs),
                         "bytes": state.map(|state| state.bytes),
@@ -67,7 +67,7 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
                 "end": group.end,
                 "epoch": shard.epoch,
                 "owners": shard.owners,
-                "proved_equal": kept.proved_equal(shard),
+                "proved_equal": states.proved_equal(shard),
                 "replicas": replicas,
             }))?;
             continue;
@@ -76,9 +76,9 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             replicas().filter_map(|(_, (state, _))| state.map(of)).max().unwrap_or_default()
         };
         let owners: Vec<String> = shard.owners.iter().map(|id| name(*id)).collect();
-        let odd: Vec<String> = replicas()
+        let faults: Vec<String> = replicas()
             .filter_map(|(node, (_, health))| {
-                let word = kept.fault(node, shard, health)?;
+                let word = states.fault(node, shard, health)?;
                 Some(format!("{} {word}", name(node)))
             })
             .collect();
@@ -91,8 +91,8 @@ pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
             grouped(most(|state| state.series)),
             grouped(most(|state| state.runs)),
             bytes(most(|state| state.bytes)),
-            if odd.is_empty() { "ok".to_owned() } else { odd.join(", ") },
-            kept.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
+            if faults.is_empty() { "ok".to_owned() } else { faults.join(", ") },
+            states.proved_equal(shard).map_or_else(|| "-".to_owned(), |proved| ago(now, proved)),
         ]);
     }
     if !connect.json {

@@ -30,8 +30,8 @@ use quorate_node::{
     tools::{DataDir, verified},
 };
 
-/// How long one node may take for one shard.
-const PATIENCE: Duration = Duration::from_secs(3600);
+/// Timeout for one node to check one shard.
+const TIMEOUT: Duration = Duration::from_secs(3600);
 
 const ABOUT: &str = "\
 Reads all stored data of the shards and checks it: checksums, the order of rows, the statistics of
@@ -42,7 +42,7 @@ with --data, nothing is changed.
   quorate shard verify 7 8 --json
   quorate shard verify --data /var/lib/quorate     a stopped node
 
-Needs a certificate with role admin, or the data directory. Exit code 1: there are problems, or
+It needs a certificate with role admin, or the data directory. Exit code 1: there are problems, or
 something could not be read. Reads of a damaged block are answered by the other owners.";
 
 /// Check all stored data of shards
@@ -66,7 +66,7 @@ pub(super) async fn run(args: VerifyArgs, env: Env) -> Result<(), Fail> {
     args.connect.with(&env, async |client| online(client, &args).await).await
 }
 
-/// Every owner of every shard, the owners of one shard at the same time.
+/// Checks the shards one after the other, each on all of its owners concurrently.
 async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     let map = client.map();
     let mut shards: Vec<(ShardId, Vec<NodeId>)> = map
@@ -85,7 +85,7 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
         let mut asked = JoinSet::new();
         for owner in owners {
             let client = client.clone();
-            asked.spawn(async move { (owner, client.shard_verify(shard, owner, PATIENCE).await) });
+            asked.spawn(async move { (owner, client.shard_verify(shard, owner, TIMEOUT).await) });
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(owner, _)| *owner);
@@ -97,12 +97,12 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     findings.finish()
 }
 
-/// Every shard in a data directory that no node has.
+/// Checks the shards in the data directory of a stopped node.
 fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
     let root = data.join("shards");
     let entries = std::fs::read_dir(&root).map_err(|error| {
         Fail::failed(format!(
-            "cannot read {}: {error}; --data is the directory that 'quorate node --data' got",
+            "cannot read {}: {error}; --data must be the data directory of a node",
             root.display()
         ))
     })?;
@@ -129,7 +129,7 @@ fn offline(data: &Path, args: &VerifyArgs) -> Result<(), Fail> {
     findings.finish()
 }
 
-/// Takes what one node, or the directory, has of one shard.
+/// Adds the report of one replica. `node` is empty for a data directory.
 fn add(
     findings: &mut Findings,
     shard: ShardId,
@@ -137,7 +137,7 @@ fn add(
     answer: Result<Verified, String>,
 ) -> Result<(), Fail> {
     findings.step(format!("shard {shard}"));
-    let place = match node {
+    let location = match node {
         "" => format!("shard {shard}"),
         node => format!("shard {shard} on {node}"),
     };
@@ -145,11 +145,11 @@ fn add(
         Ok(report) => report,
         Err(why) => {
             let line = json!({ "shard": shard, "node": node, "error": why });
-            return findings.unread(&place, &why, &line);
+            return findings.unread(&location, &why, &line);
         }
     };
     let texts = report.problems.iter().map(|it| format!("{}: {}", it.kind, it.detail));
-    findings.problems(&place, report.found, texts, ADVICE);
+    findings.problems(&location, report.found, texts, ADVICE);
     let problems = report.problems.iter();
     let problems: Vec<_> =
         problems.map(|it| json!({ "kind": it.kind, "detail": it.detail })).collect();
@@ -176,6 +176,6 @@ fn add(
 const HEADER: [&str; 9] =
     [">shard", "node", ">series", ">runs", ">blocks", ">size", ">rows", ">values", ">problems"];
 
-/// What to do about damage. There is one way: an owner that is sound has the points.
+/// The advice for damage. The only remedy is a sound owner that still has the points.
 const ADVICE: &str = "the running node repairs the shard by itself once its other owners are up; 'quorate \
                       repair SHARD' compares the copies afterwards";

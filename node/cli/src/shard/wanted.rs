@@ -7,23 +7,23 @@ use quorate_protocol::{
 
 use crate::fail::Fail;
 
-/// One of them.
+/// A shard that the command line selects.
 pub(crate) struct Wanted {
     pub(crate) id: ShardId,
-    /// The first time, in ns.
+    /// The start of its time range, in ns.
     pub(crate) start: i64,
     pub(crate) owners: Vec<NodeId>,
 }
 
-/// What is meant.
+/// The meaning of the name on the command line.
 enum Target {
     All,
     Policies(Vec<PolicyId>),
     Shard(ShardId),
 }
 
-/// The shards of a database, or one by its number, between two times, in order of time; without a name, all. `policy`:
-/// of the database; without one, all that it has.
+/// Selects the shards that overlap a time range, in order of time. `name` is a database or the id of a shard; without
+/// it, all shards are selected. `policy` limits a database to one of its policies.
 pub(crate) fn wanted(
     map: &ClusterMap,
     name: Option<&str>,
@@ -66,7 +66,7 @@ fn target(map: &ClusterMap, name: &str, policy: Option<PolicyId>) -> Result<Targ
     })
 }
 
-/// A node's name, or its number where the map has forgotten it.
+/// The name of a node, or its id if the map no longer has the node.
 pub(crate) fn name_of(map: &ClusterMap, id: NodeId) -> String {
     map.node(id).map_or_else(|| id.to_string(), |node| node.name.clone())
 }

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use super::Snapshot;
 use crate::{replicas::Health, survey::accounting};
 
-/// What the keys mean; a test holds it against what is printed.
+/// The meaning of the keys. A test checks that it covers every key of the output.
 pub(super) const KEYS: &str = "\
 --json prints one object on one line (with --watch, one each time). Later versions may
 add keys. While a node is down, values that only the node itself knows are null.
@@ -108,7 +108,7 @@ fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {
     };
     let replicas: Vec<Value> = status.replicas.healths(place.shard).map(replica).collect();
     let (_, quorum) = status.replicas.sound(place.shard);
-    // As scripts know it: also those that are behind.
+    // The released meaning of the key `sound` includes replicas that are behind.
     let usable = status.replicas.healths(place.shard).filter(|(_, health)| health.is_usable());
     json!({
         "id": place.shard.id,

@@ -187,7 +187,8 @@ fn footer(status: &Snapshot) -> Vec<Line> {
     );
     let unknown = if survey.complete() { "" } else { ", on nodes that are up" };
     let mut lines = vec![String::new(), totals, status.hints_line() + unknown];
-    let late: Vec<String> = status.late_syncs().map(|(node, ms)| format!("{node} {ms} ms")).collect();
+    let late: Vec<String> =
+        status.late_syncs().map(|(node, ms)| format!("{node} {ms} ms")).collect();
     if !late.is_empty() {
         lines.push(format!("syncs after acknowledging: {}", first_few(&late, 2)));
     }

@@ -39,9 +39,11 @@ pub(super) fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
     errors.extend(unusable_replicas(status));
 
     let mut warnings: Vec<String> = other.into_iter().map(|(text, _)| text).collect();
-    warnings.extend(shards_where(status, |place| status.missing_copies(place) > 0).map(|it| {
-        format!("fewer copies than the policy wants for {it}; see 'quorate shard ls'")
-    }));
+    warnings.extend(
+        shards_where(status, |place| status.missing_copies(place) > 0).map(|it| {
+            format!("fewer copies than the policy wants for {it}; see 'quorate shard ls'")
+        }),
+    );
     warnings.extend(hint_problems(status));
     warnings.extend(replicas_behind(status));
     warnings.extend(status.survey.joining.iter().map(|name| format!("{name} is still joining")));
@@ -55,7 +57,9 @@ fn failed_nodes(status: &Snapshot) -> impl Iterator<Item = String> {
     let survey = &status.survey;
     survey.nodes.iter().filter_map(|(id, answer)| {
         let fault = match answer {
-            None => survey.reasons.get(id).map_or("is down".into(), |why| format!("is down: {why}")),
+            None => {
+                survey.reasons.get(id).map_or("is down".into(), |why| format!("is down: {why}"))
+            }
             Some(node) if node.poisoned => {
                 "stopped writing after a failed sync; see its log and its disk".to_owned()
             }

@@ -10,7 +10,7 @@ use crate::{
     survey::{PATIENCE, Survey},
 };
 
-/// What all nodes said about themselves and about their shards.
+/// The status of all nodes and of their replicas at one moment.
 pub(super) struct Snapshot {
     pub(super) survey: Survey,
     pub(super) replicas: Replicas,
@@ -21,20 +21,21 @@ impl Snapshot {
         Self::within(client, PATIENCE).await
     }
 
-    /// A look that gives nodes so long to answer.
-    pub(super) async fn within(client: &Client, patience: Duration) -> Self {
-        let (survey, replicas) = Survey::with_replicas(client, patience).await;
+    /// Takes a snapshot, and gives each node this long to answer.
+    pub(super) async fn within(client: &Client, timeout: Duration) -> Self {
+        let (survey, replicas) = Survey::with_replicas(client, timeout).await;
         Self { survey, replicas }
     }
 
-    /// What keeps the cluster from being healthy.
+    /// The reasons why the cluster is not healthy.
     pub(super) fn complaints(&self) -> Vec<String> {
         let mut all = self.survey.complaints();
         for place in self.survey.map.shards() {
-            // That a node is down is said once, not for every shard.
-            let odd = self.replicas.healths(place.shard);
-            let odd = odd.filter(|(_, health)| !health.is_usable() && *health != Health::Down);
-            all.extend(odd.map(|(node, health)| {
+            // A node that is down is reported once, not for each of its shards.
+            let unusable = self.replicas.healths(place.shard);
+            let unusable =
+                unusable.filter(|(_, health)| !health.is_usable() && *health != Health::Down);
+            all.extend(unusable.map(|(node, health)| {
                 let (node, shard) = (self.survey.name(node), place.shard.id);
                 format!("shard {shard} on node {node} is {}", health.word())
             }));

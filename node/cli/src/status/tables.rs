@@ -159,7 +159,8 @@ impl Snapshot {
     /// The totals of all hint queues.
     pub(super) fn hints_line(&self) -> String {
         let sum = self.survey.hints();
-        let [pending, delivered, accepted] = [sum.pending, sum.delivered, sum.accepted].map(grouped);
+        let [pending, delivered, accepted] =
+            [sum.pending, sum.delivered, sum.accepted].map(grouped);
         format!("hints: {pending} pending, {delivered} delivered of {accepted} accepted")
     }
 

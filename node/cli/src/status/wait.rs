@@ -10,7 +10,9 @@ use quorate_client::{Client, Env};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, Status, show};
-use crate::{fail::Fail, output::Output, survey::PATIENCE, table::first_few, time::format_duration};
+use crate::{
+    fail::Fail, output::Output, survey::PATIENCE, table::first_few, time::format_duration,
+};
 
 /// Time between two snapshots.
 const POLL: Duration = Duration::from_millis(200);

@@ -1,4 +1,4 @@
-//! `quorate token create`.
+//! `quorate token create`: creates a token and prints its secret.
 
 use clap::{Args, ValueEnum};
 use quorate_client::{Access, Env, TokenRights};
@@ -14,14 +14,14 @@ Examples:
   quorate token create setup --role admin > setup.token
 
 Standard output has only the secret. The cluster keeps its hash, so nobody can show the secret again: if
-it is lost, revoke the token and make another one. Every gateway accepts the token within a second.
+it is lost, revoke the token and create another one. Every gateway accepts the token within a second.
 
-How senders show a secret: as 'token' in the settings of InfluxDB 2, as 'password' in those of
+Give the secret to a sender as 'token' in the settings of InfluxDB 2, as 'password' in those of
 InfluxDB 1, where the user may have any name, or as 'Authorization: Bearer SECRET'.
 
 This command needs a certificate with role admin.";
 
-/// Make a token, and print its secret once
+/// Create a token, and print its secret once
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Create {
@@ -61,7 +61,9 @@ pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
         out.json(&json!({"token": name, "secret": secret.reveal()}))?;
     } else {
         let may = sentence(&rights);
-        eprintln!("token '{name}' may {may}. This is its secret, which nobody can show again:");
+        crate::tell(&format!(
+            "token '{name}' may {may}. This is its secret, which nobody can show again:"
+        ));
         out.line(secret.reveal())?;
     }
     out.flush()

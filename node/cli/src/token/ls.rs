@@ -1,10 +1,10 @@
-//! `quorate token ls`.
+//! `quorate token ls`: lists tokens and their rights.
 
 use clap::Args;
 use quorate_client::{ClusterMap, Env, Token};
 use serde_json::{Value, json};
 
-use super::PATIENCE;
+use super::TIMEOUT;
 use crate::{
     connect::Connect,
     fail::Fail,
@@ -15,8 +15,8 @@ use crate::{
 };
 
 const HELP: &str = "\
-Without role admin, this command shows only the tokens that allow something which the certificate in use
-allows too, and only that part of them.
+Without role admin, this command shows only those rights of a token that your own certificate has
+too, and omits tokens without such rights.
 
 --json: one object per token: name, created_ns, admin, all_databases [roles], databases [{database, id,
 roles}].";
@@ -30,11 +30,11 @@ pub(crate) struct Ls {
 }
 
 pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
-    let told = connect.with(&env, async |client| {
-        let tokens = client.tokens(PATIENCE).await?;
+    let listed = connect.with(&env, async |client| {
+        let tokens = client.tokens(TIMEOUT).await?;
         Ok((client.map(), tokens))
     });
-    let (map, tokens) = told.await?;
+    let (map, tokens) = listed.await?;
     let mut out = Output::new();
     if connect.json {
         for token in &tokens {
@@ -45,15 +45,15 @@ pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
     let mut table = Table::new(&["name", "database", "may", "created"]);
     for token in &tokens {
         let created = format_time(i64::try_from(token.at_ns).unwrap_or(i64::MAX));
-        for (place, may) in rows(&map, token) {
-            table.row([token.name.clone(), place, may, created.clone()]);
+        for (scope, may) in rows(&map, token) {
+            table.row([token.name.clone(), scope, may, created.clone()]);
         }
     }
     out.table(&table)?;
     out.flush()
 }
 
-/// Places and what a token allows there; at least one.
+/// The rows of a token in the table: databases, and the rights in each. Every token has at least one row.
 fn rows(map: &ClusterMap, token: &Token) -> Vec<(String, String)> {
     let mut rows = Vec::new();
     let mut all = roles(token.all);
@@ -97,7 +97,7 @@ mod tests {
         let mut token = Token { name, hash, at_ns: 0, admin: false, all, databases };
         let rows = |token: &Token| -> Vec<String> {
             let rows = rows(&ClusterMap::default(), token).into_iter();
-            rows.map(|(place, may)| format!("{place} {may}")).collect()
+            rows.map(|(scope, may)| format!("{scope} {may}")).collect()
         };
         assert_eq!(rows(&token), ["(none) nothing"]);
         token.all = Access::READ;

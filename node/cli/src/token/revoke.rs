@@ -4,14 +4,14 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use super::{PATIENCE, fail};
+use super::{TIMEOUT, fail};
 use crate::{connect::Connect, fail::Fail, output::Output};
 
 const HELP: &str = "\
 Every gateway that reaches the cluster refuses the secret within a second. Requests in progress finish.
 This command needs a certificate with role admin.";
 
-/// Take a token back: its secret is refused from then on
+/// Revoke a token, so that gateways refuse its secret
 #[derive(Args, Debug)]
 #[command(after_help = HELP)]
 pub(crate) struct Revoke {
@@ -25,7 +25,7 @@ pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<()
     let last = connect.with(&env, async |client| {
         client.revoke_token(&name).await.map_err(fail)?;
         // It is revoked, whether this can be told or not.
-        Ok(client.tokens(PATIENCE).await.is_ok_and(|left| left.is_empty()))
+        Ok(client.tokens(TIMEOUT).await.is_ok_and(|left| left.is_empty()))
     });
     let last = last.await?;
     let mut out = Output::new();

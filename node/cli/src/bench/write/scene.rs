@@ -1,7 +1,7 @@
 //! The cluster that is measured: child processes, or an existing cluster.
 //!
 //! Invariants: rows go into a database that only this run uses, and that is dropped afterwards. Whatever the run
-//! has started always ends, and its folder is removed.
+//! has started always ends, and its directory is removed.
 
 use std::{
     fs,
@@ -52,16 +52,16 @@ pub(super) struct Spread {
     pub(super) shard_duration: Option<u64>,
 }
 
-/// What was started. The processes end before their folder goes.
+/// What was started. The processes end before their directory goes.
 struct Own {
     cluster: Cluster,
-    folder: Folder,
+    directory: TempDirectory,
 }
 
 /// Removed when it is dropped.
-struct Folder(PathBuf);
+struct TempDirectory(PathBuf);
 
-impl Drop for Folder {
+impl Drop for TempDirectory {
     fn drop(&mut self) {
         if let Err(error) = fs::remove_dir_all(&self.0) {
             tell(&format!("quorate: cannot remove {}: {error}", self.0.display()));
@@ -70,7 +70,7 @@ impl Drop for Folder {
 }
 
 impl Scene {
-    /// Starts nodes, with data in a new folder in `dir`.
+    /// Starts nodes, with data in a new directory in `dir`.
     pub(super) async fn start(
         dir: Option<&Path>,
         nodes: usize,
@@ -88,10 +88,10 @@ impl Scene {
         let parent = parent.canonicalize().map_err(cannot)?;
         let path = parent.join(format!("quorate-bench-{:016x}", env.entropy.next_u64()));
         fs::create_dir(&path).map_err(cannot)?;
-        let folder = Folder(path);
+        let directory = TempDirectory(path);
         let setup = Setup { name: CLIENT, nodes, clients: &[(CLIENT, &[Role::Admin])] };
         let now = unix_time(env);
-        let cluster = Cluster::start(&folder.0, &setup, now).await?;
+        let cluster = Cluster::start(&directory.0, &setup, now).await?;
         let credentials = cluster.credentials(CLIENT, now)?;
         let client = Client::builder()
             .seeds(cluster.seeds())
@@ -106,7 +106,7 @@ impl Scene {
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Self::with_database(client, spread, Some(Own { cluster, folder }), env).await
+        Self::with_database(client, spread, Some(Own { cluster, directory }), env).await
     }
 
     /// Uses a cluster that is there.
@@ -137,21 +137,21 @@ impl Scene {
         Ok(Self { client, database, copies, own })
     }
 
-    /// The folder of the nodes, where they are ours.
+    /// The directory of the nodes, where they are ours.
     pub(super) fn directory(&self) -> Option<&Path> {
-        self.own.as_ref().map(|own| own.folder.0.as_path())
+        self.own.as_ref().map(|own| own.directory.0.as_path())
     }
 
     /// Where each node's data is, where they are ours.
-    pub(super) fn folders(&self) -> Option<Vec<PathBuf>> {
+    pub(super) fn directories(&self) -> Option<Vec<PathBuf>> {
         let own = self.own.as_ref()?;
         let members = own.cluster.members.iter();
-        Some(members.map(|member| own.folder.0.join(&member.name)).collect())
+        Some(members.map(|member| own.directory.0.join(&member.name)).collect())
     }
 
     /// Bytes that the nodes' data takes.
     pub(super) fn disk_bytes(&self) -> Option<u64> {
-        Some(self.folders()?.iter().map(|data| process::disk_bytes(data)).sum())
+        Some(self.directories()?.iter().map(|data| process::disk_bytes(data)).sum())
     }
 
     pub(super) fn nodes(&self) -> usize {

@@ -104,14 +104,15 @@ impl Watch {
         first.own_before_mb = first.own.rss_anon_mb;
         drop(first);
         let client = scene.client.clone();
-        let folders = scene.folders();
+        let directories = scene.directories();
         let began = Instant::now();
         tokio::spawn(async move {
             while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
                 look(&state, &client);
                 let known = lock(&state).line.client_rss_anon_mb.len() as u128;
                 if began.elapsed().as_nanos() / STEP.as_nanos() >= known {
-                    let disk = folders.as_deref().map(|of| of.iter().map(|data| disk_bytes(data)));
+                    let disk =
+                        directories.as_deref().map(|of| of.iter().map(|data| disk_bytes(data)));
                     lock(&state).step(disk.map(Iterator::sum));
                 }
             }
