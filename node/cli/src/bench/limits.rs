@@ -59,7 +59,7 @@ pub(crate) struct Limits {
     json: bool,
 }
 
-/// Everything that was measured, by the keys of the JSON object.
+/// All results, under the keys of the JSON object.
 struct Figures {
     append: Vec<(FileState, &'static str, Samples)>,
     quic: Vec<(&'static str, usize, Samples)>,

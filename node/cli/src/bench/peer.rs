@@ -14,9 +14,9 @@ use serde_json::json;
 use crate::{connect::unix_time, fail::Fail, output::Output, signals::stop_signal};
 use quorate_node::endpoint;
 
-/// Bytes of an answer: about those of an acknowledgement.
+/// The size of an answer, which is about the size of an acknowledgement.
 pub(super) const ANSWER: usize = 32;
-/// Bytes of a message at most.
+/// Maximum size of a message, in bytes.
 const MAX_MESSAGE: u32 = 4 << 20;
 
 /// The other process of 'quorate bench limits'
@@ -52,7 +52,7 @@ pub(super) async fn run(args: &Peer, env: &Env) -> Result<(), Fail> {
     }
 }
 
-/// Answers one stream to its end; a stream that fails is the other side's to report.
+/// Answers the messages of one stream until it ends. The sending process reports a stream that fails.
 async fn echo(mut send: quinn::SendStream, mut recv: quinn::RecvStream) -> Option<()> {
     let mut size = [0; 4];
     recv.read_exact(&mut size).await.ok()?;

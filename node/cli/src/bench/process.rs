@@ -1,7 +1,7 @@
-//! Reads what a process uses of the machine, as Linux counts it.
+//! Reads the processor time, memory and disk space that a process uses, as Linux counts them.
 //!
-//! Invariant: nothing is estimated; for a process that has ended, or belongs to somebody else, there is no
-//! answer. Used by `bench write` for itself and its nodes.
+//! Invariant: nothing is estimated. There is no answer for a process that has ended or that belongs to another user.
+//! `bench write` measures itself and its nodes with these functions.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -16,7 +16,7 @@ pub(super) fn cpu_seconds(pid: u32) -> Option<f64> {
     Some(ticks / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Memory of a process that is its own, in MB: without files that are mapped.
+/// The anonymous resident memory of a process, in MB. Mapped files do not count.
 pub(super) fn rss_anon_mb(pid: u32) -> Option<f64> {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
@@ -24,7 +24,7 @@ pub(super) fn rss_anon_mb(pid: u32) -> Option<f64> {
     Some(kib * 1024.0 / 1e6)
 }
 
-/// Bytes that a directory takes on its disk. What vanishes meanwhile does not count.
+/// The disk space that a directory takes, in bytes. Files that vanish during the scan do not count.
 pub(super) fn disk_bytes(path: &Path) -> u64 {
     let Ok(about) = path.symlink_metadata() else { return 0 };
     let inside = if about.is_dir() { fs::read_dir(path).ok() } else { None };

@@ -27,13 +27,13 @@ use tokio::{
 use super::{peer::ANSWER, samples::Samples};
 use crate::{connect::unix_time, fail::Fail};
 
-/// Bytes of a message, and their names.
+/// The names and sizes of the measured messages.
 pub(super) const SIZES: [(&str, usize); 4] =
     [("200b", 200), ("4k", 4 << 10), ("64k", 64 << 10), ("256k", 256 << 10)];
-/// Messages that are sent before the first of them is answered.
+/// The measured numbers of unanswered messages.
 pub(super) const IN_FLIGHT: [usize; 2] = [1, 32];
-/// How long the other process may take to start, and a measurement to end.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for the other process to start, and for a measurement to end.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to another process.
 pub(super) struct Link {
@@ -62,7 +62,7 @@ impl Link {
             .kill_on_drop(true)
             .spawn()
             .map_err(|e| failed("start the other process")(&e))?;
-        let ready = timeout(PATIENCE, ready_line(&mut child)).await.ok().flatten();
+        let ready = timeout(TIMEOUT, ready_line(&mut child)).await.ok().flatten();
         let addr = ready.ok_or_else(|| Fail::failed("the other process did not listen"))?;
         let addr = addr.parse().map_err(Fail::failed)?;
         let endpoint = env.client_endpoint(&config).map_err(|e| failed("open a socket")(&e))?;
@@ -82,13 +82,13 @@ impl Link {
         time: Duration,
     ) -> Result<Samples, Fail> {
         let flow = flow(&self.connection, size, in_flight, time);
-        let ended = timeout(time * 2 + PATIENCE, flow).await;
+        let ended = timeout(time * 2 + TIMEOUT, flow).await;
         ended
             .map_err(|_| Fail::failed("the other process does not answer"))?
             .map_err(|e| failed("measure the network")(&e))
     }
 
-    /// Bytes of a UDP payload on this path, as found by probing.
+    /// The size of a UDP payload on this path, as found by probing.
     pub(super) fn mtu(&self) -> u16 {
         self.connection.stats().path.current_mtu
     }
@@ -98,7 +98,7 @@ impl Link {
         self.connection.close(0u32.into(), b"");
         self.endpoint.wait_idle().await;
         drop(self.child.stdin.take());
-        let ended = timeout(PATIENCE, self.child.wait()).await;
+        let ended = timeout(TIMEOUT, self.child.wait()).await;
         match ended {
             Ok(Ok(status)) if status.success() => Ok(()),
             _ => Err(Fail::failed("the other process did not end well")),
@@ -106,7 +106,7 @@ impl Link {
     }
 }
 
-/// A CA in `dir`, and the directories of a node and of a client.
+/// Creates a CA in `dir`, and returns the certificate directories of a node and of a client.
 fn make_certificates(dir: &Path, now: UnixTime) -> Result<(PathBuf, PathBuf), IssueError> {
     let refuse = Existing::Refuse;
     let authority = Authority::create(dir, "bench", Config::default(), now, refuse)?;
@@ -115,7 +115,7 @@ fn make_certificates(dir: &Path, now: UnixTime) -> Result<(PathBuf, PathBuf), Is
     Ok((server, authority.issue_client(dir, "limits", roles, now, refuse)?))
 }
 
-/// The address in the line that says that it listens.
+/// Reads the address that the other process prints when it listens.
 async fn ready_line(child: &mut Child) -> Option<String> {
     let mut lines = BufReader::new(child.stdout.take()?).lines();
     let line = lines.next_line().await.ok().flatten()?;
@@ -144,11 +144,11 @@ async fn flow(
 ) -> Result<Samples, FlowError> {
     let (mut send, mut recv) = connection.open_bi().await?;
     let message = Bytes::from((0..size).map(|at| (at * 167 % 251) as u8).collect::<Vec<u8>>());
-    // The times of messages that are under way: a place in it is the right to send.
+    // The channel holds the send times of unanswered messages, so its capacity limits their number.
     let (tx, mut rx) = mpsc::channel::<Instant>(in_flight);
     let begun = Instant::now();
     let (from, to) = (begun + time / 4, begun + time / 4 + time);
-    // Set by the first answer that counts: even the shortest time sees one.
+    // The first answer that counts sets this, so even the shortest measurement has one sample.
     let last = Cell::new(None);
     let write = async {
         send.write_all(&u32::try_from(size).unwrap_or(0).to_le_bytes()).await?;
@@ -160,7 +160,7 @@ async fn flow(
             place.send(now);
             send.write_chunk(message.clone()).await?;
         }
-        // Everything has been sent; it cannot be finished already.
+        // All messages are sent. `finish` fails only for a stream that is finished already, which this one is not.
         let _ = send.finish();
         Ok::<(), FlowError>(())
     };

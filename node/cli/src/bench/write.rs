@@ -31,16 +31,16 @@ use figures::Figures;
 use scene::{Scene, Spread};
 use watch::Watch;
 
-/// Values that are made beforehand at most; behind them the walk goes back and forth.
+/// Maximum number of rows that are generated in advance. Later rows walk back and forth over the same values.
 const MADE_ROWS: u64 = 2_000_000;
-/// Text that is made beforehand at most.
+/// Maximum bytes of text that are generated in advance.
 const MADE_TEXT: u64 = 8 << 30;
-/// Bytes of a line, and a bit.
+/// An upper bound for the bytes of one line.
 const LINE: u64 = 360;
-/// What is known about a batch takes a byte, and all of it is remembered.
+/// Maximum number of batches. The outcome of each batch takes one byte of memory until the end.
 const MOST_BATCHES: u64 = 1 << 30;
-/// How long hints, and copies under way, are waited for.
-const PATIENCE: Duration = Duration::from_secs(300);
+/// Timeout for pending hints and copies to be delivered.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(300);
 
 const ABOUT: &str = "\
 Writes the reports of a generated fleet (10 tags, 10 float fields, one report every 10 s) into a
@@ -85,6 +85,7 @@ Examples:
 /// Measure how fast a cluster takes points, and check that it has them
 #[derive(Args, Debug)]
 #[command(long_about = ABOUT, after_help = EXAMPLES)]
+#[command(mut_arg("connect", |arg| arg.help("Addresses of the nodes of a cluster to measure [default: start new nodes]")))]
 pub(crate) struct Write {
     /// Number of hosts; each is one series
     #[arg(long, value_name = "N", default_value = "1000", value_parser = parse_count)]
@@ -212,7 +213,7 @@ impl Write {
         Spread { replication: self.replication, shard_duration: self.shard_duration }
     }
 
-    /// Whether nodes are to be started.
+    /// The number of nodes to start; none if an existing cluster is measured. `quorate dev` is never used implicitly.
     fn own_nodes(&self) -> Option<usize> {
         let none = self.connect.seeds.connect.is_empty();
         self.nodes.or(none.then_some(3)).map(|nodes| nodes as usize)
@@ -225,7 +226,7 @@ pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
     let style = "{msg} {wide_bar} {human_pos}/{human_len} rows {rate}/s left {eta}";
     if let Ok(style) = ProgressStyle::with_template(style) {
         let rate = |state: &ProgressState, text: &mut dyn fmt::Write| {
-            // A bar has no way to tell of an error here, and none can come.
+            // Writing to the bar's string cannot fail.
             let _ = write!(text, "{}", HumanCount(state.per_sec() as u64));
         };
         bar.set_style(style.with_key("rate", rate));

@@ -4,7 +4,7 @@
 
 use metrics::{describe_counter, describe_gauge, describe_histogram};
 
-/// How a metric is to be read.
+/// The type of a metric.
 #[derive(Clone, Copy, Debug)]
 enum Kind {
     Counter,
@@ -14,7 +14,7 @@ enum Kind {
 
 use Kind::{Counter, Gauge, Histogram};
 
-/// Name, kind and meaning, by name.
+/// The name, type and meaning of each metric, sorted by name.
 const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_client_breakers_opened_total",
@@ -109,26 +109,26 @@ const METRICS: &[(&str, Kind, &str)] = &[
         Counter,
         "Times that rows of a write were routed again because their shard group or its owners had changed.",
     ),
-    ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's directory."),
+    ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's spool directory."),
     (
         "quorate_client_spool_damaged_records_total",
         Counter,
-        "Records in writers' directories that could not be read.",
+        "Records in writers' spool directories that could not be read.",
     ),
     (
         "quorate_client_spool_points",
         Gauge,
-        "Points that wait for the cluster in a writer's directory.",
+        "Points that wait for the cluster in a writer's spool directory.",
     ),
     (
         "quorate_client_spool_refused_points_total",
         Counter,
-        "Points from writers' directories that the cluster refused for good; they are kept in files.",
+        "Points from writers' spool directories that the cluster refused permanently; they are kept in files.",
     ),
     (
         "quorate_client_spool_sent_points_total",
         Counter,
-        "Points from writers' directories that the cluster has taken.",
+        "Points from writers' spool directories that the cluster has taken.",
     ),
     (
         "quorate_client_write_seconds",
@@ -144,7 +144,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_client_writer_failed_points_total",
         Counter,
-        "Points given to writers that failed for good or ran out of time.",
+        "Points given to writers that failed permanently or ran out of time.",
     ),
     (
         "quorate_client_writer_given_up_points_total",
@@ -156,7 +156,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_client_writer_spooled_points_total",
         Counter,
-        "Points given to writers that were synced in their directory, to be sent from there.",
+        "Points given to writers that were synced in their spool directory, to be sent from there.",
     ),
     (
         "quorate_client_writer_written_points_total",
@@ -187,7 +187,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_compare_rounds_total",
         Counter,
-        "Times that another node has told what entered its shards.",
+        "Times that another node has reported recent writes to its shards.",
     ),
     (
         "quorate_compare_values_total",
@@ -227,7 +227,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_gateway_refused_points_total",
         Counter,
-        "Points that the gateway or the cluster refused for good, also those of OTLP requests that were answered 200.",
+        "Points that the gateway or the cluster refused permanently, also those of OTLP requests that were answered 200.",
     ),
     (
         "quorate_gateway_request_seconds",
@@ -278,7 +278,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     (
         "quorate_hints_quarantined_total",
         Counter,
-        "Hints put into quarantine because they are damaged or refused for good, by target.",
+        "Hints put into quarantine because they are damaged or refused permanently, by target.",
     ),
     ("quorate_hints_size_bytes", Gauge, "Bytes of the files of a hint queue, by target."),
     (
@@ -448,7 +448,7 @@ const METRICS: &[(&str, Kind, &str)] = &[
     ),
 ];
 
-/// Tells the recorder of this thread, or the process's, what all metrics mean.
+/// Describes all metrics to the current recorder.
 pub(crate) fn describe() {
     for &(name, kind, help) in METRICS {
         match kind {
@@ -485,12 +485,12 @@ mod tests {
             let quoted = text.split('"').skip(1).step_by(2);
             let ours = quoted.filter(|word| {
                 let sign = |c: char| c.is_ascii_lowercase() || c == '_';
-                // The prefix alone begins the secrets of tokens.
+                // The bare prefix is not a metric: the secrets of tokens begin with it.
                 word.len() > "quorate_".len()
                     && word.starts_with("quorate_")
                     && word.chars().all(sign)
             });
-            // Crates and targets of logs are named alike.
+            // Crates and log targets have the same prefix as metrics.
             let ours =
                 ours.filter(|word| !word.starts_with("quorate_node") || word.ends_with("healthy"));
             into.extend(ours.map(str::to_owned));

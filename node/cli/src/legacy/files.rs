@@ -19,25 +19,25 @@ pub(crate) struct File {
 /// The queue of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Queue {
-    /// The node as that system numbered it; none for a directory with another name.
+    /// The id that InfluxDB gave the node; none if the name of the directory is not a number.
     pub(crate) node: Option<u64>,
-    /// By number, ascending.
+    /// The segments, in ascending order of their numbers.
     pub(crate) files: Vec<File>,
 }
 
-/// What a directory has.
+/// The contents of a directory of hints.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Found {
-    /// By node, ascending.
+    /// The queues, in ascending order of their nodes.
     pub(crate) queues: Vec<Queue>,
-    /// What is no segment and no queue.
+    /// Paths that are neither a segment nor a queue.
     pub(crate) strangers: Vec<PathBuf>,
 }
 
-/// Looks through `hh`, or the directory of one node in it.
+/// Scans `hh`, or the directory of one node in it.
 pub(crate) fn find(directory: &Path) -> io::Result<Found> {
     let mut found = Found::default();
-    // A directory given as `.` has a name all the same.
+    // The canonical path has a name even if the directory was given as `.`.
     let name = directory.canonicalize()?.file_name().and_then(|name| number(name.to_str()?));
     let own = Queue { node: name, files: Vec::new() };
     let subdirectories = read(directory, own, &mut found)?;
@@ -57,7 +57,7 @@ pub(crate) fn find(directory: &Path) -> io::Result<Found> {
     Ok(found)
 }
 
-/// Adds the segments of one directory as a queue; gives its directories with a number.
+/// Adds the segments of one directory as a queue, and returns its subdirectories whose names are numbers.
 fn read(directory: &Path, mut queue: Queue, found: &mut Found) -> io::Result<Vec<(u64, PathBuf)>> {
     let mut numbered = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -80,7 +80,7 @@ fn read(directory: &Path, mut queue: Queue, found: &mut Found) -> io::Result<Vec
 }
 
 fn number(name: &str) -> Option<u64> {
-    // What parses is a number; a sign is not.
+    // `parse` accepts a leading sign, which the name of a segment never has.
     name.parse().ok().filter(|_| name.bytes().all(|byte| byte.is_ascii_digit()))
 }
 

@@ -1,7 +1,7 @@
 //! The cluster that is measured: child processes, or an existing cluster.
 //!
-//! Invariants: rows go into a database that only this run uses, and that is dropped afterwards. Whatever the run
-//! has started always ends, and its directory is removed.
+//! Invariants: rows go into a database that only this run uses, and that is dropped afterwards. The nodes that the run
+//! has started always end, and their directory is removed.
 
 use std::{
     fs,
@@ -28,37 +28,37 @@ use crate::{
 };
 
 const CLIENT: &str = "bench";
-/// How long nodes may take to know each other.
-const START: Duration = Duration::from_secs(60);
-/// How long a node may take to say how it is.
-const ASK: Duration = Duration::from_secs(5);
+/// Timeout for the nodes to find each other.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a node to report its status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time range of a shard that holds the whole load.
 const ALL: u64 = 5200 * 7 * 86_400 * 1_000_000_000;
 
-/// Where rows go.
+/// The cluster and the database that receive the rows.
 pub(super) struct Scene {
     pub(super) client: Client,
     pub(super) database: String,
     copies: usize,
-    own: Option<Own>,
+    own: Option<OwnNodes>,
 }
 
 /// How rows are spread.
 #[derive(Clone, Copy)]
 pub(super) struct Spread {
-    /// Copies of every row; 3, or as many as there are nodes, without it.
+    /// Copies of every row. The default is 3, or the number of nodes if that is smaller.
     pub(super) replication: Option<u32>,
-    /// Time range of one shard in ns; all in one without it.
+    /// Time range of one shard in ns. By default one shard holds all rows.
     pub(super) shard_duration: Option<u64>,
 }
 
-/// What was started. The processes end before their directory goes.
-struct Own {
+/// The nodes that this run has started. The order of the fields ends the processes before their directory is removed.
+struct OwnNodes {
     cluster: Cluster,
     directory: TempDirectory,
 }
 
-/// Removed when it is dropped.
+/// A directory that is removed when this value is dropped.
 struct TempDirectory(PathBuf);
 
 impl Drop for TempDirectory {
@@ -99,17 +99,17 @@ impl Scene {
             .env(env.clone())
             .connect()
             .await?;
-        let end = Instant::now() + START;
+        let end = Instant::now() + START_TIMEOUT;
         while client.up().len() < nodes {
             if Instant::now() > end {
                 return Err(Fail::failed("the nodes did not find each other in time"));
             }
             sleep(Duration::from_millis(20)).await;
         }
-        Self::with_database(client, spread, Some(Own { cluster, directory }), env).await
+        Self::with_database(client, spread, Some(OwnNodes { cluster, directory }), env).await
     }
 
-    /// Uses a cluster that is there.
+    /// Uses an existing cluster.
     pub(super) async fn connect(
         connect: &Connect,
         spread: Spread,
@@ -121,7 +121,7 @@ impl Scene {
     async fn with_database(
         client: Client,
         spread: Spread,
-        own: Option<Own>,
+        own: Option<OwnNodes>,
         env: &Env,
     ) -> Result<Self, Fail> {
         let database = format!("bench_{:016x}", env.entropy.next_u64());
@@ -137,12 +137,12 @@ impl Scene {
         Ok(Self { client, database, copies, own })
     }
 
-    /// The directory of the nodes, where they are ours.
+    /// The directory of the nodes, if this run has started them.
     pub(super) fn directory(&self) -> Option<&Path> {
         self.own.as_ref().map(|own| own.directory.0.as_path())
     }
 
-    /// Where each node's data is, where they are ours.
+    /// The data directory of each node, if this run has started them.
     pub(super) fn directories(&self) -> Option<Vec<PathBuf>> {
         let own = self.own.as_ref()?;
         let members = own.cluster.members.iter();
@@ -158,18 +158,18 @@ impl Scene {
         self.client.map().active_nodes().count()
     }
 
-    /// Of every row.
+    /// The number of copies of every row.
     pub(super) const fn copies(&self) -> usize {
         self.copies
     }
 
-    /// The processes of the nodes, where they are ours and run.
+    /// The running processes of the nodes that this run has started.
     pub(super) fn processes(&self) -> Vec<(NodeId, u32)> {
         let members = self.own.iter().flat_map(|own| &own.cluster.members);
         members.filter_map(|member| Some((member.id, member.pid()?))).collect()
     }
 
-    /// The nodes that are ours, and which of them faults happen to: the last one, which does not lead.
+    /// The nodes that this run has started, and the target of faults: the last node, which is not the leader.
     pub(super) fn victim(&mut self) -> Result<(&mut Cluster, NodeId), Fail> {
         let own = self.own.as_mut();
         let found = own.and_then(|own| {
@@ -179,9 +179,9 @@ impl Scene {
         found.ok_or_else(|| Fail::failed("no node was started"))
     }
 
-    /// What all hint queues say together.
+    /// The totals of all hint queues.
     pub(super) async fn hints(client: &Client) -> Result<Hints, Fail> {
-        let report = client.survey(ASK).await?;
+        let report = client.survey(STATUS_TIMEOUT).await?;
         if report.meta_index < client.map().index {
             return Err(Fail::failed(format!("node {} has not caught up", report.node)));
         }
@@ -197,7 +197,7 @@ impl Scene {
         Ok(hints)
     }
 
-    /// Ends what was started; the rows are not needed any more.
+    /// Stops the nodes that this run has started, and discards the rows.
     pub(super) async fn end(self) -> Result<(), Fail> {
         let dropped = match &self.own {
             Some(_) => Ok(()),

@@ -1,4 +1,4 @@
-//! Watches what client and nodes use of the machine during the load.
+//! Samples the resources that the client and the nodes use during the load.
 //!
 //! Invariants: a process counts from the moment when the watch begins to follow it until its end. So a node that
 //! is killed and started again counts as two processes. Memory is the largest value that was seen.
@@ -17,10 +17,10 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::{drive::STEP, scene::Scene};
 use crate::bench::process::{cpu_seconds, disk_bytes, rss_anon_mb};
 
-/// Between two looks.
-const LOOK: Duration = Duration::from_millis(100);
+/// Time between two samples.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Goes on looking until it is dropped.
+/// Takes samples until it is dropped.
 pub(super) struct Watch {
     state: Arc<Mutex<WatchState>>,
     client: Client,
@@ -33,37 +33,37 @@ struct WatchState {
     nodes: BTreeMap<NodeId, Vec<Process>>,
     /// Bytes sent, by connection.
     sent: BTreeMap<u64, u64>,
-    /// Of those, how many before the load.
+    /// The part of those bytes that was sent before the load.
     before: u64,
     own_before_mb: f64,
     line: Line,
 }
 
-/// What was held at the beginning of each step of the time line.
+/// The memory and disk in use at the beginning of each step of the timeline.
 #[derive(Clone, Default)]
 pub(super) struct Line {
     pub(super) client_rss_anon_mb: Vec<f64>,
-    /// Of all nodes together.
+    /// The memory of all nodes together.
     pub(super) nodes_rss_anon_mb: Vec<f64>,
-    /// Of all nodes' data together; empty if they are not ours.
+    /// The data of all nodes together; empty unless this run has started the nodes.
     pub(super) disk_mb: Vec<f64>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Process {
     pid: u32,
-    /// Processor time when it was first seen, and last.
+    /// The processor time of the process at its first and at its latest sample.
     cpu: (f64, f64),
     rss_anon_mb: f64,
 }
 
-/// What was seen.
+/// The resources that the load has used.
 pub(super) struct Load {
     pub(super) client_cpu_s: f64,
-    /// At the beginning: what the bench itself made.
+    /// The client's memory before the load, which is mostly the generated input.
     pub(super) client_rss_anon_before_mb: f64,
     pub(super) client_rss_anon_mb: f64,
-    /// Of each node, by id; none if they are not ours.
+    /// The processor time of each node, by id; empty unless this run has started the nodes.
     pub(super) node_cpu_s: Vec<f64>,
     pub(super) node_rss_anon_mb: Vec<f64>,
     /// Bytes of UDP payload that the client has sent.
@@ -76,8 +76,8 @@ impl Process {
         Self { pid, cpu: (cpu, cpu), rss_anon_mb: 0.0 }
     }
 
-    /// What is gone stays as it was.
-    fn look(&mut self) {
+    /// Takes one sample. A process that has ended keeps its last values.
+    fn sample(&mut self) {
         self.cpu.1 = cpu_seconds(self.pid).unwrap_or(self.cpu.1);
         self.rss_anon_mb = self.rss_anon_mb.max(rss_anon_mb(self.pid).unwrap_or(0.0));
     }
@@ -107,7 +107,7 @@ impl Watch {
         let directories = scene.directories();
         let began = Instant::now();
         tokio::spawn(async move {
-            while stop.run_until_cancelled(tokio::time::sleep(LOOK)).await.is_some() {
+            while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
                 look(&state, &client);
                 let known = lock(&state).line.client_rss_anon_mb.len() as u128;
                 if began.elapsed().as_nanos() / STEP.as_nanos() >= known {
@@ -120,7 +120,7 @@ impl Watch {
         watch
     }
 
-    /// Takes note of processes that are new.
+    /// Starts to follow the processes that are not followed yet.
     pub(super) fn follow(&self, scene: &Scene) {
         let mut state = lock(&self.state);
         for (node, pid) in scene.processes() {
@@ -131,7 +131,7 @@ impl Watch {
         }
     }
 
-    /// What was held over time.
+    /// The memory and disk in use over time.
     pub(super) fn line(&self) -> Line {
         lock(&self.state).line.clone()
     }
@@ -162,14 +162,14 @@ impl WatchState {
 }
 
 fn lock(state: &Mutex<WatchState>) -> MutexGuard<'_, WatchState> {
-    // Numbers are as good as before whatever panicked beside them.
+    // The samples stay valid if the lock is poisoned.
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn look(state: &Mutex<WatchState>, client: &Client) {
+fn sample(state: &Mutex<WatchState>, client: &Client) {
     let traffic = client.traffic();
     let mut state = lock(state);
-    state.own.look();
+    state.own.sample();
     state.nodes.values_mut().flatten().for_each(Process::look);
     for connection in traffic {
         state.sent.insert(connection.connection, connection.sent_bytes);
