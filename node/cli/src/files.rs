@@ -1,14 +1,14 @@
-//! How many files this process may have open.
+//! The limit on open files of this process.
 //!
-//! Most shells allow 1,024, although more may be had, and each connection over HTTP takes one. Invariant: a gateway leaves
-//! files for the rest of its process: a node without any can store nothing.
+//! Most shells set a soft limit of 1,024, far below the hard limit, and each HTTP connection takes one file descriptor.
+//! Invariant: a gateway leaves descriptors for the rest of its process, because a node without any can store nothing.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Files of a process that are no connections of senders: sockets, segments, and two for each shard.
+/// Descriptors that are reserved for the process itself: sockets, segments, and the files of shards.
 const OWN: u64 = 1_024;
 
-/// Takes as many as may be had.
+/// Raises the soft limit to the hard limit.
 pub(crate) fn raise() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     let highest = Rlimit { current: maximum, maximum };
@@ -19,7 +19,7 @@ pub(crate) fn raise() {
     }
 }
 
-/// How many connections a gateway may take, of those that it is to take.
+/// Reduces the wanted number of gateway connections to what the limit allows, with a warning.
 pub(crate) fn connections(wanted: u32) -> u32 {
     let limit = getrlimit(Resource::Nofile).current;
     let allowed = within(limit, wanted);
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn a_process_takes_all_files_that_it_may_have() {
         let maximum = getrlimit(Resource::Nofile).maximum;
-        // One less, as a shell would set it.
+        // The soft limit starts below the hard limit, as in a shell.
         let lower = Rlimit { current: maximum.map(|most| most - 1), maximum };
         setrlimit(Resource::Nofile, lower).unwrap();
         raise();

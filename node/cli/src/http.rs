@@ -32,9 +32,9 @@ use crate::fail::Fail;
 
 pub(crate) use subject::Subject;
 
-/// Bytes of a request's head at most; the least that hyper takes.
+/// Maximum bytes of a request's head. hyper accepts no smaller limit.
 const MAX_HEAD: usize = 8 << 10;
-/// Lines of a request's head at most.
+/// Maximum number of headers in a request.
 const MAX_HEADERS: usize = 64;
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -48,11 +48,11 @@ pub(crate) enum HttpError {
     Recorder(String),
 }
 
-/// What answers are made of.
+/// The metrics and the health that requests are answered from.
 struct Source {
     metrics: PrometheusHandle,
     config: HttpConfig,
-    /// Set once it serves, and again when it has started anew.
+    /// The node or gateway whose health is reported. It is set once that serves, and again after each restart.
     subject: ArcSwapOption<Subject>,
 }
 
@@ -88,7 +88,8 @@ pub(crate) struct Http {
 }
 
 impl Http {
-    /// Begins to collect this process's metrics, and to serve if there is an address; health is bad until [`Self::watch`].
+    /// Starts to collect this process's metrics, and serves them if there is an address. `/health` fails until
+    /// [`Self::watch`] is called.
     pub(crate) async fn start(
         addr: Option<SocketAddr>,
         config: HttpConfig,
@@ -111,7 +112,7 @@ impl Http {
         Self { addr, source, task }
     }
 
-    /// Where it listens.
+    /// The address on which the server listens.
     pub(crate) const fn addr(&self) -> Option<SocketAddr> {
         self.addr
     }
@@ -122,7 +123,7 @@ impl Http {
         gateway.serve_metrics(move || source.page());
     }
 
-    /// From now on health is what this says.
+    /// Sets the node or gateway whose health `/health` reports.
     pub(crate) fn watch(&self, subject: Subject) {
         self.source.subject.store(Some(Arc::new(subject)));
     }
@@ -130,7 +131,7 @@ impl Http {
 
 impl Drop for Http {
     fn drop(&mut self) {
-        // Its connections are the task's and end with it.
+        // The task owns the connections, so they end with it.
         self.task.abort();
     }
 }
@@ -161,7 +162,7 @@ async fn accept(
     match listener.accept().await {
         Ok((stream, _)) => Some((stream, slot)),
         Err(error) => {
-            // Out of file descriptors, for example: do not spin.
+            // The pause prevents a busy loop, for example when the process is out of file descriptors.
             tracing::warn!(%error, "cannot accept an HTTP connection");
             sleep(ACCEPT_PAUSE).await;
             None

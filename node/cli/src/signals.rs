@@ -29,7 +29,7 @@ impl Signals {
         Ok(Self { interrupt, terminate: signal(SignalKind::terminate())? })
     }
 
-    /// The next one.
+    /// Waits for the next signal.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}
@@ -46,7 +46,7 @@ pub(crate) fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, 
     let (mut terminate, mut interrupt) =
         (handler(SignalKind::terminate())?, handler(SignalKind::interrupt())?);
     let (closed, stdin) = oneshot::channel();
-    // Held by the future where nobody watches, so that it never resolves.
+    // If standard input is not watched, the future keeps the sender, so that the receiver never resolves.
     let mut unwatched = Some(closed);
     if with_stdin && let Some(closed) = unwatched.take() {
         let wait = move || {

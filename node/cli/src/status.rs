@@ -131,7 +131,8 @@ fn text(status: &Snapshot, args: &Status, out: &Output) -> String {
     }
     // A terminal that does not report its size counts as 24 lines of 80 columns.
     let screen = console::Term::stdout().size_checked();
-    let (lines, columns) = screen.map_or((24, WIDTH), |(rows, cols)| (rows.into(), cols.into()));
+    let (lines, columns): (usize, usize) =
+        screen.map_or((24, WIDTH), |(rows, cols)| (rows.into(), cols.into()));
     let lines = (!args.all).then_some(lines.saturating_sub(RESERVED_LINES).max(1));
     let lines = overview(status, Size { lines, columns }).into_iter();
     lines.map(|(style, line)| out.paint(style, &line) + "\n").collect()

@@ -37,17 +37,17 @@ use crate::{
     table::grouped,
 };
 
-/// Points acknowledged before the leader is killed, while it is dead, and in all, of the default
-/// length; less if the demo is shorter.
+/// The points to acknowledge before the leader is killed, while it is dead, and in total. The numbers are for the
+/// default length, and shrink with a shorter demo.
 const POINTS: [u64; 3] = [220_000, 160_000, 540_000];
 /// How much longer than planned a part may take on a slow machine.
 const STRETCH: u32 = 6;
-/// How long changes of the cluster are waited for.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Between two looks at the nodes.
-const LOOK: Duration = Duration::from_millis(250);
+/// Timeout for a change of the cluster.
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// Time between two surveys of the nodes.
+const POLL: Duration = Duration::from_millis(250);
 
-/// How long the writers write, and how much at least.
+/// The length of the demo.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoryPlan {
     /// Seconds of writing in all.
@@ -68,7 +68,7 @@ impl StoryPlan {
     }
 }
 
-/// Everything that acts.
+/// The cluster, the screen and the plan of one demo.
 pub(super) struct Story<'a> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) screen: &'a mut Screen,
@@ -77,18 +77,18 @@ pub(super) struct Story<'a> {
 }
 
 impl Story<'_> {
-    /// Tells it from the running nodes to the compared replicas.
+    /// Runs the scenario, from the creation of the database to the comparison of the replicas.
     pub(super) async fn tell(&mut self) -> Result<Facts, Fail> {
         let admin = self.client("admin").await?;
         self.create_database(&admin).await?;
         let now = i64::try_from(self.env.clock.wall_ns()).unwrap_or(0);
-        // The fleet's time runs much faster than ours and should end before now.
+        // The fleet's timestamps advance much faster than real time, and they should end before the present.
         let begin =
             now - now % INTERVAL - INTERVAL * 60 * i64::try_from(self.plan.seconds).unwrap_or(0);
         let fleet = Fleet { seed: self.env.entropy.next_u64(), start: begin };
         let progress = Arc::new(Progress::default());
         let stop = CancellationToken::new();
-        // However this ends, the writers stop.
+        // The guard stops the writers on every way out of this function.
         let _stop = stop.clone().drop_guard();
         let desk = |client: &Client| Desk {
             client: client.clone(),
@@ -157,13 +157,14 @@ impl Story<'_> {
         Ok(())
     }
 
-    /// The middle act: the leader dies, everybody writes on, it comes back.
+    /// Kills the leader, lets the writers continue, and starts the killed node again.
     async fn disaster(&mut self, admin: &Client, progress: &Progress) -> Result<Drama, Fail> {
         self.watch(admin, progress, self.plan.part(0.36), self.plan.points(0)).await?;
         let survey = Survey::take(admin).await;
         let victim = survey.leader().ok_or_else(|| Fail::failed("the nodes have no leader"))?;
         let pid = self.cluster.kill(victim).await?;
-        // After the process has gone and before anything else, so that no healthy write counts.
+        // The flag is set right after the process has ended, so that no write to the healthy cluster counts as one
+        // during the outage.
         progress.node_down.store(true, Ordering::Relaxed);
         let killed = Instant::now();
         let before = progress.points();
@@ -215,12 +216,12 @@ impl Story<'_> {
                 )));
             }
             self.look(admin, progress).await;
-            sleep(LOOK).await;
+            sleep(POLL).await;
         }
         Ok(())
     }
 
-    /// Shows how the nodes are.
+    /// Surveys the nodes and updates the progress lines.
     async fn look(&mut self, admin: &Client, progress: &Progress) -> Survey {
         let survey = Survey::take(admin).await;
         let QueueStatus { accepted, delivered, pending, .. } = survey.hints();
@@ -236,7 +237,7 @@ impl Story<'_> {
 
     /// Waits until all nodes answer and no hint is pending.
     async fn drained(&mut self, admin: &Client, progress: &Progress) -> Result<QueueStatus, Fail> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let survey = self.look(admin, progress).await;
             let missing = survey.undrained();
@@ -247,7 +248,7 @@ impl Story<'_> {
                 let missing = missing.join(", ");
                 return Err(Fail::failed(format!("hints were not delivered in time: {missing}")));
             }
-            sleep(LOOK).await;
+            sleep(POLL).await;
         }
     }
 
@@ -257,7 +258,7 @@ impl Story<'_> {
         what: &str,
         reached: impl Fn(&Survey) -> bool,
     ) -> Result<Survey, Fail> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let survey = Survey::take(admin).await;
             if reached(&survey) {
@@ -266,11 +267,11 @@ impl Story<'_> {
             if Instant::now() > deadline {
                 return Err(Fail::failed(format!("waited in vain for {what}")));
             }
-            sleep(LOOK / 2).await;
+            sleep(POLL / 2).await;
         }
     }
 
-    /// Each replica against the ledger, all at the same time.
+    /// Compares all replicas with the ledger concurrently.
     async fn compare(&self, admin: &Client, ledger: &Arc<Ledger>) -> Result<Vec<Replica>, Fail> {
         let hosts = Arc::new(hosts().map_err(Fail::failed)?);
         let mut tasks = JoinSet::new();
@@ -285,7 +286,7 @@ impl Story<'_> {
     }
 }
 
-/// What happened in the middle act.
+/// The events of the outage.
 #[derive(Clone, Debug)]
 pub(super) struct Drama {
     pub(super) victim: String,
@@ -297,14 +298,14 @@ pub(super) struct Drama {
     pub(super) waiting: u64,
 }
 
-/// What one node has on its own disk.
+/// The data that one node has on its own disk.
 #[derive(Clone, Debug)]
 pub(super) struct Replica {
     pub(super) name: String,
     pub(super) found: Found,
     /// SHA-256 of the bytes of its export.
     pub(super) sha256: String,
-    /// Their number.
+    /// The size of its export.
     pub(super) bytes: u64,
 }
 

@@ -14,12 +14,12 @@ use std::{
     },
 };
 
-/// What can be told.
+/// A state that the service manager is told about.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum ServiceState {
-    /// It serves.
+    /// The process serves requests.
     Ready,
-    /// It has begun to stop.
+    /// The process has begun to stop.
     Stopping,
 }
 
@@ -32,7 +32,7 @@ impl ServiceState {
     }
 }
 
-/// Tells whoever has asked to be told.
+/// Reports a state to the service manager, if `NOTIFY_SOCKET` names one.
 pub(crate) fn tell(state: ServiceState) {
     let Some(name) = env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send(name.as_bytes(), state) {

@@ -16,7 +16,7 @@ use toml::{
 use super::hosted::Hosted;
 use crate::fail::Fail;
 
-/// What a node's file says: the settings of its library, and those of the command.
+/// The content of a node's configuration file: the settings of the node's library, and those of the command.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Settings {
     pub(crate) node: NodeConfig,
@@ -24,7 +24,7 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// All of them by name, as in the file.
+    /// All settings by name, as in the file.
     pub(super) fn table(&self) -> Result<Table, toml::ser::Error> {
         let mut all = Table::try_from(&self.node)?;
         all.extend(Table::try_from(&self.hosted)?);
@@ -32,24 +32,24 @@ impl Settings {
     }
 }
 
-/// Ends of names that say a unit, and how many ns that is.
+/// The suffixes that give a setting its unit, and the length of each unit in ns.
 const UNITS: [(&str, u128); 3] =
     [("_ms", 1_000_000), ("_s", 1_000_000_000), ("_seconds", 1_000_000_000)];
-/// What ends alike and is no time.
+/// The suffix of a rate, which ends like a duration but is none.
 const RATE: &str = "_per_s";
 
 /// What is wrong with a file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Problem {
-    /// In which line, from 1 on.
+    /// The number of the line, counted from 1.
     line: usize,
     message: String,
 }
 
-/// What is to be written in the place of something else.
+/// A range of the text, and its replacement.
 type Edit = (Range<usize>, String);
 
-/// Reads the file at this path, in the way given.
+/// Reads the file at this path, and parses it with `read`.
 pub(crate) fn open<T>(
     file: &Path,
     read: impl FnOnce(&str) -> Result<T, Problem>,
@@ -87,7 +87,7 @@ fn take<T: DeserializeOwned>(text: &str, table: Spanned<DeTable<'_>>) -> Result<
     T::deserialize(Deserializer::from(table)).map_err(|error| problem(text, &error))
 }
 
-/// The text with the units of durations in the names of their settings.
+/// Rewrites the text so that every duration has its unit in the name of its setting.
 fn with_units(text: &str, known: &Table) -> Result<String, Problem> {
     let table = DeTable::parse(text).map_err(|error| problem(text, &error))?;
     let mut edits = Vec::new();
@@ -100,7 +100,7 @@ fn with_units(text: &str, known: &Table) -> Result<String, Problem> {
     Ok(plain)
 }
 
-/// Finds times that have their unit beside the number, and says how the settings themselves have them.
+/// Finds durations that have their unit in the value, and collects the edits that move the unit into the name.
 fn in_units(
     text: &str,
     written: &DeTable<'_>,
@@ -132,7 +132,7 @@ fn in_units(
     Ok(())
 }
 
-/// A time as a number of units.
+/// Converts a duration to a whole number of units.
 fn whole(time: &str, unit: u128) -> Result<u128, String> {
     let parsed: Duration = humantime::parse_duration(time)
         .map_err(|error| format!("{error}; write for example \"250ms\", \"5s\" or \"7days\""))?;
@@ -177,7 +177,7 @@ mod tests {
         assert_eq!((none.line, none.message.contains("\"250ms\"")), (4, true), "{none:?}");
         let twice = wrong("[drain]\ntimeout = \"1s\"\ntimeout_ms = 5\n");
         assert!(twice.message.contains("duplicate"), "{twice:?}");
-        // A rate is no time, and a number alone says no unit.
+        // A rate is not a duration, and a bare number has no unit.
         for text in
             ["limits.peer_requests_per = \"3s\"", "meta.heartbeat = 250", "drain.tiemout = \"1s\""]
         {

@@ -12,15 +12,15 @@ use tokio::{
 };
 
 use super::{
-    PATIENCE,
+    DELIVERY_TIMEOUT,
     drive::{Driven, Driving},
     scene::{Hints, Scene},
     watch::Watch,
 };
 use crate::fail::Fail;
 
-/// Between two looks at the hint queues.
-const LOOK: Duration = Duration::from_millis(100);
+/// Time between two checks of the hint queues.
+const POLL: Duration = Duration::from_millis(100);
 
 /// A fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -46,7 +46,7 @@ impl Fault {
     }
 }
 
-/// What became of the hints.
+/// The outcome of the hints that a fault has caused.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Drained {
     pub(super) hints: Hints,
@@ -54,21 +54,21 @@ pub(super) struct Drained {
     pub(super) rows_per_s: Option<f64>,
 }
 
-/// When a node came back, and a look at its hints that goes on.
+/// The moment when a node came back, and the task that waits for its hints to be delivered.
 pub(super) struct Back {
     at: Instant,
     empty: JoinHandle<Result<Empty, Fail>>,
 }
 
-/// All queues are empty.
+/// The moment when all queues were found empty.
 struct Empty {
     at: Instant,
     hints: Hints,
-    /// They were not at the first look.
+    /// Whether hints were still pending at the first check.
     waited: bool,
 }
 
-/// Before the load.
+/// Causes the part of a fault that comes before the load.
 pub(super) async fn before(fault: Fault, scene: &mut Scene) -> Result<(), Fail> {
     if matches!(fault, Fault::NodeDown | Fault::Drain) {
         let (cluster, victim) = scene.victim()?;
@@ -77,7 +77,7 @@ pub(super) async fn before(fault: Fault, scene: &mut Scene) -> Result<(), Fail> 
     Ok(())
 }
 
-/// While it goes on.
+/// Causes the part of a fault that comes during the load.
 pub(super) async fn amid(
     fault: Fault,
     scene: &mut Scene,
@@ -99,7 +99,7 @@ pub(super) async fn amid(
     }
 }
 
-/// After it: all nodes run again, and nothing is left to deliver.
+/// Ends the fault after the load: all nodes run again, and nothing is left to deliver.
 pub(super) async fn after(
     fault: Fault,
     scene: &mut Scene,
@@ -116,7 +116,7 @@ pub(super) async fn after(
             came = Some(follow(scene));
         }
     }
-    if !scene.client.settle(PATIENCE).await {
+    if !scene.client.settle(DELIVERY_TIMEOUT).await {
         return Err(Fail::failed("copies are still under way after the load"));
     }
     let mut took = None;
@@ -124,7 +124,7 @@ pub(super) async fn after(
     if let Some(Back { at, empty }) = came {
         first = Some((at, empty.await.map_err(Fail::failed)??));
     }
-    // Hints may have come after the queues were seen empty: the last ones of the load.
+    // The last hints of the load may have arrived after the queues were seen empty.
     let last = empty_queues(&scene.client).await?;
     let hints = last.hints;
     if let Some((at, first)) = first {
@@ -150,9 +150,9 @@ fn follow(scene: &Scene) -> Back {
     Back { at: Instant::now(), empty: tokio::spawn(empty) }
 }
 
-/// Looks at the hints until there are none.
+/// Waits until no hint is pending.
 async fn empty_queues(client: &Client) -> Result<Empty, Fail> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + DELIVERY_TIMEOUT;
     let mut waited = false;
     loop {
         // A node that just came back may not answer yet.
@@ -167,6 +167,6 @@ async fn empty_queues(client: &Client) -> Result<Empty, Fail> {
         if Instant::now() > end {
             return Err(Fail::failed("hints are still pending after the load"));
         }
-        sleep(LOOK).await;
+        sleep(POLL).await;
     }
 }

@@ -98,7 +98,7 @@ impl Watch {
             _stop: stop.clone().drop_guard(),
         };
         watch.follow(scene);
-        look(&state, &watch.client);
+        sample(&state, &watch.client);
         let mut first = lock(&state);
         first.before = first.sent.values().sum();
         first.own_before_mb = first.own.rss_anon_mb;
@@ -108,7 +108,7 @@ impl Watch {
         let began = Instant::now();
         tokio::spawn(async move {
             while stop.run_until_cancelled(tokio::time::sleep(SAMPLE_INTERVAL)).await.is_some() {
-                look(&state, &client);
+                sample(&state, &client);
                 let known = lock(&state).line.client_rss_anon_mb.len() as u128;
                 if began.elapsed().as_nanos() / STEP.as_nanos() >= known {
                     let disk =
@@ -137,7 +137,7 @@ impl Watch {
     }
 
     pub(super) fn so_far(&self) -> Load {
-        look(&self.state, &self.client);
+        sample(&self.state, &self.client);
         let state = lock(&self.state);
         let cpu = |runs: &Vec<Process>| runs.iter().map(Process::cpu_s).sum();
         let rss = |runs: &Vec<Process>| runs.iter().map(|run| run.rss_anon_mb).fold(0.0, f64::max);
@@ -170,7 +170,7 @@ fn sample(state: &Mutex<WatchState>, client: &Client) {
     let traffic = client.traffic();
     let mut state = lock(state);
     state.own.sample();
-    state.nodes.values_mut().flatten().for_each(Process::look);
+    state.nodes.values_mut().flatten().for_each(Process::sample);
     for connection in traffic {
         state.sent.insert(connection.connection, connection.sent_bytes);
     }
