@@ -1,20 +1,18 @@
 //! Anti-entropy: the node proves, again and again, that its replicas have everything that their co-owners have.
 //!
-//! Every node logs what enters each of its shards ([`log`]). For each shard and co-owner it keeps a cursor into that
+//! Every node logs what enters each of its shards ([`crate::arrivals`]). For each shard and co-owner it keeps a cursor into that
 //! co-owner's log. Every few seconds it asks each co-owner what has arrived behind the cursors. Usually it has taken the same
 //! batches, which sums of hashes show without reading a value. Otherwise it compares the values of those times, and pulls
 //! what it lacks ([`crate::repair`]).
 //!
 //! Invariant: a replica has everything that entered the co-owner's shard up to the cursor. A cursor reaches the disk only
-//! when the data behind it is folded ([`ledger`]), and sums never do. So a start trusts neither the journal nor the age of
+//! when the data behind it is folded , and sums never do. So a start trusts neither the journal nor the age of
 //! the data directory: a journal that was cut, or a directory that was restored, has older cursors and compares more.
 //!
 //! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and [`standing`] tells readers and
 //! operators how far a replica is proved.
 
 mod backlog;
-mod ledger;
-mod log;
 mod released;
 pub(crate) mod rounds;
 mod standing;
@@ -33,13 +31,25 @@ use quorate_protocol::{
 use tokio::{sync::Notify, time::Instant};
 
 use self::backlog::Backlog;
-pub(crate) use self::ledger::Ledger;
-use crate::{core::Core, executor::Executor};
+use crate::{
+    arrivals::Ledger,
+    context::Context,
+    handoff::Handoff,
+    repair::Repairs,
+    replica::{Replicas, intake::Intake},
+    shard::ShardStore,
+};
 
 /// The state of all comparisons of a node.
 pub(crate) struct AntiEntropy {
-    pub(crate) ledger: Arc<Ledger>,
-    executor: Executor,
+    cx: Arc<Context>,
+    ledger: Arc<Ledger>,
+    shards: ShardStore,
+    /// Compares values and pulls the missing rows.
+    repairs: Arc<Repairs>,
+    /// Hints go before comparisons, so both directions matter: the hints kept here, and those that arrive.
+    handoff: Arc<Handoff>,
+    intake: Arc<Intake>,
     started: Instant,
     backlogs: Mutex<BTreeMap<NodeId, Backlog>>,
     /// Wakes the task of [`rounds`] when a read waits for it.
@@ -49,10 +59,19 @@ pub(crate) struct AntiEntropy {
 }
 
 impl AntiEntropy {
-    pub(crate) fn new(ledger: Arc<Ledger>, executor: Executor) -> Self {
+    pub(crate) fn new(
+        replicas: &Replicas,
+        repairs: Arc<Repairs>,
+        handoff: Arc<Handoff>,
+        intake: Arc<Intake>,
+    ) -> Self {
         Self {
-            ledger,
-            executor,
+            cx: Arc::clone(&replicas.cx),
+            ledger: Arc::clone(&replicas.ledger),
+            shards: replicas.shards.clone(),
+            repairs,
+            handoff,
+            intake,
             started: Instant::now(),
             backlogs: Mutex::default(),
             wake: Notify::new(),
@@ -70,34 +89,26 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Whether the node compares its replicas. A node that stands in for an earlier version in a simulation does not.
-fn is_on(core: &Core) -> bool {
-    core.config.compare_s > 0 && core.pool.dialer().local().minor >= Arrivals::MINOR
+fn is_on(cx: &Context) -> bool {
+    cx.config.compare_s > 0 && cx.pool.dialer().local().minor >= Arrivals::MINOR
 }
 
 /// Answers [`Arrivals`]. This needs no metadata majority, and does not wait for a map.
 pub(crate) fn answer(
-    core: &Core,
+    anti_entropy: &AntiEntropy,
     asker: NodeId,
     request: Arrivals,
     payload: &[u8],
 ) -> Result<(ArrivalList, Bytes), Failure> {
-    let malformed = |error: postcard::Error| core.failure(Code::Malformed, error.to_string());
+    let malformed =
+        |error: postcard::Error| anti_entropy.cx.failure(Code::Malformed, error.to_string());
     let cursors: Vec<(ShardId, u64)> = postcard::from_bytes(payload).map_err(malformed)?;
-    let snapshot = core.directory.current();
+    let snapshot = anti_entropy.cx.routing.current();
     let is_behind = snapshot.map.index < request.meta_index;
     let may_own = |shard| {
         is_behind || snapshot.shard(shard).is_none_or(|place| place.owners.contains(&asker))
     };
-    let (position, list) = core.anti_entropy.ledger.since(&cursors.into_iter().collect(), may_own);
+    let (position, list) = anti_entropy.ledger.since(&cursors.into_iter().collect(), may_own);
     let payload = postcard::to_stdvec(&list).map_err(malformed)?;
-    Ok((ArrivalList { position, hints: core.handoff.pending(asker) }, payload.into()))
-}
-
-/// Writes the ledger to the disk if it has changed. A failure loses nothing: the next start compares more.
-pub(crate) async fn save(core: &Arc<Core>) {
-    let node = Arc::clone(core);
-    let work = move || node.anti_entropy.ledger.save(&node.data, &node.shards);
-    if let Ok(Err(error)) = core.anti_entropy.executor.run(work).await {
-        tracing::debug!(%error, "the record of comparisons could not be saved");
-    }
+    Ok((ArrivalList { position, hints: anti_entropy.handoff.pending(asker) }, payload.into()))
 }

@@ -7,7 +7,7 @@
 //! that is down continues from its last reading. A member with minor version 0 cannot tell its clock, and does
 //! not count.
 
-pub(crate) mod ask;
+mod ask;
 mod median;
 
 use std::{
@@ -17,41 +17,40 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use quorate_protocol::{id::NodeId, message::Notice};
+use quorate_protocol::id::NodeId;
 use quorate_transport::env::Clock;
 
 use self::median::{Median, Others};
-use crate::{core::Core, health::notices::notice};
 
-/// A clock that goes ahead by more than this within a second was set.
+/// A clock that advances by more than this within a second was set.
 const STEP_NS: u64 = 60_000_000_000;
-/// How long nothing expires by the only clock there is after it was set ahead.
+/// How long nothing expires after the only known clock was set ahead.
 const DOUBT_NS: u64 = 3600 * 1_000_000_000;
-/// How long a node may take to find the others before it says that it knows no median.
-const PATIENCE_NS: u64 = 15 * 1_000_000_000;
+/// How long a node may take to find the others before it reports that it knows no median.
+const STARTUP_GRACE_NS: u64 = 15 * 1_000_000_000;
 
 /// The members' clocks as this node knows them.
 pub(crate) struct Clocks {
     own: Arc<dyn Clock>,
     readings: Mutex<Readings>,
-    known: ArcSwap<Known>,
+    known: ArcSwap<Estimate>,
 }
 
-/// What members have said.
+/// The last readings of all clocks.
 #[derive(Default)]
 struct Readings {
-    told: BTreeMap<NodeId, Told>,
+    peers: BTreeMap<NodeId, PeerClock>,
     /// This node's wall clock and the steady one, when they were last compared.
     last: Option<(u64, u64)>,
-    /// The same from before the wall clock was set ahead.
+    /// Both clocks before the wall clock was set ahead.
     before_step: Option<(u64, u64)>,
 }
 
-/// What one member has said.
+/// The last answer of one member.
 #[derive(Clone, Copy, Debug)]
-enum Told {
-    /// It speaks minor 0.
-    Nothing,
+enum PeerClock {
+    /// The member speaks minor version 0, and cannot report its clock.
+    Unsupported,
     Clock(Reading),
 }
 
@@ -59,22 +58,22 @@ enum Told {
 #[derive(Clone, Copy, Debug)]
 struct Reading {
     wall_ns: u64,
-    /// When, by this node's steady clock.
+    /// The time of the reading, by this node's steady clock.
     at_ns: u64,
-    /// How far the clock may have been from that then.
+    /// The largest possible error of the reading.
     error_ns: u64,
-    /// The connection it came over.
+    /// The id of the connection over which the clock was read.
     connection: u64,
 }
 
-/// What is judged by, until clocks are read again.
+/// The basis of all judgements until the clocks are read again.
 #[derive(Debug)]
-struct Known {
+struct Estimate {
     others: Others,
-    /// When, by the steady clock.
+    /// The time of the estimate, by the steady clock.
     at_ns: u64,
     error_ns: u64,
-    /// This node's clock goes on from here, for what is over: it was set ahead, and nobody can confirm it.
+    /// The wall and steady clocks before a step ahead that no member can confirm. Expiry continues from there.
     doubt: Option<(u64, u64)>,
     /// Since when there has been no median, by the steady clock.
     unknown_since: Option<u64>,
@@ -83,19 +82,19 @@ struct Known {
 impl Clocks {
     pub(crate) fn new(own: Arc<dyn Clock>) -> Self {
         let at_ns = own.steady_ns();
-        // Somebody may be there.
+        // There may be other members, so one unknown clock is assumed.
         let (others, unknown_since) = (Others::new(Vec::new(), 1), Some(at_ns));
-        let known = Known { others, at_ns, error_ns: 0, doubt: None, unknown_since };
+        let known = Estimate { others, at_ns, error_ns: 0, doubt: None, unknown_since };
         Self { own, readings: Mutex::default(), known: ArcSwap::from_pointee(known) }
     }
 
-    /// The time now, as well as it is known: for stamps, and for what does no harm if it is wrong.
+    /// The best estimate of the time, for timestamps and other uses where an error does no harm.
     pub(crate) fn now(&self) -> u64 {
         let (own, median) = self.median(&self.known.load());
         own.clamp(median.earliest.unwrap_or(0), median.latest.unwrap_or(u64::MAX))
     }
 
-    /// It is not earlier than this: for what deletes. None if it may be any time.
+    /// A lower bound of the time, for deletions. Returns `None` if too few clocks are known.
     pub(crate) fn earliest(&self) -> Option<u64> {
         let known = self.known.load();
         let earliest = self.median(&known).1.earliest?;
@@ -103,18 +102,18 @@ impl Clocks {
         Some(earliest.min(in_doubt.unwrap_or(u64::MAX)))
     }
 
-    /// It is not later than this, by what is known: for what refuses.
+    /// An upper bound of the time by the known clocks, for refusals.
     pub(crate) fn latest(&self) -> u64 {
         let known = self.known.load();
         let (own, median) = self.median(&known);
         median.latest.unwrap_or_else(|| known.others.highest(own, self.since(&known)))
     }
 
-    fn since(&self, known: &Known) -> u64 {
+    fn since(&self, known: &Estimate) -> u64 {
         self.own.steady_ns().saturating_sub(known.at_ns)
     }
 
-    fn median(&self, known: &Known) -> (u64, Median) {
+    fn median(&self, known: &Estimate) -> (u64, Median) {
         let own = self.own.wall_ns();
         (own, known.others.median(own, self.since(known)))
     }
@@ -123,37 +122,37 @@ impl Clocks {
         self.readings.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether a member's clock must be read: never over this connection, or not for so long.
+    /// Whether a member's clock has not been read over this connection, or not within `every`.
     fn is_due(&self, node: NodeId, connection: u64, every: Duration) -> bool {
         let every = u64::try_from(every.as_nanos()).unwrap_or(u64::MAX);
-        match self.readings().told.get(&node) {
-            Some(Told::Clock(reading)) => {
+        match self.readings().peers.get(&node) {
+            Some(PeerClock::Clock(reading)) => {
                 let age = self.own.steady_ns().saturating_sub(reading.at_ns);
                 reading.connection != connection || age >= every
             }
-            Some(Told::Nothing) | None => true,
+            Some(PeerClock::Unsupported) | None => true,
         }
     }
 
-    fn told(&self, node: NodeId, told: Told) {
-        self.readings().told.insert(node, told);
+    fn record(&self, node: NodeId, clock: PeerClock) {
+        self.readings().peers.insert(node, clock);
     }
 
-    /// Judges by what these other members have said from now on.
+    /// Computes a new estimate from the readings of these other members.
     fn judge_by(&self, others: &[NodeId]) {
         let (wall, at_ns) = (self.own.wall_ns(), self.own.steady_ns());
         let mut readings = self.readings();
-        let Readings { told, last, before_step } = &mut *readings;
-        told.retain(|node, _| others.contains(node));
+        let Readings { peers, last, before_step } = &mut *readings;
+        peers.retain(|node, _| others.contains(node));
         let (mut clocks, mut unknown, mut error_ns) = (Vec::new(), 0, 0);
         for node in others {
-            match told.get(node) {
-                Some(Told::Clock(reading)) => {
+            match peers.get(node) {
+                Some(PeerClock::Clock(reading)) => {
                     let since = at_ns.saturating_sub(reading.at_ns);
                     clocks.push(reading.wall_ns.saturating_add(since));
                     error_ns = error_ns.max(reading.error_ns);
                 }
-                Some(Told::Nothing) => {}
+                Some(PeerClock::Unsupported) => {}
                 None => unknown += 1,
             }
         }
@@ -175,14 +174,14 @@ impl Clocks {
         let unknown_since = self.known.load().unknown_since.unwrap_or(at_ns);
         let unknown_since = (!is_known).then_some(unknown_since);
         drop(readings);
-        self.known.store(Arc::new(Known { others, at_ns, error_ns, doubt, unknown_since }));
+        self.known.store(Arc::new(Estimate { others, at_ns, error_ns, doubt, unknown_since }));
         let ahead = i128::from(wall) - i128::from(self.now());
         metrics::gauge!("quorate_clock_offset_seconds").set(ahead as f64 / 1e9);
     }
 
-    /// What is wrong with the clocks, for people, where this node is called `name` and clocks may be so far
+    /// Describes the problems of the clocks for operators. `name` is this node's name, and clocks may be `tolerance`
     /// apart.
-    fn troubles(&self, name: &str, tolerance: Duration) -> Vec<String> {
+    pub(crate) fn troubles(&self, name: &str, tolerance: Duration) -> Vec<String> {
         const SET: &str = "set it with 'chronyc makestep', and keep chrony running";
         let known = self.known.load();
         let (own, median) = self.median(&known);
@@ -199,7 +198,7 @@ impl Clocks {
         }
         let (Some(earliest), Some(latest)) = (median.earliest, median.latest) else {
             let since = known.unknown_since.unwrap_or(known.at_ns);
-            if self.own.steady_ns().saturating_sub(since) >= PATIENCE_NS {
+            if self.own.steady_ns().saturating_sub(since) >= STARTUP_GRACE_NS {
                 let (unknown, members) = known.others.unknown();
                 troubles.push(format!(
                     "{name} does not know the clocks of {unknown} of {members} members, so no data expires; \
@@ -225,17 +224,7 @@ impl Clocks {
     }
 }
 
-impl Core {
-    /// A clock that is wrong, or clocks that are not known.
-    pub(crate) fn clock_notice(&self) -> Option<Notice> {
-        let map = self.meta.map();
-        let name = map.node(self.node).map_or("this node", |node| &node.name);
-        let troubles = self.clocks.troubles(name, self.config.clock_tolerance());
-        (!troubles.is_empty()).then(|| notice("clock", false, troubles.join("; ")))
-    }
-}
-
-/// A time as people say it.
+/// Formats a duration in a suitable unit.
 fn span(ns: u64) -> String {
     let rounded = |unit: u64| (ns + unit * 500_000_000) / (unit * 1_000_000_000);
     match ns / 1_000_000_000 {

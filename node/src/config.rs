@@ -10,18 +10,18 @@ use quorate_transport::config::{CertificatesConfig, TransportConfig};
 use serde::{Deserialize, Serialize};
 
 pub use crate::{
-    feed::FeedConfig,
     handoff::{DrainConfig, HandoffConfig},
     journal::{Durability, JournalConfig},
     limits::LimitsConfig,
     meta::MetaConfig,
     shard::Config as ShardConfig,
-    tasks::leaving::LeavingConfig,
 };
 
+mod feed;
 mod http;
+mod leaving;
 
-pub use http::HttpConfig;
+pub use self::{feed::FeedConfig, http::HttpConfig, leaving::LeavingConfig};
 
 /// The tables of a node's file of settings, by name: the type, and the source that it stands in. Its comments are
 /// those of the file.
@@ -31,11 +31,11 @@ pub const TABLES: [(&str, &str, &str); 11] = [
     ("limits", "LimitsConfig", include_str!("limits/config.rs")),
     ("journal", "JournalConfig", include_str!("journal/config.rs")),
     ("shard", "Config", include_str!("shard/config.rs")),
-    ("feed", "FeedConfig", include_str!("feed/config.rs")),
+    ("feed", "FeedConfig", include_str!("config/feed.rs")),
     ("handoff", "HandoffConfig", include_str!("handoff/config.rs")),
-    ("drain", "DrainConfig", include_str!("drain/config.rs")),
+    ("drain", "DrainConfig", include_str!("handoff/drain.rs")),
     ("meta", "MetaConfig", include_str!("meta/config.rs")),
-    ("leaving", "LeavingConfig", include_str!("tasks/leaving.rs")),
+    ("leaving", "LeavingConfig", include_str!("config/leaving.rs")),
     ("http_limits", "HttpConfig", include_str!("config/http.rs")),
 ];
 

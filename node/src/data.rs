@@ -6,6 +6,7 @@
 //! open it. Before that, any node may use it. All of these files have a checksum ([`checked`]).
 
 pub(crate) mod checked;
+mod succession;
 
 use std::{
     io,
@@ -24,10 +25,8 @@ use rustix::{
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::{
-    disk::{Disk, Open},
-    members::succession::Succession,
-};
+pub(crate) use self::succession::Succession;
+use crate::disk::{Disk, Open};
 
 /// Format of the data directory as a whole.
 const FORMAT: u32 = 1;
@@ -36,24 +35,24 @@ const FORMAT: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum DataError {
-    /// The system said no.
+    /// The operating system returned an error.
     #[error("cannot use data directory {path}: {source}")]
     Io {
         /// The directory.
         path: PathBuf,
-        /// What the system said.
+        /// The error of the operating system.
         source: io::Error,
     },
-    /// Another process has it open.
+    /// Another process has the directory open.
     #[error("data directory {0} is in use by another process; stop it or choose another --data")]
     Locked(PathBuf),
-    /// The process may not read and write something in it.
+    /// The process lacks the permission to read and write a file in the directory.
     #[error(
         "not allowed to read and write {0}: the user who runs the node must own all of the data \
          directory; run 'chown -R USER DIR'"
     )]
     Denied(PathBuf),
-    /// It was made by another node.
+    /// The directory belongs to another node.
     #[error(
         "data directory {path} belongs to node {found:?}, this certificate is for {expected:?}; \
          use that node's certificate or an empty directory"
@@ -61,12 +60,12 @@ pub enum DataError {
     OtherNode {
         /// The directory.
         path: PathBuf,
-        /// Whose it is.
+        /// The name of the node that owns the directory.
         found: String,
-        /// Who wanted it.
+        /// The name of the node that tried to open it.
         expected: String,
     },
-    /// It belongs to another cluster.
+    /// The directory belongs to another cluster.
     #[error(
         "data directory {path} belongs to cluster {found:?}, this certificate is of {expected:?}; \
          use a certificate of that cluster or an empty directory"
@@ -74,19 +73,19 @@ pub enum DataError {
     OtherCluster {
         /// The directory.
         path: PathBuf,
-        /// The cluster it belongs to.
+        /// The directory's cluster.
         found: String,
         /// The certificate's cluster.
         expected: String,
     },
-    /// It was written by a later version.
+    /// A later version has written the directory.
     #[error(
         "data directory {path} has format {found}, this version knows {FORMAT}; upgrade quorate"
     )]
     NewerFormat {
         /// The directory.
         path: PathBuf,
-        /// The format in it.
+        /// The directory's format.
         found: u32,
     },
     /// A small file cannot be read.
@@ -99,32 +98,32 @@ pub enum DataError {
     },
 }
 
-/// Who a data directory belongs to.
+/// The node that a data directory belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     format: u32,
     pub(crate) cluster_name: String,
     pub(crate) name: String,
-    /// Drawn once; hexadecimal, since JSON has no integers of this size.
+    /// A random number for this directory. It is hexadecimal, because JSON has no integers of this size.
     instance: String,
     /// 0 until the node has bootstrapped or joined.
     pub(crate) node: NodeId,
     cluster: String,
     /// Whether this node made the cluster.
     pub(crate) founder: bool,
-    /// The cluster that goes on with this one, until the node has gone over to it.
+    /// The succession that the next start must carry out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) succession: Option<Succession>,
-    /// Where other members were when the node has last gone over to another cluster.
+    /// The addresses of the other members at the node's last succession.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<String>,
-    /// The node's id when the directory was made, if it is another one today: its journal has that one.
+    /// The node's first id, if it has another one now. The journal's segments still carry the first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     first: Option<NodeId>,
-    /// The directory's instance from the node's next id on, once it has asked for one.
+    /// The instance for the node's next id, once the node has asked for one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     next_instance: Option<String>,
-    /// Whether it has left the cluster, or was removed from it.
+    /// Whether the node has left the cluster, or was removed from it.
     #[serde(default)]
     pub(crate) left: bool,
     /// Whether the node has not taken part in metadata under this id yet. At any other time, empty metadata was lost.
@@ -174,7 +173,7 @@ impl Identity {
         u128::from_str_radix(&self.instance, 16).unwrap_or(0)
     }
 
-    /// The directory has another instance from now on, as was asked for.
+    /// Switches to the instance that was drawn for the next id.
     pub(crate) fn take_next_instance(&mut self) {
         if let Some(next) = self.next_instance.take() {
             self.instance = next;
@@ -232,8 +231,8 @@ impl DataDir {
         self.disk.available(&self.path)
     }
 
-    /// Refuses a directory that was used by another user, root for example, by the name of what is theirs.
-    /// Shards are not looked into: there may be many, and each that cannot be read is told by its own name.
+    /// Refuses a directory with files of another user, such as root, and names the first of them. It does not look into
+    /// the shards, because there may be many, and each unreadable shard is reported by itself.
     pub(crate) fn check_rights(&self) -> Result<(), DataError> {
         const OWN: [&str; 8] = [
             "LOCK",
@@ -253,7 +252,7 @@ impl DataDir {
         self.path.join(name)
     }
 
-    /// The identity, if the directory has one; refused unless it is this name's and cluster's.
+    /// Reads the identity, if the directory has one. It is refused unless it has this name and cluster.
     pub(crate) fn identity(
         &self,
         cluster: &str,
@@ -268,14 +267,15 @@ impl DataDir {
         }
         let Format { format } =
             serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?;
-        // A later format may have another checksum. Only a number that one flipped bit explains must prove itself.
+        // A later format may have another checksum. So the checksum is checked only if one flipped bit could explain
+        // the number.
         let may_be_flipped = (format ^ FORMAT).is_power_of_two();
         if format > FORMAT && (!may_be_flipped || checked::decode::<Format>(&bytes).is_ok()) {
             return Err(DataError::NewerFormat { path: self.path.clone(), found: format });
         }
         let mut identity: Identity =
             checked::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
-        // Left behind by a node that no cluster let in.
+        // A node that no cluster admitted has left this identity behind.
         if identity.node == NodeId(0) {
             cluster.clone_into(&mut identity.cluster_name);
             name.clone_into(&mut identity.name);
@@ -320,13 +320,13 @@ impl DataDir {
         }
     }
 
-    /// Writes down for good that this node has left its cluster.
+    /// Records for good that this node has left its cluster.
     pub(crate) fn save_left(&self) -> Result<(), DataError> {
         self.update_identity(|identity| identity.left = true)
     }
 
-    /// The instance that the directory shall have from the node's next id on: drawn once, and written down. It is
-    /// drawn again if `map` shows that it was used and replaced since, as in a backup.
+    /// The instance for the node's next id, which is drawn once and saved. It is drawn again if `map` shows that it was
+    /// used and replaced since, as happens with a backup.
     pub(crate) fn next_instance(
         &self,
         map: &ClusterMap,
@@ -345,14 +345,14 @@ impl DataDir {
         Ok(next)
     }
 
-    /// The same, if it was drawn.
+    /// The instance for the node's next id, if one was drawn.
     pub(crate) fn wanted_instance(&self) -> Result<Option<u128>, DataError> {
         let identity: Option<Identity> = self.read_json("identity.json")?;
         let next = identity.and_then(|identity| identity.next_instance);
         Ok(next.and_then(|next| u128::from_str_radix(&next, 16).ok()))
     }
 
-    /// Changes what is written down of the node.
+    /// Changes the stored identity.
     pub(crate) fn update_identity(
         &self,
         change: impl FnOnce(&mut Identity),
@@ -370,7 +370,7 @@ impl DataDir {
     /// The highest version accepted before the journal last gave records up; 0 if none.
     pub(crate) fn highest_version(&self) -> Result<Version, DataError> {
         let bytes = self.read(&self.join("version"))?.unwrap_or_default();
-        // Damage only means that fewer versions are known, which clocks make good.
+        // After damage the node only knows a lower version, and clients' clocks make up for that.
         let text = std::str::from_utf8(&bytes).unwrap_or_default();
         let checked = checked::decode(&bytes).map(|file: Highest| file.version);
         // Released versions wrote the bare number.
@@ -388,7 +388,7 @@ impl DataDir {
         removed.map_err(|error| self.failed(error))
     }
 
-    /// A small file of this folder; none if it is missing.
+    /// A small file of this directory; none if it is missing.
     pub(crate) fn read_json<T: DeserializeOwned>(
         &self,
         name: &str,
@@ -449,7 +449,7 @@ fn check_rights(path: &Path, inside: bool) -> Result<(), DataError> {
     if !inside || !is_directory {
         return Ok(());
     }
-    // Whatever else is wrong is told by whoever opens it.
+    // Other errors are reported when the file is opened.
     let Ok(entries) = std::fs::read_dir(path) else { return Ok(()) };
     entries.flatten().try_for_each(|entry| check_rights(&entry.path(), true))
 }

@@ -10,7 +10,6 @@
 //! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves.
 
 mod aside;
-mod config;
 mod hand_on;
 mod pace;
 mod retarget;
@@ -30,22 +29,46 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-pub use self::config::DrainConfig;
 use self::{aside::Aside, pace::Pace, send::Sent};
-use crate::{core::Core, handoff::HintRecord};
+use crate::{
+    context::Context,
+    handoff::{DrainConfig, Handoff, HintRecord},
+    replica::Replicas,
+};
 
-/// Hints of a busy shard that are tried at once.
-const TRIED: usize = 16;
+/// The number of a busy shard's hints that are sent to probe it.
+const PROBE_HINTS: usize = 16;
+
+/// The delivery of this node's hints, and the handles that it uses.
+pub(crate) struct Drains {
+    cx: Arc<Context>,
+    handoff: Arc<Handoff>,
+    /// Stores the hints whose shard this node owns by now.
+    replicas: Arc<Replicas>,
+    config: watch::Sender<DrainConfig>,
+}
+
+impl Drains {
+    pub(crate) fn new(replicas: Arc<Replicas>, handoff: Arc<Handoff>) -> Self {
+        let cx = Arc::clone(&replicas.cx);
+        Self { config: watch::Sender::new(cx.config.drain.clone()), cx, handoff, replicas }
+    }
+
+    /// Applies new settings to all drains.
+    pub(crate) fn reconfigure(&self, new: &DrainConfig) {
+        self.config.send_if_modified(|config| std::mem::replace(config, new.clone()) != *new);
+    }
+}
 
 /// Runs a drain for every target that has a queue.
-pub(crate) async fn run(core: Arc<Core>) {
+pub(crate) async fn run(drains: Arc<Drains>) {
     let mut running: BTreeMap<NodeId, ()> = BTreeMap::new();
-    let mut drains = JoinSet::new();
-    let mut changes = core.handoff.changed();
+    let mut tasks = JoinSet::new();
+    let mut changes = drains.handoff.changed();
     loop {
-        for target in core.handoff.targets() {
+        for target in drains.handoff.targets() {
             if running.insert(target, ()).is_none() {
-                drains.spawn(Drain::new(Arc::clone(&core), target).run());
+                tasks.spawn(Drain::new(Arc::clone(&drains), target).run());
             }
         }
         if changes.changed().await.is_err() {
@@ -56,7 +79,7 @@ pub(crate) async fn run(core: Arc<Core>) {
 
 /// One target's drain.
 struct Drain {
-    core: Arc<Core>,
+    drains: Arc<Drains>,
     target: NodeId,
     config: watch::Receiver<DrainConfig>,
     pace: Pace,
@@ -64,11 +87,11 @@ struct Drain {
     failures: u32,
     maps: watch::Receiver<MetaIndex>,
     hints: watch::Receiver<u64>,
-    /// What the target owned by the map by which the queue was last swept; none before that.
+    /// The shards that the target owned at the last sweep of the queue; `None` before the first.
     swept: Option<Arc<BTreeSet<ShardId>>>,
 }
 
-/// How a connection's worth of draining ended.
+/// Why the delivery over one connection ended.
 enum End {
     /// Nothing is pending.
     Empty,
@@ -77,9 +100,9 @@ enum End {
 }
 
 impl Drain {
-    fn new(core: Arc<Core>, target: NodeId) -> Self {
-        let config = core.drain.subscribe();
-        let mut maps = core.directory.changes();
+    fn new(drains: Arc<Drains>, target: NodeId) -> Self {
+        let config = drains.config.subscribe();
+        let mut maps = drains.cx.routing.changes();
         // The map of this moment counts as new.
         maps.mark_changed();
         Self {
@@ -87,9 +110,9 @@ impl Drain {
             aside: Aside::default(),
             failures: 0,
             maps,
-            hints: core.handoff.changed(),
+            hints: drains.handoff.changed(),
             swept: None,
-            core,
+            drains,
             target,
             config,
         }
@@ -102,7 +125,7 @@ impl Drain {
     async fn run(mut self) {
         loop {
             self.hints.mark_unchanged();
-            if !self.core.handoff.ready(self.target) {
+            if !self.drains.handoff.ready(self.target) {
                 if self.hints.changed().await.is_err() {
                     return;
                 }
@@ -114,34 +137,34 @@ impl Drain {
             match end {
                 End::Empty => self.failures = 0,
                 End::Failed => {
-                    self.core.handoff.rewind(self.target);
+                    self.drains.handoff.rewind(self.target);
                     sleep(self.backoff()).await;
                 }
             }
         }
     }
 
-    /// Waits until the target is up, and meanwhile ends hints by what metadata says: a target that
-    /// never comes back must not keep them for ever.
+    /// Waits until the target is up. Meanwhile it ends or retargets hints as the map changes, so that a target that
+    /// never returns does not keep them for ever.
     async fn connected(&mut self) -> Option<Arc<Connection>> {
         loop {
             let changed = tokio::select! {
                 biased;
                 changed = self.maps.changed() => changed,
-                connection = up(&self.core, self.target) => {
-                    if connection.is_none() && self.core.pool.peer(self.target).is_none() {
-                        // Nobody to wait for: what was appended meanwhile, by an older map, has to go
-                        // elsewhere too.
+                connection = up(&self.drains.cx, self.target) => {
+                    if connection.is_none() && self.drains.cx.pool.peer(self.target).is_none() {
+                        // The target is no member, so the hints that an older map has added meanwhile must be
+                        // retargeted too.
                         self.swept = None;
                         self.sweep().await;
                     }
                     return connection;
                 }
             };
-            // Without maps there is nothing to drain by.
+            // The channel closes only when the node stops.
             changed.ok()?;
             if !self.sweep().await {
-                // Tried again with the next map, or after a while.
+                // The sweep is repeated after a backoff.
                 self.swept = None;
                 sleep(self.backoff()).await;
                 self.maps.mark_changed();
@@ -149,10 +172,10 @@ impl Drain {
         }
     }
 
-    /// Looks through the whole queue, if the target has lost a shard since the last time; false if
-    /// something could not be done now.
+    /// Checks the whole queue against the map, if the target has lost a shard since the last sweep. Returns false if
+    /// some hints could not be handled now.
     async fn sweep(&mut self) -> bool {
-        let owned = retarget::owned(&self.core.directory.current(), self.target);
+        let owned = retarget::owned(&self.drains.cx.routing.current(), self.target);
         let owned = Arc::new(owned);
         let swept = self.swept.replace(Arc::clone(&owned));
         if swept.is_some_and(|swept| swept.is_subset(&owned)) {
@@ -160,7 +183,7 @@ impl Drain {
         }
         let (mut whole, mut next) = (true, None);
         loop {
-            let picked = self.core.handoff.pick(self.target, Arc::clone(&owned), next);
+            let picked = self.drains.handoff.pick(self.target, Arc::clone(&owned), next);
             let picked = match picked.await {
                 Ok(picked) => picked,
                 Err(error) => {
@@ -170,9 +193,9 @@ impl Drain {
             };
             if !picked.records.is_empty() {
                 let all: Vec<_> = picked.records.iter().map(|record| record.sequence).collect();
-                whole &= retarget::sort(&self.core, self.target, picked.records).await.is_some();
-                // Those that ended are not there any more.
-                self.core.handoff.put_back(self.target, &all);
+                whole &= retarget::sort(&self.drains, self.target, picked.records).await.is_some();
+                // The hints that have ended are not put back.
+                self.drains.handoff.put_back(self.target, &all);
             }
             next = picked.next;
             if next.is_none() {
@@ -181,13 +204,13 @@ impl Drain {
         }
     }
 
-    /// Grows with every failure in a row, with up to half of itself as jitter.
+    /// The pause after a failure. It doubles with each failure in a row, and up to half of it is jitter.
     fn backoff(&mut self) -> Duration {
         let config = self.config();
         let doubled = config.backoff_min_ms.saturating_mul(1 << self.failures.min(16));
         self.failures = self.failures.saturating_add(1);
         let pause = doubled.min(config.backoff_max_ms.max(config.backoff_min_ms));
-        let jitter = self.core.env.entropy.next_u64() % (pause / 2 + 1);
+        let jitter = self.drains.cx.env.entropy.next_u64() % (pause / 2 + 1);
         Duration::from_millis(pause / 2 + jitter)
     }
 
@@ -208,9 +231,11 @@ impl Drain {
                     Some(records) => {
                         let bytes = records.iter().map(|record| record.bytes.len()).sum();
                         self.pace.take(bytes).await;
-                        let (core, connection) = (Arc::clone(&self.core), Arc::clone(connection));
+                        let (drains, connection) =
+                            (Arc::clone(&self.drains), Arc::clone(connection));
                         let (target, timeout_ms) = (self.target, config.timeout_ms);
-                        under_way.spawn(send::send(core, connection, target, records, timeout_ms));
+                        under_way
+                            .spawn(send::send(drains, connection, target, records, timeout_ms));
                     }
                     None => failed = true,
                 }
@@ -231,11 +256,11 @@ impl Drain {
         if failed { End::Failed } else { End::Empty }
     }
 
-    /// The next records to send; empty if there are none, `None` if something is wrong here.
+    /// The next records to send. The list is empty if there are none, and `None` means a failure on this node.
     async fn next(&mut self, config: &DrainConfig) -> Option<Vec<HintRecord>> {
         loop {
             let bytes = self.pace.message_bytes(config.message_bytes);
-            let records = self.core.handoff.peek(self.target, config.records(), bytes).await;
+            let records = self.drains.handoff.peek(self.target, config.records(), bytes).await;
             let records = match records {
                 Ok(records) if records.is_empty() => return Some(records),
                 Ok(records) => records,
@@ -244,7 +269,7 @@ impl Drain {
                     return None;
                 }
             };
-            let sorted = retarget::sort(&self.core, self.target, records).await?;
+            let sorted = retarget::sort(&self.drains, self.target, records).await?;
             for shard in sorted.ended {
                 self.free(shard);
             }
@@ -257,67 +282,67 @@ impl Drain {
                 }
                 !holds
             });
-            self.core.handoff.set_aside(self.target, &held);
+            self.drains.handoff.set_aside(self.target, &held);
             if !left.is_empty() || self.aside.count() >= config.aside_records.max(1) {
                 return Some(left);
             }
         }
     }
 
-    /// Hands out a few hints of shards that were waited for long enough.
+    /// Resumes a few hints of each shard whose wait is over.
     fn try_due(&mut self, now: Instant) {
         if self.aside.next_due().is_none_or(|due| due > now) {
             return;
         }
         // Some may have ended meanwhile: they were too old, or an operator has dropped them.
-        self.core.handoff.look_aside(self.target, |count, is_left| {
+        self.drains.handoff.look_aside(self.target, |count, is_left| {
             if count != self.aside.count() {
                 self.aside.retain(is_left);
             }
         });
-        let due = self.aside.due(now, TRIED);
+        let due = self.aside.due(now, PROBE_HINTS);
         if !due.is_empty() {
-            self.core.handoff.resume(self.target, &due);
+            self.drains.handoff.resume(self.target, &due);
         }
     }
 
-    /// Takes what came of a message; whether to stop.
+    /// Handles the result of a message. Returns whether to stop.
     fn take_answer(&mut self, sent: Sent) -> bool {
         self.pace.answered(sent.bytes);
         if sent.refused.values().any(|refused| refused.busy) {
             self.pace.busy();
         }
-        // Who takes some of it is not failing, however long that goes on.
+        // A target that accepts some hints is not failing, however long it refuses others.
         if !sent.taken.is_empty() {
             self.failures = 0;
         }
         for (shard, refused) in sent.refused {
-            self.core.handoff.set_aside(self.target, &refused.sequences);
+            self.drains.handoff.set_aside(self.target, &refused.sequences);
             self.aside.refused(shard, refused, Instant::now());
         }
-        // Some were refused and some not: there is room again.
+        // A shard that has accepted a hint has room again, even if it refused others.
         for shard in sent.taken {
             self.free(shard);
         }
         sent.stop
     }
 
-    /// Hands out what was set aside of a shard.
+    /// Resumes the hints of a shard that were set aside.
     fn free(&mut self, shard: ShardId) {
         let sequences = self.aside.taken(shard);
         if !sequences.is_empty() {
-            self.core.handoff.resume(self.target, &sequences);
+            self.drains.handoff.resume(self.target, &sequences);
         }
     }
 }
 
-/// Waits until a node is up; none if it has to be looked for again.
-async fn up(core: &Core, target: NodeId) -> Option<Arc<Connection>> {
-    match core.pool.peer(target) {
+/// Waits until a node is up. Returns `None` if the pool does not have the node, so that the caller checks again.
+async fn up(cx: &Context, target: NodeId) -> Option<Arc<Connection>> {
+    match cx.pool.peer(target) {
         Some(peer) => peer.wait_up().await,
-        // Not in the map, or not yet: look again when the pool has changed.
+        // The map does not have the target, or not yet. The pool changes when that does.
         None => {
-            let mut changes = core.pool.changes();
+            let mut changes = cx.pool.changes();
             let _ = tokio::time::timeout(Duration::from_secs(1), changes.changed()).await;
             None
         }

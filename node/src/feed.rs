@@ -6,7 +6,6 @@
 //! a batch, even if they come back later. The journal's sink adds batches, and [`answer`] sends them.
 
 mod answer;
-mod config;
 mod ring;
 
 use std::{
@@ -25,9 +24,10 @@ use quorate_protocol::{
 };
 use tokio::{sync::Notify, time::Instant};
 
-pub use self::config::FeedConfig;
 use self::ring::{Entry, Ring, Start};
-use crate::shard::ShardStore;
+use crate::{config::FeedConfig, shard::ShardStore};
+
+pub(crate) use self::answer::{Disconnected, Follower};
 
 const FOLLOWERS: &str = "quorate_feed_followers";
 const BYTES: &str = "quorate_feed_kept_bytes";
@@ -37,21 +37,21 @@ pub(crate) struct Feeds {
     config: FeedConfig,
     shards: ShardStore,
     by_shard: ArcSwap<HashMap<ShardId, Arc<Feed>>>,
-    /// Held while feeds come or go.
+    /// Held while feeds are added or removed.
     turn: Mutex<()>,
-    /// Feeds with something that was not synced when it came.
+    /// The feeds that have got a batch since the last sync.
     stirred: Mutex<Vec<Arc<Feed>>>,
-    /// Everything up to here is synced.
+    /// The last synced record of the journal.
     durable: AtomicU64,
-    /// Of records up to here some may have been lost to damage.
+    /// Damage may have destroyed records up to this one.
     distrusted: AtomicU64,
-    /// The last synced record when rows that are no batches last came into a shard, for those that did not follow
-    /// it then. Of shards to which that has happened since the start.
+    /// For each shard that has ingested repaired rows since the start: the last synced record at the latest ingest.
+    /// Followers that join later learn of the gap from this.
     added: Mutex<HashMap<ShardId, Sequence>>,
     followers: AtomicUsize,
 }
 
-/// One shard's.
+/// The feed of one shard.
 struct Feed {
     inner: Mutex<Inner>,
 }
@@ -60,22 +60,22 @@ struct Inner {
     ring: Ring,
     followers: Vec<(Arc<Wake>, usize)>,
     stirred: bool,
-    /// How many times rows came that are no batches.
+    /// How often the shard has ingested rows without a batch.
     added: u64,
-    /// When the last follower went.
+    /// When the last follower left.
     idle: Instant,
 }
 
-/// What a follower waits for.
+/// Wakes one follower.
 #[derive(Debug, Default)]
 struct Wake {
     notify: Notify,
-    /// Which of its shards have something new.
+    /// For each of the follower's shards, whether it has something new.
     dirty: Vec<AtomicBool>,
 }
 
 impl Inner {
-    /// Tells all followers to look.
+    /// Wakes all followers.
     fn wake(&self) {
         for (wake, index) in &self.followers {
             if let Some(dirty) = wake.dirty.get(*index) {
@@ -92,18 +92,18 @@ impl Feed {
     }
 }
 
-/// A place among the followers of a node.
+/// One of the `max_followers` slots of a node, held until it is dropped.
 #[derive(Debug)]
-struct FollowerPlace(Arc<Feeds>);
+pub(crate) struct FollowerSlot(Arc<Feeds>);
 
-impl Drop for FollowerPlace {
+impl Drop for FollowerSlot {
     fn drop(&mut self) {
         self.0.followers.fetch_sub(1, Ordering::Relaxed);
         metrics::gauge!(FOLLOWERS).decrement(1.0);
     }
 }
 
-/// One shard that a follower has joined; it leaves when this is dropped.
+/// A follower's membership in one feed, which ends when this is dropped.
 struct Joined {
     feed: Arc<Feed>,
     wake: Arc<Wake>,
@@ -137,8 +137,8 @@ impl Feeds {
         })
     }
 
-    /// A batch that the shard store has just taken in, called in order of sequence. The store comes
-    /// first: a feed that is made between the two finds the batch there.
+    /// Adds a batch that the shard store has just accepted; calls come in the order of sequences. The store gets the
+    /// batch first, so that a feed that is created in between finds it there.
     pub(crate) fn push(
         &self,
         shard: ShardId,
@@ -155,7 +155,7 @@ impl Feeds {
         }
     }
 
-    /// Everything up to `through` is synced: it may be told.
+    /// Records that the journal is synced up to `through`, so that followers may get those batches.
     pub(crate) fn synced(&self, through: Sequence) {
         self.durable.fetch_max(through.0, Ordering::AcqRel);
         let stirred = std::mem::take(&mut *self.stirred());
@@ -166,17 +166,18 @@ impl Feeds {
         }
     }
 
-    /// Rows may have come into a shard that are no batches. Who follows it is told; who joins later hears of it
-    /// if it wants what came before.
+    /// Records that a shard may have ingested rows without a batch. Its followers get a gap, and so does a later
+    /// follower that asks for earlier records.
     pub(crate) fn added(&self, shard: ShardId) {
-        // Held all along: whoever joins looks here last, and so is told in one way or the other.
+        // The lock is held throughout. A joining follower reads this map last, so it learns of the gap in one way or
+        // the other.
         let mut added = self.added.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(feed) = self.by_shard.load().get(&shard) {
             let mut inner = feed.lock();
             inner.added += 1;
             inner.wake();
         }
-        // Only now: whoever was told of a later record was told of this before.
+        // This comes last, so that a follower that has got a later record has got the gap before.
         added.insert(shard, self.durable());
     }
 
@@ -200,15 +201,15 @@ impl Feeds {
         Sequence(self.durable.load(Ordering::Acquire))
     }
 
-    /// A place for one more follower.
-    fn enter(self: &Arc<Self>) -> Option<FollowerPlace> {
+    /// Takes a slot for one more follower, if one is free.
+    pub(crate) fn enter(self: &Arc<Self>) -> Option<FollowerSlot> {
         let more = |count: usize| (count < self.config.max_followers).then_some(count + 1);
         self.followers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
         metrics::gauge!(FOLLOWERS).increment(1.0);
-        Some(FollowerPlace(Arc::clone(self)))
+        Some(FollowerSlot(Arc::clone(self)))
     }
 
-    /// Joins a shard's followers. `wake` hears of it at `index`.
+    /// Adds a follower to a shard's feed. News of the shard sets the flag at `index` of `wake`.
     fn join(
         &self,
         shard: ShardId,
@@ -227,7 +228,7 @@ impl Feeds {
         let known = self.added.lock().unwrap_or_else(PoisonError::into_inner).get(&shard).copied();
         if let Some(last) = known.filter(|last| after.is_some_and(|after| after <= *last)) {
             start.gap = true;
-            // No record of the shard is left between the two, so that the next time it is no gap.
+            // The shard has no record between the two, so the follower can start later and sees no gap next time.
             if start.last <= start.sequence && last < durable {
                 start.sequence = start.sequence.max(Sequence(last.0 + 1));
             }
@@ -235,7 +236,7 @@ impl Feeds {
         Joined { feed, wake: Arc::clone(wake), start, added }
     }
 
-    /// A new feed, with what the store still has as it came.
+    /// Creates a feed, beginning with the batches that the store has not folded yet.
     fn make(&self, shard: ShardId) -> Arc<Feed> {
         let mut by_shard = HashMap::clone(&self.by_shard.load());
         let share = self.share(by_shard.len() + 1);
@@ -251,8 +252,8 @@ impl Feeds {
         });
         by_shard.insert(shard, Arc::clone(&feed));
         self.by_shard.store(Arc::new(by_shard));
-        // From here on the sink adds to it; what it brought before is in the store. Looking there takes
-        // time, for which no write must wait.
+        // From here on the sink adds to the feed, and earlier batches are in the store. Reading them takes time, so the
+        // feed is not locked meanwhile.
         let (begins, kept) = self.shards.unfolded(shard);
         let mut ring = Ring::new(begins, share);
         for (sequence, batch) in kept {
@@ -267,12 +268,12 @@ impl Feeds {
         self.config.shard_bytes.min(self.config.total_bytes / feeds.max(1) as u64)
     }
 
-    /// Forgets a shard that is gone: its followers hear no more of it.
+    /// Removes the feed of a shard that is gone.
     fn remove(&self, shard: ShardId) {
         self.retain(|id, _| *id != shard);
     }
 
-    /// Lets go of what nobody has followed for a while.
+    /// Removes the feeds that have had no follower for `keep_ms`.
     pub(crate) fn tidy(&self) {
         let keep = Duration::from_millis(self.config.keep_ms);
         self.retain(|_, feed| {
@@ -294,12 +295,12 @@ impl Feeds {
         self.by_shard.store(Arc::new(by_shard));
     }
 
-    /// Bytes that are kept.
+    /// The bytes of batches in all feeds.
     pub(crate) fn kept_bytes(&self) -> u64 {
         self.by_shard.load().values().map(|feed| feed.lock().ring.bytes()).sum()
     }
 
-    /// Sets the gauges that nobody sets otherwise.
+    /// Sets the gauge of kept bytes, which no event sets.
     pub(crate) fn publish(&self) {
         metrics::gauge!(BYTES).set(self.kept_bytes() as f64);
     }

@@ -5,7 +5,7 @@
 //! The drain takes them with [`Handoff::peek`] and reports results with [`Handoff::complete`]. A timer calls
 //! [`Handoff::expire`].
 //!
-//! Reading order: [`marks`] stands alone. `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand
+//! Reading order: `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand
 //! hints out, `log.rs` appends. `booking.rs` records ends in `accounts.rs` and `exceptions.rs`, which
 //! `ledger.rs` stores. `open.rs` opens everything at the start. For operators: `look.rs`, `tally.rs`,
 //! `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node.
@@ -14,13 +14,12 @@ mod accounts;
 mod booking;
 mod config;
 mod discard;
-mod error;
+pub mod drain;
 mod exceptions;
 mod expire;
 mod ledger;
 mod log;
 mod look;
-pub mod marks;
 mod open;
 mod pick;
 mod quarantine;
@@ -34,27 +33,42 @@ mod terminal;
 mod verify;
 mod versions;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::io;
-use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    path::PathBuf,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
-use quorate_protocol::id::{NodeId, Sequence, ShardId};
-use quorate_protocol::message::Fate;
+use quorate_protocol::{
+    id::{NodeId, Sequence, ShardId},
+    message::Fate,
+};
 use tokio::sync::watch;
 
-/// The delivery of hints, where a release had it.
-pub mod drain {
-    pub use crate::drain::DrainConfig;
+use self::{
+    log::{HandoffLog, Item, Outcome, Shared},
+    queue::Queue,
+    reading::Want,
+};
+use crate::{
+    disk::Disk,
+    executor::Executor,
+    losses::Losses,
+    segment::commit::{Committer, Limits, SubmitError},
+};
+
+/// Repair marks: which owner may lack points of which shard, in which range of time.
+pub mod marks {
+    pub use crate::marks::{FILE, Mark, MarkReason, Marks};
 }
 
-pub use crate::drain::DrainConfig;
+pub use crate::handoff_error::HandoffError;
 pub use config::HandoffConfig;
-pub use error::HandoffError;
+pub use drain::DrainConfig;
 pub use expire::Expiry;
 pub use look::{Look, Seen};
-pub(crate) use marks::Seen as SeenMark;
 pub use marks::{Mark, MarkReason, Marks};
 pub use open::OpenReport;
 pub use quarantine::Quarantined;
@@ -63,14 +77,6 @@ pub use retry::{Choice, Taken};
 pub use stats::{QueueStats, Reason};
 pub use stopped::Stopped;
 pub use terminal::{DiscardReason, QuarantineReason, Terminal};
-
-use crate::disk::Disk;
-use crate::executor::Executor;
-use crate::losses::Losses;
-use crate::segment::commit::{Committer, Limits, SubmitError};
-use log::{HandoffLog, Item, Outcome, Shared};
-use queue::Queue;
-use reading::Want;
 
 /// The hint queues of a node, one per target.
 #[derive(Debug)]

@@ -1,31 +1,40 @@
-//! A node of Quorate as a library. The command `quorate node` runs one, and serves `/metrics` and `/health`
-//! beside it.
+//! A node of Quorate as a library. The command `quorate node` runs one, and serves `/metrics` and `/health` beside it.
 //!
-//! Reading order: [`start`] starts a node. [`server`] and [`session`] accept requests, and `service` answers
-//! them. `tasks` has the regular work, `members` keeps the cluster together, `drain` delivers hints,
-//! `anti_entropy` finds out where copies differ, and `repair` makes them equal.
-//! [`journal`], [`shard`], [`handoff`] and [`meta`] store the data, on top of
-//! [`segment`] and [`disk`].
+//! The modules depend on each other in one direction, from top to bottom; `rooms.rs` has the full order.
+//!
+//! - [`start`] starts a node. [`server`] and [`session`] accept requests, and `service` answers them.
+//! - `anti_entropy` finds out where copies differ, and `repair` makes them equal. `drain` delivers hints, and `members`
+//!   keeps the cluster together.
+//! - `replica` is the way of all data into the shards, and `context` is the node's view of its cluster.
+//! - [`meta`], [`shard`], [`journal`] and [`handoff`] store the data, on top of [`segment`] and [`disk`].
 
 mod anti_entropy;
+mod arrivals;
 mod clock;
 pub mod config;
-mod core;
+mod context;
 mod data;
-mod directory;
 mod drain;
 pub mod endpoint;
 mod feed;
 pub mod handoff;
-mod health;
+mod handoff_error;
 pub mod journal;
+mod leaving;
 pub mod limits;
 mod lmdb;
 mod losses;
+mod marks;
 mod members;
 pub mod meta;
+mod notice;
+mod peer;
 pub mod poison;
 mod repair;
+mod replica;
+#[cfg(test)]
+mod rooms;
+mod routing;
 pub mod server;
 mod service;
 pub mod session;

@@ -1,10 +1,11 @@
-//! Who belongs to the cluster, where everybody is, and which cluster this node belongs to.
+//! Membership: which nodes belong to the cluster, where they are, and which cluster this node belongs to.
 //!
-//! `contact` and `addresses` keep members in touch, `joiners` come; `rivals` are two processes of one node, `past`
-//! finds folders that were put back from an old copy, `new_id` has them go on, `older` finds a cluster that was founded
-//! twice. Out of a lost majority: `recovery` says which node goes on, `succession` brings the others after it, `adopt`
-//! what only they knew, and `disowned` refuses a recovery from an old copy. `catch_up` brings lost metadata back, and
-//! `cluster_file` outlives the data directory. Started by [`crate::tasks`] and [`crate::start`].
+//! - `contact` and `addresses` keep members in touch, and `joiners` tracks the nodes that are joining.
+//! - `duplicates` detects two processes of one node, and `second_cluster` a cluster that was founded twice.
+//! - `freshness` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
+//! - `catch_up` brings lost metadata back, and `cluster_file` outlives the data directory.
+//! - After a lost majority, `recovery` chooses the node that continues, and `succession` makes the others follow it.
+//!   `adopt` rewrites the data that only the lost nodes knew, and `disowned` refuses a recovery from an old copy.
 
 pub(crate) mod addresses;
 pub(crate) mod adopt;
@@ -12,10 +13,64 @@ pub(crate) mod catch_up;
 pub(crate) mod cluster_file;
 pub(crate) mod contact;
 pub(crate) mod disowned;
+pub(crate) mod duplicates;
+pub(crate) mod freshness;
 pub(crate) mod joiners;
 pub(crate) mod new_id;
-pub(crate) mod older;
-pub(crate) mod past;
 pub(crate) mod recovery;
-pub(crate) mod rivals;
+pub(crate) mod second_cluster;
 pub(crate) mod succession;
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use self::{
+    adopt::Writers, disowned::Relatives, duplicates::Duplicates, freshness::Freshness,
+    joiners::Joiners, second_cluster::SecondCluster,
+};
+use crate::{context::Context, data::DataDir, feed::Feeds, shard::ShardStore};
+
+/// This node's knowledge of its own membership and that of others, and the handles that maintain it.
+pub(crate) struct Membership {
+    cx: Arc<Context>,
+    data: Arc<DataDir>,
+    /// Knows the last synced record of the journal, which other members remember.
+    feeds: Arc<Feeds>,
+    /// [`adopt`] reads shards, and writes their rows again through `writers`.
+    shards: ShardStore,
+    writers: Option<Arc<dyn Writers>>,
+    pub(crate) freshness: Freshness,
+    pub(crate) duplicates: Duplicates,
+    pub(crate) joiners: Joiners,
+    second_cluster: SecondCluster,
+    relatives: Relatives,
+    /// Set when the node continues in another cluster or under a new id, which takes a restart.
+    pub(crate) outlived: watch::Sender<bool>,
+}
+
+impl Membership {
+    pub(crate) fn new(
+        cx: Arc<Context>,
+        data: Arc<DataDir>,
+        feeds: Arc<Feeds>,
+        shards: ShardStore,
+        writers: Option<Arc<dyn Writers>>,
+        freshness: Freshness,
+        second_cluster: SecondCluster,
+    ) -> Self {
+        Self {
+            cx,
+            data,
+            feeds,
+            shards,
+            writers,
+            freshness,
+            duplicates: Duplicates::default(),
+            joiners: Joiners::default(),
+            second_cluster,
+            relatives: Relatives::default(),
+            outlived: watch::Sender::new(false),
+        }
+    }
+}

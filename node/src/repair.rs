@@ -1,61 +1,65 @@
-//! Making this node's copy of a shard include what the other owners have.
+//! Repair: makes this node's copy of a shard include everything that the other owners have.
 //!
-//! Nothing is ever taken out of a live shard, and rows carry versions, so the union of two copies is always right: to
-//! repair, nobody has to know who is ahead. Invariants: only the node that may lack something acts, and it pulls;
-//! nothing of it stands on two sides, so whoever is interrupted begins again and fetches what is still missing; at
-//! most [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
-//! Reading order: [`narrow`] finds out where two copies differ, [`agree`] asks, [`fetch`] gets what is missing, [`marks`]
-//! works repair marks off, [`include`] serves [`crate::anti_entropy`], [`anew`] begins shards anew whose files are
-//! damaged, [`lost`] tells the cluster of them, [`whole`] makes them whole, beginning with [`bulk`].
+//! Rows are never removed from a live shard, and they carry versions. So the union of two copies is always right, and a
+//! repair need not know which copy is ahead. Invariants: the node that may lack rows pulls them. A repair keeps no
+//! state on the other node, so an interrupted repair starts again and fetches what is still missing. At most
+//! [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
+//!
+//! - [`narrow`] finds where two copies differ, [`agree`] asks for the digests, and [`fetch`] pulls the rows.
+//! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
+//! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
+//! - [`add_owners`] replaces owners that have left, and [`whole`] refills shards, beginning with [`bulk`].
+//! - [`spread`] copies the rows of a node before it leaves.
 
 pub(crate) mod add_owners;
 mod agree;
-pub(crate) mod anew;
 mod bulk;
 pub(crate) mod compressed;
+pub(crate) mod damage;
 mod fetch;
 pub(crate) mod include;
 pub(crate) mod lost;
 pub(crate) mod marks;
 mod narrow;
 mod refill;
+pub(crate) mod reset;
+mod spread;
 pub(crate) mod whole;
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::AtomicU64},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     hash::Slice,
-    id::{NodeId, ShardId, Version},
-    message::{Failure, Repair, RepairMode, Repaired},
+    id::{MetaIndex, NodeId, ShardId, Version},
+    message::{Failure, Fenced, Repair, RepairMode, Repaired},
 };
 use quorate_transport::connection::RequestError;
 use tokio::{
     sync::{Semaphore, SemaphorePermit, watch},
-    time::{Instant, sleep, timeout},
+    time::{Instant, timeout},
 };
 
+use self::{narrow::Region, refill::Refill, spread::Spreads};
 use crate::{
-    core::Core,
-    handoff::{Mark, MarkReason},
-    service::write::hint_code,
-    session::ReplySink,
+    context::Context,
+    marks::{Mark, MarkReason, Marks},
+    members::Membership,
+    replica::Replicas,
+    shard::ShardStore,
 };
 
-pub(crate) use self::{lost::Told, refill::Refill};
-
-use self::narrow::Region;
-
-/// Repairs that run at once. Each has two pages of rows in memory as they came ([`fetch::PAGE_BYTES`], twice at most), and up
-/// to [`crate::shard::MAX_INGEST_BYTES`] of rows decoded.
+/// The number of repairs that run at once. Each holds two encoded pages ([`fetch::PAGE_BYTES`], or at most twice that),
+/// and up to [`crate::shard::MAX_INGEST_BYTES`] of decoded rows.
 const AT_ONCE: usize = 2;
-/// How long an owner that repairs its copy may be silent: it tells how far it is four times a second.
-const SILENCE: Duration = Duration::from_secs(60);
-/// How often an asker hears how far a repair is.
-const TOLD: Duration = Duration::from_millis(250);
+/// How long an owner may be silent during a repair. It reports its progress four times a second.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// What is to be compared, and whether what lacks is fetched.
+/// The part of a shard to compare, and whether to fetch the missing rows.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Task {
     pub(crate) shard: ShardId,
@@ -73,30 +77,30 @@ pub(crate) struct Task {
 /// Owners whose copies could not be compared, and why.
 pub(crate) type Unheard = Vec<(NodeId, String)>;
 
-/// Whose turn it is.
-#[derive(Debug)]
-pub(crate) struct Turns(Semaphore);
-
-impl Default for Turns {
-    fn default() -> Self {
-        Self(Semaphore::new(AT_ONCE))
-    }
+/// The repairs of a node, and the handles that they use.
+pub(crate) struct Repairs {
+    cx: Arc<Context>,
+    replicas: Arc<Replicas>,
+    shards: ShardStore,
+    marks: Arc<Marks>,
+    /// Says whether this node's data directory is an old copy, which vouches for nothing.
+    membership: Arc<Membership>,
+    /// Limits the repairs that run at once.
+    turns: Semaphore,
+    refill: Refill,
+    spreads: Spreads,
+    /// The number of losses of shard files that the cluster knows, or need not know. Those found at the start count as one.
+    reported_losses: AtomicU64,
 }
 
-impl Turns {
-    /// Waits for a turn. The semaphore is never closed, so there is always one in the end.
-    pub(crate) async fn take(&self) -> Option<SemaphorePermit<'_>> {
-        self.0.acquire().await.ok()
-    }
-}
-
-/// Has another owner repair its copy, and waits until it has; how far it got, and with whom it could not be compared.
+/// Asks another owner to repair its copy, and waits for the end. Returns its progress, and the owners that it could not
+/// compare with.
 async fn ask_for_repair(
-    core: &Core,
+    cx: &Context,
     owner: NodeId,
     task: Task,
 ) -> Result<(Repaired, Unheard), String> {
-    let connection = core.pool.peer(owner).and_then(|peer| peer.connection());
+    let connection = cx.connection(owner);
     let connection = connection.ok_or("it is not connected")?;
     if connection.welcome().minor < Repair::MINOR {
         return Err("it runs a version that cannot repair".to_owned());
@@ -104,19 +108,19 @@ async fn ask_for_repair(
     let failed = |error: RequestError| error.to_string();
     let request = Repair {
         shard: task.shard,
-        meta_index: core.directory.index(),
+        meta_index: cx.routing.index(),
         from: task.from,
         to: task.to,
         up_to: task.up_to,
         with: task.with.unwrap_or(NodeId(0)),
         mode: RepairMode::Now,
     };
-    let deadline = Instant::now() + SILENCE;
+    let deadline = Instant::now() + IDLE_TIMEOUT;
     let stream = connection.open_stream(&request, Bytes::new(), deadline).await;
     let mut stream = stream.map_err(failed)?;
     let mut last = (Repaired::default(), Bytes::new());
     while let Some(frame) =
-        timeout(SILENCE, stream.next()).await.map_err(|_| "it was silent")?.map_err(failed)?
+        timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| "it was silent")?.map_err(failed)?
     {
         last = frame;
     }
@@ -124,18 +128,67 @@ async fn ask_for_repair(
     Ok((far, postcard::from_bytes(&unheard).map_err(|error| error.to_string())?))
 }
 
-impl Core {
-    /// Gets from every other owner of a shard what this node lacks, one after the other.
-    pub(crate) async fn mend(
+impl Repairs {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        marks: Arc<Marks>,
+        membership: Arc<Membership>,
+    ) -> Self {
+        Self {
+            cx: Arc::clone(&replicas.cx),
+            shards: replicas.shards.clone(),
+            replicas,
+            marks,
+            membership,
+            turns: Semaphore::new(AT_ONCE),
+            refill: Refill::default(),
+            spreads: Spreads::default(),
+            reported_losses: AtomicU64::new(0),
+        }
+    }
+
+    /// Waits until fewer than [`AT_ONCE`] repairs run. The semaphore is never closed, so the result is never `None`.
+    pub(crate) async fn take_turn(&self) -> Option<SemaphorePermit<'_>> {
+        self.turns.acquire().await.ok()
+    }
+
+    /// Returns once this node has the map at `index` on its disk, and every live write that an older map admitted is
+    /// visible or refused.
+    ///
+    /// # Errors
+    /// `StaleMeta` if the map does not arrive soon. `NotReady` if the data directory is an old copy, which may have
+    /// forgotten earlier answers, or while the cluster does not know yet that shards have lost their files here.
+    pub(crate) async fn fence(self: &Arc<Self>, index: MetaIndex) -> Result<Fenced, Failure> {
+        let reached = self.cx.snapshot_for(index).await;
+        reached.map_err(|code| {
+            self.cx.failure(code, format!("the map at index {index} has not come"))
+        })?;
+        self.replicas.fences.pass(index, || self.cx.routing.index()).await;
+        // After a start, an old copy looks current until other members have answered.
+        self.membership.await_freshness().await;
+        if self.membership.freshness.is_old() {
+            let detail = "the data directory of this node is an old copy: replace the node";
+            return Err(self.cx.failure(Code::NotReady, detail));
+        }
+        if self.has_unreported_losses() {
+            let detail =
+                "shards have lost their files on this node, and the cluster does not know it yet";
+            return Err(self.cx.failure(Code::NotReady, detail));
+        }
+        Ok(Fenced {})
+    }
+
+    /// Pulls the rows that this node lacks from the other owners of a shard, one owner after the other.
+    pub(crate) async fn pull_missing(
         self: &Arc<Self>,
         task: Task,
         progress: &watch::Sender<Repaired>,
     ) -> Result<Unheard, Failure> {
-        let _turn = self.repairs.take().await;
-        self.owned(task.shard, self.directory.index()).await?;
-        let snapshot = self.directory.current();
+        let _turn = self.take_turn().await;
+        self.cx.owned(task.shard, self.cx.routing.index()).await?;
+        let snapshot = self.cx.routing.current();
         let Some(place) = snapshot.shard(task.shard) else {
-            return Err(self.failure(Code::ShardGone, format!("shard {}", task.shard)));
+            return Err(self.cx.failure(Code::ShardGone, format!("shard {}", task.shard)));
         };
         let (from, to) = (task.from.max(place.start), task.to.min(place.end));
         let mut unheard = Unheard::new();
@@ -143,7 +196,7 @@ impl Core {
             return Ok(unheard);
         }
         let region = Region { from, to, slice: Slice::ALL };
-        let others = place.owners.iter().copied().filter(|owner| *owner != self.node);
+        let others = place.owners.iter().copied().filter(|owner| *owner != self.cx.node);
         for owner in others.filter(|owner| task.with.is_none_or(|with| with == *owner)) {
             if let Err(why) = agree::agree(self, owner, task, region, progress).await {
                 unheard.push((owner, why.to_string()));
@@ -152,67 +205,17 @@ impl Core {
         Ok(unheard)
     }
 
-    /// A durable note that this node may lack something, which is worked off as all are.
-    async fn note_asked(&self, shard: ShardId, from: i64, to: i64) -> Result<(), Failure> {
-        self.owned(shard, self.directory.index()).await?;
+    /// Adds a durable mark for this node's own copy, so that the repair happens in the background.
+    pub(crate) async fn note_asked(
+        &self,
+        shard: ShardId,
+        from: i64,
+        to: i64,
+    ) -> Result<(), Failure> {
+        self.cx.owned(shard, self.cx.routing.index()).await?;
         let reason = MarkReason::Asked;
-        let mark = Mark { shard, owner: self.node, reason, from, to: to.saturating_sub(1) };
+        let mark = Mark { shard, owner: self.cx.node, reason, from, to: to.saturating_sub(1) };
         let added = self.marks.add(mark).await;
-        added.map_err(|error| self.failure(hint_code(&error), error.to_string()))
-    }
-
-    /// Answers [`Repair`]: how far it is, and what it came to. The work goes on when the asker goes away.
-    pub(crate) async fn repair(self: &Arc<Self>, request: Repair, mut reply: ReplySink) {
-        if let Err(code) = self.snapshot_for(request.meta_index).await {
-            return reply.fail(self.failure(code, "")).await;
-        }
-        let Repair { shard, from, to, up_to, with, mode, .. } = request;
-        if mode == RepairMode::Later {
-            return match self.note_asked(shard, from, to).await {
-                Ok(()) => reply.send(&Repaired::default(), Bytes::from_static(&[0])).await,
-                Err(failure) => reply.fail(failure).await,
-            };
-        }
-        let with = Some(with).filter(|with| *with != NodeId(0));
-        let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look };
-        let (progress, seen) = watch::channel(Repaired::default());
-        let core = Arc::clone(self);
-        let mut work = self.tasks.spawn(async move {
-            let cancelled = core.cancel.clone();
-            let work = async {
-                if mode == RepairMode::Accept {
-                    let accepted = whole::accept(&core, shard, &progress).await;
-                    return accepted.map(|()| Unheard::new());
-                }
-                core.mend(task, &progress).await
-            };
-            tokio::select! {
-                biased;
-                () = cancelled.cancelled() => Err(core.failure(Code::ShuttingDown, "")),
-                done = work => done,
-            }
-        });
-        let done = loop {
-            tokio::select! {
-                biased;
-                done = &mut work => break done,
-                () = sleep(TOLD) => {
-                    let far = *seen.borrow();
-                    if reply.more(&far, Bytes::new()).await.is_err() {
-                        return;
-                    }
-                }
-            }
-        };
-        let unheard = match done {
-            Ok(Ok(unheard)) => postcard::to_stdvec(&unheard).map_err(|why| why.to_string()),
-            Ok(Err(failure)) => return reply.fail(failure).await,
-            Err(_) => Err("the request's task failed".to_owned()),
-        };
-        let far = *seen.borrow();
-        match unheard {
-            Ok(unheard) => reply.send(&far, unheard.into()).await,
-            Err(why) => reply.fail(self.failure(Code::Internal, why)).await,
-        }
+        added.map_err(|error| self.cx.failure(error.code(), error.to_string()))
     }
 }

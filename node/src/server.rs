@@ -15,17 +15,11 @@ use std::{
 };
 
 use quinn::Incoming;
-use quorate_certs::{Credentials, Identity};
-use quorate_protocol::{
-    code::Close,
-    frame::Frame,
-    hello::{Hello, Introduction, MINOR},
-    id::{ClusterId, MetaIndex, NodeId, Version},
-};
+use quorate_certs::Credentials;
+use quorate_protocol::code::Close;
 use quorate_transport::{
     config::TransportConfig,
     connection::{canonical, close_code},
-    env::BoxFuture,
 };
 use tokio::{sync::watch, time::timeout};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -33,97 +27,10 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::{
     endpoint,
     limits::{self, Handshake, Limits, LimitsConfig, Verdict},
-    session::{self, Peer, ReplySink},
+    session::{self, Shared},
 };
 
-/// What a node says about itself in `Welcome`; asked anew for every connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Greeting {
-    /// The highest minor version it speaks, [`MINOR`]. Another one is for tests of versions side by side.
-    pub minor: u16,
-    /// The cluster, 0 before the node has joined one.
-    pub cluster: ClusterId,
-    /// The node, 0 before it has joined.
-    pub node: NodeId,
-    /// Its metadata index.
-    pub meta_index: MetaIndex,
-    /// The highest version of a batch it has accepted.
-    pub highest_version: Version,
-}
-
-impl Default for Greeting {
-    /// Of this version, and a member of nothing yet.
-    fn default() -> Self {
-        Self {
-            minor: MINOR,
-            cluster: ClusterId(0),
-            node: NodeId(0),
-            meta_index: MetaIndex(0),
-            highest_version: Version(0),
-        }
-    }
-}
-
-/// What answers requests.
-pub trait Service: Send + Sync + 'static {
-    /// Who we are.
-    fn greeting(&self) -> Greeting;
-
-    /// How we introduce ourselves behind `Welcome`.
-    fn introduction(&self) -> Arc<Introduction> {
-        Arc::default()
-    }
-
-    /// Somebody has said who it is and whom it looks for, before that is judged. It is refused for the reason
-    /// given, or waits here until this node can say who it is.
-    fn knock<'a>(
-        &'a self,
-        _who: &'a Identity,
-        _hello: &'a Hello,
-        _addr: SocketAddr,
-    ) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(std::future::ready(Ok(())))
-    }
-
-    /// The name that belongs to a node's id, if that is known. Must not wait for anything.
-    fn name_of(&self, _node: NodeId) -> Option<String> {
-        None
-    }
-
-    /// Whether a peer that has proved who it is may come in; why not, if so.
-    fn admit<'a>(&'a self, _peer: &'a Peer) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(async { Ok(()) })
-    }
-
-    /// Returns once a peer that was let in must leave, with the reason.
-    fn dismissed(&self, _peer: &Peer) -> BoxFuture<'static, String> {
-        Box::pin(std::future::pending())
-    }
-
-    /// A node has come that says it belongs to this cluster, be it ours or not. Must not wait for anything.
-    fn met(&self, _cluster: ClusterId) {}
-
-    /// A peer has come that may be served. Must not wait for anything.
-    fn seen(&self, _peer: &Peer) {}
-
-    /// Answers one request, which `peer` is allowed to make: exactly one final answer through
-    /// `reply`. The future is dropped when the peer cancels the request or is gone; if it ends
-    /// without a final answer, the peer gets `Internal`. A request of several frames arrives
-    /// joined.
-    fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()>;
-}
-
-/// What all sessions share.
-pub(crate) struct Shared {
-    pub(crate) service: Arc<dyn Service>,
-    pub(crate) config: TransportConfig,
-    /// Sessions watch it, so that who is revoked leaves.
-    pub(crate) credentials: watch::Sender<Arc<Credentials>>,
-    /// Set when the node stops: no new requests.
-    pub(crate) stop: CancellationToken,
-    pub(crate) limits: Arc<Limits>,
-    last_session: AtomicU64,
-}
+pub use crate::session::{Greeting, Service};
 
 /// A running server; dropping it stops it without waiting.
 pub struct Server {

@@ -3,21 +3,19 @@
 //! Invariant: work that has begun to change something does not end with its request: it runs as a task of the
 //! node. So a client that gives up leaves nothing half done.
 
-pub(crate) mod accepted;
-pub(crate) mod change;
-pub(crate) mod check;
-pub(crate) mod current;
-pub(crate) mod fence;
+mod change;
+mod current;
+mod follow;
 pub(crate) mod grants;
+pub(crate) mod health;
 pub(crate) mod hints;
-pub(crate) mod intake;
 pub(crate) mod query;
-pub(crate) mod status;
-pub(crate) mod survey;
-pub(crate) mod take_in;
-pub(crate) mod tokens;
-pub(crate) mod watch;
-pub(crate) mod write;
+mod repair;
+mod status;
+mod survey;
+mod tokens;
+mod watch;
+mod write;
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -41,15 +39,42 @@ use quorate_protocol::{
 use quorate_transport::env::BoxFuture;
 
 use crate::{
-    anti_entropy,
-    core::Core,
-    members::{addresses, rivals},
+    anti_entropy::{self, AntiEntropy},
+    context::Context,
+    data::DataDir,
+    drain::Drains,
+    feed::Feeds,
+    handoff::Handoff,
+    leaving::Departure,
+    marks,
+    members::{Membership, addresses, duplicates},
     meta::RaftOp,
+    repair::Repairs,
+    replica::{Replicas, intake::Intake},
     server::{Greeting, Service},
     session::{Peer, ReplySink},
+    shard::ShardStore,
 };
 
-/// The node's answers.
+/// The rooms of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.
+pub(crate) struct Core {
+    pub(crate) cx: Arc<Context>,
+    pub(crate) shards: ShardStore,
+    pub(crate) handoff: Arc<Handoff>,
+    pub(crate) marks: Arc<marks::Marks>,
+    pub(crate) feeds: Arc<Feeds>,
+    pub(crate) intake: Arc<Intake>,
+    pub(crate) replicas: Arc<Replicas>,
+    pub(crate) membership: Arc<Membership>,
+    pub(crate) drains: Arc<Drains>,
+    pub(crate) repairs: Arc<Repairs>,
+    pub(crate) anti_entropy: Arc<AntiEntropy>,
+    pub(crate) departure: Arc<Departure>,
+    /// The last field, so that the lock of the directory is released after the stores are dropped.
+    pub(crate) data: Arc<DataDir>,
+}
+
+/// Answers the requests of all sessions.
 pub(crate) struct NodeService {
     core: Arc<Core>,
 }
@@ -63,24 +88,24 @@ impl NodeService {
 impl Service for NodeService {
     fn greeting(&self) -> Greeting {
         Greeting {
-            minor: self.core.pool.dialer().local().minor,
-            cluster: self.core.cluster,
-            node: self.core.node,
-            meta_index: self.core.directory.index(),
-            highest_version: self.core.highest_version(),
+            minor: self.core.cx.pool.dialer().local().minor,
+            cluster: self.core.cx.cluster,
+            node: self.core.cx.node,
+            meta_index: self.core.cx.routing.index(),
+            highest_version: self.core.replicas.highest_version(),
         }
     }
 
     fn name_of(&self, node: NodeId) -> Option<String> {
-        self.core.directory.current().map.node(node).map(|node| node.name.clone())
+        self.core.cx.routing.current().map.node(node).map(|node| node.name.clone())
     }
 
     fn introduction(&self) -> Arc<Introduction> {
-        self.core.pool.dialer().introduction()
+        self.core.cx.pool.dialer().introduction()
     }
 
     fn admit<'a>(&'a self, peer: &'a Peer) -> BoxFuture<'a, Result<(), String>> {
-        Box::pin(rivals::admit(&self.core, peer))
+        Box::pin(duplicates::admit(&self.core.membership, peer))
     }
 
     fn dismissed(&self, peer: &Peer) -> BoxFuture<'static, String> {
@@ -89,11 +114,11 @@ impl Service for NodeService {
             return Box::pin(std::future::pending());
         };
         let core = Arc::clone(&self.core);
-        Box::pin(async move { core.rivals.dismissed(start).await })
+        Box::pin(async move { core.membership.duplicates.dismissed(start).await })
     }
 
     fn met(&self, cluster: ClusterId) {
-        self.core.pool.dialer().met(cluster);
+        self.core.cx.pool.dialer().met(cluster);
     }
 
     fn knock<'a>(
@@ -102,47 +127,49 @@ impl Service for NodeService {
         hello: &'a Hello,
         addr: SocketAddr,
     ) -> BoxFuture<'a, Result<(), String>> {
-        self.core.sought(who, hello, addr);
+        self.core.membership.sought(who, hello, addr);
         let mut verdict = Ok(());
         if who.is_node() {
-            addresses::call_back(&self.core, hello, addr);
-            verdict = self.core.meet_relative(hello, addr);
+            addresses::call_back(&self.core.cx, hello, addr);
+            verdict = self.core.membership.meet_relative(hello, addr);
         }
         Box::pin(std::future::ready(verdict))
     }
 
-    /// A node that is back comes to us before our next dial may be due.
+    /// A node that has restarted usually dials this node before this node's next dial is due.
     fn seen(&self, peer: &Peer) {
-        addresses::seen(&self.core, peer);
+        addresses::seen(&self.core.cx, peer);
         let (node, minor) = (peer.node, peer.minor);
-        if node != NodeId(0) && self.core.meta.is_news(node, minor) {
+        if node != NodeId(0) && self.core.cx.meta.is_news(node, minor) {
             let core = Arc::clone(&self.core);
-            self.core.tasks.spawn(async move { core.meta.note_minor(node, minor).await });
+            self.core.cx.tasks.spawn(async move { core.cx.meta.note_minor(node, minor).await });
         }
     }
 
     fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()> {
         let core = Arc::clone(&self.core);
         Box::pin(async move {
-            if core.is_outlived() {
+            if core.membership.is_outlived() {
                 let detail =
                     "this node starts again: it goes on in another cluster, or under a new id";
-                return reply.fail(core.failure(Code::ShuttingDown, detail)).await;
+                return reply.fail(core.cx.failure(Code::ShuttingDown, detail)).await;
             }
             if let Some(refused) = core.refused_by_grants(&peer, &request).await {
                 return reply.fail(refused).await;
             }
-            if core.rivals.is_taken() && !matches!(request.op, Ping::OP | Status::OP | Survey::OP) {
-                let why = core.rivals.taken().unwrap_or_default();
-                return reply.fail(core.failure(Code::NotReady, why)).await;
+            if core.membership.duplicates.is_taken()
+                && !matches!(request.op, Ping::OP | Status::OP | Survey::OP)
+            {
+                let why = core.membership.duplicates.taken().unwrap_or_default();
+                return reply.fail(core.cx.failure(Code::NotReady, why)).await;
             }
             // With the map of an old copy, a client would read nothing of later shards and notice nothing.
             if matches!(request.op, MetaGet::OP | MetaSync::OP | MetaWatch::OP)
-                && let Some(why) = core.replaced()
+                && let Some(why) = core.membership.replaced()
             {
-                return reply.fail(core.failure(Code::NotReady, why)).await;
+                return reply.fail(core.cx.failure(Code::NotReady, why)).await;
             }
-            // Answers of many frames.
+            // These ops answer with many frames.
             macro_rules! stream {
                 ($request:ty, $answer:ident $(, $peer:expr)?) => {
                     match request.message::<$request>() {
@@ -186,7 +213,7 @@ impl Service for NodeService {
 /// A failure that is still to be sent.
 type Unsent = Box<(ReplySink, Failure)>;
 
-/// Answers ops with one reply.
+/// Answers the ops that have a single reply.
 async fn dispatch(
     core: Arc<Core>,
     peer: &Peer,
@@ -204,48 +231,50 @@ async fn dispatch(
     let work = Arc::clone(&core);
     let payload = frame.payload.clone();
     let (asker, introduced) = (peer.node, peer.introduction.is_some());
-    let is_other = frame.op == RaftVote::OP && rivals::is_other(&core, peer);
+    let is_other = frame.op == RaftVote::OP && duplicates::is_other(&core.cx, peer);
     match frame.op {
         Ping::OP => answer!(Ping, |_ping| async move { Ok((Pong {}, Bytes::new())) }),
         ReadClock::OP => answer!(ReadClock, |_body| async move {
-            let (wall_ns, median_ns) = (work.env.clock.wall_ns(), work.clocks.now());
+            let (wall_ns, median_ns) = (work.cx.env.clock.wall_ns(), work.cx.clocks.now());
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
         Write::OP => answer!(Write, |body| async move {
-            if let Some(why) = work.superseded().or_else(|| work.replaced()) {
-                return Err(work.failure(Code::Unavailable, why));
+            if let Some(why) = work.membership.superseded().or_else(|| work.membership.replaced()) {
+                return Err(work.cx.failure(Code::Unavailable, why));
             }
             let task = Arc::clone(&work);
-            finish(&work, work.tasks.spawn(async move { task.write(body, payload).await })).await
+            finish(&work, work.cx.tasks.spawn(async move { task.write(body, payload).await })).await
         }),
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
             let deliver = async move {
                 let delivered = task.deliver(body, payload).await;
-                delivered.map_err(|code| task.failure(code, ""))
+                delivered.map_err(|code| task.cx.failure(code, ""))
             };
-            finish(&work, work.tasks.spawn(deliver)).await
+            finish(&work, work.cx.tasks.spawn(deliver)).await
         }),
         Mark::OP => answer!(Mark, |body| async move {
             let task = Arc::clone(&work);
-            finish(&work, work.tasks.spawn(async move { Ok(task.mark(body).await) })).await
+            finish(&work, work.cx.tasks.spawn(async move { Ok(task.mark(body).await) })).await
         }),
         // Released clients report what a read has missed. The comparisons find that without them.
         Recheck::OP => answer!(Recheck, |body| async move {
-            work.owned(body.shard, body.meta_index).await?;
+            work.cx.owned(body.shard, body.meta_index).await?;
             Ok((Rechecked {}, Bytes::new()))
         }),
         Arrivals::OP => {
-            answer!(
-                Arrivals,
-                |body| async move { anti_entropy::answer(&work, asker, body, &payload) }
-            )
+            answer!(Arrivals, |body| async move {
+                anti_entropy::answer(&work.anti_entropy, asker, body, &payload)
+            })
         }
         HintFate::OP => {
             answer!(HintFate, |body| async move { Ok((work.hint_fate(body), Bytes::new())) })
         }
         HandOn::OP => {
-            answer!(HandOn, |body| async move { Ok((work.hand_on(body).await, Bytes::new())) })
+            answer!(
+                HandOn,
+                |body| async move { Ok((work.drains.hand_on(body).await, Bytes::new())) }
+            )
         }
         MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body).await) }),
         MetaSync::OP => answer!(MetaSync, |body| async move { work.meta_sync(peer, body).await }),
@@ -254,27 +283,27 @@ async fn dispatch(
         }
         Propose::OP => answer!(Propose, |body| async move {
             let change = Change::decode(&payload);
-            let change = change.map_err(|why| work.failure(Code::Malformed, why.to_string()))?;
-            work.propose(Some(peer), body, change).await
+            let change = change.map_err(|why| work.cx.failure(Code::Malformed, why.to_string()))?;
+            work.propose(peer, body, change).await
         }),
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
         Join::OP => {
             let name = peer.identity.name().to_owned();
-            // Only a member passes on what another node asks for.
+            // Only a member may forward the join of another node.
             let stranger = peer.node == NodeId(0);
             let minor = peer.minor;
             answer!(Join, |body| async move {
-                let level = work.meta.level();
+                let level = work.cx.meta.level();
                 if minor < level {
                     let detail = format!(
                         "this cluster uses what came with minor version {level} of the protocol, \
                          the node speaks {minor}: install the version that the members run"
                     );
-                    return Err(work.failure(Code::Unsupported, detail));
+                    return Err(work.cx.failure(Code::Unsupported, detail));
                 }
                 if stranger && body.forwarded_for.is_some() {
-                    return Err(work.failure(Code::Unauthorised, "only members pass joins on"));
+                    return Err(work.cx.failure(Code::Unauthorised, "only members pass joins on"));
                 }
                 Ok((work.join(name, body).await?, Bytes::new()))
             })
@@ -284,13 +313,13 @@ async fn dispatch(
         }
         Shards::OP => answer!(Shards, |_body| async move {
             let list = postcard::to_stdvec(&work.shard_states());
-            let list = list.map_err(|why| work.failure(Code::Internal, why.to_string()))?;
+            let list = list.map_err(|why| work.cx.failure(Code::Internal, why.to_string()))?;
             Ok((ShardList {}, list.into()))
         }),
         HintsDo::OP => answer!(HintsDo, |body| async move {
             let task = Arc::clone(&work);
-            let done = work.tasks.spawn(async move { task.hints_do(body).await }).await;
-            let broken = |_| Err(work.failure(Code::Internal, "the request's task failed"));
+            let done = work.cx.tasks.spawn(async move { task.hints_do(body).await }).await;
+            let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
             Ok((done.unwrap_or_else(broken)?, Bytes::new()))
         }),
         Marks::OP => answer!(Marks, |_body| async move { Ok((MarkList {}, work.mark_list()?)) }),
@@ -299,39 +328,46 @@ async fn dispatch(
         }),
         Status::OP => answer!(Status, |_body| async move { Ok((work.status(), Bytes::new())) }),
         Survey::OP => answer!(Survey, |body| async move {
-            let (node, meta_index) = (work.node, work.directory.index());
+            let (node, meta_index) = (work.cx.node, work.cx.routing.index());
             Ok((Surveyed { node, meta_index }, work.survey(body).await?))
         }),
         Contact::OP => {
-            answer!(Contact, |body| async move { Ok((work.contact(peer, body), Bytes::new())) })
+            answer!(Contact, |body| async move {
+                Ok((work.membership.contact(peer, body), Bytes::new()))
+            })
         }
         Fence::OP => {
-            answer!(
-                Fence,
-                |body| async move { Ok((work.fence(body.meta_index).await?, Bytes::new())) }
-            )
+            answer!(Fence, |body| async move {
+                Ok((work.repairs.fence(body.meta_index).await?, Bytes::new()))
+            })
         }
-        Span::OP => answer!(Span, |body| async move { Ok((work.span(body).await?, Bytes::new())) }),
+        Span::OP => {
+            answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
+        }
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
-            let done = work.tasks.spawn(async move { task.recover(body).await }).await;
-            done.unwrap_or_else(|_| Err(work.failure(Code::Internal, "the request's task failed")))
+            let done =
+                work.cx.tasks.spawn(async move { task.membership.recover(body).await }).await;
+            done.unwrap_or_else(|_| {
+                Err(work.cx.failure(Code::Internal, "the request's task failed"))
+            })
         }),
         RaftAppend::OP => answer!(RaftAppend, |_body| async move {
             Ok((RaftAppended {}, raft(&work, RaftOp::Append, &payload).await?))
         }),
-        // Until the group has dropped it, it may have what nobody else has.
+        // A node that has left may ask for votes until the group has dropped it, because it may have entries that no
+        // other node has.
         RaftVote::OP
-            if (work.has_left(peer.node) || work.is_named_as_left(peer.identity.name()))
-                && !work.meta.members().contains(&peer.node) =>
+            if (work.cx.has_left(peer.node) || work.cx.is_named_as_left(peer.identity.name()))
+                && !work.cx.meta.members().contains(&peer.node) =>
         {
             let detail = format!("node {} has left the cluster", peer.identity.name());
-            Err(Box::new((reply, core.failure(Code::Unauthorised, detail))))
+            Err(Box::new((reply, core.cx.failure(Code::Unauthorised, detail))))
         }
         RaftVote::OP => answer!(RaftVote, |_body| async move {
-            work.may_vote(asker, introduced).await?;
+            work.membership.may_vote(asker, introduced).await?;
             if is_other {
-                return Err(work.failure(Code::NotReady, "another process is this node"));
+                return Err(work.cx.failure(Code::NotReady, "another process is this node"));
             }
             Ok((RaftVoted {}, raft(&work, RaftOp::Vote, &payload).await?))
         }),
@@ -339,21 +375,21 @@ async fn dispatch(
             Ok((RaftInstalled {}, raft(&work, RaftOp::Snapshot, &payload).await?))
         }),
         RaftStand::OP => answer!(RaftStand, |body| async move {
-            let stands = work.meta.stand(peer.node, body.term).await;
-            stands.map_err(|error| work.failure(error.code(), error.to_string()))?;
+            let stands = work.cx.meta.stand(peer.node, body.term).await;
+            stands.map_err(|error| work.cx.failure(error.code(), error.to_string()))?;
             Ok((RaftStanding {}, Bytes::new()))
         }),
         RaftVoters::OP => answer!(RaftVoters, |_body| async move {
-            Ok((RaftVoting { voters: work.meta.voters().await }, Bytes::new()))
+            Ok((RaftVoting { voters: work.cx.meta.voters().await }, Bytes::new()))
         }),
         op => {
-            let failure = core.failure(Code::Unsupported, format!("op {op:#06x}"));
+            let failure = core.cx.failure(Code::Unsupported, format!("op {op:#06x}"));
             Err(Box::new((reply, failure)))
         }
     }
 }
 
-/// Sends what a request came to.
+/// Sends the result of a request.
 async fn answer<R: Request>(
     reply: ReplySink,
     work: impl Future<Output = Result<(R::Reply, Bytes), Failure>>,
@@ -375,15 +411,15 @@ async fn finish<T>(
     match task.await {
         Ok(Ok(reply)) => Ok((reply, Bytes::new())),
         Ok(Err(failure)) => Err(failure),
-        Err(_) => Err(core.failure(Code::Internal, "the request's task failed")),
+        Err(_) => Err(core.cx.failure(Code::Internal, "the request's task failed")),
     }
 }
 
 async fn raft(core: &Core, op: RaftOp, payload: &[u8]) -> Result<Bytes, Failure> {
-    let answered = core.meta.serve(op, payload).await;
-    answered.map_err(|error| core.failure(error.code(), error.to_string()))
+    let answered = core.cx.meta.serve(op, payload).await;
+    answered.map_err(|error| core.cx.failure(error.code(), error.to_string()))
 }
 
 fn malformed(core: &Core, error: &FrameError) -> Failure {
-    core.failure(Code::Malformed, error.to_string())
+    core.cx.failure(Code::Malformed, error.to_string())
 }

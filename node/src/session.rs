@@ -9,11 +9,10 @@ mod access;
 mod greet;
 mod open;
 mod reply;
+mod service;
 mod stream;
 
 use std::{
-    fmt,
-    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicU64, AtomicUsize, Ordering},
@@ -21,8 +20,8 @@ use std::{
     time::Duration,
 };
 
-use quorate_certs::{Credentials, Identity};
-use quorate_protocol::{code::Close, hello::Introduction, id::NodeId};
+use quorate_certs::Credentials;
+use quorate_protocol::code::Close;
 use quorate_transport::connection::{close_code, peer_chain};
 use tokio::{
     sync::watch,
@@ -30,14 +29,15 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
+use crate::limits::{self, LEAST_WINDOW, Share, Window};
+
 pub use access::{CHANGES, Denied, Grant, OPS, Rule, Who, allowed, rule};
 pub(crate) use greet::{Greeted, greet, has_left, refusal};
 pub use reply::{Gone, ReplySink, failure};
+pub(crate) use service::Shared;
+pub use service::{Greeting, Service};
 
-use crate::{
-    limits::{self, LEAST_WINDOW, Share, Window},
-    server::Shared,
-};
+pub use crate::peer::Peer;
 
 /// Counts a request that was refused for what the peer's certificate (`role`) or its grants (`grant`) do
 /// not allow.
@@ -47,30 +47,6 @@ pub(crate) fn count_denied(why: &'static str) {
 
 /// How long a closing session waits for its peer to take the last answers.
 pub(crate) const FAREWELL: Duration = Duration::from_secs(1);
-
-/// Who is on the other side of a session.
-#[derive(Clone, Debug)]
-pub struct Peer {
-    /// What its certificate says.
-    pub identity: Identity,
-    /// What it says it is; 0 for clients and for nodes that have not joined. Only a node's
-    /// certificate can say anything else.
-    pub node: NodeId,
-    /// Where it is.
-    pub addr: SocketAddr,
-    /// The minor version both speak.
-    pub minor: u16,
-    /// Tells sessions of this process apart.
-    pub session: u64,
-    /// How it introduced itself, if both speak a minor version that knows of introductions.
-    pub introduction: Option<Arc<Introduction>>,
-}
-
-impl fmt::Display for Peer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}", self.identity, self.addr)
-    }
-}
 
 /// What the streams of a session share.
 struct Session {

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    anti_entropy::Ledger,
+    arrivals::Ledger,
     feed::Feeds,
     journal::{Committed, Sink},
     losses::Owner,
@@ -29,13 +29,13 @@ impl ShardSink {
         Self { shards, feeds, ledger }
     }
 
-    /// Takes one record, whose own checksum holds; the version of its batch, if it is one.
+    /// Passes one intact record to the store. Returns the version of its batch, if the batch can be parsed.
     pub(crate) fn take(&self, record: &Committed) -> Option<Version> {
         // The batch's checksum was verified before it was journaled.
         let batch = match EncodedBatch::parse_verified(record.payload.clone()) {
             Ok(batch) => batch,
             Err(error) => {
-                // The record's own checksum held, so it was accepted like this: a defect.
+                // The record's own checksum was right, so the batch was accepted in this form. That is a bug.
                 tracing::error!(sequence = %record.sequence, %error, "unreadable batch in the journal");
                 metrics::counter!("quorate_journal_unreadable_batches_total").increment(1);
                 self.shards.losses().note(Owner::Here, Some(record.shard), None);

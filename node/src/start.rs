@@ -1,20 +1,26 @@
-//! Starting and stopping a node.
+//! Starts and stops a node.
 //!
-//! Order of a start: the data directory is locked, its owner checked, and what is damaged there put aside; the port is bound; the
-//! node becomes a member if it is not one; the shards open, the journal is replayed into them, the
-//! hint queues open; metadata starts, and a founder makes the cluster; requests are answered. Invariants:
-//! nothing is answered before everything the journal holds is visible, and nobody joins a cluster before its
-//! founder is node 1 in the map; whatever ends a start half-way, the same command line goes on from there, and
-//! a start that is given up leaves nothing running. Stopping runs the other way, and flushes nothing: what
-//! was acknowledged is durable already.
+//! A start has these steps:
+//! 1. It locks the data directory, checks its owner, and moves damaged files away.
+//! 2. It binds the port, and joins or founds a cluster if the node is no member yet.
+//! 3. It opens the shards, replays the journal into them, and opens the hint queues.
+//! 4. It starts the metadata, where a founder creates the cluster, and begins to answer requests.
+//!
+//! Invariants: the node answers nothing before the whole journal is visible. No node joins a cluster before its founder
+//! is node 1 in the map. After an interrupted start, the same command line continues from there. A cancelled start
+//! leaves nothing running. A stop goes the other way and flushes nothing, because acknowledged writes are durable
+//! already.
 
-pub(crate) mod ends;
+mod certificates;
+mod ends;
 mod error;
 mod found;
 mod join;
 mod lobby;
 mod open;
-pub(crate) mod salvage;
+mod salvage;
+mod spawn;
+mod succession;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -28,63 +34,64 @@ use quorate_transport::{
     env::{BoxFuture, Env},
     pool::Pool,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
 
-pub use self::error::StartError;
-use self::{found::enter, join::join_again, lobby::Lobby, open::open};
+use self::{found::enter, join::join_again, lobby::Lobby, open::open, spawn::spawn_tasks};
 use crate::{
-    anti_entropy,
     config::NodeConfig,
-    core::Core,
+    context::Context,
     data::{DataDir, Identity},
     disk::Disk,
     endpoint::{self, BindError, Port, ResetKey},
-    health::View,
-    members::{addresses, adopt::Writers, contact, rivals, succession},
+    members::{addresses, adopt::Writers, contact, duplicates},
     meta::NewNode,
     server::Server,
-    service::NodeService,
-    tasks,
+    service::{Core, NodeService, health::View},
 };
+
+pub use self::error::StartError;
 
 /// How long the first election and the first commands of a cluster may take.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often it is looked whether a node is broken.
-const LOOK: Duration = Duration::from_secs(5);
+/// How often [`Node::broken`] checks the node.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How a node that is not a member yet becomes one, and where a member looks for the others.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StartMode {
-    /// It is a member already. It looks for the others where they were.
+    /// The node is a member already. It looks for the others at their last addresses.
     Restart,
-    /// It makes a new cluster, unless one lives that it belongs to by `cluster_file`, or that the nodes in
-    /// `members` belong to: it joins that one. A member looks for the others at the addresses in `members` too.
+    /// The node founds a cluster. It joins a running cluster instead if `cluster_file` says that it belongs to one, or
+    /// if the nodes in `members` do. A member also looks for the others at the addresses in `members`.
     Bootstrap,
-    /// It asks one of these members, `HOST:PORT` each. A member looks for the others at these addresses too.
+    /// The node asks one of these members, `HOST:PORT` each. A member also looks for the others at these addresses.
     Join(Vec<String>),
 }
 
-/// The world around a node.
+/// The environment of a node, which tests replace.
 #[derive(Clone)]
 pub struct NodeEnv {
     /// Clock, randomness and sockets.
     pub env: Env,
     /// Files, apart from LMDB's.
     pub disk: Arc<dyn Disk>,
-    /// Whether disk work runs in the calling task. Only for simulations under a paused clock,
-    /// whose time must not run on while a thread works.
+    /// Whether disk work runs in the calling task. This is only for simulations under a paused clock, whose time must
+    /// not advance while a thread works.
     pub inline: bool,
-    /// The highest minor version of the protocol that the node says it speaks, [`MINOR`]. Another one only for
-    /// simulations of upgrades: it brings nothing that this version does not have.
+    /// The highest minor version of the protocol that the node announces, normally [`MINOR`]. Other values are only for
+    /// simulated upgrades, and add no features.
     pub minor: u16,
-    /// Writes again what only lost nodes knew, once this one is back: `quorate::writers::Clients` does. None, the
-    /// default, keeps it here and says so.
+    /// Creates the clients with which a lost node, once it is back, rewrites data that the recovered cluster never
+    /// knew; see `quorate::writers::Clients`. With `None`, the default, the node keeps such data and raises a notice.
     pub writers: Option<Arc<dyn Writers>>,
 }
 
 impl NodeEnv {
-    /// The real world.
+    /// The environment of the operating system.
     #[must_use]
     pub fn system() -> Self {
         Self {
@@ -104,6 +111,8 @@ pub struct Node {
     name: String,
     addr: SocketAddr,
     port: Port,
+    /// Wakes the task that follows the certificate directory.
+    certificates_changed: Arc<Notify>,
 }
 
 impl Node {
@@ -120,7 +129,8 @@ impl Node {
         Self::starting(config, credentials, world, mode).await
     }
 
-    /// The body of an `async fn` is compiled by each crate that awaits it, here with all of Raft. In a box it is compiled once.
+    /// Each crate that awaits an `async fn` compiles its body, which here includes all of Raft. A boxed future is
+    /// compiled once.
     #[inline(never)]
     fn starting(
         config: NodeConfig,
@@ -192,7 +202,7 @@ impl Node {
             StartMode::Bootstrap if !outside => config.member_addresses(),
             StartMode::Bootstrap | StartMode::Restart => Vec::new(),
         };
-        // Who made the cluster is in it, even if its map does not say so yet.
+        // The founder is a member, even if its map does not say so yet.
         let is_founder = identity.founder && mode == StartMode::Bootstrap;
         let again = if outside || is_founder {
             identity.members.clone()
@@ -213,11 +223,11 @@ impl Node {
                 Arc::new(Server::start_with(endpoint, credentials, transport, limits, service))
             }
         };
-        // Others that are in no cluster may wait for this node to say that it is in none either.
+        // Other nodes without a cluster may be waiting to hear that this node has none either.
         let early = outside.then(&serve);
         let opened = async {
             if outside {
-                // Before anybody hears of this node, so that a second attempt is the same node.
+                // The identity is saved before any peer hears of it, so that a second attempt is the same node.
                 data.save_identity(&identity)?;
                 enter(&config, &dialer, &lobby, &mut identity, &advertise, mode).await?;
                 data.save_identity(&identity)?;
@@ -237,25 +247,25 @@ impl Node {
                 return Err(error);
             }
         };
-        // Ends the tasks if this start is given up: they would keep the directory and the port for ever.
-        let unfinished = core.cancel.clone().drop_guard();
-        core.meta.note_minor(core.node, minor).await;
-        addresses::look_at(&core, further, &identity.members);
-        core.hold_elections();
-        rivals::wait(&core, &advertise).await;
+        // This ends the tasks if the start is cancelled. Otherwise they would hold the directory and the port for ever.
+        let unfinished = core.cx.cancel.clone().drop_guard();
+        core.cx.meta.note_minor(core.cx.node, minor).await;
+        addresses::look_at(&core.membership, further, &identity.members);
+        core.membership.hold_elections();
+        duplicates::wait(&core.cx, &advertise).await;
         let server = early.unwrap_or_else(serve);
-        tasks::start(&core);
-        let node = Self { core, server, name, addr, port };
+        spawn_tasks(&core);
+        let node = Self { core, server, name, addr, port, certificates_changed: Arc::default() };
         if let Err(error) = become_member(&node.core, &identity, &advertise).await {
             node.shutdown().await;
             return Err(error);
         }
         unfinished.disarm();
         lobby.open(NodeService::new(Arc::clone(&node.core)));
-        let is_unmet = node.core.meta.map().node(identity.node).is_none();
-        if !again.is_empty() && is_unmet && !node.core.meta.has_forgotten() {
+        let is_unmet = node.core.cx.meta.map().node(identity.node).is_none();
+        if !again.is_empty() && is_unmet && !node.core.cx.meta.has_forgotten() {
             let core = Arc::clone(&node.core);
-            node.core.tasks.spawn(join_again(core, identity, advertise, again));
+            node.core.cx.tasks.spawn(join_again(core, identity, advertise, again));
         }
         Ok(node)
     }
@@ -263,7 +273,7 @@ impl Node {
     /// The node's id.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.core.node
+        self.core.cx.node
     }
 
     /// The node's name.
@@ -272,27 +282,35 @@ impl Node {
         &self.name
     }
 
-    /// The address it serves on.
+    /// The address that the node serves on.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
     }
 
-    /// Waits until this node is no member of the cluster any more and others have its hints: then
-    /// shut it down. It does not start again.
+    /// Waits until this node has left the cluster and other nodes have its hints. Then shut it down. It does not start
+    /// again.
     pub async fn left(&self) {
-        let mut left = self.core.left.subscribe();
-        // The sender is in the core, so it cannot be gone.
+        let mut left = self.core.departure.left.subscribe();
+        // The node holds the sender, so the channel cannot close.
         let _ = left.wait_for(|left| *left).await;
     }
 
-    /// Waits until this process cannot do its part any more while another one on the same files might, and
-    /// returns why: then shut it down, and have it started again. It returns once in ten minutes at most,
-    /// restarts included.
+    /// Waits until this node must restart, because its cluster has a successor, or because its data directory was an
+    /// old copy and it has a new id. Then shut the node down, and start it again as a member on the same files and at
+    /// the same address. It answers nothing until then.
+    pub async fn outlived(&self) {
+        let mut outlived = self.core.membership.outlived.subscribe();
+        // The node holds the sender, so the channel cannot close.
+        let _ = outlived.wait_for(|outlived| *outlived).await;
+    }
+
+    /// Waits until this process has failed in a way that a restart may cure, and returns the reason. Then shut the node
+    /// down and start it again. This returns at most once in ten minutes, also across restarts.
     pub async fn broken(&self) -> String {
         loop {
-            sleep(LOOK).await;
-            let Core { meta, data, env, .. } = &*self.core;
+            sleep(POLL_INTERVAL).await;
+            let (Context { meta, env, .. }, data) = (&*self.core.cx, &self.core.data);
             if let Some(why) = meta.failure().filter(|_| meta.restart_helps())
                 && ends::may_restart(data, env.clock.wall_ns())
             {
@@ -301,35 +319,31 @@ impl Node {
         }
     }
 
-    /// For whoever watches the node, also when it is gone.
+    /// A handle for health checks and metrics, which may outlive the node.
     #[doc(hidden)]
     #[must_use]
     pub fn view(&self) -> View {
         View { core: Arc::downgrade(&self.core), limits: Arc::downgrade(&self.server.limits()) }
     }
 
-    /// Takes those settings that can change while the node runs, which are all of `[drain]`. Returns
-    /// the names of others that differ: they need a restart.
+    /// Applies the settings that can change while the node runs, which are those of `[drain]`. Returns the names of the
+    /// other settings that differ, which need a restart.
     pub fn reload(&self, config: &NodeConfig) -> Vec<String> {
-        self.core.drain.send_if_modified(|drain| {
-            let differs = *drain != config.drain;
-            drain.clone_from(&config.drain);
-            differs
-        });
-        self.core.config.differences(config)
+        self.core.drains.reconfigure(&config.drain);
+        self.core.cx.config.differences(config)
     }
 
     /// The term in which this node leads the metadata group, if it does; for tests of elections.
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
-        self.core.meta.leads()
+        self.core.cx.meta.leads()
     }
 
     /// Members that this node has dialled, and the minor version agreed on with each; for tests of versions
     /// side by side.
     #[must_use]
     pub fn minors(&self) -> Vec<(NodeId, u16)> {
-        let up = self.core.pool.up();
+        let up = self.core.cx.pool.up();
         up.iter().map(|connection| (connection.node(), connection.welcome().minor)).collect()
     }
 
@@ -339,7 +353,7 @@ impl Node {
         self.core.feeds.kept_bytes()
     }
 
-    /// Folds everything that is fresh into LMDB, now; for tests of what is at rest.
+    /// Folds all fresh batches into LMDB now; for tests of stored data.
     pub async fn fold(&self) {
         for shard in self.core.shards.shards() {
             if let Err(error) = self.core.shards.flush(shard).await {
@@ -348,63 +362,63 @@ impl Node {
         }
     }
 
-    /// Lets another node lead the metadata, stops answering, lets requests under way finish for a moment,
-    /// and closes everything: a node can be started on the same files and at the same address at once.
+    /// Hands over the lead of the metadata, stops answering, gives running requests a moment to finish, and closes
+    /// everything. Afterwards a node can start on the same files and at the same address at once.
     pub async fn shutdown(self) {
         self.stopping().await;
     }
 
-    /// In a box for the reason of [`Self::starting`].
+    /// The future is boxed for the same reason as in [`Self::starting`].
     #[inline(never)]
     fn stopping(self) -> BoxFuture<'static, ()> {
         Box::pin(self.stop_parts())
     }
 
     async fn stop_parts(self) {
-        self.core.meta.hand_over().await;
+        self.core.cx.meta.hand_over().await;
         self.server.shutdown().await;
-        contact::farewell(&self.core).await;
-        self.core.cancel.cancel();
-        self.core.tasks.close();
-        self.core.meta.shutdown().await;
-        self.core.tasks.wait().await;
-        self.core.pool.shutdown().await;
+        contact::farewell(&self.core.membership).await;
+        self.core.cx.cancel.cancel();
+        self.core.cx.tasks.close();
+        self.core.cx.meta.shutdown().await;
+        self.core.cx.tasks.wait().await;
+        self.core.cx.pool.shutdown().await;
         self.core.handoff.close().await;
         self.core.marks.close().await;
-        self.core.journal.close().await;
+        self.core.replicas.journal.close().await;
         self.core.shards.close().await;
-        anti_entropy::save(&self.core).await;
+        self.core.replicas.save_ledger().await;
         ends::end(&self.core.data);
-        let endpoint = self.core.pool.dialer().endpoint().clone();
+        let endpoint = self.core.cx.pool.dialer().endpoint().clone();
         drop((self.core, self.server));
         self.port.release(endpoint).await;
     }
 }
 
-/// Starts metadata: as the founder of the cluster, or as a member that is one or becomes one.
+/// Starts the metadata: the founder creates the cluster, and any other node starts as a member.
 async fn become_member(
     core: &Arc<Core>,
     identity: &Identity,
     advertise: &str,
 ) -> Result<(), StartError> {
-    if identity.founder && core.meta.identity()?.is_none() && !core.meta.has_forgotten() {
+    if identity.founder && core.cx.meta.identity()?.is_none() && !core.cx.meta.has_forgotten() {
         let me = NewNode {
             name: identity.name.clone(),
             addr: advertise.to_owned(),
-            zone: core.config.zone.clone(),
+            zone: core.cx.config.zone.clone(),
             instance: identity.instance(),
         };
         let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
-        core.meta.bootstrap(identity.cluster(), &identity.cluster_name, me, deadline).await?;
+        core.cx.meta.bootstrap(identity.cluster(), &identity.cluster_name, me, deadline).await?;
     } else {
-        core.meta.start(identity.node).await?;
+        core.cx.meta.start(identity.node).await?;
     }
     if identity.fresh {
-        // Before the node answers anybody: from now on the cluster may count on its metadata.
+        // This is saved before the node answers, because from then on the cluster may count on its metadata.
         core.data.update_identity(|identity| identity.fresh = false)?;
     } else if let Err(error) = core.data.protect_identity() {
         tracing::warn!(%error, "identity.json has no checksum yet");
     }
-    tasks::spawn(core, addresses::announce(Arc::clone(core), advertise.to_owned()));
+    core.cx.spawn(addresses::announce(Arc::clone(&core.cx), advertise.to_owned()));
     Ok(())
 }

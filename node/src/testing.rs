@@ -24,7 +24,7 @@
 //! cluster has opened or written goes with it, also if the test panics, and after a killed process with the next
 //! start of any cluster. Used by tests of applications; no node needs it, so it is behind the feature `testing`.
 
-mod folder;
+mod directory;
 mod member;
 mod threads;
 
@@ -42,9 +42,9 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::{folder::Folder, member::Member, threads::Threads};
+use self::{directory::Directory, member::Member, threads::Threads};
 use crate::{
-    core::Core,
+    service::Core,
     start::{StartError, StartMode},
 };
 
@@ -53,7 +53,7 @@ const NAME: &str = "testing";
 /// The client's name in its certificate.
 const CLIENT: &str = "application";
 /// How long the nodes may take to become one cluster, once all have started.
-const PATIENCE: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time between two looks at that.
 const LOOK: Duration = Duration::from_millis(2);
 
@@ -72,12 +72,12 @@ pub enum ClusterError {
         /// How many nodes there are.
         nodes: u64,
     },
-    /// There is no folder for the nodes' files.
+    /// There is no directory for the nodes' files.
     #[error(
-        "cannot make a folder in {}: {source}; set TMPDIR to a folder that this user may write to", parent.display()
+        "cannot make a directory in {}: {source}; set TMPDIR to a directory that this user may write to", parent.display()
     )]
     Folder {
-        /// Where it was to be.
+        /// The directory in which it was to be made.
         parent: PathBuf,
         /// What the system said.
         source: io::Error,
@@ -95,7 +95,7 @@ pub enum ClusterError {
     },
     /// All nodes run, and are not one cluster in time.
     #[error(
-        "the nodes were no cluster after {PATIENCE:?}: {reason}; if this machine is busy, run fewer tests at once \
+        "the nodes were no cluster after {START_TIMEOUT:?}: {reason}; if this machine is busy, run fewer tests at once \
          (cargo test -- --test-threads 1)"
     )]
     NotReady {
@@ -115,12 +115,12 @@ impl fmt::Debug for ClusterError {
 
 /// A running cluster. Dropping it ends the nodes at once and removes their files.
 pub struct Cluster {
-    /// Goes first: the nodes have files in the folder.
+    /// Goes first: the nodes have files in the directory.
     threads: Threads,
     members: Vec<Arc<Member>>,
     credentials: Credentials,
     certificates: PathBuf,
-    _folder: Folder,
+    _directory: Directory,
 }
 
 /// Starts so many nodes, and returns when they are one cluster: each has a vote on metadata and knows the others, so
@@ -133,13 +133,13 @@ pub async fn start(nodes: u64) -> Result<Cluster, ClusterError> {
         return Err(ClusterError::NoNodes);
     }
     let threads = Threads::start()?;
-    let (folder, identities) = threads.run(async move { identities(nodes) }).await??;
+    let (directory, identities) = threads.run(async move { identities(nodes) }).await??;
     let cluster = Cluster {
         threads,
         members: identities.members.into_iter().map(Arc::new).collect(),
         credentials: identities.credentials,
         certificates: identities.certificates,
-        _folder: folder,
+        _directory: directory,
     };
     cluster.threads.run(found(cluster.members.clone())).await??;
     Ok(cluster)
@@ -159,7 +159,7 @@ impl Cluster {
         self.credentials.clone()
     }
 
-    /// The folder of a certificate with every role, for applications that are told where theirs is.
+    /// The directory of a certificate with every role, for applications that are told where theirs is.
     #[must_use]
     pub fn certificates(&self) -> &Path {
         &self.certificates
@@ -223,22 +223,27 @@ struct Identities {
     certificates: PathBuf,
 }
 
-/// Makes a folder, and certificates for all nodes and a client.
-fn identities(nodes: u64) -> Result<(Folder, Identities), ClusterError> {
-    let folder = Folder::new()?;
+/// Makes a directory, and certificates for all nodes and a client.
+fn identities(nodes: u64) -> Result<(Directory, Identities), ClusterError> {
+    let directory = Directory::new()?;
     let now = UnixTime::now();
     let authority = Authority::ephemeral(NAME, Config::default(), now)?;
     let members = (1..=nodes).map(|number| {
         let name = format!("n{number}");
         let credentials = authority.issue_node_in_memory(&name, &["127.0.0.1".to_owned()], now)?;
-        Ok(Member::new(number, folder.path().join(name), credentials))
+        Ok(Member::new(number, directory.path().join(name), credentials))
     });
     let members = members.collect::<Result<_, IssueError>>()?;
     let roles: Roles = Role::GRANTABLE.into_iter().collect();
-    let certificates =
-        authority.issue_client(&folder.path().join("pki"), CLIENT, roles, now, Existing::Refuse)?;
+    let certificates = authority.issue_client(
+        &directory.path().join("pki"),
+        CLIENT,
+        roles,
+        now,
+        Existing::Refuse,
+    )?;
     let credentials = authority.issue_client_in_memory(CLIENT, roles, now)?;
-    Ok((folder, Identities { members, credentials, certificates }))
+    Ok((directory, Identities { members, credentials, certificates }))
 }
 
 /// Has the first node make the cluster and the others join it, and returns when they are one.
@@ -247,7 +252,7 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
     let first = members.next().ok_or(ClusterError::NoNodes)?;
     let founder = first.start(StartMode::Bootstrap).await?;
     let seeds: Vec<String> = first.addr().iter().map(ToString::to_string).collect();
-    let mut map = founder.meta.watch();
+    let mut map = founder.cx.meta.watch();
     let (mut cores, mut joining) = (vec![founder], JoinSet::new());
     for (count, member) in (2..).zip(members) {
         let mode = StartMode::Join(seeds.clone());
@@ -264,7 +269,7 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
     while let Some(joined) = joining.join_next().await {
         cores.push(joined.map_err(io::Error::from)??);
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + START_TIMEOUT;
     while let Some(reason) = missing(&cores) {
         if Instant::now() >= deadline {
             return Err(ClusterError::NotReady { reason });
@@ -276,13 +281,13 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
 
 /// What the nodes lack to be one cluster.
 fn missing(cores: &[Arc<Core>]) -> Option<String> {
-    let Some(leader) = cores.iter().find(|core| core.meta.leads().is_some()) else {
+    let Some(leader) = cores.iter().find(|core| core.cx.meta.leads().is_some()) else {
         return Some("no node leads".to_owned());
     };
-    if let Some(node) = leader.meta.unsettled().first() {
+    if let Some(node) = leader.cx.meta.unsettled().first() {
         return Some(format!("node {node} has no vote yet"));
     }
-    let index = leader.meta.map().index;
-    let behind = cores.iter().find(|core| core.directory.index() < index)?;
-    Some(format!("node {} does not know all others yet", behind.node))
+    let index = leader.cx.meta.map().index;
+    let behind = cores.iter().find(|core| core.cx.routing.index() < index)?;
+    Some(format!("node {} does not know all others yet", behind.cx.node))
 }

@@ -6,7 +6,10 @@
 pub use crate::{
     config::{SETTINGS, TABLES},
     data::{DataDir, DataError},
-    health::{Health, View},
     members::cluster_file::NAME as CLUSTER_FILE,
-    service::{hints::info_of, query::verified},
+    service::{
+        health::{Health, View},
+        hints::info_of,
+        query::verified,
+    },
 };

@@ -130,6 +130,10 @@ pub enum Change {
     },
     /// A member leaves for good, and every live shard goes on with its other owners. Refused while a
     /// shard has no other.
+    ///
+    /// If the member is running, the other owners first pull the points that only it has. The change is refused with
+    /// `NotReady` while that goes on, so ask again, and with `Invalid` if no other owner of a shard can pull now.
+    /// [`Change::Leave`] skips this step. Nodes of protocol 1.2 and earlier always skip it.
     LeaveNode {
         /// The member.
         node: NodeId,
@@ -277,6 +281,7 @@ pub enum Change {
     },
     /// As `LeaveNode`, which nodes propose as this one as soon as every member knows it: epochs grow, and the
     /// shards are not whole before their owners have agreed. Refused, too, while one of them cannot spare the node.
+    /// A client that sends this change itself gives up the points that only the member has.
     Leave {
         /// The member.
         node: NodeId,

@@ -11,7 +11,7 @@ use quorate_protocol::{
 };
 use tokio::time::Instant;
 
-use super::ledger::ShardArrivals;
+use crate::arrivals::ShardArrivals;
 
 /// Batches that are younger than this may still be on their way to this node.
 const SETTLE_MS: u32 = 8_000;

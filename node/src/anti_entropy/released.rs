@@ -18,29 +18,27 @@ use quorate_transport::connection::{Connection, RequestError};
 use tokio::time::Instant;
 
 use super::{
-    ledger::ShardArrivals,
-    log::Extent,
+    AntiEntropy,
     rounds::{MAX_ANSWER, malformed},
 };
-use crate::core::Core;
+use crate::arrivals::{Extent, ShardArrivals};
 
 pub(super) async fn arrivals(
-    core: &Core,
+    anti_entropy: &AntiEntropy,
     connection: &Arc<Connection>,
     deadline: Instant,
 ) -> Result<(ArrivalList, ShardArrivals), RequestError> {
     let (_, states) = connection.exchange(&Shards {}, Bytes::new(), deadline, MAX_ANSWER).await?;
     let states: Vec<ShardState> =
-        postcard::from_bytes(&states).map_err(|it| malformed(core, &it))?;
+        postcard::from_bytes(&states).map_err(|it| malformed(&anti_entropy.cx, &it))?;
     let sizes: BTreeMap<ShardId, (u64, u64)> =
         states.iter().map(|state| (state.shard, (state.bytes, state.fresh_bytes))).collect();
 
-    let (owner, mut backlogs) = (connection.node(), core.anti_entropy.backlogs());
+    let (owner, mut backlogs) = (connection.node(), anti_entropy.backlogs());
     let backlog = backlogs.entry(owner).or_default();
     let (cursors, before) = (&mut backlog.cursors, &backlog.sizes);
     cursors.retain(|_, cursor| *cursor > 0);
-    let (position, mut list) =
-        core.anti_entropy.ledger.since(cursors, |it| cursors.contains_key(&it));
+    let (position, mut list) = anti_entropy.ledger.since(cursors, |it| cursors.contains_key(&it));
     for arrival in list.iter_mut().flat_map(|(_, arrivals)| arrivals) {
         (arrival.to, arrival.sum) = (i64::MAX, 0);
     }
@@ -50,7 +48,7 @@ pub(super) async fn arrivals(
     for (shard, _) in unexplained {
         cursors.remove(shard);
     }
-    let map = &core.directory.current().map;
+    let map = &anti_entropy.cx.routing.current().map;
     let shared = map.shards().filter(|place| place.shard.owners.contains(&owner));
     // The co-owner may have shards that this node's map does not have yet.
     let all: BTreeSet<ShardId> =
@@ -58,5 +56,5 @@ pub(super) async fn arrivals(
     let whole = all.into_iter().filter(|shard| !cursors.contains_key(shard));
     list.extend(whole.map(|shard| (shard, vec![Extent::ALL.at(position)])));
     backlog.sizes = sizes;
-    Ok((ArrivalList { position, hints: core.intake.has_hints().into() }, list))
+    Ok((ArrivalList { position, hints: anti_entropy.intake.has_hints().into() }, list))
 }

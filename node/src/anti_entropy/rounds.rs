@@ -23,24 +23,24 @@ use tokio::{
 };
 
 use super::{
+    AntiEntropy,
     backlog::{Cause, Job},
-    is_on,
-    ledger::ShardArrivals,
-    released,
+    is_on, released,
     standing::is_awaited,
 };
 use crate::{
-    core::Core,
-    directory::Snapshot,
+    arrivals::ShardArrivals,
+    context::Context,
     repair::{self, Task, include::Incomplete},
+    routing::Snapshot,
 };
 
 /// How often the task looks for work without an event.
 const TICK: Duration = Duration::from_millis(250);
 /// How soon a co-owner is asked again after a failure, or while comparisons wait for its hints.
-const SOON: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How often an owner without a log is compared. That reads values, so it is as seldom as it may be.
-const RELEASED: Duration = Duration::from_secs(45);
+const RELEASED_INTERVAL: Duration = Duration::from_secs(45);
 const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MAX_ANSWER: usize = 256 << 20;
 /// The number of comparisons that run at once.
@@ -69,7 +69,7 @@ struct Asked {
 }
 
 struct Rounds {
-    core: Arc<Core>,
+    anti_entropy: Arc<AntiEntropy>,
     running: JoinSet<Event>,
     asked: BTreeMap<NodeId, Asked>,
     comparing: BTreeSet<ShardId>,
@@ -77,15 +77,15 @@ struct Rounds {
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    if !is_on(&core) {
+pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
+    if !is_on(&anti_entropy.cx) {
         return;
     }
     let mut timer = interval(TICK);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut changes = core.pool.changes();
+    let mut changes = anti_entropy.cx.pool.changes();
     let mut rounds = Rounds {
-        core: Arc::clone(&core),
+        anti_entropy: Arc::clone(&anti_entropy),
         running: JoinSet::new(),
         asked: BTreeMap::new(),
         comparing: BTreeSet::new(),
@@ -100,7 +100,7 @@ pub(crate) async fn run(core: Arc<Core>) {
                 Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
             },
             _ = timer.tick() => rounds.plan_whole_shards(),
-            () = core.anti_entropy.wake.notified() => {}
+            () = anti_entropy.wake.notified() => {}
             changed = changes.changed() => if changed.is_err() { return },
         }
         rounds.ask();
@@ -109,8 +109,8 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// The connection to a member that can be compared with. Protocol 1.0 has no op for that.
-pub(super) fn comparable(core: &Core, node: NodeId) -> Option<Arc<Connection>> {
-    let connection = core.pool.peer(node)?.connection()?;
+pub(super) fn comparable(cx: &Context, node: NodeId) -> Option<Arc<Connection>> {
+    let connection = cx.pool.peer(node)?.connection()?;
     (connection.welcome().minor >= Compare::MINOR).then_some(connection)
 }
 
@@ -132,43 +132,49 @@ fn is_shared(snapshot: &Snapshot, shard: ShardId, nodes: [NodeId; 2]) -> bool {
 
 impl Rounds {
     fn now_ms(&self) -> u64 {
-        self.core.clocks.now() / 1_000_000
+        self.anti_entropy.cx.clocks.now() / 1_000_000
     }
 
     fn period(&self) -> Duration {
-        Duration::from_secs(self.core.config.compare_s)
+        Duration::from_secs(self.anti_entropy.cx.config.compare_s)
     }
 
     /// Asks every co-owner whose turn it is.
     fn ask(&mut self) {
-        let (core, period) = (Arc::clone(&self.core), self.period());
-        let mut backlogs = core.anti_entropy.backlogs();
+        let (anti_entropy, period) = (Arc::clone(&self.anti_entropy), self.period());
+        let mut backlogs = anti_entropy.backlogs();
         let has_debts = backlogs.values().any(|backlog| !backlog.debts().is_empty());
-        for connection in core.pool.peers().iter().filter_map(|it| comparable(&core, it.node())) {
+        for connection in anti_entropy
+            .cx
+            .pool
+            .peers()
+            .iter()
+            .filter_map(|it| comparable(&anti_entropy.cx, it.node()))
+        {
             let (node, id) = (connection.node(), connection.stable_id());
             let backlog = backlogs.entry(node).or_default();
             let is_due = self.asked.get(&node).is_none_or(|asked| {
                 let pause = match has_log(&connection) {
-                    _ if asked.has_failed || has_debts && backlog.has_hints => SOON,
+                    _ if asked.has_failed || has_debts && backlog.has_hints => RETRY_PAUSE,
                     true => period,
-                    false => RELEASED,
+                    false => RELEASED_INTERVAL,
                 };
                 !asked.is_open && (asked.connection != id || asked.at.elapsed() >= pause)
             });
             // An owner without a log is compared by the map, so there must be one.
-            if !is_due || !has_log(&connection) && core.directory.index().0 == 0 {
+            if !is_due || !has_log(&connection) && anti_entropy.cx.routing.index().0 == 0 {
                 continue;
             }
             if backlog.process != Some(process(&connection)) {
-                let saved = has_log(&connection).then(|| core.anti_entropy.ledger.cursors(node));
+                let saved = has_log(&connection).then(|| anti_entropy.ledger.cursors(node));
                 backlog.cursors = saved.unwrap_or_default();
             }
             let asked =
                 Asked { connection: id, at: Instant::now(), is_open: true, has_failed: false };
             self.asked.insert(node, asked);
-            let (core, cursors) = (Arc::clone(&core), backlog.cursors.clone());
+            let (anti_entropy, cursors) = (Arc::clone(&anti_entropy), backlog.cursors.clone());
             self.running.spawn(async move {
-                let answer = arrivals(&core, &connection, cursors).await;
+                let answer = arrivals(&anti_entropy, &connection, cursors).await;
                 Event::Answered(connection, answer)
             });
         }
@@ -179,11 +185,11 @@ impl Rounds {
         connection: &Connection,
         answer: Result<(ArrivalList, ShardArrivals), RequestError>,
     ) {
-        let (core, node) = (&self.core, connection.node());
+        let (anti_entropy, node) = (&self.anti_entropy, connection.node());
         if let Some(asked) = self.asked.get_mut(&node) {
             (asked.is_open, asked.has_failed) = (false, answer.is_err());
         }
-        let mut backlogs = core.anti_entropy.backlogs();
+        let mut backlogs = anti_entropy.backlogs();
         let backlog = backlogs.entry(node).or_default();
         let (head, mut list) = match answer {
             Ok(answer) => answer,
@@ -192,13 +198,13 @@ impl Rounds {
                 return tracing::debug!(%node, %error, "an owner did not tell its arrivals");
             }
         };
-        let snapshot = core.directory.current();
-        // A node whose metadata begins anew sees maps from before its time.
-        if snapshot.map.node(core.node).is_some() {
-            list.retain(|(shard, _)| is_shared(&snapshot, *shard, [core.node, node]));
-            backlog.retain(|shard| is_shared(&snapshot, shard, [core.node, node]));
+        let snapshot = anti_entropy.cx.routing.current();
+        // A node that rebuilds its metadata sees maps from before it joined.
+        if snapshot.map.node(anti_entropy.cx.node).is_some() {
+            list.retain(|(shard, _)| is_shared(&snapshot, *shard, [anti_entropy.cx.node, node]));
+            backlog.retain(|shard| is_shared(&snapshot, shard, [anti_entropy.cx.node, node]));
         }
-        core.anti_entropy.ledger.keep_unmatched(&mut list);
+        anti_entropy.ledger.keep_unmatched(&mut list);
         (backlog.connection, backlog.has_hints) = (connection.stable_id(), head.hints > 0);
         for (shard, cursor) in backlog.take(process(connection), head.position, list, self.now_ms())
         {
@@ -210,8 +216,8 @@ impl Rounds {
     /// Passes a cursor that has moved to the ledger, unless it stands in for the log of an earlier version.
     fn keep(&self, connection: &Connection, shard: ShardId, cursor: u64) {
         if has_log(connection) {
-            let needs = self.core.shards.progress(shard).last;
-            self.core.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
+            let needs = self.anti_entropy.shards.progress(shard).last;
+            self.anti_entropy.ledger.advance(shard, connection.node(), cursor, needs);
         }
     }
 
@@ -221,35 +227,35 @@ impl Rounds {
             && let Some((connection, job)) = self.next_job()
         {
             self.comparing.insert(job.shard);
-            let core = Arc::clone(&self.core);
+            let anti_entropy = Arc::clone(&self.anti_entropy);
             self.running.spawn(async move {
-                let result = compare(&core, &connection, &job).await;
+                let result = compare(&anti_entropy, &connection, &job).await;
                 Event::Compared(connection.node(), job, result)
             });
         }
     }
 
     fn next_job(&self) -> Option<(Arc<Connection>, Job)> {
-        let core = &self.core;
-        let backlogs = core.anti_entropy.backlogs();
+        let anti_entropy = &self.anti_entropy;
+        let backlogs = anti_entropy.backlogs();
         if backlogs.values().all(|backlog| backlog.debts().is_empty()) {
             return None;
         }
         // A member that has not answered yet may have hints too.
-        let hints_come = core.pool.peers().iter().any(|peer| {
+        let hints_come = anti_entropy.cx.pool.peers().iter().any(|peer| {
             let backlog = backlogs.get(&peer.node());
             let has_hints =
                 |it: &super::Backlog| it.has_hints || it.process.is_none() && !it.refuses;
-            is_awaited(core, peer.node()) && backlog.is_none_or(has_hints)
+            is_awaited(anti_entropy, peer.node()) && backlog.is_none_or(has_hints)
         });
-        let snapshot = core.directory.current();
+        let snapshot = anti_entropy.cx.routing.current();
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
-            let connection = comparable(core, *node)?;
+            let connection = comparable(&anti_entropy.cx, *node)?;
             let may = |shard| {
                 let is_whole = |owner| !snapshot.map.is_lacking(shard, owner);
                 !self.comparing.contains(&shard)
                     && snapshot.shard(shard).is_some()
-                    && is_whole(core.node)
+                    && is_whole(anti_entropy.cx.node)
                     && is_whole(*node)
             };
             let is_answered = backlog.process == Some(process(&connection));
@@ -264,19 +270,19 @@ impl Rounds {
         let cause = if job.is_whole { "whole" } else { job.cause.name() };
         metrics::counter!("quorate_compare_values_total", "cause" => cause, "outcome" => outcome)
             .increment(1);
-        let mut backlogs = self.core.anti_entropy.backlogs();
+        let mut backlogs = self.anti_entropy.backlogs();
         let backlog = backlogs.entry(owner).or_default();
         if let Err(Incomplete { reason, is_theirs }) = result {
             tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
             return backlog.failed(job.shard, reason, is_theirs);
         }
-        let connection = comparable(&self.core, owner);
+        let connection = comparable(&self.anti_entropy.cx, owner);
         let connection = connection.filter(|it| backlog.process == Some(process(it)));
         if let (Some(cursor), Some(connection)) = (backlog.done(job), connection) {
             self.keep(&connection, job.shard, cursor);
         }
         if job.is_whole {
-            self.core.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
+            self.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
         }
     }
 
@@ -286,19 +292,19 @@ impl Rounds {
             return;
         }
         self.planned = Instant::now();
-        let (core, now_ms) = (&self.core, self.now_ms());
-        let (ledger, snapshot) = (&core.anti_entropy.ledger, core.directory.current());
-        for shard in core.shards.take_finished() {
+        let (anti_entropy, now_ms) = (&self.anti_entropy, self.now_ms());
+        let (ledger, snapshot) = (&anti_entropy.ledger, anti_entropy.cx.routing.current());
+        for shard in anti_entropy.shards.take_finished() {
             ledger.finish(shard);
             ledger.plan(shard, now_ms + AFTER_DENSE.as_millis() as u64);
         }
-        let mut backlogs = core.anti_entropy.backlogs();
-        backlogs.retain(|node, _| !core.has_left(*node));
+        let mut backlogs = anti_entropy.backlogs();
+        backlogs.retain(|node, _| !anti_entropy.cx.has_left(*node));
         for shard in ledger.due(now_ms, WEEK, DUE_AT_ONCE) {
             let owners = snapshot.shard(shard).map_or(&[][..], |place| &place.owners);
             let again = if owners.len() > 1 { HOUR } else { WEEK };
             ledger.plan(shard, now_ms + again.as_millis() as u64);
-            for owner in owners.iter().filter(|owner| **owner != core.node) {
+            for owner in owners.iter().filter(|owner| **owner != anti_entropy.cx.node) {
                 backlogs.entry(*owner).or_default().add_whole(shard);
             }
         }
@@ -306,39 +312,44 @@ impl Rounds {
 }
 
 async fn arrivals(
-    core: &Core,
+    anti_entropy: &AntiEntropy,
     connection: &Arc<Connection>,
     cursors: BTreeMap<ShardId, u64>,
 ) -> Result<(ArrivalList, ShardArrivals), RequestError> {
     let deadline = Instant::now() + TIMEOUT;
     if !has_log(connection) {
-        return released::arrivals(core, connection, deadline).await;
+        return released::arrivals(anti_entropy, connection, deadline).await;
     }
     // A map travels as a list of pairs.
-    let payload = postcard::to_stdvec(&cursors).map_err(|error| malformed(core, &error))?;
-    let request = Arrivals { meta_index: core.directory.index() };
+    let payload =
+        postcard::to_stdvec(&cursors).map_err(|error| malformed(&anti_entropy.cx, &error))?;
+    let request = Arrivals { meta_index: anti_entropy.cx.routing.index() };
     let (head, list) =
         connection.exchange(&request, Bytes::from(payload), deadline, MAX_ANSWER).await?;
-    Ok((head, postcard::from_bytes(&list).map_err(|error| malformed(core, &error))?))
+    Ok((head, postcard::from_bytes(&list).map_err(|error| malformed(&anti_entropy.cx, &error))?))
 }
 
-pub(super) fn malformed(core: &Core, error: &postcard::Error) -> RequestError {
-    RequestError::Failure(core.failure(Code::Malformed, error.to_string()))
+pub(super) fn malformed(cx: &Context, error: &postcard::Error) -> RequestError {
+    RequestError::Failure(cx.failure(Code::Malformed, error.to_string()))
 }
 
-async fn compare(core: &Arc<Core>, connection: &Connection, job: &Job) -> Result<(), Incomplete> {
-    let settled = Version(core.clocks.now().saturating_sub(UNDER_WAY));
+async fn compare(
+    anti_entropy: &Arc<AntiEntropy>,
+    connection: &Connection,
+    job: &Job,
+) -> Result<(), Incomplete> {
+    let settled = Version(anti_entropy.cx.clocks.now().saturating_sub(UNDER_WAY));
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
     // Reads wait for the comparisons after a start, so these do not queue behind repairs.
     let _turn = match job.cause {
-        Cause::Routine => Some(core.repairs.take().await),
+        Cause::Routine => Some(anti_entropy.repairs.take_turn().await),
         Cause::OwnStart | Cause::PeerStart => None,
     };
     // Only a log tells the other owner that it lacks something.
     let both_ways = job.is_whole || !has_log(connection);
     for (from, to) in job.ranges.iter().copied() {
         let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };
-        repair::include::include(core, connection.node(), task, both_ways).await?;
+        repair::include::include(&anti_entropy.repairs, connection.node(), task, both_ways).await?;
     }
     Ok(())
 }

@@ -13,8 +13,8 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerState;
 use tokio::time::{Instant, sleep};
 
-use super::{backlog::Times, is_on, locked, rounds::comparable};
-use crate::{core::Core, health::notices::notice};
+use super::{AntiEntropy, backlog::Times, is_on, locked, rounds::comparable};
+use crate::notice::notice;
 
 /// For this long after the start, a member whose first dial is still open may be up. A dial whose first packet is lost
 /// takes half of it.
@@ -30,14 +30,19 @@ const RETRY_MS: u32 = 200;
 const STUCK: Duration = Duration::from_secs(60);
 
 /// Whether a member can be compared with, or may be in a moment.
-pub(super) fn is_awaited(core: &Core, node: NodeId) -> bool {
-    let is_dialling =
-        || core.pool.peer(node).is_none_or(|peer| matches!(peer.state(), PeerState::Connecting));
-    comparable(core, node).is_some()
-        || core.anti_entropy.started.elapsed() < FIRST_DIAL && is_dialling()
+pub(super) fn is_awaited(anti_entropy: &AntiEntropy, node: NodeId) -> bool {
+    let is_dialling = || {
+        anti_entropy
+            .cx
+            .pool
+            .peer(node)
+            .is_none_or(|peer| matches!(peer.state(), PeerState::Connecting))
+    };
+    comparable(&anti_entropy.cx, node).is_some()
+        || anti_entropy.started.elapsed() < FIRST_DIAL && is_dialling()
 }
 
-impl Core {
+impl AntiEntropy {
     /// Waits until this replica counts for a read at quorum of these times, or refuses the read.
     pub(crate) async fn counts_for_quorum(
         &self,
@@ -52,29 +57,29 @@ impl Core {
                 let detail = format!(
                     "shard {shard}: this node has started, and is still comparing its copy with the other owners"
                 );
-                let failure = self.failure(Code::NotReady, detail);
+                let failure = self.cx.failure(Code::NotReady, detail);
                 return Err(Failure { retry_after_ms: RETRY_MS, ..failure });
             }
-            self.anti_entropy.wake.notify_one();
+            self.wake.notify_one();
             sleep(POLL).await;
         }
         self.is_undamaged(shard, times)
     }
 
     fn co_owners(&self, shard: ShardId) -> Vec<NodeId> {
-        let snapshot = self.directory.current();
+        let snapshot = self.cx.routing.current();
         let owners = snapshot.shard(shard).into_iter().flat_map(|place| &place.owners);
-        owners.copied().filter(|owner| *owner != self.node).collect()
+        owners.copied().filter(|owner| *owner != self.cx.node).collect()
     }
 
     fn is_uncompared(&self, shard: ShardId, times: Times) -> bool {
-        if !is_on(self) {
+        if !is_on(&self.cx) {
             return false;
         }
         let mut owners = self.co_owners(shard);
-        let map = &self.directory.current().map;
+        let map = &self.cx.routing.current().map;
         owners.retain(|owner| is_awaited(self, *owner) && !map.is_lacking(shard, *owner));
-        let mut backlogs = self.anti_entropy.backlogs();
+        let mut backlogs = self.backlogs();
         // Every backlog hears of the read, so `any` would end too early.
         owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));
         !owners.is_empty()
@@ -82,43 +87,45 @@ impl Core {
 
     /// An only owner answers with what it has.
     fn is_undamaged(&self, shard: ShardId, times: Times) -> Result<(), Failure> {
-        if !self.has_damage(shard, times) {
+        if !self.repairs.has_damage(shard, times) {
             return Ok(());
         }
         let owners = self.co_owners(shard);
         if owners.is_empty() {
             return Ok(());
         }
-        let is_up = |it: &NodeId| self.pool.peer(*it).is_some_and(|it| it.connection().is_some());
+        let is_up =
+            |it: &NodeId| self.cx.pool.peer(*it).is_some_and(|it| it.connection().is_some());
         let (next, retry_after_ms) = match owners.iter().all(is_up) {
             true => ("it is being repaired", RETRY_MS),
             false => ("it is repaired once all owners are up", 0),
         };
         let detail = format!("shard {shard}: data of these times was damaged on this node; {next}");
-        Err(Failure { retry_after_ms, ..self.failure(Code::Io, detail) })
+        Err(Failure { retry_after_ms, ..self.cx.failure(Code::Io, detail) })
     }
 
     /// How far each replica of this node is compared; none if the node does not compare.
     pub(crate) fn comparisons(&self) -> Option<Comparisons> {
-        if !is_on(self) {
+        if !is_on(&self.cx) {
             return None;
         }
-        let map = &self.directory.current().map;
-        let backlogs = self.anti_entropy.backlogs();
+        let map = &self.cx.routing.current().map;
+        let backlogs = self.backlogs();
         let is_heard = |node: &NodeId| {
-            let connection = self.pool.peer(*node).and_then(|peer| peer.connection());
+            let connection = self.cx.connection(*node);
             let answered = backlogs.get(node).filter(|backlog| backlog.process.is_some());
             connection.is_some_and(|connection| {
-                comparable(self, *node).is_none()
+                comparable(&self.cx, *node).is_none()
                     || answered.is_some_and(|it| it.connection == connection.stable_id())
             })
         };
-        let others = map.active_nodes().map(|node| node.id).filter(|node| *node != self.node);
+        let others = map.active_nodes().map(|node| node.id).filter(|node| *node != self.cx.node);
         let unheard: Vec<NodeId> = others.filter(|node| !is_heard(node)).collect();
         let own = map.shards().map(|place| place.shard);
-        let own = own.filter(|shard| shard.owners.len() > 1 && shard.owners.contains(&self.node));
+        let own =
+            own.filter(|shard| shard.owners.len() > 1 && shard.owners.contains(&self.cx.node));
         let proof = |shard: &quorate_protocol::map::Shard| {
-            let owners = || shard.owners.iter().filter(|owner| **owner != self.node);
+            let owners = || shard.owners.iter().filter(|owner| **owner != self.cx.node);
             let proved = |owner| backlogs.get(owner).map_or(0, |it| it.proved_ms(shard.id));
             let is_up = |owner: &&NodeId| !unheard.contains(owner);
             let waits = |owner| backlogs.get(owner).is_some_and(|it| it.is_pending(shard.id));
@@ -149,7 +156,7 @@ impl Core {
                 .set(seconds);
         };
         let live: BTreeSet<ShardId> = shards.iter().map(|proof| proof.shard).collect();
-        let mut published = locked(&self.anti_entropy.published);
+        let mut published = locked(&self.published);
         // A gauge cannot be removed, and the last time of a dropped shard would raise alerts.
         published.difference(&live).for_each(|shard| set(*shard, f64::NAN));
         shards.iter().for_each(|proof| set(proof.shard, (proof.proved_ms / 1_000) as f64));
@@ -158,15 +165,15 @@ impl Core {
 
     /// Reports a comparison that keeps failing on this node's side.
     pub(crate) fn comparison_notice(&self) -> Option<Notice> {
-        let backlogs = self.anti_entropy.backlogs();
-        let up = backlogs.iter().filter(|(node, _)| comparable(self, **node).is_some());
+        let backlogs = self.backlogs();
+        let up = backlogs.iter().filter(|(node, _)| comparable(&self.cx, **node).is_some());
         let debts = up.flat_map(|(node, it)| it.debts().iter().map(move |debt| (node, debt)));
         let mut stuck = debts.filter_map(|(node, (shard, debt))| {
             let setback = debt.setback.as_ref().filter(|setback| !setback.is_excused)?;
             (debt.since.elapsed() >= STUCK).then_some((node, shard, &setback.reason))
         });
         let (node, shard, reason) = stuck.next()?;
-        let name = self.directory.current().map.node(*node)?.name.clone();
+        let name = self.cx.routing.current().map.node(*node)?.name.clone();
         let detail = format!(
             "shard {shard} cannot be compared with the copy on {name} ({reason}); the node keeps trying, and \
              'quorate repair {shard}' tries now"

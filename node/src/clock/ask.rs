@@ -1,78 +1,65 @@
-//! Reads the other members' clocks: over each new connection, then rarely, and once more before anything is
-//! deleted by them.
+//! Reads the other members' clocks.
 //!
-//! Invariant: all members are asked at the same time, for at most `mute_after`.
+//! Invariant: the node asks all members at the same time, and waits for at most `transport.mute_after`.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{id::NodeId, map::Node, message::ReadClock};
-use quorate_transport::connection::Connection;
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use quorate_transport::{connection::Connection, pool::Pool};
+use tokio::{task::JoinSet, time::Instant};
 
-use super::{Clocks, Reading, Told};
-use crate::core::Core;
+use super::{Clocks, PeerClock, Reading};
+use crate::meta::Meta;
 
-/// How often it is looked whether somebody must be asked.
-const LOOK: Duration = Duration::from_secs(1);
-
-/// Keeps what is known of the others' clocks up to date.
-pub(crate) async fn follow(core: Arc<Core>) {
-    let mut changes = core.pool.changes();
-    loop {
-        changes.mark_unchanged();
-        ask(&core, core.config.clock_check()).await;
-        tokio::select! {
-            biased;
-            _ = changes.changed() => {}
-            () = sleep(LOOK) => {}
+impl Clocks {
+    /// Reads the clocks whose last reading is older than `every`, and computes the median again. `own` is this node.
+    pub(crate) async fn read_peers(
+        self: &Arc<Self>,
+        own: NodeId,
+        pool: &Pool,
+        meta: &Meta,
+        every: Duration,
+        timeout: Duration,
+    ) {
+        let mut asked = JoinSet::new();
+        let mut looked_at = BTreeSet::new();
+        for connection in pool.up() {
+            let (node, id) = (connection.node(), connection.stable_id());
+            // A second connection to a node comes from the search for a missing node, and closes soon.
+            if !looked_at.insert(node) {
+                continue;
+            }
+            if connection.welcome().minor < ReadClock::MINOR {
+                self.record(node, PeerClock::Unsupported);
+            } else if self.is_due(node, id, every) {
+                let clocks = Arc::clone(self);
+                asked.spawn(async move { clocks.read(&connection, timeout).await });
+            }
+        }
+        while asked.join_next().await.is_some() {}
+        let map = meta.map();
+        // The members are unknown before the first map.
+        if map.index.0 > 0 {
+            let others = map.nodes.iter().filter(|node| node.is_member() && node.id != own);
+            // A member of minor version 0 cannot report its clock, so it does not count even while it is down.
+            let reports =
+                |node: &&Node| meta.minor_of(node.id).is_none_or(|it| it >= ReadClock::MINOR);
+            self.judge_by(&others.filter(reports).map(|node| node.id).collect::<Vec<NodeId>>());
         }
     }
-}
 
-/// Reads the clocks that were not read for so long, and judges by all of them from then on.
-pub(crate) async fn ask(core: &Arc<Core>, every: Duration) {
-    let mut asked = JoinSet::new();
-    let mut looked_at = BTreeSet::new();
-    for connection in core.pool.up() {
-        let (node, id) = (connection.node(), connection.stable_id());
-        // A second one leads to where a missing node was looked for, and is closed soon.
-        if !looked_at.insert(node) {
-            continue;
-        }
-        if connection.welcome().minor < ReadClock::MINOR {
-            core.clocks.told(node, Told::Nothing);
-        } else if core.clocks.is_due(node, id, every) {
-            let core = Arc::clone(core);
-            asked.spawn(async move { read(&core, &connection).await });
-        }
+    /// Reads one clock. The reading is assumed to be from half-way between request and answer.
+    async fn read(&self, connection: &Connection, timeout: Duration) {
+        let asked_ns = self.own.steady_ns();
+        let deadline = Instant::now() + timeout;
+        // Without an answer, the last reading stays in use.
+        let Ok((said, _)) = connection.request(&ReadClock {}, Bytes::new(), deadline).await else {
+            return;
+        };
+        let error_ns = self.own.steady_ns().saturating_sub(asked_ns) / 2;
+        let (wall_ns, at_ns) = (said.wall_ns, asked_ns + error_ns);
+        let reading = Reading { wall_ns, at_ns, error_ns, connection: connection.stable_id() };
+        self.record(connection.node(), PeerClock::Clock(reading));
     }
-    while asked.join_next().await.is_some() {}
-    let map = core.meta.map();
-    // Before the first map nobody knows who the members are.
-    if map.index.0 > 0 {
-        let others = map.nodes.iter().filter(|node| node.is_member() && node.id != core.node);
-        // One that speaks minor 0, also while it is down, tells no clock.
-        let tells =
-            |node: &&Node| core.meta.minor_of(node.id).is_none_or(|it| it >= ReadClock::MINOR);
-        core.clocks.judge_by(&others.filter(tells).map(|node| node.id).collect::<Vec<NodeId>>());
-    }
-}
-
-/// Reads one clock: it is taken to have said so half way between question and answer.
-async fn read(core: &Core, connection: &Connection) {
-    let clocks: &Clocks = &core.clocks;
-    let asked_ns = clocks.own.steady_ns();
-    let deadline = Instant::now() + core.config.transport.mute_after;
-    // What it said before goes on.
-    let Ok((said, _)) = connection.request(&ReadClock {}, Bytes::new(), deadline).await else {
-        return;
-    };
-    let error_ns = clocks.own.steady_ns().saturating_sub(asked_ns) / 2;
-    let (wall_ns, at_ns) = (said.wall_ns, asked_ns + error_ns);
-    let reading = Reading { wall_ns, at_ns, error_ns, connection: connection.stable_id() };
-    clocks.told(connection.node(), Told::Clock(reading));
 }

@@ -47,7 +47,7 @@ fn clocks() -> (Arc<Hands>, Clocks) {
 fn tell(clocks: &Clocks, node: u64, wall_ns: u64) {
     let at_ns = clocks.own.steady_ns();
     let reading = Reading { wall_ns, at_ns, error_ns: 0, connection: 1 };
-    clocks.told(NodeId(node), Told::Clock(reading));
+    clocks.record(NodeId(node), PeerClock::Clock(reading));
 }
 
 const OTHERS: [NodeId; 2] = [NodeId(2), NodeId(3)];
@@ -84,23 +84,23 @@ fn without_a_median_nothing_is_over_and_people_are_told_after_a_while() {
     clocks.judge_by(&OTHERS);
     assert_eq!((clocks.earliest(), clocks.latest(), clocks.now()), (None, NOW, NOW));
     assert!(clocks.troubles("n1", TOLERANCE).is_empty(), "it has only just begun");
-    hands.pass(PATIENCE_NS);
+    hands.pass(STARTUP_GRACE_NS);
     clocks.judge_by(&OTHERS);
     let troubles = clocks.troubles("n1", TOLERANCE);
     assert!(troubles[0].contains("2 of 3 members"), "{troubles:?}");
     // One that answers is enough, also when it is down again.
-    tell(&clocks, 2, NOW + PATIENCE_NS);
+    tell(&clocks, 2, NOW + STARTUP_GRACE_NS);
     clocks.judge_by(&OTHERS);
     hands.pass(DAY);
     clocks.judge_by(&OTHERS);
-    assert_eq!(clocks.earliest(), Some(NOW + PATIENCE_NS + DAY));
+    assert_eq!(clocks.earliest(), Some(NOW + STARTUP_GRACE_NS + DAY));
     assert!(clocks.troubles("n1", TOLERANCE).is_empty());
 }
 
 #[test]
 fn members_that_tell_no_clock_are_not_counted() {
     let (_, clocks) = clocks();
-    OTHERS.iter().for_each(|node| clocks.told(*node, Told::Nothing));
+    OTHERS.iter().for_each(|node| clocks.record(*node, PeerClock::Unsupported));
     clocks.judge_by(&OTHERS);
     assert_eq!((clocks.earliest(), clocks.latest()), (Some(NOW), NOW), "this node's own");
 }

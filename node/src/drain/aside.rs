@@ -12,15 +12,15 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::Instant;
 
-/// The shortest wait for a shard, and the longest but for what its node asks for.
+/// The shortest and the longest wait for a shard. The target may ask for a longer one.
 const WAIT: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(5));
-/// Others are tried after this if nothing is heard of those that are: they may have ended unsent.
-const UNHEARD: Duration = Duration::from_secs(15);
+/// If the probing hints get no answer for this long, others are tried, because those may have ended unsent.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Debug)]
 struct Waiting {
     until: Instant,
-    /// Some of its hints are under way.
+    /// Whether some of the shard's hints are in flight.
     trying: bool,
     /// Refusals in a row.
     refusals: u32,
@@ -31,9 +31,9 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub(super) struct Refused {
     pub(super) sequences: Vec<Sequence>,
-    /// How long the node asks to be left alone with them.
+    /// The pause that the target asks for.
     pub(super) retry_after: Duration,
-    /// The node is busy, whatever the shard.
+    /// Whether the whole node is busy, and not only this shard.
     pub(super) busy: bool,
 }
 
@@ -41,22 +41,22 @@ pub(super) struct Refused {
 #[derive(Debug, Default)]
 pub(super) struct Aside {
     shards: BTreeMap<ShardId, Waiting>,
-    /// Hints of all of them.
+    /// The number of hints of all shards.
     count: usize,
 }
 
 impl Aside {
-    /// Hints that are set aside.
+    /// The number of hints that are set aside.
     pub(super) const fn count(&self) -> usize {
         self.count
     }
 
-    /// Whether hints of the shard go straight here. Those that are tried do not.
+    /// Whether further hints of the shard are set aside unsent. They are not while the shard is being probed.
     pub(super) fn holds(&self, shard: ShardId) -> bool {
         self.shards.get(&shard).is_some_and(|waiting| !waiting.trying)
     }
 
-    /// Takes hints of a shard that is waited for anyway.
+    /// Sets a hint aside whose shard is waiting already.
     pub(super) fn add(&mut self, shard: ShardId, sequence: Sequence) {
         if let Some(waiting) = self.shards.get_mut(&shard) {
             waiting.sequences.push_back(sequence);
@@ -64,8 +64,8 @@ impl Aside {
         }
     }
 
-    /// Takes hints that were refused; the shard is waited for as long as its node asks for, and
-    /// longer if it goes on for a reason of the shard's own.
+    /// Sets refused hints aside. The shard waits as long as the target asks for, and longer after repeated refusals
+    /// that concern this shard alone.
     pub(super) fn refused(&mut self, shard: ShardId, refused: Refused, now: Instant) {
         let waiting = self.shards.entry(shard).or_insert_with(|| Waiting {
             until: now,
@@ -73,24 +73,24 @@ impl Aside {
             refusals: 0,
             sequences: VecDeque::new(),
         });
-        // Answers to what was on its way before the first refusal count as that one.
+        // Refusals of hints that were in flight at the first refusal do not count again.
         if waiting.trying {
             waiting.trying = false;
             let (least, most) = WAIT;
             let wait = least.saturating_mul(1 << waiting.refusals.min(10)).min(most);
-            // A busy node is spared by the pace of the whole drain.
+            // The pace of the whole drain already spares a busy node.
             waiting.refusals += u32::from(!refused.busy);
             waiting.until = now + wait.max(refused.retry_after);
         }
         for sequence in refused.sequences {
-            // In order: they are the oldest of the shard.
+            // Refused hints are the oldest of their shard, so they go first.
             waiting.sequences.push_front(sequence);
             self.count += 1;
         }
         waiting.sequences.make_contiguous().sort_unstable();
     }
 
-    /// The shard has taken a hint: gives back all of its others.
+    /// Records that the shard has accepted a hint, and returns all its other hints.
     pub(super) fn taken(&mut self, shard: ShardId) -> Vec<Sequence> {
         let sequences = self.shards.remove(&shard).map(|waiting| waiting.sequences);
         let sequences = sequences.unwrap_or_default();
@@ -98,13 +98,13 @@ impl Aside {
         sequences.into()
     }
 
-    /// Gives back the first few of each shard that was waited for long enough.
+    /// Returns the first few hints of each shard whose wait is over.
     pub(super) fn due(&mut self, now: Instant, few: usize) -> Vec<Sequence> {
         let mut due = Vec::new();
         self.shards.retain(|_, it| !it.sequences.is_empty() || it.until > now);
         for waiting in self.shards.values_mut().filter(|it| it.until <= now) {
             waiting.trying = true;
-            waiting.until = now + UNHEARD;
+            waiting.until = now + PROBE_TIMEOUT;
             let count = waiting.sequences.len().min(few.max(1));
             due.extend(waiting.sequences.drain(..count));
         }
@@ -112,18 +112,18 @@ impl Aside {
         due
     }
 
-    /// When there will be something due next.
+    /// The time at which the next wait ends.
     pub(super) fn next_due(&self) -> Option<Instant> {
         self.shards.values().map(|waiting| waiting.until).min()
     }
 
-    /// Forgets the others.
+    /// Forgets the hints that have ended.
     pub(super) fn retain(&mut self, is_left: impl Fn(&Sequence) -> bool) {
         self.shards.values_mut().for_each(|waiting| waiting.sequences.retain(&is_left));
         self.count = self.shards.values().map(|waiting| waiting.sequences.len()).sum();
     }
 
-    /// Everything was given back in another way.
+    /// Forgets all hints, after the queue has taken them back.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
@@ -161,7 +161,7 @@ mod tests {
         assert!(aside.due(now, 2).is_empty());
         assert_eq!(aside.due(due, 2), sequences(1..3), "the oldest are tried first");
         assert!(!aside.holds(A), "those that are tried must pass");
-        assert_eq!(aside.next_due(), Some(due + UNHEARD));
+        assert_eq!(aside.next_due(), Some(due + PROBE_TIMEOUT));
         // Refused again: twice as long, or as long as the node asks for.
         aside.refused(A, refused(1..3, Duration::ZERO), due);
         assert_eq!(aside.next_due(), Some(due + 2 * WAIT.0));
@@ -210,11 +210,11 @@ mod tests {
         let due = now + WAIT.0;
         assert_eq!(aside.due(due, 2), [Sequence(1), Sequence(3)]);
         // Those that are tried have ended too, and nobody answers: others are tried.
-        assert!(aside.due(due + UNHEARD / 2, 2).is_empty());
-        assert_eq!(aside.next_due(), Some(due + UNHEARD), "the other shard has nothing left");
-        assert_eq!(aside.due(due + UNHEARD, 2), sequences(4..6));
+        assert!(aside.due(due + PROBE_TIMEOUT / 2, 2).is_empty());
+        assert_eq!(aside.next_due(), Some(due + PROBE_TIMEOUT), "the other shard has nothing left");
+        assert_eq!(aside.due(due + PROBE_TIMEOUT, 2), sequences(4..6));
         aside.retain(|_| false);
-        assert!(aside.due(due + 2 * UNHEARD, 2).is_empty());
+        assert!(aside.due(due + 2 * PROBE_TIMEOUT, 2).is_empty());
         assert_eq!((aside.count(), aside.next_due()), (0, None));
     }
 }

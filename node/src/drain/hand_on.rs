@@ -1,8 +1,7 @@
 //! Gives hints to other holders before this node leaves.
 //!
-//! Invariant: a hint ends here only when another node has answered that it has synced it, or that its shard is
-//! gone. Hints that nobody takes stay. The drains continue meanwhile; whoever records the end of a hint first
-//! has ended it.
+//! Invariant: a hint ends here only when another node has answered that it has synced it, or that its shard is gone.
+//! Hints that no node accepts stay. The drains continue meanwhile, and the first recorded end of a hint counts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,20 +17,20 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{retarget, send::finish};
+use super::{Drains, retarget, send::finish};
 use crate::{
-    core::Core,
+    context::Context,
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
 };
 
-/// Hints under way at once.
+/// The most hints in flight.
 const RECORDS: usize = 256;
-/// Their bytes.
+/// The most bytes in flight.
 const BYTES: usize = 4 << 20;
-/// Pause while drains have all hints under way, or nobody takes any.
+/// The pause while the drains have all hints in flight, or no node accepts any.
 const PAUSE: Duration = Duration::from_millis(100);
 
-impl Core {
+impl Drains {
     /// Gives this node's hints to other nodes until none is left or the time is over.
     pub(crate) async fn hand_on(self: &Arc<Self>, request: HandOn) -> HandedOn {
         let deadline = Instant::now() + Duration::from_millis(request.deadline_ms.into());
@@ -43,7 +42,7 @@ impl Core {
             }
             moved += some;
             let pending = self.handoff.totals().pending;
-            if pending == 0 || Instant::now() >= deadline || self.cancel.is_cancelled() {
+            if pending == 0 || Instant::now() >= deadline || self.cx.cancel.is_cancelled() {
                 return HandedOn { moved, pending };
             }
             if some == 0 {
@@ -53,9 +52,9 @@ impl Core {
     }
 }
 
-/// Gives some hints for one target away; how many.
-async fn hand_on(core: &Arc<Core>, target: NodeId, deadline: Instant) -> u64 {
-    let records = match core.handoff.peek(target, RECORDS, BYTES).await {
+/// Gives some hints for one target to other holders. Returns their number.
+async fn hand_on(drains: &Arc<Drains>, target: NodeId, deadline: Instant) -> u64 {
+    let records = match drains.handoff.peek(target, RECORDS, BYTES).await {
         Ok(records) => records,
         Err(error) => {
             tracing::warn!(%target, %error, "hints cannot be read");
@@ -67,38 +66,38 @@ async fn hand_on(core: &Arc<Core>, target: NodeId, deadline: Instant) -> u64 {
         return 0;
     }
     let mut moved = 0;
-    if let Some(sorted) = retarget::sort(core, target, records).await {
+    if let Some(sorted) = retarget::sort(drains, target, records).await {
         let mut under_way = JoinSet::new();
         for record in sorted.left {
-            let core = Arc::clone(core);
-            under_way.spawn(async move { give(&core, target, record, deadline).await });
+            let drains = Arc::clone(drains);
+            under_way.spawn(async move { give(&drains.cx, target, record, deadline).await });
         }
         let ends: Vec<_> = under_way.join_all().await.into_iter().flatten().collect();
         let count = ends.len() as u64;
-        if finish(core, target, ends).await {
+        if finish(drains, target, ends).await {
             moved = count;
         }
     }
-    // Those that ended are not there any more.
-    core.handoff.put_back(target, &all);
+    // The hints that have ended are not put back.
+    drains.handoff.put_back(target, &all);
     moved
 }
 
-/// Gives one hint to whoever takes it, and says how it ended here.
+/// Gives one hint to the first holder that accepts it. Returns how the hint ends on this node.
 async fn give(
-    core: &Core,
+    cx: &Context,
     target: NodeId,
     record: HintRecord,
     deadline: Instant,
 ) -> Option<(Sequence, Terminal)> {
     let batch = EncodedBatch::parse(record.bytes.clone()).ok()?;
     let part = batch.header().part;
-    for holder in holders(core, target, &record) {
+    for holder in holders(cx, target, &record) {
         let left = deadline.saturating_duration_since(Instant::now());
         let request = Write {
             shard: record.shard,
             epoch: part.epoch,
-            meta_index: core.directory.index().max(part.meta_index),
+            meta_index: cx.routing.index().max(part.meta_index),
             deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
             store: false,
             any: record.any_ack,
@@ -106,7 +105,7 @@ async fn give(
         };
         let written = match holder.request(&request, record.bytes.clone(), deadline).await {
             Ok((written, _)) => written,
-            // It breaks a rule that an earlier release has not looked at: as below.
+            // The hint breaks a rule that an earlier release did not check, so no owner will ever accept it.
             Err(RequestError::Failure(failure))
                 if matches!(failure.code, Code::Corrupt | Code::TypeConflict) =>
             {
@@ -118,7 +117,7 @@ async fn give(
         let end = match written.hints.first().map(|hint| hint.answer.error) {
             Some(None) => DiscardReason::Retargeted,
             Some(Some(Code::ShardGone)) => DiscardReason::ShardGone,
-            // No owner will ever take it: kept for people to look at.
+            // No owner will ever accept the hint, so it is kept for an operator.
             Some(Some(code @ Code::OutOfGroup)) => {
                 let end = Terminal::Quarantined(QuarantineReason::Refused(code.number()));
                 return Some((record.sequence, end));
@@ -130,13 +129,12 @@ async fn give(
     None
 }
 
-/// Connections to the nodes that are up and may keep a hint: owners of its shard first, who have its
-/// data.
-fn holders(core: &Core, target: NodeId, record: &HintRecord) -> Vec<Arc<Connection>> {
-    let snapshot = core.directory.current();
+/// The connections to the nodes that may hold a hint. The owners of its shard come first, because they have its data.
+fn holders(cx: &Context, target: NodeId, record: &HintRecord) -> Vec<Arc<Connection>> {
+    let snapshot = cx.routing.current();
     let owners = snapshot.shard(record.shard).map(|place| place.owners.clone()).unwrap_or_default();
     let mut nodes: Vec<NodeId> = snapshot.map.active_nodes().map(|node| node.id).collect();
-    nodes.retain(|node| *node != target && *node != core.node);
+    nodes.retain(|node| *node != target && *node != cx.node);
     nodes.sort_by_key(|node| (!owners.contains(node), *node));
-    nodes.into_iter().filter_map(|node| core.pool.peer(node)?.connection()).collect()
+    nodes.into_iter().filter_map(|node| cx.pool.peer(node)?.connection()).collect()
 }

@@ -1,7 +1,9 @@
-//! The rate of a drain: at most the limit, and lower while the target is busy.
+//! Controls the rate of a drain: at most the limit, and lower while the target is busy.
 //!
-//! Invariant: within any second, at most the limit plus a tenth of a second's worth passes, even if the limit
-//! changes. A busy target still gets at least the lowest rate.
+//! After "busy", the drain sends a tenth less than the target has just accepted, and grows by half in each quiet half
+//! second. Halving the rate at each refusal would leave most of the target's bandwidth unused. Invariant: within any
+//! second, at most the limit plus a tenth of it passes, even if the limit changes. A busy target still gets at least
+//! the lowest rate.
 
 use std::time::Duration;
 
@@ -10,18 +12,18 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::config::DrainConfig;
+use crate::handoff::DrainConfig;
 
-/// What passes at once after a pause.
+/// After a pause, this much time's worth of bytes may pass at once.
 const BURST: Duration = Duration::from_millis(100);
-/// How often the speed is looked at. Busy answers within one such time count once.
-const LOOK: Duration = Duration::from_millis(500);
-/// What a look without busy answers before it makes of a rate that was slowed down.
+/// How often the speed is measured. Busy answers within one interval count once.
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
+/// The factor by which a lowered rate grows after an interval without busy answers.
 const RECOVERY: f64 = 1.5;
-/// What is sent to a busy target, as a share of what it has just taken: a little less, so that it gets
-/// rid of what made it busy.
+/// The rate for a busy target, as a share of the speed at which it has just accepted hints. It is below 1, so that the
+/// target's backlog shrinks.
 const SHARE: f64 = 0.9;
-/// What a busy target that takes next to nothing makes of the rate.
+/// One busy answer lowers the rate at most to this share.
 const RETREAT: f64 = 0.5;
 /// Bytes per second at which an unlimited drain counts as recovered.
 const UNLIMITED: f64 = 1e11;
@@ -32,14 +34,14 @@ pub(super) struct Pace {
     config: watch::Receiver<DrainConfig>,
     limit: u64,
     floor: u64,
-    /// Bytes per second to which busy answers have slowed it down.
+    /// The rate to which busy answers have lowered the drain, in bytes per second.
     slowed: Option<f64>,
-    /// When the bytes that have passed would all have passed at the rate.
+    /// The time by which the bytes sent so far are due at the rate.
     paid_until: Instant,
-    /// Bytes that were answered since then, and in the look before.
+    /// The start and the accepted bytes of this interval, and the length and bytes of the last one.
     answered: (Instant, u64),
     before: (Duration, u64),
-    /// When a busy answer has last slowed it down.
+    /// When a busy answer last lowered the rate.
     busy: Option<Instant>,
 }
 
@@ -65,7 +67,7 @@ impl Pace {
         (self.limit, self.floor) = (config.rate_limit, config.rate_floor.max(1));
     }
 
-    /// Takes a changed limit.
+    /// Applies a changed limit.
     fn reread(&mut self) {
         let before = self.rate();
         self.read();
@@ -83,7 +85,7 @@ impl Pace {
         }
     }
 
-    /// Bytes that a message should have at most, so that one of them is no burst.
+    /// The largest size of a message that is no burst at the present rate.
     pub(super) fn message_bytes(&mut self, most: usize) -> usize {
         if self.config.has_changed().unwrap_or(false) {
             self.reread();
@@ -96,7 +98,7 @@ impl Pace {
         loop {
             let Some(rate) = self.rate() else { return };
             let now = Instant::now();
-            // What was not used in the past cannot be used later.
+            // Unused time is not saved up beyond one burst.
             let from = self.paid_until.max(now.checked_sub(BURST).unwrap_or(now));
             let changed = tokio::select! {
                 biased;
@@ -112,7 +114,7 @@ impl Pace {
         }
     }
 
-    /// What is still owed at one rate is paid at the present one, if that is faster.
+    /// Shortens the remaining wait if the rate has risen from `before`.
     fn owe(&mut self, before: f64) {
         let now = Instant::now();
         let owed = self.paid_until.saturating_duration_since(now);
@@ -120,17 +122,17 @@ impl Pace {
         self.paid_until = now + owed.mul_f64(factor);
     }
 
-    /// The target has taken so many bytes.
+    /// Records that the target has accepted this many bytes.
     pub(super) fn answered(&mut self, bytes: usize) {
         self.answered.1 += bytes as u64;
         let now = Instant::now();
         let since = now.saturating_duration_since(self.answered.0);
-        if since < LOOK {
+        if since < SAMPLE_INTERVAL {
             return;
         }
         self.before = (since, self.answered.1);
         self.answered = (now, 0);
-        let quiet = self.busy.is_none_or(|busy| busy + LOOK <= now);
+        let quiet = self.busy.is_none_or(|busy| busy + SAMPLE_INTERVAL <= now);
         if let Some(slowed) = self.slowed.filter(|_| quiet) {
             let (rate, faster) = (self.rate(), slowed * RECOVERY);
             let most = if self.limit > 0 { self.limit as f64 } else { UNLIMITED };
@@ -141,21 +143,21 @@ impl Pace {
         }
     }
 
-    /// Bytes per second that the target has taken of late.
+    /// The recent speed at which the target accepts hints, in bytes per second.
     fn speed(&self, now: Instant) -> f64 {
         let since = now.saturating_duration_since(self.answered.0) + self.before.0;
-        (self.answered.1 + self.before.1) as f64 / since.max(LOOK).as_secs_f64()
+        (self.answered.1 + self.before.1) as f64 / since.max(SAMPLE_INTERVAL).as_secs_f64()
     }
 
-    /// The target is busy: from now on about what it takes.
+    /// Lowers the rate to about the speed of a busy target.
     pub(super) fn busy(&mut self) {
         let now = Instant::now();
-        if self.busy.is_some_and(|busy| now < busy + LOOK) {
+        if self.busy.is_some_and(|busy| now < busy + SAMPLE_INTERVAL) {
             return;
         }
         self.busy = Some(now);
         let (speed, before) = (self.speed(now), self.rate());
-        // Not at once: it may take much again after a moment without room.
+        // The rate falls in steps, because the target may have lacked room only for a moment.
         let least = before.map_or(0.0, |rate| rate * RETREAT);
         let slowed = (speed * SHARE).max(least).max(self.floor as f64);
         self.slowed = Some(before.map_or(slowed, |rate| slowed.min(rate.max(self.floor as f64))));
@@ -234,12 +236,12 @@ mod tests {
         let (_sender, mut pace) = pace(1_000_000);
         for _ in 0..30 {
             pace.busy();
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
         assert_eq!(pace.rate(), Some(1_000.0));
         let mut before = 1_000.0;
         for _ in 0..30 {
-            tokio::time::sleep(LOOK).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
             pace.answered(1);
             let now = pace.rate().unwrap();
             assert!(now >= before && now <= before * RECOVERY + 1.0, "{before} {now}");

@@ -1,8 +1,8 @@
-//! Decides by metadata to whom a hint goes now.
+//! Decides by the map which nodes a hint goes to now.
 //!
-//! Invariant: this node uses only a map that is at least as new as the batch, so a node that is behind never
-//! gives up a hint. If the target no longer owns the shard, the hint ends here only when every present owner has
-//! it durably. If this node is one of them and can never accept the batch, quarantine is enough.
+//! Invariant: this node uses only a map that is at least as new as the batch, so a node that is behind never gives up a
+//! hint. If the target no longer owns the shard, the hint ends here only when every present owner has it durably. If
+//! this node is one of them and can never accept the batch, quarantine is enough.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,18 +12,17 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
 };
 
-use super::send::finish;
+use super::{Drains, send::finish};
 use crate::{
-    core::Core,
-    directory::Snapshot,
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
+    routing::Snapshot,
 };
 
 fn is_member(snapshot: &Snapshot, node: NodeId) -> bool {
     snapshot.map.active_nodes().any(|member| member.id == node)
 }
 
-/// The live shards that a node owns: what there is to deliver to it.
+/// The live shards that a member owns, and so can get hints for.
 pub(super) fn owned(snapshot: &Snapshot, node: NodeId) -> BTreeSet<ShardId> {
     if !is_member(snapshot, node) {
         return BTreeSet::new();
@@ -32,63 +31,67 @@ pub(super) fn owned(snapshot: &Snapshot, node: NodeId) -> BTreeSet<ShardId> {
     owned.map(|place| place.shard.id).collect()
 }
 
-/// What is to be done with a hint.
+/// Where a hint goes.
 #[derive(Debug)]
-enum Lot {
-    /// It is for the target, or this node cannot tell.
+enum Destination {
+    /// The hint is for the target, or this node cannot tell.
     Deliver,
-    /// Nobody needs it: its shard is gone.
+    /// The hint's shard is gone.
     Gone,
-    /// It is for the present owners of its shard.
+    /// The hint is for the present owners of its shard.
     Retarget(EncodedBatch, Vec<NodeId>),
 }
 
-fn lot(snapshot: &Snapshot, target: NodeId, record: &HintRecord) -> Lot {
+fn destination(snapshot: &Snapshot, target: NodeId, record: &HintRecord) -> Destination {
     let place = snapshot.shard(record.shard);
     if place.is_some_and(|place| place.owners.contains(&target)) && is_member(snapshot, target) {
-        return Lot::Deliver;
+        return Destination::Deliver;
     }
     match EncodedBatch::parse(record.bytes.clone()) {
         Ok(batch) if batch.header().part.meta_index <= snapshot.map.index => match place {
-            Some(place) => Lot::Retarget(batch, place.owners.clone()),
-            None => Lot::Gone,
+            Some(place) => Destination::Retarget(batch, place.owners.clone()),
+            None => Destination::Gone,
         },
-        // This node is behind, or the target will say what is wrong with it.
-        _ => Lot::Deliver,
+        // This node's map is behind, or the hint is invalid and the target will refuse it.
+        _ => Destination::Deliver,
     }
 }
 
-/// What is left of some hints.
+/// The result of sorting hints by their destinations.
 pub(super) struct Sorted {
-    /// For the target.
+    /// The hints that are still for the target.
     pub(super) left: Vec<HintRecord>,
     /// Shards of hints that ended here.
     pub(super) ended: BTreeSet<ShardId>,
 }
 
-/// Ends what is not for `target` any more, and gives back what is; none if that could not be done
+/// Ends the hints that are no longer for `target`, and returns the others. Returns `None` if some could not be ended
 /// now.
-pub(super) async fn sort(core: &Core, target: NodeId, records: Vec<HintRecord>) -> Option<Sorted> {
-    let snapshot = core.directory.current();
-    let gaps = core.meta.gaps();
+pub(super) async fn sort(
+    drains: &Drains,
+    target: NodeId,
+    records: Vec<HintRecord>,
+) -> Option<Sorted> {
+    let snapshot = drains.cx.routing.current();
+    let gaps = drains.cx.meta.gaps();
     let is_lost = |shard: ShardId| gaps.iter().any(|gap| gap.shards().contains(&shard.0));
     let mut sorted = Sorted { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
     let (mut ends, mut whole) = (Vec::new(), true);
     for record in records {
-        let end = match lot(&snapshot, target, &record) {
-            Lot::Deliver => {
+        let end = match destination(&snapshot, target, &record) {
+            Destination::Deliver => {
                 sorted.left.push(record);
                 continue;
             }
-            // Acknowledged by nodes whose metadata was lost, and perhaps by nobody else.
-            Lot::Gone if is_lost(record.shard) => {
+            // The write was acknowledged by nodes whose metadata was lost, so this hint may be its only copy.
+            Destination::Gone if is_lost(record.shard) => {
                 Terminal::Quarantined(QuarantineReason::Refused(Code::ShardGone.number()))
             }
-            Lot::Gone => Terminal::Discarded(DiscardReason::ShardGone),
-            Lot::Retarget(batch, owners) => {
-                match retarget(core, &snapshot, &owners, &record, &batch).await {
+            Destination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
+            Destination::Retarget(batch, owners) => {
+                match retarget(drains, &snapshot, &owners, &record, &batch).await {
                     Some(end) => end,
-                    // Those behind it may be of a shard that is well.
+                    // The following hints may belong to a shard without this problem.
                     None => {
                         whole = false;
                         continue;
@@ -99,14 +102,14 @@ pub(super) async fn sort(core: &Core, target: NodeId, records: Vec<HintRecord>) 
         sorted.ended.insert(record.shard);
         ends.push((record.sequence, end));
     }
-    // What was done is booked even if the rest could not be done.
-    (finish(core, target, ends).await && whole).then_some(sorted)
+    // The finished hints are recorded even if others failed.
+    (finish(drains, target, ends).await && whole).then_some(sorted)
 }
 
-/// Makes a hint durable for every present owner of its shard, and says how it has ended; none if one of
-/// them cannot be served now. This node comes first: what it refuses for good, so would the others.
+/// Makes a hint durable for every present owner of its shard. Returns how it ends, or `None` if an owner cannot be
+/// served now. This node comes first, because the others would refuse a hint that it refuses for good.
 async fn retarget(
-    core: &Core,
+    drains: &Drains,
     snapshot: &Arc<Snapshot>,
     owners: &[NodeId],
     record: &HintRecord,
@@ -116,27 +119,27 @@ async fn retarget(
     let failed = |owner: NodeId, error: &dyn std::fmt::Display| {
         tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
     };
-    if owners.contains(&core.node) {
-        match core.take_hint(snapshot, batch.clone()).await {
+    if owners.contains(&drains.cx.node) {
+        match drains.replicas.take_hint(snapshot, batch.clone()).await {
             Ok(()) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
-            // Live writes go first, and the drain comes back.
+            // Live writes go first, and the drain retries later.
             Err(Code::Busy) => return None,
             Err(code) if code.class() == Class::Never => {
                 return Some(Terminal::Quarantined(QuarantineReason::Refused(code.number())));
             }
             Err(code) => {
-                failed(core.node, &code);
+                failed(drains.cx.node, &code);
                 return None;
             }
         }
     }
-    // It leaves one queue for others, which somebody may be looking at.
-    core.accepted.note(shard, batch.header().max_time);
-    for owner in owners.iter().filter(|owner| **owner != core.node) {
+    // The hint moves between queues, which the answer to a truncation may be reading just now.
+    drains.replicas.accepted.note(shard, batch.header().max_time);
+    for owner in owners.iter().filter(|owner| **owner != drains.cx.node) {
         let bytes = record.bytes.clone();
-        // As old as it is.
-        let kept = core.handoff.append(*owner, shard, bytes, record.any_ack, record.appended_at);
+        // The hint keeps its age.
+        let kept = drains.handoff.append(*owner, shard, bytes, record.any_ack, record.appended_at);
         if let Err(error) = kept.await {
             failed(*owner, &error);
             return None;
@@ -158,7 +161,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::directory::Directory;
+    use crate::routing::RoutingTable;
 
     const SHARD: ShardId = ShardId(4);
     const TARGET: NodeId = NodeId(3);
@@ -206,12 +209,12 @@ mod tests {
             databases: vec![database.into()],
             ..ClusterMap::default()
         };
-        let directory = Directory::new(NodeId(1));
-        directory.install(Arc::new(map));
-        match lot(&directory.current(), TARGET, record) {
-            Lot::Deliver => "deliver".to_owned(),
-            Lot::Gone => "gone".to_owned(),
-            Lot::Retarget(_, owners) => format!("{owners:?}"),
+        let routing = RoutingTable::new(NodeId(1));
+        routing.install(Arc::new(map));
+        match destination(&routing.current(), TARGET, record) {
+            Destination::Deliver => "deliver".to_owned(),
+            Destination::Gone => "gone".to_owned(),
+            Destination::Retarget(_, owners) => format!("{owners:?}"),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Sends one message of hints, and handles the answer for each record.
 //!
-//! Invariant: a record ends only by its answer, which is recorded before anybody hears of it. A record that is
+//! Invariant: a record ends only by its answer, and its end is recorded before the drain continues. A record that is
 //! refused for good goes to quarantine and delays nothing.
 
 use std::{
@@ -18,13 +18,10 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::Instant;
 
-use super::aside::Refused;
-use crate::{
-    core::Core,
-    handoff::{DiscardReason, HandoffError, HintRecord, QuarantineReason, Terminal},
-};
+use super::{Drains, aside::Refused};
+use crate::handoff::{DiscardReason, HandoffError, HintRecord, QuarantineReason, Terminal};
 
-/// What came of a message.
+/// The result of one message.
 #[derive(Debug, Default)]
 pub(super) struct Sent {
     /// Bytes of the hints that ended.
@@ -38,17 +35,17 @@ pub(super) struct Sent {
 }
 
 impl Sent {
-    /// Nobody knows what became of them.
+    /// The result of a message without a usable answer.
     fn lost() -> Self {
         Self { stop: true, ..Self::default() }
     }
 }
 
-/// What an answer says of its hint.
+/// The meaning of the answer to one hint.
 enum Verdict {
     Ended(Terminal),
-    /// The shard cannot take it now.
-    Later {
+    /// The shard cannot accept the hint now.
+    Retry {
         after: Duration,
         busy: bool,
     },
@@ -56,16 +53,16 @@ enum Verdict {
     Stop,
 }
 
-/// Sends records and books how those ended that did.
+/// Sends records, and records the ends of those that have ended.
 pub(super) async fn send(
-    core: Arc<Core>,
+    drains: Arc<Drains>,
     connection: Arc<Connection>,
     target: NodeId,
     records: Vec<HintRecord>,
     timeout_ms: u32,
 ) -> Sent {
     let request = Deliver {
-        meta_index: core.directory.index(),
+        meta_index: drains.cx.routing.index(),
         deadline_ms: timeout_ms,
         items: records
             .iter()
@@ -90,7 +87,7 @@ pub(super) async fn send(
                 sent.taken.insert(record.shard);
                 sent.bytes += record.bytes.len();
             }
-            Verdict::Later { after, busy } => {
+            Verdict::Retry { after, busy } => {
                 let refused = sent.refused.entry(record.shard).or_default();
                 refused.sequences.push(record.sequence);
                 refused.retry_after = refused.retry_after.max(after);
@@ -99,7 +96,7 @@ pub(super) async fn send(
             Verdict::Stop => sent.stop = true,
         }
     }
-    if !finish(&core, target, ends).await {
+    if !finish(&drains, target, ends).await {
         sent.stop = true;
     }
     sent
@@ -110,28 +107,32 @@ fn verdict(answer: Answer) -> Verdict {
     match answer.error {
         None => Verdict::Ended(Terminal::Delivered),
         Some(Code::ShardGone) => Verdict::Ended(Terminal::Discarded(DiscardReason::ShardGone)),
-        // A node that is not the owner any more, or not yet: the maps will agree.
-        Some(Code::NotOwner) => Verdict::Later { after, busy: false },
+        // The target is no longer an owner, or not yet. The two maps will agree soon.
+        Some(Code::NotOwner) => Verdict::Retry { after, busy: false },
         Some(code) if code.class() == Class::Never => {
             Verdict::Ended(Terminal::Quarantined(QuarantineReason::Refused(code.number())))
         }
         Some(Code::DiskFull | Code::ShuttingDown) => Verdict::Stop,
-        Some(code) => Verdict::Later { after, busy: code == Code::Busy },
+        Some(code) => Verdict::Retry { after, busy: code == Code::Busy },
     }
 }
 
-/// Books ends; false if they could not be booked.
-pub(super) async fn finish(core: &Core, target: NodeId, ends: Vec<(Sequence, Terminal)>) -> bool {
+/// Records the ends of hints. Returns false if that failed.
+pub(super) async fn finish(
+    drains: &Drains,
+    target: NodeId,
+    ends: Vec<(Sequence, Terminal)>,
+) -> bool {
     let refused = ends.iter().filter(|(_, end)| matches!(end, Terminal::Quarantined(_))).count();
     if refused > 0 {
-        let target = core.name_of(target);
+        let target = drains.cx.name_of(target);
         tracing::warn!(%target, refused, "hints refused for good; see 'quorate hints ls'");
     }
-    match core.handoff.complete_all(target, ends).await {
-        // Booked before: by the age limit, or by an earlier delivery.
+    match drains.handoff.complete_all(target, ends).await {
+        // The age limit or an earlier delivery may have ended a hint already.
         Ok(()) | Err(HandoffError::NotPending { .. }) => true,
         Err(error) => {
-            // They stay pending and are delivered again, which changes nothing.
+            // The hints stay pending and are delivered again, which changes nothing.
             tracing::warn!(%target, %error, "delivered hints could not be booked");
             false
         }

@@ -24,7 +24,7 @@ use tokio::time::{sleep, timeout};
 /// Longest wait for the goodbyes to be sent.
 const GOODBYE: Duration = Duration::from_millis(100);
 /// Longest wait for the port.
-const PATIENCE: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often it is looked whether the port is free.
 const LOOK: Duration = Duration::from_millis(1);
 
@@ -49,7 +49,7 @@ impl Port {
                 sleep(LOOK).await;
             }
         };
-        if left.is_err() || timeout(PATIENCE, free).await.is_err() {
+        if left.is_err() || timeout(RELEASE_TIMEOUT, free).await.is_err() {
             tracing::warn!("the node has ended, but its port is not free yet");
         }
     }

@@ -14,40 +14,35 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
-    grant::Access,
-    id::{BatchId, Sequence, ShardId, Version},
+    id::{BatchId, DatabaseId, NodeId, Sequence, ShardId, Version},
+    map::ClusterMap,
     message::{Bodies, Failure, Follow, FollowShard, Followed, MAX_FOLLOWED},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Joined, Wake, ring::Entry};
-use crate::{
-    core::Core,
-    directory::Snapshot,
-    service::grants,
-    session::{Gone, Peer, ReplySink},
-};
+use super::{Feeds, Joined, Wake, ring::Entry};
+use crate::{context::Context, routing::Snapshot};
 
-/// Batches of one shard in a row, if others have some too.
-const ROW: usize = 16;
+/// The most batches of one shard that are sent before other shards get their turn.
+const BATCHES_IN_A_ROW: usize = 16;
 
-const TOLD: &str = "quorate_feed_told_batches_total";
-const SENT: &str = "quorate_feed_sent_bytes_total";
+const SENT_BATCHES: &str = "quorate_feed_told_batches_total";
+const SENT_BYTES: &str = "quorate_feed_sent_bytes_total";
 const MISSED: &str = "quorate_feed_missed_batches_total";
 
 /// One shard of a follower.
-struct Shard {
+struct FollowedShard {
     wanted: FollowShard,
-    /// None when nothing more comes of it.
+    /// `None` once the shard can no longer be followed.
     joined: Option<Joined>,
     cursor: u64,
-    /// Left out and not yet told of.
+    /// The number of missed batches that the follower has not been told of yet.
     missed: u64,
-    /// How many times it has been told of rows without a batch, those before it began included.
+    /// The shard's count of ingests without a batch, as far as the follower knows of them.
     added: u64,
 }
 
-/// A batch on its way, and its share of what may be.
+/// A batch in flight, and its share of `send_bytes`.
 struct Sending {
     batch: Bytes,
     _share: OwnedSemaphorePermit,
@@ -59,95 +54,91 @@ impl AsRef<[u8]> for Sending {
     }
 }
 
-impl Core {
-    /// What its shards store, as it is synced, until the follower is gone, its shards are, or this
-    /// node stops.
-    pub(crate) async fn follow(&self, peer: &Peer, request: Follow, mut reply: ReplySink) {
-        let Some(_place) = self.feeds.enter() else {
-            let mut busy =
-                self.failure(Code::Busy, "this node has too many followers (max_followers)");
-            busy.retry_after_ms = self.feeds.config.busy_retry_ms;
-            return reply.fail(busy).await;
-        };
-        let stopping = reply.stopping();
-        let ended = tokio::select! {
-            biased;
-            told = self.tell_followed(peer, request, &mut reply) => told,
-            () = stopping => Ok(self.failure(Code::ShuttingDown, "follow another owner")),
-        };
-        if let Ok(failure) = ended {
-            reply.fail(failure).await;
-        }
-    }
+/// The connection to a follower has ended.
+pub(crate) struct Disconnected;
 
-    async fn tell_followed(
+/// The receiver of a feed.
+pub(crate) trait Follower: Send + Sync {
+    /// Whether the follower may read a database, by the grants in this map.
+    fn may_read(&self, map: &ClusterMap, database: DatabaseId) -> bool;
+
+    /// Sends one frame, and waits while the follower does not read.
+    fn send(
+        &mut self,
+        frame: &Followed,
+        body: Bytes,
+    ) -> impl Future<Output = Result<(), Disconnected>> + Send;
+}
+
+impl Feeds {
+    /// Sends the batches of the wanted shards as they are synced. Returns the failure that ends the answer.
+    pub(crate) async fn serve(
         &self,
-        peer: &Peer,
+        cx: &Context,
         request: Follow,
-        reply: &mut ReplySink,
-    ) -> Result<Failure, Gone> {
+        follower: &mut impl Follower,
+    ) -> Result<Failure, Disconnected> {
         let unique: HashSet<ShardId> = request.shards.iter().map(|it| it.shard).collect();
         if unique.len() != request.shards.len() || unique.is_empty() {
-            return Ok(self.failure(
+            return Ok(cx.failure(
                 Code::Malformed,
                 "the list of shards to follow is empty or names a shard twice",
             ));
         }
         if unique.len() > MAX_FOLLOWED {
-            return Ok(self.failure(
+            return Ok(cx.failure(
                 Code::LimitExceeded,
                 "a follower asks for too many shards; split the subscription",
             ));
         }
-        let mut changes = self.directory.changes();
-        let Ok(snapshot) = self.snapshot_for(request.meta_index).await else {
-            return Ok(self.failure(Code::StaleMeta, ""));
+        let mut changes = cx.routing.changes();
+        let Ok(snapshot) = cx.snapshot_for(request.meta_index).await else {
+            return Ok(cx.failure(Code::StaleMeta, ""));
         };
         let dirty = request.shards.iter().map(|_| true.into()).collect();
         let wake = Arc::new(Wake { dirty, ..Wake::default() });
         let mut shards = Vec::with_capacity(request.shards.len());
         for (index, wanted) in request.shards.into_iter().enumerate() {
-            let joined = self
-                .follows(&snapshot, peer, wanted.shard)
+            let joined = may_follow(cx.node, &snapshot, follower, wanted.shard)
                 .is_ok()
-                .then(|| self.feeds.join(wanted.shard, wanted.after, &wake, index));
+                .then(|| self.join(wanted.shard, wanted.after, &wake, index));
             if let Some(Joined { start, .. }) = &joined {
                 let beginning =
                     Followed { sequence: start.sequence, gap: start.gap, ..of(wanted.shard) };
-                reply.more(&beginning, Bytes::new()).await?;
+                follower.send(&beginning, Bytes::new()).await?;
             }
             let cursor = joined.as_ref().map_or(0, |joined| joined.start.cursor);
             let added = joined.as_ref().map_or(0, |joined| joined.added);
-            shards.push(Shard { wanted, joined, cursor, missed: 0, added });
+            shards.push(FollowedShard { wanted, joined, cursor, missed: 0, added });
         }
         drop(snapshot);
         let room = Arc::new(Semaphore::new(self.send_bytes() as usize));
         let mut over: HashSet<ShardId> = HashSet::new();
         loop {
             changes.mark_unchanged();
-            let snapshot = self.directory.current();
+            let snapshot = cx.routing.current();
             let mut last = None;
             for shard in &mut shards {
                 let id = shard.wanted.shard;
-                let Err(code) = self.follows(&snapshot, peer, id) else { continue };
+                let Err(code) = may_follow(cx.node, &snapshot, follower, id) else { continue };
                 last = Some(code);
                 if over.insert(id) {
                     shard.joined = None;
                     if code == Code::ShardGone {
-                        self.feeds.remove(id);
+                        self.remove(id);
                     }
-                    reply.more(&Followed { ended: Some(code), ..of(id) }, Bytes::new()).await?;
+                    follower.send(&Followed { ended: Some(code), ..of(id) }, Bytes::new()).await?;
                 }
             }
             if let (Some(code), true) = (last, over.len() == shards.len()) {
-                return Ok(self.failure(code, "this node no longer has these shards"));
+                return Ok(cx.failure(code, "this node no longer has these shards"));
             }
             drop(snapshot);
-            // Until the map changes.
+            // This loop runs until the map changes.
             while !changes.has_changed().unwrap_or(true) {
                 for (shard, dirty) in shards.iter_mut().zip(&wake.dirty) {
                     if dirty.swap(false, Ordering::AcqRel) {
-                        let more = self.tell_shard(shard, &room, reply).await?;
+                        let more = self.send_shard(shard, &room, follower).await?;
                         dirty.fetch_or(more, Ordering::AcqRel);
                     }
                 }
@@ -157,8 +148,8 @@ impl Core {
                 tokio::select! {
                     () = wake.notify.notified() => {}
                     changed = changes.changed() => {
-                        // Ends with the node.
-                        changed.map_err(|_| Gone)?;
+                        // The channel closes only when the node stops.
+                        changed.map_err(|_| Disconnected)?;
                         break;
                     }
                 }
@@ -166,16 +157,16 @@ impl Core {
         }
     }
 
-    /// Tells some of what a shard has; whether there may be more.
-    async fn tell_shard(
+    /// Sends some batches of one shard. Returns whether there may be more.
+    async fn send_shard(
         &self,
-        shard: &mut Shard,
+        shard: &mut FollowedShard,
         room: &Arc<Semaphore>,
-        reply: &mut ReplySink,
-    ) -> Result<bool, Gone> {
-        for _ in 0..ROW {
+        follower: &mut impl Follower,
+    ) -> Result<bool, Disconnected> {
+        for _ in 0..BATCHES_IN_A_ROW {
             let Some(joined) = &shard.joined else { return Ok(false) };
-            let durable = self.feeds.durable();
+            let durable = self.durable();
             let next = {
                 let inner = joined.feed.lock();
                 let told = std::mem::replace(&mut shard.added, inner.added) == inner.added;
@@ -185,9 +176,9 @@ impl Core {
                 })
             };
             let Some((missed, entry)) = next else {
-                // Without a batch, and so without a place in the journal.
+                // Ingested rows have no batch, and so no sequence.
                 let gap = Followed { gap: true, ..of(shard.wanted.shard) };
-                reply.more(&gap, Bytes::new()).await?;
+                follower.send(&gap, Bytes::new()).await?;
                 continue;
             };
             shard.missed += missed;
@@ -204,34 +195,24 @@ impl Core {
                 true => share(room, self.send_bytes(), batch.bytes().clone()).await?,
                 false => Bytes::new(),
             };
-            metrics::counter!(TOLD).increment(1);
-            metrics::counter!(SENT).increment(body.len() as u64);
-            reply.more(&told, body).await?;
+            metrics::counter!(SENT_BATCHES).increment(1);
+            metrics::counter!(SENT_BYTES).increment(body.len() as u64);
+            follower.send(&told, body).await?;
         }
         Ok(true)
     }
 
     fn send_bytes(&self) -> u32 {
         // Some systems allow no more permits.
-        self.feeds.config.send_bytes.clamp(1, 1 << 28)
-    }
-
-    /// Why a shard cannot be followed here.
-    fn follows(&self, snapshot: &Snapshot, peer: &Peer, shard: ShardId) -> Result<(), Code> {
-        let place = snapshot.shard(shard).ok_or(Code::ShardGone)?;
-        // May be revoked while it is followed.
-        if !grants::allows(&snapshot.map, &peer.identity, place.database, Access::READ) {
-            return Err(Code::Unauthorised);
-        }
-        if place.owners.contains(&self.node) { Ok(()) } else { Err(Code::NotOwner) }
+        self.config.send_bytes.clamp(1, 1 << 28)
     }
 }
 
-/// The same bytes, which give their share of the room back when nothing holds them any more.
-async fn share(room: &Arc<Semaphore>, all: u32, batch: Bytes) -> Result<Bytes, Gone> {
-    // What is larger than all of it waits until it is alone.
+/// Wraps a batch so that it holds its share of `send_bytes` until its last reference is dropped.
+async fn share(room: &Arc<Semaphore>, all: u32, batch: Bytes) -> Result<Bytes, Disconnected> {
+    // A batch that is larger than the limit waits until it is alone.
     let wanted = u32::try_from(batch.len()).unwrap_or(u32::MAX).min(all);
-    let share = Arc::clone(room).acquire_many_owned(wanted).await.map_err(|_| Gone)?;
+    let share = Arc::clone(room).acquire_many_owned(wanted).await.map_err(|_| Disconnected)?;
     Ok(Bytes::from_owner(Sending { batch, _share: share }))
 }
 
@@ -256,8 +237,23 @@ fn named(sequence: Sequence, batch: &EncodedBatch) -> Followed {
         batch: part.batch,
         version: part.version,
         checksum: batch.checksum(),
-        // No batch is as long as a frame.
+        // A batch fits into a frame.
         length: u32::try_from(batch.bytes().len()).unwrap_or(u32::MAX),
         ..of(part.shard)
     }
+}
+
+/// Checks that a follower may follow a shard on this node.
+fn may_follow(
+    node: NodeId,
+    snapshot: &Snapshot,
+    follower: &impl Follower,
+    shard: ShardId,
+) -> Result<(), Code> {
+    let place = snapshot.shard(shard).ok_or(Code::ShardGone)?;
+    // A grant may be revoked while the shard is followed.
+    if !follower.may_read(&snapshot.map, place.database) {
+        return Err(Code::Unauthorised);
+    }
+    if place.owners.contains(&node) { Ok(()) } else { Err(Code::NotOwner) }
 }

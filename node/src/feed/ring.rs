@@ -8,10 +8,10 @@ use std::collections::VecDeque;
 
 use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
-/// What an entry costs beside its batch, in bytes.
+/// The memory of an entry besides its batch, in bytes.
 const OVERHEAD: u64 = 192;
 
-/// A batch and where it stands in the journal.
+/// A batch and its sequence in the journal.
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) sequence: Sequence,
@@ -27,20 +27,20 @@ impl Entry {
 /// Where a reader begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Start {
-    /// The entry it reads next, counted from the first there ever was.
+    /// The reader's next entry, counted from the ring's first entry ever.
     pub(super) cursor: u64,
-    /// The record behind which it reads everything.
+    /// The reader gets every record after this one.
     pub(super) sequence: Sequence,
-    /// The last record there is.
+    /// The newest record.
     pub(super) last: Sequence,
-    /// Records behind the one it wanted may be missing.
+    /// Whether records after the wanted one may be missing.
     pub(super) gap: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Ring {
     entries: VecDeque<Entry>,
-    /// How many entries went before the first one.
+    /// The number of entries that were evicted.
     gone: u64,
     bytes: u64,
     limit: u64,
@@ -48,7 +48,7 @@ pub(super) struct Ring {
 }
 
 impl Ring {
-    /// An empty ring for what stands behind `begins`.
+    /// An empty ring for the records after `begins`.
     pub(super) const fn new(begins: Sequence, limit: u64) -> Self {
         Self { entries: VecDeque::new(), gone: 0, bytes: 0, limit, begins }
     }
@@ -67,16 +67,16 @@ impl Ring {
         self.shrink();
     }
 
-    /// Puts what was there before in front of what has come since.
+    /// Puts earlier entries in front of those that have arrived since the ring was created.
     pub(super) fn begin_with(&mut self, mut before: Self) {
-        // If some of it went already, nobody knows what stands between the two.
+        // If entries were evicted already, it is unknown which records lie between the two parts.
         if self.gone == 0 {
             self.entries.drain(..).for_each(|entry| before.push(entry));
             *self = before;
         }
     }
 
-    /// Records up to here may be missing, whatever is here.
+    /// Records that records up to `through` may be missing, whatever the ring has.
     pub(super) fn distrust(&mut self, through: Sequence) {
         while let Some(first) = self.entries.front()
             && first.sequence <= through
@@ -106,7 +106,7 @@ impl Ring {
         self.entries.back().map_or(self.begins, |last| last.sequence)
     }
 
-    /// A reader of what stands behind `after`, or of what comes from now on.
+    /// The start of a reader that wants the records after `after`, or only future records.
     pub(super) fn start(&self, after: Option<Sequence>) -> Start {
         let last = self.last();
         let sequence = after.unwrap_or(last).max(self.begins);
@@ -115,11 +115,11 @@ impl Ring {
         Start { cursor: self.gone + read as u64, sequence, last, gap }
     }
 
-    /// The next entry of a reader up to `durable`, and how many went before it could read them.
+    /// Returns the number of entries that a reader has missed, and its next entry up to `durable`.
     pub(super) fn next(&self, cursor: &mut u64, durable: Sequence) -> (u64, Option<&Entry>) {
         let missed = self.gone.saturating_sub(*cursor);
         *cursor += missed;
-        // What is here is fewer than memory has bytes.
+        // The number of entries in memory fits into `usize`.
         let entry = self.entries.get((*cursor - self.gone) as usize);
         let entry = entry.filter(|entry| entry.sequence <= durable);
         *cursor += u64::from(entry.is_some());

@@ -12,11 +12,12 @@ use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::HandoffError;
 use super::accounts::Ended;
-use super::log::{HandoffLog, Tail, refused};
+use super::log::{HandoffLog, Tail};
 use super::quarantine::{self, Quarantined};
 use super::queue::{Place, Segment};
 use super::terminal::{DiscardReason, QuarantineReason, Terminal};
 use crate::disk::Disk;
+use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::{Found, Reader, header, trailer};
 

@@ -11,11 +11,11 @@ use quorate_protocol::id::{NodeId, ShardId};
 use serde::Serialize;
 
 use super::log::Item;
-use super::marks::{Mark, MarkReason, Marks};
 use super::queue::HintRecord;
 use super::reading::Want;
 use super::terminal::{QuarantineReason, Terminal};
 use super::{Handoff, HandoffError};
+use crate::marks::{Mark, MarkReason, Marks};
 
 /// Hints handled in one step.
 const STEP_RECORDS: usize = 256;

@@ -21,6 +21,7 @@ use super::retry::{Choice, Take, Taken};
 use super::terminal::Terminal;
 use super::{HandoffConfig, HandoffError};
 use crate::disk::{Disk, is_full};
+use crate::handoff_error::refused;
 use crate::losses::Losses;
 use crate::segment::commit::Log;
 use crate::segment::header::{self, Header, Kind};
@@ -199,13 +200,6 @@ impl Log for HandoffLog {
 pub(super) fn answer(outputs: &mut [Output], index: usize, output: Output) {
     if let Some(place) = outputs.get_mut(index) {
         *place = output;
-    }
-}
-
-pub(super) fn refused(error: FlushError) -> HandoffError {
-    match error {
-        FlushError::Full => HandoffError::DiskFull,
-        FlushError::Failed(error) => HandoffError::from(error),
     }
 }
 

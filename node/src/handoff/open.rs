@@ -13,10 +13,11 @@ use serde::Serialize;
 
 use super::HandoffError;
 use super::ledger::{Ledger, is_slot};
-use super::log::{HandoffLog, refused};
+use super::log::HandoffLog;
 use super::quarantine::{DIRECTORY as QUARANTINE, UNREADABLE};
 use super::queue::{Cursor, Queue, Segment, State};
 use crate::disk::{Disk, DiskFile, Open, is_full};
+use crate::handoff_error::refused;
 use crate::losses::Owner;
 use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::renew::renew;
@@ -59,7 +60,7 @@ impl HandoffLog {
         let mut report = OpenReport::default();
         for entry in self.disk.read_directory(&directory)? {
             let (Some(target), true) = (target_of(&entry.name), entry.directory) else {
-                if entry.name != super::marks::FILE {
+                if entry.name != crate::marks::FILE {
                     report.unknown_files.push(entry.name);
                 }
                 continue;

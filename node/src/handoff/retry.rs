@@ -13,11 +13,12 @@ use bytes::Bytes;
 use quorate_protocol::batch::EncodedBatch;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
-use super::log::{HandoffLog, Item, Outcome, Output, answer, refused};
+use super::log::{HandoffLog, Item, Outcome, Output, answer};
 use super::quarantine::{self, Kept, Progress, Quarantined};
 use super::queue::{ANY_ACK, Segment};
 use super::terminal::{QuarantineReason, Terminal};
 use super::{Handoff, HandoffError};
+use crate::handoff_error::refused;
 use crate::segment::{Found, Reader, RecordMeta, header};
 
 /// Which hints of a queue are meant.

@@ -14,12 +14,12 @@ use quorate_protocol::message::QueueVerified;
 
 use super::accounts::Accounts;
 use super::ledger::{self, SLOTS, is_slot};
-use super::marks::{self, Mark};
 use super::open::target_of;
 use super::quarantine::{self, NEW, hint_of};
 use super::queue::{Queue, Segment};
 use super::{Handoff, HandoffError, stopped};
 use crate::disk::{Disk, DiskFile, Open};
+use crate::marks::{self, Mark};
 use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::{Found, Reader, Record, name, record, trailer};
 

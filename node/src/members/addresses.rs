@@ -1,8 +1,9 @@
-//! Where this node and the others are: what the map says, and what is so.
+//! Keeps the addresses in the map true, and finds members that have moved.
 //!
-//! Invariants: the map says where this node is dialled for as long as it runs, whatever it said before and whoever
-//! leads; a node is looked for where it says that it is and where it comes from, by its own certificate alone; what is
-//! not where the map says is told. The pool dials; [`crate::members::contact`] tells what other members know.
+//! Invariants: while this node runs, it keeps its own address in the map, whichever node leads. A peer is also dialled
+//! at the address that it announces and at the one that it connects from, and only its certificate identifies it. A
+//! member that is not at its address in the map causes a notice. [`super::contact`] adds the addresses that other
+//! members know.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -16,54 +17,55 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerHandle;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::{core::Core, health::notices::notice, session::Peer};
+use super::Membership;
+use crate::{context::Context, notice::notice, peer::Peer};
 
-/// Pause between attempts to tell the cluster this node's address; after one that worked it doubles.
+/// The pause between attempts to announce this node's address. It doubles after each successful attempt.
 const PAUSE: Duration = Duration::from_millis(500);
-/// Longest pause: if somebody keeps changing it back, that costs little.
-const LONGEST: Duration = Duration::from_secs(30);
+/// The longest pause. It keeps the cost low if another process keeps changing the address back.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// How long a node waits for its own map after it has announced itself.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// Time given to one such attempt, in milliseconds.
+const MAP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The timeout of one announcement, in milliseconds.
 const TIMEOUT_MS: u32 = 5_000;
-/// How long a node looks for others before it says that there is nobody.
-const ALONE: Duration = Duration::from_secs(10);
+/// How long a node finds no other member before it raises a notice.
+const ALONE_AFTER: Duration = Duration::from_secs(10);
 
-/// Looks for other members at these addresses too. While this node has no map, it knows no others: whoever is there
-/// meets it by that, and brings the map. A node whose map is lost or old also tries the addresses that it remembers
-/// elsewhere: in its identity (`former`), and beside its certificates.
-pub(crate) fn look_at(core: &Core, named: Vec<String>, former: &[String]) {
-    let (map, mut places) = (core.meta.map(), core.past.places(named));
+/// Adds addresses at which to look for other members. A node without a map knows no members, so it dials these
+/// addresses as seeds, and a member that answers brings the map. A node whose map is lost or old also tries the
+/// addresses in its identity (`former`) and in its cluster file.
+pub(crate) fn look_at(membership: &Membership, named: Vec<String>, former: &[String]) {
+    let (map, mut places) = (membership.cx.meta.map(), membership.freshness.places(named));
     let is_new = |addr: &&String| map.nodes.iter().all(|node| node.addr != **addr);
-    places.extend(core.older.addresses().filter(is_new).cloned());
-    if core.meta.has_forgotten() {
+    places.extend(membership.second_cluster.addresses().filter(is_new).cloned());
+    if membership.cx.meta.has_forgotten() {
         places.extend_from_slice(former);
     }
-    if map.node(core.node).is_none() {
-        core.pool.seed(places.iter().cloned());
+    if map.node(membership.cx.node).is_none() {
+        membership.cx.pool.seed(places.iter().cloned());
     }
-    core.pool.further(places);
+    membership.cx.pool.further(places);
 }
 
 /// Dials a member back that knows more of the cluster than this node: the node has lost its metadata, or the member
 /// expects a later id at this address.
-pub(crate) fn call_back(core: &Core, hello: &Hello, addr: SocketAddr) {
-    let is_stranger = hello.node != NodeId(0) && core.pool.peer(hello.node).is_none();
-    let knows_more = core.meta.has_forgotten() || hello.expect > core.node;
-    if hello.cluster == core.cluster && is_stranger && knows_more {
-        core.pool.seed([addr.to_string()]);
+pub(crate) fn call_back(cx: &Context, hello: &Hello, addr: SocketAddr) {
+    let is_stranger = hello.node != NodeId(0) && cx.pool.peer(hello.node).is_none();
+    let knows_more = cx.meta.has_forgotten() || hello.expect > cx.node;
+    if hello.cluster == cx.cluster && is_stranger && knows_more {
+        cx.pool.seed([addr.to_string()]);
     }
 }
 
-/// Has the map say where this node is dialled, for as long as it runs.
-pub(crate) async fn announce(core: Arc<Core>, addr: String) {
-    let (mut watch, mut changes) = (core.meta.watch(), core.pool.changes());
-    // What an operator sets later stays until the node is started with another one.
-    let mut zone = core.config.zone.clone();
+/// Keeps this node's address in the map for as long as the node runs.
+pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
+    let (mut watch, mut changes) = (cx.meta.watch(), cx.pool.changes());
+    // A zone that an operator sets later stays until the node is started with another zone.
+    let mut zone = cx.config.zone.clone();
     let mut pause = PAUSE;
     loop {
-        let known = watch.wait_for(|map| map.node(core.node).is_some()).await;
-        let Ok(known) = known.map(|map| says(&map, core.node, &addr, zone.as_ref())) else {
+        let known = watch.wait_for(|map| map.node(cx.node).is_some()).await;
+        let Ok(known) = known.map(|map| says(&map, cx.node, &addr, zone.as_ref())) else {
             return;
         };
         if known {
@@ -74,17 +76,17 @@ pub(crate) async fn announce(core: Arc<Core>, addr: String) {
             continue;
         }
         changes.mark_unchanged();
-        match propose(&core, &addr, zone.as_ref()).await {
+        match propose(&cx, &addr, zone.as_ref()).await {
             Ok(index) => {
-                // Until this node has it too, it would only be proposed again.
-                drop(core.directory.reach(index, PATIENCE).await);
+                // Until this node's own map has the change, the loop would propose it again.
+                drop(cx.routing.reach(index, MAP_TIMEOUT).await);
                 sleep(pause).await;
-                pause = (pause * 2).min(LONGEST);
+                pause = (pause * 2).min(MAX_PAUSE);
             }
             Err(failure) => {
                 let (code, detail) = (failure.code, failure.detail);
                 tracing::debug!(%code, detail, "address not announced yet");
-                // Whoever comes up now may know who leads.
+                // A member that connects now may know the leader.
                 let _ = timeout(PAUSE, changes.changed()).await;
             }
         }
@@ -96,24 +98,21 @@ fn says(map: &ClusterMap, node: NodeId, addr: &str, zone: Option<&String>) -> bo
         .is_some_and(|known| known.addr == addr && (zone.is_none() || known.zone.as_ref() == zone))
 }
 
-/// Has the leader put it into the map, through any member that reaches one.
-async fn propose(core: &Core, addr: &str, zone: Option<&String>) -> Result<MetaIndex, Failure> {
-    let known = core.meta.map().node(core.node).and_then(|node| node.zone.clone());
-    let change = Change::UpdateNode {
-        node: core.node,
-        addr: addr.to_owned(),
-        zone: zone.cloned().or(known),
-    };
-    let after = core.directory.index();
+/// Proposes this node's address: to the leader, or else through any member that reaches the leader.
+async fn propose(cx: &Context, addr: &str, zone: Option<&String>) -> Result<MetaIndex, Failure> {
+    let known = cx.meta.map().node(cx.node).and_then(|node| node.zone.clone());
+    let change =
+        Change::UpdateNode { node: cx.node, addr: addr.to_owned(), zone: zone.cloned().or(known) };
+    let after = cx.routing.index();
     let request = Propose { deadline_ms: TIMEOUT_MS, forwarded: false, after };
-    let failure = match core.propose(None, request, change.clone()).await {
-        Ok((proposed, _)) => return Ok(proposed.index),
+    let failure = match cx.propose(change.clone(), TIMEOUT_MS).await {
+        Ok(proposed) => return Ok(proposed.index),
         Err(failure) => failure,
     };
     let Ok(change) = change.encode() else { return Err(failure) };
-    let most = core.config.transport.max_message as usize;
-    for connection in core.pool.up() {
-        let deadline = Instant::now() + PATIENCE;
+    let most = cx.config.transport.max_message as usize;
+    for connection in cx.pool.up() {
+        let deadline = Instant::now() + MAP_TIMEOUT;
         let asked = connection.exchange(&request, change.clone(), deadline, most).await;
         if let Ok((proposed, _)) = asked {
             return Ok(proposed.index);
@@ -122,14 +121,15 @@ async fn propose(core: &Core, addr: &str, zone: Option<&String>) -> Result<MetaI
     Err(failure)
 }
 
-/// Looks for a node where it says that it is, and where it comes from: nodes dial from the port that they serve on.
-pub(crate) fn seen(core: &Core, peer: &Peer) {
-    let Some(handle) = core.pool.peer(peer.node) else { return };
+/// Dials a peer at the address that it announces, and at its source address, because nodes dial from the port that they
+/// serve on.
+pub(crate) fn seen(cx: &Context, peer: &Peer) {
+    let Some(handle) = cx.pool.peer(peer.node) else { return };
     look_for(&handle, peer);
     handle.nudge();
 }
 
-/// The same, without a dial that is not due: it may have told this node before the map did.
+/// Adds a peer's addresses without dialling at once. The peer may announce an address before the map has it.
 pub(crate) fn look_for(handle: &PeerHandle, peer: &Peer) {
     if handle.connection().is_none() {
         handle.add_last_addr(&peer.addr.to_string());
@@ -140,11 +140,11 @@ pub(crate) fn look_for(handle: &PeerHandle, peer: &Peer) {
     }
 }
 
-impl Core {
-    /// Members that are not where the map says.
+impl Membership {
+    /// Reports a member that is not reachable at its address in the map.
     pub(crate) fn address_notice(&self) -> Option<Notice> {
-        let map = &self.directory.current().map;
-        let astray = self.pool.peers().into_iter().find_map(|peer| {
+        let map = &self.cx.routing.current().map;
+        let astray = self.cx.pool.peers().into_iter().find_map(|peer| {
             let why = peer.astray()?;
             let node = map.node(peer.node())?;
             Some(format!(
@@ -158,10 +158,10 @@ impl Core {
         Some(notice("address", false, astray?))
     }
 
-    /// That no other member is found anywhere.
+    /// Reports that this node finds no other member.
     pub(crate) fn alone_notice(&self) -> Option<Notice> {
-        let peers = self.pool.peers();
-        let alone = |peer: &PeerHandle| peer.missed().is_some_and(|missed| missed >= ALONE);
+        let peers = self.cx.pool.peers();
+        let alone = |peer: &PeerHandle| peer.missed().is_some_and(|missed| missed >= ALONE_AFTER);
         if peers.is_empty() || !peers.iter().all(alone) {
             return None;
         }

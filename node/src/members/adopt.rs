@@ -1,11 +1,12 @@
-//! What only lost nodes knew comes into the cluster that goes on.
+//! Brings data that only the lost nodes knew into the recovered cluster.
 //!
-//! A lost node that is back can have shards which the recovered cluster's map has never had: their groups were
-//! made just before the majority was lost, or by the old majority afterwards. Their rows are written once more,
-//! as a client would, by the [`Writers`] that the node was started with. Invariants: rows keep their versions, so
-//! that nothing written since is overwritten and a second attempt changes nothing; a shard goes only once all of
-//! its rows are stored at quorum; a database or policy is made again only if the lost nodes made it, not if it was
-//! dropped. Started by [`crate::tasks`], once a node has gone over ([`crate::members::succession`]).
+//! A lost node that returns can have shards that the recovered cluster's map never had. Their groups were created just
+//! before the majority was lost, or by the old majority afterwards. After its succession ([`super::succession`]), the
+//! node writes their rows again as a client would, through the [`Writers`] that it was started with.
+//!
+//! Invariants: rows keep their versions, so they overwrite no later write, and a second attempt changes nothing. A
+//! shard is dropped only once all of its rows are stored at quorum. A database or policy is created again only if the
+//! lost nodes created it, and not if it was dropped.
 
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc, time::Duration};
 
@@ -24,23 +25,23 @@ use quorate_protocol::{
 use quorate_transport::env::{BoxFuture, Env};
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::Membership;
 use crate::{
-    core::Core,
-    health::notices::notice,
     members::succession::FORMER,
     meta::{Gap, former_map},
+    notice::notice,
     shard::{ScanFilter, SeriesRows},
 };
 
-/// Between two looks at what is left to do.
-const LOOK: Duration = Duration::from_secs(5);
+/// How often the node checks for shards to adopt.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Why a writer could not do something.
 pub type WriterError = Box<dyn Error + Send + Sync>;
 
-/// Makes what writes to a cluster as an application does: nodes have no client library of their own.
+/// Creates clients of the cluster for a node, which does not link the client library itself.
 pub trait Writers: Send + Sync {
-    /// A writer to the cluster that has nodes at these addresses.
+    /// Connects a writer to the cluster that has nodes at these addresses.
     fn connect(
         &self,
         seeds: Vec<String>,
@@ -49,35 +50,35 @@ pub trait Writers: Send + Sync {
     ) -> BoxFuture<'_, Result<Box<dyn Writer>, WriterError>>;
 }
 
-/// A client, as far as a node needs one.
+/// The part of a client that a node needs.
 pub trait Writer: Send + Sync {
-    /// The newest map it has.
+    /// The writer's newest map.
     fn map(&self) -> Arc<ClusterMap>;
     /// Changes metadata, and waits until [`map`](Self::map) has the change.
     fn change(&self, change: Change) -> BoxFuture<'_, Result<(), WriterError>>;
-    /// Writes rows with this version to the database and policy of a place, and waits for a quorum.
+    /// Writes rows with this version to the database and policy of `place`, and waits for a quorum.
     fn write<'a>(
         &'a self,
         place: &'a ShardPlace<'a>,
         version: Version,
         batch: &'a Batch,
     ) -> BoxFuture<'a, Result<(), WriterError>>;
-    /// Ends it.
+    /// Closes the writer.
     fn close(&self) -> BoxFuture<'_, ()>;
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn watch(core: Arc<Core>) {
-    let Some(writers) = core.writers.clone() else { return };
-    let mut timer = interval(LOOK);
+pub(crate) async fn watch(membership: Arc<Membership>) {
+    let Some(writers) = membership.writers.clone() else { return };
+    let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         timer.tick().await;
-        let kept = core.kept_shards();
-        if kept.is_empty() || core.meta.leaderless().is_some() {
+        let kept = membership.kept_shards();
+        if kept.is_empty() || membership.cx.meta.leaderless().is_some() {
             continue;
         }
-        match adopt(&core, &*writers, &kept).await {
+        match adopt(&membership, &*writers, &kept).await {
             Ok(()) => {
                 tracing::info!(shards = kept.len(), "what only lost nodes knew is written again")
             }
@@ -88,11 +89,11 @@ pub(crate) async fn watch(core: Arc<Core>) {
     }
 }
 
-impl Core {
-    /// Shards here that lost nodes made and the map has never had.
+impl Membership {
+    /// The shards on this node that lost nodes created and that the map never had.
     pub(crate) fn kept_shards(&self) -> Vec<ShardId> {
-        let gaps = self.meta.gaps();
-        let snapshot = self.directory.current();
+        let gaps = self.cx.meta.gaps();
+        let snapshot = self.cx.routing.current();
         if gaps.is_empty() || snapshot.map.index.0 == 0 {
             return Vec::new();
         }
@@ -103,7 +104,7 @@ impl Core {
         self.shards.shards().into_iter().filter(is_kept).collect()
     }
 
-    /// The same for people, while there are any.
+    /// Reports such shards while there are any.
     pub(crate) fn kept_notice(&self) -> Option<Notice> {
         let kept = self.kept_shards();
         let names: Vec<String> = kept.iter().take(8).map(ToString::to_string).collect();
@@ -122,38 +123,42 @@ impl Core {
     }
 }
 
-async fn adopt(core: &Core, writers: &dyn Writers, kept: &[ShardId]) -> Result<(), WriterError> {
+async fn adopt(
+    membership: &Membership,
+    writers: &dyn Writers,
+    kept: &[ShardId],
+) -> Result<(), WriterError> {
     let mut former = Vec::new();
-    for folder in fs::read_dir(core.data.join(FORMER))? {
-        former.push(former_map(&folder?.path())?);
+    for directory in fs::read_dir(membership.data.join(FORMER))? {
+        former.push(former_map(&directory?.path())?);
     }
-    let seeds = core.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
-    let credentials = core.pool.dialer().credentials();
-    let client = writers.connect(seeds, credentials, core.env.clone()).await?;
-    let adopted = write_all(core, &*client, &former, kept).await;
+    let seeds = membership.cx.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
+    let credentials = membership.cx.pool.dialer().credentials();
+    let client = writers.connect(seeds, credentials, membership.cx.env.clone()).await?;
+    let adopted = write_all(membership, &*client, &former, kept).await;
     client.close().await;
     adopted
 }
 
 async fn write_all(
-    core: &Core,
+    membership: &Membership,
     client: &dyn Writer,
     former: &[ClusterMap],
     kept: &[ShardId],
 ) -> Result<(), WriterError> {
-    let gaps = core.meta.gaps();
+    let gaps = membership.cx.meta.gaps();
     for shard in kept {
         let place = former.iter().find_map(|map| map.shard(*shard));
         let place = place.ok_or_else(|| format!("no metadata in {FORMER} has shard {shard}"))?;
         if make(client, &place, &gaps).await? {
-            write(core, client, &place).await?;
+            write(membership, client, &place).await?;
         }
-        core.shards.drop_shard(*shard).await?;
+        membership.shards.drop_shard(*shard).await?;
     }
     Ok(())
 }
 
-/// Makes the database and policy of a shard if the lost nodes had. False if they were dropped.
+/// Creates the database and policy of a shard if the lost nodes created them. Returns false if they were dropped.
 async fn make(
     client: &dyn Writer,
     place: &ShardPlace<'_>,
@@ -184,13 +189,13 @@ async fn make(
 
 /// Writes all rows of a shard, each with its version.
 async fn write(
-    core: &Core,
+    membership: &Membership,
     client: &dyn Writer,
     place: &ShardPlace<'_>,
 ) -> Result<(), WriterError> {
-    let mut scan = core.shards.scan_begin(place.shard.id, ScanFilter::default()).await?;
+    let mut scan = membership.shards.scan_begin(place.shard.id, ScanFilter::default()).await?;
     loop {
-        let (rest, page) = core.shards.scan_page(scan).await?;
+        let (rest, page) = membership.shards.scan_page(scan).await?;
         scan = rest;
         if page.is_empty() {
             return Ok(());

@@ -16,10 +16,11 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use crate::{core::Core, health::notices::notice, members::recovery::standing_of};
+use super::Membership;
+use crate::{context::Context, members::recovery::standing_of, notice::notice};
 
-/// The time between two looks at the leader's log.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often the node checks the leader's log.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a member may take to answer, in ms.
 const ANSWER_MS: u32 = 2_000;
 
@@ -28,31 +29,31 @@ fn deadline() -> Instant {
 }
 
 /// Runs until the node leads or has caught up.
-pub(crate) async fn run(core: Arc<Core>) {
-    // The leader and the end of this node's log: at the last look, and when it last asked for a command.
+pub(crate) async fn run(membership: Arc<Membership>) {
+    // The leader and the end of this node's log, at the last check and at the last request for a command.
     let (mut seen, mut asked) = (None, None);
-    while core.meta.leads().is_none() {
-        sleep(LOOK).await;
-        let Some(leader) = core.meta.known_leader() else { continue };
+    while membership.cx.meta.leads().is_none() {
+        sleep(POLL_INTERVAL).await;
+        let Some(leader) = membership.cx.meta.known_leader() else { continue };
         let mut members: BTreeMap<NodeId, Arc<Connection>> =
-            core.pool.up().into_iter().map(|member| (member.node(), member)).collect();
-        members.retain(|node, _| *node == leader || core.meta.has_forgotten());
+            membership.cx.pool.up().into_iter().map(|member| (member.node(), member)).collect();
+        members.retain(|node, _| *node == leader || membership.cx.meta.has_forgotten());
         let standings = join_all(members.values().map(|it| standing_of(it, deadline()))).await;
         let lead = standings.iter().find(|it| it.node == leader && it.failure.is_none());
-        let (Some(lead), Some(own)) = (lead, core.meta.end()) else { continue };
+        let (Some(lead), Some(own)) = (lead, membership.cx.meta.end()) else { continue };
         if (own.term, own.last) < (lead.term, lead.last) {
             let now = Some((leader, own.last));
             let is_stuck = std::mem::replace(&mut seen, now) == now && asked != now;
-            if is_stuck && ask_for_command(&core, &members[&leader]).await {
+            if is_stuck && ask_for_command(&membership.cx, &members[&leader]).await {
                 asked = now;
             }
-        } else if !core.meta.has_forgotten() {
+        } else if !membership.cx.meta.has_forgotten() {
             return;
-        } else if is_confirmed(core.node, lead, &standings) {
-            match core.meta.set_forgotten(false).await {
+        } else if is_confirmed(membership.cx.node, lead, &standings) {
+            match membership.cx.meta.set_forgotten(false).await {
                 Ok(()) => {
                     tracing::info!("this node has its metadata back, and votes again");
-                    return core.hold_elections();
+                    return membership.hold_elections();
                 }
                 Err(error) => tracing::warn!(%error, "this node cannot vote again yet"),
             }
@@ -61,11 +62,10 @@ pub(crate) async fn run(core: Arc<Core>) {
 }
 
 /// Has the leader append a command that changes nothing. Returns whether it did.
-async fn ask_for_command(core: &Core, leader: &Arc<Connection>) -> bool {
+async fn ask_for_command(cx: &Context, leader: &Arc<Connection>) -> bool {
     let Ok(change) = Change::PrecreateGroups { wanted: Vec::new() }.encode() else { return false };
-    let request =
-        Propose { deadline_ms: ANSWER_MS, forwarded: false, after: core.directory.index() };
-    let most = core.config.transport.max_message as usize;
+    let request = Propose { deadline_ms: ANSWER_MS, forwarded: false, after: cx.routing.index() };
+    let most = cx.config.transport.max_message as usize;
     leader.exchange(&request, change, deadline(), most).await.is_ok()
 }
 
@@ -83,15 +83,15 @@ fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Standing]) -> bool {
     follows(&lead.node) && lead.voters.iter().all(confirms)
 }
 
-impl Core {
-    /// Says that the metadata was lost, and what the node waits for.
+impl Membership {
+    /// Reports that the metadata was lost, and what the node waits for.
     pub(crate) fn forgotten_notice(&self) -> Option<Notice> {
         let detail = "the metadata of this node was damaged or missing; the node keeps its data, and does not vote \
                       until it has the metadata back from the other members: start those that are down, or name one \
                       with --join HOST:PORT. If the cluster has no other node, restore the data directory from a \
                       backup, or move it away to start a new cluster";
-        let has_no_map = self.meta.map().node(self.node).is_none();
-        self.meta.has_forgotten().then(|| notice("metadata_lost", has_no_map, detail))
+        let has_no_map = self.cx.meta.map().node(self.cx.node).is_none();
+        self.cx.meta.has_forgotten().then(|| notice("metadata_lost", has_no_map, detail))
     }
 }
 

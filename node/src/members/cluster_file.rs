@@ -1,10 +1,12 @@
-//! A small file that outlives the data directory and says which cluster this node belongs to.
+//! A small file that outlives the data directory and records which cluster this node belongs to.
 //!
-//! A node whose disk is lost is started with the command line it had. If that says `--bootstrap`, this file
-//! keeps it from making a second cluster: it names the members to ask first ([`crate::start`]). And it says which id the
-//! node had last, so that a folder of an earlier one is known while nobody can be asked. Invariants: the
-//! file follows the map for as long as the node runs; a crash leaves the old or the new one; a node never fails
-//! because of it. It lies beside the certificates unless `cluster_file` says otherwise.
+//! A node whose disk is lost restarts with its old command line. If that has `--bootstrap`, this file names the members
+//! to ask first, so that the node founds no second cluster. The file also has the node's last id, so that the node
+//! recognises a data directory of an earlier id even while no member answers. It lies beside the certificates unless
+//! `cluster_file` is set.
+//!
+//! Invariants: the file follows the map for as long as the node runs. A crash leaves the old file or the new one. A
+//! node never fails because of this file.
 
 use std::{
     fs::{self, File},
@@ -21,34 +23,34 @@ use quorate_protocol::{
 use serde::{Deserialize, Serialize};
 use tokio::{task::spawn_blocking, time::sleep};
 
+use super::Membership;
 use crate::{
     config::NodeConfig,
-    core::Core,
     data::{Identity, checked},
 };
 
-/// Its name in a folder of certificates.
+/// The name of the cluster file in a directory of certificates.
 pub const NAME: &str = "cluster.json";
 const FORMAT: u32 = 1;
 const ABOUT: &str = "Kept by this quorate node, so that it makes no second cluster if its data \
                      directory is lost. Without this file, it asks nobody before it makes one.";
-/// How often it is looked whether the file is still there: folders of certificates are replaced.
-const LOOK: Duration = Duration::from_secs(60);
+/// How often the node checks that the file still exists, because directories of certificates get replaced.
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What the file says.
+/// The content of the file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
     about: String,
     format: u32,
     cluster_name: String,
-    /// Whose file it is.
+    /// The name of the node that owns the file.
     node: String,
-    /// The clusters that the node has belonged to, in the order of their making, in hexadecimal.
+    /// The clusters that the node has belonged to, oldest first, in hexadecimal.
     clusters: Vec<String>,
     /// The node's last id in each of them.
     #[serde(default)]
     ids: Vec<NodeId>,
-    /// The other members of the one it belongs to.
+    /// The other members of the node's present cluster.
     pub(crate) members: Vec<Member>,
 }
 
@@ -59,7 +61,7 @@ pub(crate) struct Member {
     pub(crate) addr: String,
 }
 
-/// Why a file says nothing.
+/// Why the file cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unread {
     #[error("{0}")]
@@ -71,7 +73,7 @@ pub(crate) enum Unread {
 }
 
 impl ClusterFile {
-    /// Reads what a node has remembered; nothing if there is no file, or it is another node's.
+    /// Reads the file. Returns `None` if it is missing or belongs to another node.
     pub(crate) fn read(path: &Path, cluster: &str, node: &str) -> Result<Option<Self>, Unread> {
         let bytes = match fs::read(path) {
             Ok(bytes) => bytes,
@@ -90,7 +92,7 @@ impl ClusterFile {
         Self::read(config.cluster_file.as_ref()?, &identity.cluster_name, &identity.name).ok()?
     }
 
-    /// What a member remembers by this map; nothing while the map does not have it.
+    /// The file's content for this map. Returns `None` while the map does not have the node.
     fn of(map: &ClusterMap, node: NodeId, before: Option<&Self>) -> Option<Self> {
         let me = map.node(node)?;
         let mut clusters = before.map(|file| file.clusters.clone()).unwrap_or_default();
@@ -100,7 +102,7 @@ impl ClusterFile {
         }
         let mut ids = before.map(|file| file.ids.clone()).unwrap_or_default();
         ids.resize(clusters.len(), NodeId(0));
-        // A folder of an earlier id may run too.
+        // A data directory with an earlier id may run too, and must not lower the id.
         for (_, id) in clusters.iter().zip(&mut ids).filter(|(known, _)| **known == cluster) {
             *id = node.max(*id);
         }
@@ -117,7 +119,7 @@ impl ClusterFile {
         })
     }
 
-    /// Whether the node had a later id than this in a cluster, which has taken its place there.
+    /// Whether a later id has replaced `node` in this cluster.
     pub(crate) fn has_replaced(&self, node: NodeId, cluster: ClusterId) -> bool {
         let mut ids = self.clusters.iter().zip(&self.ids);
         ids.any(|(known, id)| *known == hex(cluster) && *id > node)
@@ -136,8 +138,8 @@ impl ClusterFile {
         file.write_all(&text)?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
-        let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
-        File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
+        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
+        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
     }
 }
 
@@ -145,33 +147,33 @@ fn hex(cluster: ClusterId) -> String {
     format!("{:032x}", cluster.0)
 }
 
-/// Keeps the file as the map says, for as long as the node runs.
-pub(crate) async fn keep(core: Arc<Core>) {
-    let Some(path) = core.config.cluster_file.clone() else { return };
-    let mut watch = core.meta.watch();
+/// Keeps the file in line with the map for as long as the node runs.
+pub(crate) async fn keep(membership: Arc<Membership>) {
+    let Some(path) = membership.cx.config.cluster_file.clone() else { return };
+    let mut watch = membership.cx.meta.watch();
     let mut warned = false;
     loop {
         let map = Arc::clone(&watch.borrow_and_update());
-        let (file, node) = (path.clone(), core.node);
+        let (file, node) = (path.clone(), membership.cx.node);
         let updated = spawn_blocking(move || update(&file, &map, node)).await;
         if let (Ok(Err(error)), false) = (updated, warned) {
             warned = true;
-            // Who does not found a cluster, or asks others first, does not need the file.
-            if core.older.founder && core.config.members.is_none() {
+            // Only a founder without the setting `members` depends on the file.
+            if membership.second_cluster.founder && membership.cx.config.members.is_none() {
                 tracing::warn!("{}", unwritten(&path, &error));
             }
         }
         tokio::select! {
             biased;
             changed = watch.changed() => if changed.is_err() { return },
-            () = sleep(LOOK) => {}
+            () = sleep(POLL_INTERVAL) => {}
         }
     }
 }
 
 fn update(path: &Path, map: &ClusterMap, node: NodeId) -> io::Result<()> {
     let Some(me) = map.node(node) else { return Ok(()) };
-    // What cannot be read is written anew.
+    // An unreadable file is overwritten.
     let there = ClusterFile::read(path, &map.name, &me.name).ok().flatten();
     match ClusterFile::of(map, node, there.as_ref()) {
         // The bytes differ also if a released version wrote them, without a checksum.
@@ -210,8 +212,8 @@ mod tests {
 
     #[test]
     fn it_names_the_other_members_and_the_order_of_clusters() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join(NAME);
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(NAME);
         let read = || ClusterFile::read(&path, "prod", "n1").unwrap();
         assert_eq!(read(), None);
         let states = [NodeState::Active, NodeState::NonVoter, NodeState::Removed];
@@ -232,7 +234,7 @@ mod tests {
 
         assert_eq!(ClusterFile::read(&path, "prod", "n2").unwrap(), None, "another node's");
         assert_eq!(ClusterFile::read(&path, "test", "n1").unwrap(), None, "another cluster's");
-        // Its next id, and then the folder of the one before.
+        // Its next id, and then the directory of the one before.
         assert!(!read().unwrap().has_replaced(NodeId(1), seven));
         let mut next = map(7, &states);
         next.nodes[1].name = "n1".to_owned();

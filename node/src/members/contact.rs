@@ -1,8 +1,9 @@
-//! What members tell each other beside their work: how far their folders reach, and where others are.
+//! Exchanges `Contact` messages: members report the extents of their data directories, and the addresses of other
+//! members.
 //!
-//! Invariants: a member that is connected anew is asked at once; after that nobody is told anything but news, and
-//! asked for others only while one is missing, so that an idle cluster is silent here. Places that members name
-//! are only dialled ([`PeerHandle::add_addr`]). Answers go to [`crate::members::past`]; started by [`crate::tasks`].
+//! Invariants: the node contacts a member at once over each new connection. After that it sends only a changed extent,
+//! and asks for addresses only while a member is missing, so an idle cluster sends nothing. Reported addresses are only
+//! dialled ([`PeerHandle::add_addr`]), and do not enter the map. The answers go to [`super::freshness`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -18,126 +19,129 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval},
 };
 
-use crate::{core::Core, members::addresses, session::Peer};
+use super::Membership;
+use crate::{context::Context, members::addresses, peer::Peer};
 
-/// How often it is looked whether there is anything to tell. What a folder has gained in this time before the
-/// node's end nobody knows of.
-const LOOK: Duration = Duration::from_millis(250);
+/// How often the node checks for a changed extent. No member learns of the writes in this last interval before a crash.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a member may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How often members are asked where one that is missing may be.
-const ASK: Duration = Duration::from_secs(2);
-/// How long the last news may take when the node stops.
-const FAREWELL: Duration = Duration::from_millis(200);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the node asks for the address of a missing member.
+const ASK_INTERVAL: Duration = Duration::from_secs(2);
+/// The timeout of the last report when the node stops.
+const FAREWELL_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// What a member was told last.
-struct Told {
+/// The last report that this node sent to a member.
+struct LastReport {
     connection: u64,
     extent: Extent,
     at: Instant,
 }
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let mut timer = interval(LOOK);
+pub(crate) async fn run(membership: Arc<Membership>) {
+    let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut changes = core.pool.changes();
-    let mut told: BTreeMap<NodeId, Told> = BTreeMap::new();
+    let mut changes = membership.cx.pool.changes();
+    let mut told: BTreeMap<NodeId, LastReport> = BTreeMap::new();
     let mut asked = JoinSet::new();
     loop {
         tokio::select! {
             biased;
             Some(answer) = asked.join_next() => match answer {
-                Ok((node, Some(answer))) => take(&core, node, &answer),
-                // It is told again.
+                Ok((node, Some(answer))) => take(&membership, node, &answer),
+                // The next round repeats the report.
                 Ok((node, None)) => drop(told.remove(&node)),
                 Err(_) => {}
             },
             _ = timer.tick() => {
-                core.judge_past();
-                core.keep_past(false);
+                membership.judge_freshness();
+                membership.save_extents(false);
             }
             changed = changes.changed() => if changed.is_err() { return },
         }
-        let missing = is_missing(&core);
-        for connection in members(&core) {
+        let missing = is_missing(&membership.cx);
+        for connection in members(&membership.cx) {
             let node = connection.node();
-            let extent = core.extent_for(node);
+            let extent = membership.extent_for(node);
             let news = told.get(&node).is_none_or(|told| {
                 told.connection != connection.stable_id()
-                    || told.extent != extent && told.at.elapsed() >= LOOK
-                    || missing && told.at.elapsed() >= ASK
+                    || told.extent != extent && told.at.elapsed() >= POLL_INTERVAL
+                    || missing && told.at.elapsed() >= ASK_INTERVAL
             });
             if news {
                 let id = connection.stable_id();
-                told.insert(node, Told { connection: id, extent, at: Instant::now() });
-                asked.spawn(async move { (node, tell(&connection, extent, PATIENCE).await) });
+                told.insert(node, LastReport { connection: id, extent, at: Instant::now() });
+                asked.spawn(async move { (node, tell(&connection, extent, ANSWER_TIMEOUT).await) });
             }
         }
     }
 }
 
-/// Tells everybody once more how far the folder reaches, before the node ends.
-pub(crate) async fn farewell(core: &Core) {
+/// Reports this node's extent to all members once more, before the node stops.
+pub(crate) async fn farewell(membership: &Membership) {
     let mut asked = JoinSet::new();
-    for connection in members(core) {
-        let extent = core.extent_for(connection.node());
-        asked.spawn(async move { tell(&connection, extent, FAREWELL).await });
+    for connection in members(&membership.cx) {
+        let extent = membership.extent_for(connection.node());
+        asked.spawn(async move { tell(&connection, extent, FAREWELL_TIMEOUT).await });
     }
     asked.join_all().await;
-    core.keep_past(true);
+    membership.save_extents(true);
 }
 
-/// A connection to each member that knows of this.
-fn members(core: &Core) -> Vec<Arc<Connection>> {
+/// One connection to each member that supports `Contact`.
+fn members(cx: &Context) -> Vec<Arc<Connection>> {
     let mut members: BTreeMap<NodeId, Arc<Connection>> = BTreeMap::new();
-    for connection in core.pool.up() {
+    for connection in cx.pool.up() {
         let node = connection.node();
-        if connection.welcome().minor >= INTRODUCED && node != core.node && node != NodeId(0) {
+        if connection.welcome().minor >= INTRODUCED && node != cx.node && node != NodeId(0) {
             members.entry(node).or_insert(connection);
         }
     }
     members.into_values().collect()
 }
 
-/// Whether another member is missing, or this node does not know yet who they are.
-fn is_missing(core: &Core) -> bool {
-    let unmet = core.meta.map().node(core.node).is_none();
-    unmet || core.pool.peers().iter().any(|peer| peer.connection().is_none())
+/// Whether another member is not connected, or this node does not know the members yet.
+fn is_missing(cx: &Context) -> bool {
+    let unmet = cx.meta.map().node(cx.node).is_none();
+    unmet || cx.pool.peers().iter().any(|peer| peer.connection().is_none())
 }
 
-async fn tell(connection: &Connection, extent: Extent, patience: Duration) -> Option<Contacted> {
-    let deadline = Instant::now() + patience;
+async fn tell(connection: &Connection, extent: Extent, timeout: Duration) -> Option<Contacted> {
+    let deadline = Instant::now() + timeout;
     let answer = connection.request(&Contact { extent }, Bytes::new(), deadline).await;
     answer.ok().map(|(answer, _)| answer)
 }
 
-fn take(core: &Core, member: NodeId, answer: &Contacted) {
-    for place in answer.places.iter().filter(|place| place.node != core.node) {
-        if let Some(peer) = core.pool.peer(place.node).filter(|peer| peer.connection().is_none()) {
+fn take(membership: &Membership, member: NodeId, answer: &Contacted) {
+    for place in answer.places.iter().filter(|place| place.node != membership.cx.node) {
+        if let Some(peer) =
+            membership.cx.pool.peer(place.node).filter(|peer| peer.connection().is_none())
+        {
             peer.add_addr(&place.addr);
         }
     }
-    core.heard_of_past(member, answer);
+    membership.record_opinion(member, answer);
 }
 
-impl Core {
+impl Membership {
     /// Answers a member.
     pub(crate) fn contact(&self, peer: &Peer, contact: Contact) -> Contacted {
-        if let Some(handle) = self.pool.peer(peer.node) {
+        if let Some(handle) = self.cx.pool.peer(peer.node) {
             addresses::look_for(&handle, peer);
         }
-        let is_member = self.directory.current().map.node(peer.node).is_some();
-        let known = if is_member { self.past.remember(peer.node, contact.extent) } else { None };
+        let is_member = self.cx.routing.current().map.node(peer.node).is_some();
+        let known =
+            if is_member { self.freshness.remember(peer.node, contact.extent) } else { None };
         let place = |peer: &PeerHandle| {
             peer.connection()?;
             Some(Place { node: peer.node(), addr: peer.addr() })
         };
-        let others = self.pool.peers();
+        let others = self.cx.pool.peers();
         let others = others.iter().filter(|other| other.node() != peer.node);
         Contacted {
             known,
-            next_shard: ShardId(self.directory.current().map.next.shard),
+            next_shard: ShardId(self.cx.routing.current().map.next.shard),
             places: others.filter_map(place).collect(),
         }
     }

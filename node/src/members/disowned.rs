@@ -22,19 +22,20 @@ use quorate_protocol::{
 use quorate_transport::connection::Dialer;
 use tokio::time::{Instant, sleep};
 
-use crate::{core::Core, health::notices::notice};
+use super::Membership;
+use crate::{context::Context, notice::notice};
 
 /// How long a refused node counts as running after its last dial. It dials every few seconds.
 const RECENT: Duration = Duration::from_secs(20);
 /// The time between two questions to a predecessor, and for its answer.
-const ASK: Duration = Duration::from_secs(5);
+const ASK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The nodes of related clusters that have dialled this one.
 #[derive(Debug, Default)]
 pub(crate) struct Relatives {
     /// Why a successor was refused last, and when.
     refused: Mutex<Option<(String, Instant)>>,
-    /// Where a node of a predecessor is that has not been asked yet.
+    /// The address of a predecessor's node that has not been asked yet.
     predecessor: Mutex<Option<SocketAddr>>,
 }
 
@@ -59,13 +60,13 @@ pub(super) fn founder(map: &ClusterMap, successor: ClusterId) -> Option<(&str, N
     (!founder.is_member()).then_some((&founder.name, founder.id))
 }
 
-impl Core {
+impl Membership {
     /// Takes note of the cluster of a node that dials this one. Refuses the node if its cluster is not to be followed.
     pub(crate) fn meet_relative(&self, hello: &Hello, addr: SocketAddr) -> Result<(), String> {
-        if self.cluster.kin(hello.cluster) == Kin::Predecessor {
+        if self.cx.cluster.kin(hello.cluster) == Kin::Predecessor {
             *locked(&self.relatives.predecessor) = Some(addr);
         }
-        let map = self.meta.map();
+        let map = self.cx.meta.map();
         let Some((name, id)) = founder(&map, hello.cluster) else { return Ok(()) };
         let why = format!(
             "the node at {addr} belongs to a cluster that was recovered from an old data directory of {name} (id \
@@ -76,7 +77,7 @@ impl Core {
         Err(why)
     }
 
-    /// Says that a refused successor still runs.
+    /// Reports that a refused successor still runs.
     pub(crate) fn disowned_notice(&self) -> Option<Notice> {
         let (why, at) = locked(&self.relatives.refused).clone()?;
         (at.elapsed() < RECENT).then(|| notice("refused_recovery", false, why))
@@ -84,41 +85,45 @@ impl Core {
 }
 
 /// Asks the predecessors that dial this node whether they refuse its cluster, and goes back to the first that does.
-pub(crate) async fn watch(core: Arc<Core>) {
-    while !core.is_outlived() {
-        sleep(ASK).await;
-        let Some(addr) = locked(&core.relatives.predecessor).take() else { continue };
-        let Some(map) = map_at(&core, addr).await else { continue };
-        let is_known = map.node(core.node).is_some();
-        if founder(&map, core.cluster).is_none() || !is_known || has_created_something(&core) {
+pub(crate) async fn watch(membership: Arc<Membership>) {
+    while !membership.is_outlived() {
+        sleep(ASK_INTERVAL).await;
+        let Some(addr) = locked(&membership.relatives.predecessor).take() else { continue };
+        let Some(map) = map_at(&membership.cx, addr).await else { continue };
+        let is_known = map.node(membership.cx.node).is_some();
+        if founder(&map, membership.cx.cluster).is_none()
+            || !is_known
+            || has_created_something(&membership.cx)
+        {
             continue;
         }
         tracing::warn!(
             "this cluster was recovered from an old data directory, and the real one runs at {addr}; the node goes \
              back to it with all its data"
         );
-        if let Err(error) = core.go_back(map.cluster, addr) {
+        if let Err(error) = membership.go_back(map.cluster, addr) {
             tracing::error!(%error, "this node cannot go back to its cluster yet");
         }
     }
 }
 
-fn has_created_something(core: &Core) -> bool {
-    let next = core.meta.map().next;
-    core.meta.gaps().last().is_some_and(|gap| gap.to != NextIds { node: gap.to.node, ..next })
+fn has_created_something(cx: &Context) -> bool {
+    let next = cx.meta.map().next;
+    cx.meta.gaps().last().is_some_and(|gap| gap.to != NextIds { node: gap.to.node, ..next })
 }
 
 /// The map of a node of another cluster, which answers only dials that name no cluster.
-async fn map_at(core: &Core, addr: SocketAddr) -> Option<Arc<ClusterMap>> {
-    let (own, config) = (core.pool.dialer(), core.config.transport.clone());
+async fn map_at(cx: &Context, addr: SocketAddr) -> Option<Arc<ClusterMap>> {
+    let (own, config) = (cx.pool.dialer(), cx.config.transport.clone());
     let most = config.max_message as usize;
     let dialer =
-        Dialer::new(core.env.clone(), own.endpoint().clone(), own.credentials(), config).ok()?;
+        Dialer::new(cx.env.clone(), own.endpoint().clone(), own.credentials(), config).ok()?;
     let dialer = Arc::new(dialer);
     let ask = async {
         let connection = dialer.dial(&addr.to_string(), NodeId(0)).await.ok()?;
         let request = MetaGet { after: MetaIndex(0) };
-        let answer = connection.exchange(&request, Bytes::new(), Instant::now() + ASK, most).await;
+        let answer =
+            connection.exchange(&request, Bytes::new(), Instant::now() + ASK_INTERVAL, most).await;
         apply_updates(&Arc::default(), &answer.ok()?.1).ok()?
     };
     let map = ask.await;

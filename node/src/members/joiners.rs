@@ -1,8 +1,8 @@
-//! Nodes that are on their way into the cluster: whoever waits for it to be healthy waits for them.
+//! Tracks the nodes that are joining, so that a wait for a healthy cluster includes them.
 //!
-//! Invariant: a node counts from its first request to join until it follows the metadata's log and has its
-//! vote, if it shall have one; one that has given up stops counting soon. Any member knows who asks it, the
-//! leader knows who follows and votes. Told with the survey.
+//! Invariant: a node counts from its first request to join until it follows the metadata log and has its vote, if it is
+//! to have one. A node that gives up soon stops counting. Each member knows the nodes that ask it, and the leader knows
+//! which nodes follow and vote. The survey reports them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,36 +13,36 @@ use std::{
 use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 
-use crate::core::Core;
+use super::Membership;
 
-/// How long a node counts after it has asked last; it asks again much sooner.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a node counts after its last request. It asks again much sooner.
+const EXPIRY: Duration = Duration::from_secs(10);
 
-/// Who has asked, by name, and when last.
+/// The time of the last request of each joining node, by name.
 #[derive(Debug, Default)]
 pub(crate) struct Joiners(Mutex<BTreeMap<String, Instant>>);
 
 impl Joiners {
-    /// A node with this name asks to join.
+    /// Records that a node with this name asks to join.
     pub(crate) fn asks(&self, name: &str) {
         let mut asking = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        asking.retain(|_, last| now - *last < PATIENCE);
+        asking.retain(|_, last| now - *last < EXPIRY);
         asking.insert(name.to_owned(), now);
     }
 
     fn now(&self) -> Vec<String> {
         let asking = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let fresh = asking.iter().filter(|(_, last)| last.elapsed() < PATIENCE);
+        let fresh = asking.iter().filter(|(_, last)| last.elapsed() < EXPIRY);
         fresh.map(|(name, _)| name.clone()).collect()
     }
 }
 
-impl Core {
-    /// The names of the nodes that have not arrived yet, as far as this one knows.
+impl Membership {
+    /// The names of the nodes that are still joining, as far as this node knows.
     pub(crate) fn joining(&self) -> Vec<String> {
-        let map = self.meta.map();
-        let unsettled: BTreeSet<NodeId> = self.meta.unsettled().into_iter().collect();
+        let map = self.cx.meta.map();
+        let unsettled: BTreeSet<NodeId> = self.cx.meta.unsettled().into_iter().collect();
         let nodes = map.nodes.iter().filter(|node| unsettled.contains(&node.id));
         let mut names: BTreeSet<String> = nodes.map(|node| node.name.clone()).collect();
         let is_known = |name: &String| map.nodes.iter().any(|node| node.name == *name);

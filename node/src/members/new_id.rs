@@ -1,14 +1,18 @@
-//! A node whose folder was put back from an old copy goes on under a new id, with all rows that it has.
+//! Gets a new id for a node whose data directory was restored from an old copy. The node keeps all of its rows.
 //!
-//! With the old id it could vote twice, and be credited with copies that it has forgotten. So the new id takes its place
-//! as that of a lost disk does (`meta/state/replace.rs`): it lacks every shard until others have agreed with it, and
-//! what only this folder has comes to them then. Journal, hints and marks stay, since rows have versions. Invariants:
-//! what the cluster shall know the folder by is written down before anybody hears of it, so that whoever is killed
-//! and asks again gets the same id; the old id goes on following the log until its vote counts no more
-//! ([`crate::tasks::leaving`]), since the others might never agree without it; its metadata and its vote go then
-//! ([`crate::members::succession`]). Members that are silent and may have been put back too are waited for
-//! ([`crate::members::past`]). If the folder is from before the node's last id, the new id takes the place of that one
-//! ([`take_back`]), unless that one answers: then it runs on another machine, and this node leaves.
+//! Under the old id the node could vote twice, and be credited with copies that it has forgotten. So a new id replaces
+//! the old one, as after a lost disk (`meta/state/replace.rs`). The new id lacks every shard until the other owners
+//! have agreed with it, and they then get the rows that only this directory has. Journal, hints and marks stay, because
+//! rows have versions.
+//!
+//! Invariants:
+//! - The node saves its next instance number before it asks, so that it gets the same id if it is killed and asks
+//!   again.
+//! - The old id follows the log until its vote no longer counts ([`crate::leaving`]), because the others might never
+//!   agree without it. Then its metadata and its vote are deleted ([`super::succession`]).
+//! - The node waits for silent members that may have been restored too ([`super::freshness`]).
+//! - If the copy is from before the node's last id, the new id replaces that id ([`take_back`]). If that id answers, it
+//!   runs on another machine, and this node leaves.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,67 +22,68 @@ use quorate_protocol::{
     code::Code,
     id::NodeId,
     map::Node,
-    message::{Join, Propose},
+    message::Join,
 };
 use quorate_transport::connection::RequestError;
 use tokio::time::{Instant, sleep};
 
-use crate::core::Core;
+use super::Membership;
 
-/// How soon the cluster is asked again, and what could not be written down is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// The pause before the node asks the cluster again, or retries a failed write of its identity.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the cluster may take for the command, in ms.
 const COMMAND_MS: u32 = 10_000;
 
-/// Asks for a new id once this folder is known to be an old one, for as long as the node has the old id.
-pub(crate) async fn ask(core: Arc<Core>) {
+/// Waits until this directory is known to be old, and then asks for a new id until it gets one.
+pub(crate) async fn ask(membership: Arc<Membership>) {
     let mut instance = None;
     loop {
-        core.past.became_old().await;
-        match take_place(&core, &mut instance).await {
+        membership.freshness.became_old().await;
+        match take_place(&membership, &mut instance).await {
             Ok(node) => {
                 tracing::warn!(
-                    "the folder of this node is an old copy: it goes on under the new id {node}, and gets back what it lacks"
+                    "the data directory of this node is an old copy: it goes on under the new id {node}, and gets back what it lacks"
                 );
                 return;
             }
-            Err(why) => core.past.waits_for(why),
+            Err(why) => membership.freshness.waits_for(why),
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_PAUSE).await;
     }
 }
 
-/// Has the cluster put a new id in the place of this node; why that cannot be yet, if so.
-async fn take_place(core: &Core, instance: &mut Option<u128>) -> Result<NodeId, String> {
-    if !core.past.has_lost() {
+/// Asks the cluster to replace this node with a new id. The error says why that is not possible yet.
+async fn take_place(
+    membership: &Membership,
+    instance: &mut Option<u128>,
+) -> Result<NodeId, String> {
+    if !membership.freshness.has_lost() {
         let why = "other members have not answered yet: start those that are down, and upgrade those of an earlier \
                    version";
         return Err(why.to_owned());
     }
-    if let Some(other) = core.rivals.taken() {
+    if let Some(other) = membership.duplicates.taken() {
         return Err(other);
     }
-    let map = core.meta.map();
-    let own = map.node(core.node).filter(|own| own.is_member());
+    let map = membership.cx.meta.map();
+    let own = map.node(membership.cx.node).filter(|own| own.is_member());
     let own = own.ok_or("this node has not got the cluster's map yet")?;
     let instance = match *instance {
         Some(drawn) => drawn,
         None => {
-            let drawn = core.data.next_instance(&map, || core.env.next_u128());
+            let drawn = membership.data.next_instance(&map, || membership.cx.env.next_u128());
             *instance.insert(drawn.map_err(|error| error.to_string())?)
         }
     };
     let change = Change::Replace {
-        old: core.node,
+        old: membership.cx.node,
         name: own.name.clone(),
-        addr: core.pool.dialer().introduction().addr.clone(),
+        addr: membership.cx.pool.dialer().introduction().addr.clone(),
         zone: own.zone.clone(),
         instance,
     };
-    let after = core.directory.index();
-    let request = Propose { deadline_ms: COMMAND_MS, forwarded: false, after };
-    match core.propose(None, request, change).await {
-        Ok((proposed, _)) => match proposed.outcome {
+    match membership.cx.propose(change, COMMAND_MS).await {
+        Ok(proposed) => match proposed.outcome {
             Outcome::Node(node) => Ok(node),
             Outcome::Refused { detail, .. } => Err(detail),
             other => Err(format!("the cluster answers {other:?}")),
@@ -88,29 +93,29 @@ async fn take_place(core: &Core, instance: &mut Option<u128>) -> Result<NodeId, 
     }
 }
 
-/// Asks for the place of the member that has this node's name, for a node that is no member any more. Returns the new id,
-/// or none if the node is to leave.
+/// For a node that is no longer a member: asks to replace the member that has this node's name. Returns the new id, or
+/// `None` if the node must leave.
 ///
 /// # Errors
-/// Why that is not decided yet.
-pub(crate) async fn take_back(core: &Core) -> Result<Option<NodeId>, String> {
-    let map = Arc::clone(&core.directory.current().map);
-    let holder = map.node(core.node).and_then(|own| map.member_named(&own.name));
+/// The reason why this is not decided yet.
+pub(crate) async fn take_back(membership: &Membership) -> Result<Option<NodeId>, String> {
+    let map = Arc::clone(&membership.cx.routing.current().map);
+    let holder = map.node(membership.cx.node).and_then(|own| map.member_named(&own.name));
     let Some(holder) = holder else { return Ok(None) };
-    core.past.supersede();
-    let dialer = core.pool.dialer();
+    membership.freshness.supersede();
+    let dialer = membership.cx.pool.dialer();
     let addr = dialer.introduction().addr.clone();
     if holder.addr != addr
         && dialer.dial_named(&holder.addr, holder.id, Some(&holder.name)).await.is_ok()
     {
         return Ok(None);
     }
-    let instance = core.data.next_instance(&map, || core.env.next_u128());
+    let instance = membership.data.next_instance(&map, || membership.cx.env.next_u128());
     let instance = instance.map_err(|error| error.to_string())?;
-    let zone = core.config.zone.clone().or_else(|| holder.zone.clone());
+    let zone = membership.cx.config.zone.clone().or_else(|| holder.zone.clone());
     let request = Join { addr, zone, instance, forwarded_for: None, deadline_ms: COMMAND_MS };
     let mut why = "no other member answers".to_owned();
-    for connection in core.pool.up().iter().filter(|it| it.node() != core.node) {
+    for connection in membership.cx.pool.up().iter().filter(|it| it.node() != membership.cx.node) {
         let deadline = Instant::now() + Duration::from_millis(COMMAND_MS.into());
         match connection.request(&request, Bytes::new(), deadline).await {
             Ok((joined, _)) => return Ok(Some(joined.node)),
@@ -123,26 +128,26 @@ pub(crate) async fn take_back(core: &Core) -> Result<Option<NodeId>, String> {
     Err(why)
 }
 
-/// The id under which this folder goes on, if this node has asked for one and it is in the map.
-pub(crate) async fn next_id(core: &Core) -> Option<NodeId> {
+/// The node's new id, if it has asked for one and the map has it.
+pub(crate) async fn next_id(membership: &Membership) -> Option<NodeId> {
     let instance = loop {
-        match core.data.wanted_instance() {
+        match membership.data.wanted_instance() {
             Ok(instance) => break instance?,
             Err(error) => {
                 tracing::error!(%error, "this node does not know yet whether it has asked for a new id");
-                sleep(AGAIN).await;
+                sleep(RETRY_PAUSE).await;
             }
         }
     };
-    let map = &core.directory.current().map;
+    let map = &membership.cx.routing.current().map;
     let is_next = |node: &&Node| node.is_member() && node.instance == instance;
     map.nodes.iter().find(is_next).map(|node| node.id)
 }
 
-/// Has the next start go on under the new id, and answers nothing more.
-pub(crate) async fn go_on(core: &Core, node: NodeId) {
-    while let Err(error) = core.go_on_as(node) {
+/// Records the new id for the next start, and stops answering requests.
+pub(crate) async fn go_on(membership: &Membership, node: NodeId) {
+    while let Err(error) = membership.go_on_as(node) {
         tracing::error!(%error, "this node cannot take its new id yet");
-        sleep(AGAIN).await;
+        sleep(RETRY_PAUSE).await;
     }
 }

@@ -1,10 +1,10 @@
-//! The way out of a lost majority: which node goes on, and whether it may.
+//! Recovers from a lost majority: decides which node continues, and whether it may.
 //!
-//! Invariants: the node that goes on has the newest metadata of all that can be reached, and has asked them
-//! itself; nothing happens while a leader is known or a majority of the voters is up; a node that is up and
-//! cannot say how far it is holds it up, since its metadata may be newer. This node's map may be an old copy, so it also
-//! asks whichever node answers at an address that it knows. What is decided is written down
-//! before anybody hears of it, and carried out by a restart ([`crate::members::succession`]). [`judge`] is pure.
+//! Invariants: the node that continues has the newest metadata of all reachable nodes, and has asked them itself.
+//! Recovery is refused while a leader is known, or a majority of the voters is up. It is also refused while a running
+//! node cannot report its log, because that log may be newer. This node's map may be an old copy, so it also asks every
+//! node that answers at a known address. The decision is saved before it is announced, and a restart carries it out
+//! ([`super::succession`]). [`judge`] is pure.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -25,30 +25,35 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{core::Core, health::notices::notice, members::disowned, service::survey::reach};
+use super::Membership;
+use crate::{
+    context::{Context, reach},
+    members::disowned,
+    notice::notice,
+};
 
-/// The minor version from which on nodes can say how far their metadata is.
-const SINCE: u16 = 1;
+/// The first minor version in which nodes report the end of their metadata log.
+const MIN_MINOR: u16 = 1;
 /// The longest deadline, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
-/// How long a member that asks for a vote may take to say who votes.
-const ANSWER: Duration = Duration::from_millis(400);
+/// How long a candidate may take to report the voters.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(400);
 
-impl Core {
-    /// Says how far the members' metadata is, and goes on without a majority if that is wanted and may be.
+impl Membership {
+    /// Answers `Recover`: reports the logs of the members, and begins a recovery if that is requested and allowed.
     pub(crate) async fn recover(
         self: &Arc<Self>,
         request: Recover,
     ) -> Result<(Recovery, Bytes), Failure> {
-        let patience = Duration::from_millis(request.deadline_ms.min(MAX_DEADLINE_MS).into());
-        let deadline = Instant::now() + patience;
-        let map = Arc::clone(&self.directory.current().map);
+        let timeout = Duration::from_millis(request.deadline_ms.min(MAX_DEADLINE_MS).into());
+        let deadline = Instant::now() + timeout;
+        let map = Arc::clone(&self.cx.routing.current().map);
         let mut standings = vec![self.standing()];
         let mut strangers = Vec::new();
         if request.step != RecoverStep::Tell {
             let mut asked = JoinSet::new();
-            for node in map.active_nodes().filter(|node| node.id != self.node) {
-                asked.spawn(ask(self.pool.peer(node.id), node.id, deadline));
+            for node in map.active_nodes().filter(|node| node.id != self.cx.node) {
+                asked.spawn(ask(self.cx.pool.peer(node.id), node.id, deadline));
             }
             strangers = self.strangers(&map, deadline).await;
             standings.extend(asked.join_all().await);
@@ -58,24 +63,26 @@ impl Core {
         let mut refused = outdone(&standings, &strangers).or(refused);
         let mut cluster = ClusterId(0);
         if request.step == RecoverStep::Begin && refused.is_none() {
-            if newest == self.node {
+            if newest == self.cx.node {
                 cluster = self.go_on_alone()?;
             } else {
                 refused = Some(format!("{} has newer metadata: ask that node", name(&map, newest)));
             }
         }
         let list = postcard::to_stdvec(&standings);
-        let list = list.map_err(|why| self.failure(Code::Internal, why.to_string()))?;
+        let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((Recovery { newest, refused, cluster }, list.into()))
     }
 
     /// The names and standings of the nodes of this cluster that answer at a known address and are no members by `map`.
     async fn strangers(&self, map: &ClusterMap, deadline: Instant) -> Vec<(String, Standing)> {
-        let mut addresses: BTreeSet<String> = self.past.places(Vec::new()).into_iter().collect();
-        addresses
-            .extend(map.nodes.iter().map(|node| &node.addr).chain(self.older.addresses()).cloned());
-        addresses.extend(self.pool.up().iter().map(|it| it.remote_addr().to_string()));
-        let dialer = self.pool.dialer();
+        let mut addresses: BTreeSet<String> =
+            self.freshness.places(Vec::new()).into_iter().collect();
+        addresses.extend(
+            map.nodes.iter().map(|node| &node.addr).chain(self.second_cluster.addresses()).cloned(),
+        );
+        addresses.extend(self.cx.pool.up().iter().map(|it| it.remote_addr().to_string()));
+        let dialer = self.cx.pool.dialer();
         addresses.remove(&dialer.introduction().addr);
         let dialled_by = Instant::now() + deadline.saturating_duration_since(Instant::now()) / 2;
         let ask = |addr| async move {
@@ -94,23 +101,24 @@ impl Core {
             .collect()
     }
 
-    /// How far this node's own metadata is.
+    /// The state of this node's own metadata log.
     fn standing(&self) -> Standing {
-        if self.meta.has_forgotten() {
+        if self.cx.meta.has_forgotten() {
             return mute(
-                self.node,
+                self.cx.node,
                 "it has lost its metadata, and does not vote: stop it and ask again",
             );
         }
-        if self.past.is_old() && !self.pool.up().is_empty() {
-            let why = "its data folder is an old copy, which does not vote: stop it and ask again";
-            return mute(self.node, why);
+        if self.freshness.is_old() && !self.cx.pool.up().is_empty() {
+            let why =
+                "its data directory is an old copy, which does not vote: stop it and ask again";
+            return mute(self.cx.node, why);
         }
-        let leader = self.meta.leader().filter(|_| self.meta.leaderless().is_none());
+        let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         let leader = leader.map(|peer| peer.id);
-        match self.meta.end() {
+        match self.cx.meta.end() {
             Some(end) => Standing {
-                node: self.node,
+                node: self.cx.node,
                 alive: true,
                 failure: None,
                 term: end.term,
@@ -119,26 +127,27 @@ impl Core {
                 voters: end.voters,
                 leader,
             },
-            None => {
-                mute(self.node, "its metadata does not run: see 'quorate status', and restart it")
-            }
+            None => mute(
+                self.cx.node,
+                "its metadata does not run: see 'quorate status', and restart it",
+            ),
         }
     }
 
-    /// A majority that has been away for long, with the way out.
+    /// Reports a majority that has been down for long, and names the way out.
     pub(crate) fn majority_notice(&self) -> Option<Notice> {
-        self.meta.leaderless()?;
-        let patience = Duration::from_millis(self.config.meta.lost_after_ms);
-        let is_lost = |node: &NodeId| match self.pool.peer(*node).map(|peer| peer.state()) {
-            Some(PeerState::Down { since, .. }) => since.elapsed() >= patience,
+        self.cx.meta.leaderless()?;
+        let lost_after = Duration::from_millis(self.cx.config.meta.lost_after_ms);
+        let is_lost = |node: &NodeId| match self.cx.pool.peer(*node).map(|peer| peer.state()) {
+            Some(PeerState::Down { since, .. }) => since.elapsed() >= lost_after,
             _ => false,
         };
-        let configs = self.meta.electorate();
+        let configs = self.cx.meta.electorate();
         let decides = |voters: &&Vec<NodeId>| {
             2 * voters.iter().filter(|voter| !is_lost(voter)).count() > voters.len()
         };
         let voters = configs.iter().find(|voters| !decides(voters))?;
-        let map = &self.directory.current().map;
+        let map = &self.cx.routing.current().map;
         let lost: Vec<String> =
             voters.iter().filter(|voter| is_lost(voter)).map(|node| name(map, *node)).collect();
         let detail = format!(
@@ -149,14 +158,14 @@ impl Core {
         Some(notice("majority_lost", false, detail))
     }
 
-    /// Decides for good that this node goes on as the first of a new cluster; the next start does it.
+    /// Decides for good that this node founds a successor cluster. The next start carries that out.
     fn go_on_alone(&self) -> Result<ClusterId, Failure> {
-        let seconds = self.env.clock.wall_ns() / 1_000_000_000;
+        let seconds = self.cx.env.clock.wall_ns() / 1_000_000_000;
         let since = u32::try_from(seconds).unwrap_or(u32::MAX);
-        let tail = disowned::tail(self.cluster.successor(since, 0), self.node);
-        let cluster = self.cluster.successor(since, tail);
-        let begun = self.found_anew(cluster);
-        begun.map_err(|error| self.failure(Code::Io, error.to_string()))?;
+        let tail = disowned::tail(self.cx.cluster.successor(since, 0), self.cx.node);
+        let cluster = self.cx.cluster.successor(since, tail);
+        let begun = self.found_successor(cluster);
+        begun.map_err(|error| self.cx.failure(Code::Io, error.to_string()))?;
         tracing::warn!(
             "this node goes on without a majority, as cluster {:032x}; those that were lost may join it",
             cluster.0
@@ -165,7 +174,7 @@ impl Core {
     }
 }
 
-/// How far a member is, or why it does not say so.
+/// The state of a member's log, or the reason why it is unknown.
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Standing {
     let silent = |why: String| Standing { node, failure: Some(why), ..Standing::default() };
     let Some(peer) = peer else { return silent("it is not dialled yet".to_owned()) };
@@ -175,10 +184,10 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Stand
     }
 }
 
-/// How far the node at the other end of a connection is, or why it does not say so.
+/// The state of the log at the other end of a connection, or the reason why it is unknown.
 pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> Standing {
     let node = connection.node();
-    if connection.welcome().minor < SINCE {
+    if connection.welcome().minor < MIN_MINOR {
         return mute(node, "it runs an earlier version: upgrade it first");
     }
     let left = deadline.saturating_duration_since(Instant::now());
@@ -191,20 +200,20 @@ pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant)
             let own = told.ok().and_then(|all| all.into_iter().find(|one| one.node == node));
             own.unwrap_or_else(|| mute(node, "its answer cannot be read"))
         }
-        // It has taken the connection, and may have failed since.
+        // The node accepted the connection, but may have failed since.
         Err(error) => Standing { node, failure: Some(error.to_string()), ..Standing::default() },
     }
 }
 
-/// Whether another member and this node are all who vote, by the newest configuration that the other one has, and by the
+/// Whether `other` and this node are the only voters, both by the newest configuration that `other` has and by the
 /// newest that it knows to be committed.
-pub(super) async fn are_all_voters(core: &Core, other: NodeId) -> bool {
-    let deadline = Instant::now() + ANSWER;
-    let two = if other < core.node { [other, core.node] } else { [core.node, other] };
+pub(super) async fn are_all_voters(cx: &Context, other: NodeId) -> bool {
+    let deadline = Instant::now() + ANSWER_TIMEOUT;
+    let two = if other < cx.node { [other, cx.node] } else { [cx.node, other] };
     // A node without a map has connections, but no peers.
-    let connection = match core.pool.peer(other) {
+    let connection = match cx.pool.peer(other) {
         Some(peer) => reach(&peer, deadline).await.ok(),
-        None => core.pool.up().into_iter().find(|connection| connection.node() == other),
+        None => cx.pool.up().into_iter().find(|connection| connection.node() == other),
     };
     let Some(connection) = connection else { return false };
     if standing_of(&connection, deadline).await.voters != [two] {
@@ -214,7 +223,7 @@ pub(super) async fn are_all_voters(core: &Core, other: NodeId) -> bool {
     answer.is_ok_and(|(committed, _)| committed.voters.is_some_and(|voters| voters == two))
 }
 
-/// A member that is up and cannot say how far it is.
+/// The standing of a member that is up but cannot report its log.
 fn mute(node: NodeId, why: &str) -> Standing {
     Standing { node, alive: true, failure: Some(why.to_owned()), ..Standing::default() }
 }
@@ -223,7 +232,7 @@ fn name(map: &ClusterMap, node: NodeId) -> String {
     map.node(node).map_or_else(|| format!("node {node}"), |node| node.name.clone())
 }
 
-/// Why the members of this node's map must not go on, if a node outside that map has a leader or newer metadata.
+/// Returns the reason for a refusal if a node outside this node's map has a leader or newer metadata.
 fn outdone(members: &[Standing], strangers: &[(String, Standing)]) -> Option<String> {
     let end = |it: &Standing| (it.term, it.last);
     let newest = members.iter().map(end).max();
@@ -236,7 +245,7 @@ fn outdone(members: &[Standing], strangers: &[(String, Standing)]) -> Option<Str
     ))
 }
 
-/// Who has the newest metadata, and why nobody may go on without a majority, if so.
+/// Returns the node with the newest metadata, and the reason for refusing a recovery if there is one.
 fn judge(standings: &[Standing], map: &ClusterMap) -> (NodeId, Option<String>) {
     let names = |nodes: &[NodeId]| {
         let names: Vec<String> = nodes.iter().map(|node| name(map, *node)).collect();

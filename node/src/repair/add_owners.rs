@@ -19,45 +19,47 @@ use quorate_protocol::{
 };
 use tokio::time::{sleep, timeout};
 
-use super::whole::{fence, propose};
-use crate::core::Core;
+use super::{
+    Repairs,
+    whole::{fence, propose},
+};
 
 /// The pause before another attempt, while a shard wants an owner.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// A member that takes longer for its fence counts as down, so that it delays no shard that can do without it.
-const FENCE: Duration = Duration::from_secs(3);
+const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of shards in one command.
 const SHARDS: usize = 1_000;
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let mut maps = core.directory.changes();
+pub(crate) async fn run(repairs: Arc<Repairs>) {
+    let mut maps = repairs.cx.routing.changes();
     loop {
         maps.borrow_and_update();
-        let map = Arc::clone(&core.directory.current().map);
+        let map = Arc::clone(&repairs.cx.routing.current().map);
         let members = map.active_nodes().count();
         let is_due =
             |place: ShardPlace<'_>| place.shard.owners.len() < members && map.wants_owner(&place);
         let is_due = map.shards().any(is_due);
-        if is_due && core.meta.role() == RaftRole::Leader {
-            add(&core, &map).await;
+        if is_due && repairs.cx.meta.role() == RaftRole::Leader {
+            add(&repairs, &map).await;
         }
         tokio::select! {
             biased;
             changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(AGAIN), if is_due => {}
+            () = sleep(RETRY_PAUSE), if is_due => {}
         }
     }
 }
 
-async fn add(core: &Arc<Core>, map: &ClusterMap) {
+async fn add(repairs: &Arc<Repairs>, map: &ClusterMap) {
     let answers = map.active_nodes().map(|node| async move {
-        let answer = timeout(FENCE, fence(core, node.id, map.index)).await;
+        let answer = timeout(FENCE_TIMEOUT, fence(repairs, node.id, map.index)).await;
         matches!(answer, Ok(Ok(()))).then_some(node.id)
     });
     let fenced: BTreeSet<NodeId> = join_all(answers).await.into_iter().flatten().collect();
     for shards in choose(map, &fenced).chunks(SHARDS) {
-        match propose(core, Change::AddOwners { shards: shards.to_vec() }).await {
+        match propose(&repairs.cx, Change::AddOwners { shards: shards.to_vec() }).await {
             Ok(_) => tracing::info!(
                 shards = shards.len(),
                 "shards that had lost an owner have a new one"

@@ -1,10 +1,10 @@
-//! The first pass over a shard that is made whole: it fetches what this copy lacks in bulk, and finds the times at which
-//! the owners still differ.
+//! The first pass of a refill: it fetches most of the missing rows, and finds the times at which the owners still
+//! differ.
 //!
-//! Agreeing in pairs, in both directions, reads eight copies where there are three owners. This pass reads each once.
-//! Invariants: it begins behind the fences of all who take part. Copies only grow, so owners that have had the same digest
-//! since, at whatever moments, each have all that any of them had at its fence. Every other time at which one of them had a
-//! row is in the result.
+//! With three owners, comparing all pairs in both directions reads eight copies. This pass reads each copy once.
+//! Invariants: it begins after the fences of all participants. Copies only grow, so owners that have had the same
+//! digest since then each have everything that any of them had at its fence. The result covers every other time at
+//! which one of them had a row.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -17,38 +17,40 @@ use quorate_protocol::{
 use tokio::sync::watch;
 
 use super::{
+    Repairs,
     agree::{AgreeError, ask, digests, values},
-    fetch::Giver,
+    fetch::Source,
     narrow::{Grid, Region},
 };
-use crate::{core::Core, shard::BucketDigest};
+use crate::shard::BucketDigest;
 
-/// Ranges in the result at most: comparing one looks at every series, however short it is.
+/// The most ranges in the result. Comparing a range visits every series, however short the range is.
 const RANGES: usize = 4;
 
-/// Fetches from the owner that has most; the times that are left to agree on.
+/// Fetches from the owner with the most values. Returns the times that are left to agree on.
 pub(super) async fn fetch(
-    core: &Arc<Core>,
+    repairs: &Arc<Repairs>,
     shard: ShardId,
     others: &[NodeId],
     progress: &watch::Sender<Repaired>,
 ) -> Result<Vec<Range<i64>>, AgreeError> {
-    // It is never closed.
-    let _turn = core.repairs.take().await;
-    let givers = others.iter().map(|owner| Giver::reach(core, *owner, shard, progress));
-    let givers = try_join_all(givers).await?;
-    let own = core.span(Span { shard, meta_index: core.directory.index() }).await;
-    let spans = givers.iter().map(|giver| giver.span);
+    let _turn = repairs.take_turn().await;
+    let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
+    let sources = try_join_all(sources).await?;
+    let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;
+    let spans = sources.iter().map(|source| source.span);
     let Spanned { from, to, .. } = spans.fold(own.map_err(AgreeError::Here)?, Spanned::join);
-    let Some(first) = givers.first().filter(|_| from < to) else { return Ok(Vec::new()) };
+    let Some(first) = sources.first().filter(|_| from < to) else { return Ok(Vec::new()) };
 
     let grid = Grid::over_times(Region { from, to, slice: Slice::ALL });
     let request = digests(first, grid.region, (grid.bucket, grid.parts), Version(u64::MAX));
-    let digest_here = || async { core.compare_of(request).await.map_err(AgreeError::Here) };
-    let theirs = try_join_all(givers.iter().map(|giver| ask(giver, request)));
+    let digest_here =
+        || async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
+    let theirs = try_join_all(sources.iter().map(|source| ask(source, request)));
     let (mut here, mut copies) = tokio::try_join!(digest_here(), theirs)?;
 
-    if let Some((giver, there)) = givers.iter().zip(&copies).max_by_key(|(_, there)| values(there))
+    if let Some((source, there)) =
+        sources.iter().zip(&copies).max_by_key(|(_, there)| values(there))
     {
         let found = grid.compare(&here, there);
         progress.send_modify(|so_far| {
@@ -57,10 +59,10 @@ pub(super) async fn fetch(
         });
         if !found.fetch.is_empty() {
             let wanted: u64 = found.fetch.iter().map(|(_, values)| values).sum();
-            core.refill.expect(giver.span.rows as f64 * wanted as f64 / values(there) as f64);
-            tracing::info!(%shard, from = %giver.connection.node(), values = wanted, "fetching what this copy lacks");
+            repairs.refill.expect(source.span.rows as f64 * wanted as f64 / values(there) as f64);
+            tracing::info!(%shard, from = %source.connection.node(), values = wanted, "fetching what this copy lacks");
             for (region, _) in found.fetch {
-                giver.fetch(region).await?;
+                source.fetch(region).await?;
             }
             tracing::info!(%shard, "fetched; comparing the copies again");
             here = digest_here().await?;

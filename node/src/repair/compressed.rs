@@ -1,19 +1,19 @@
-//! Frames of a pull, compressed (`SPEC.md`, section 5.16).
+//! Compresses the frames of a pull (`SPEC.md`, section 5.16).
 //!
-//! Where each series has few rows, as in a lost batch, keys and heads of blocks are most of the bytes, and they repeat.
-//! Invariants: a compressed payload begins with an empty key, which no other one does. It is shorter than what it stands
-//! for, and that fits a frame.
+//! If each series has few rows, as in a lost batch, keys and block headers are most of the bytes, and they repeat.
+//! Invariants: only a compressed payload begins with an empty key. It is shorter than the original, and the original
+//! fits a frame.
 
 use bytes::Bytes;
 use quorate_protocol::frame::MAX_FRAME;
 
-/// The minor version from which on an asker may ask for it.
+/// The first minor version in which a pull may ask for compression.
 pub(super) const MINOR: u16 = 2;
 const EMPTY_KEY: &[u8] = &[0; 4];
 /// Entries of this many bytes are mostly packed values, which get no shorter.
 const LONG_ENTRY: usize = 4 << 10;
 
-/// A payload of so many entries, compressed if that pays.
+/// Compresses a payload of `entries` entries if that makes it shorter.
 pub(crate) fn compress(payload: Bytes, entries: u32) -> Bytes {
     if payload.len() >= entries as usize * LONG_ENTRY {
         return payload;

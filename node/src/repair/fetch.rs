@@ -1,9 +1,9 @@
-//! Fetching what another owner of a shard has, page by page.
+//! Fetches the rows of another owner, page by page.
 //!
-//! Invariants: a page is read to its end before any of it is taken in. So the other owner never waits for this node's
-//! disk, which would cost the connection and everybody who uses it. Rows become live run by run, each durable, and
-//! all that has come is kept if the connection breaks. Rows that are ahead of this node's clock hold up no
-//! others. The next page comes while one is taken in. Memory is two encoded pages and one run.
+//! Invariants: a page is read to its end before any of it is ingested. So the other owner never waits for this node's
+//! disk, which would block the connection for all its users. Rows become live and durable run by run, and they stay if
+//! the connection breaks. Rows that are ahead of this node's clock delay no others. The next page arrives while one is
+//! ingested, so the memory is two encoded pages and one run.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -20,27 +20,24 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{agree::AgreeError, compressed, narrow::Region};
-use crate::{
-    core::Core,
-    shard::{MAX_INGEST_BYTES, SeriesRows},
-};
+use super::{Repairs, agree::AgreeError, compressed, narrow::Region};
+use crate::shard::{MAX_INGEST_BYTES, SeriesRows};
 
 /// Payload bytes of a page.
 pub(super) const PAGE_BYTES: u32 = 8 << 20;
 /// How long the other owner may be silent while it sends rows.
-const SILENCE: Duration = Duration::from_secs(60);
-/// How soon it is looked again whether the shard takes more rows, and how long a repair waits for that: others want its
-/// turn, and merges may fail for good.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often a repair checks whether the shard takes more rows, and how long it waits for that. The wait is bounded
+/// because other repairs want its turn, and merges may fail for good.
 const PAUSE: Duration = Duration::from_millis(100);
-const ROOM: Duration = Duration::from_secs(120);
+const ROOM_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Another owner of a shard, which gives its rows.
-pub(super) struct Giver<'a> {
-    pub(super) core: &'a Arc<Core>,
+/// The other owner from which a repair pulls rows.
+pub(super) struct Source<'a> {
+    pub(super) repairs: &'a Arc<Repairs>,
     pub(super) connection: Arc<Connection>,
     pub(super) shard: ShardId,
-    /// What it had when it was first asked.
+    /// The owner's range of times when it was first asked.
     pub(super) span: Spanned,
     pub(super) progress: &'a watch::Sender<Repaired>,
     /// Payload bytes of a page: [`PAGE_BYTES`].
@@ -50,7 +47,7 @@ pub(super) struct Giver<'a> {
 /// The payloads of frames, none of them empty.
 type Page = VecDeque<Bytes>;
 
-/// What is still to be fetched: the series of a region, or those behind a key.
+/// Rows that are still to be fetched: the series of a region, or those after a key.
 struct Stretch {
     region: Region,
     after: Option<Bytes>,
@@ -59,16 +56,17 @@ struct Stretch {
 /// How a page ends.
 #[derive(Clone, Copy)]
 enum End {
-    /// Nothing is left behind it.
+    /// The page is the last one.
     Complete,
-    /// With a series.
+    /// The page ends after a series.
     Series,
-    /// Within a series that is too large for a page.
+    /// The page ends within a series that is too large for one page.
     Within,
 }
 
-impl Giver<'_> {
-    /// Makes all rows live here that it has in a region, but for those that are ahead of this node's clock: so many.
+impl Source<'_> {
+    /// Ingests all rows that the source has in a region. Returns the number of rows left out because they are ahead of
+    /// this node's clock.
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
         let mut open = vec![Stretch { region, after: None }];
         let (mut page, mut run, mut early) = (Page::new(), Run::default(), 0);
@@ -88,19 +86,19 @@ impl Giver<'_> {
         outcome.map(|()| early)
     }
 
-    /// Reads a page, as it comes. After a failure, `frames` has those that came whole.
+    /// Reads one page without decoding it. After a failure, `frames` has the frames that arrived whole.
     async fn page(&self, stretch: &Stretch, frames: &mut Page) -> Result<End, AgreeError> {
         let Region { from, to, slice } = stretch.region;
         let request = Pull {
             shard: self.shard,
-            meta_index: self.core.directory.index(),
+            meta_index: self.repairs.cx.routing.index(),
             from,
             to,
             slice,
             after: stretch.after.clone(),
             limit: self.page_bytes,
         };
-        let deadline = Instant::now() + SILENCE;
+        let deadline = Instant::now() + IDLE_TIMEOUT;
         let mut stream = if self.connection.welcome().minor >= compressed::MINOR {
             self.connection.open_stream_with(&request, &true, deadline).await?
         } else {
@@ -108,7 +106,7 @@ impl Giver<'_> {
         };
         let (mut bytes, mut end) = (0, End::Series);
         while let Some((Pulled { complete, .. }, payload)) =
-            timeout(SILENCE, stream.next()).await.map_err(|_| AgreeError::Silent)??
+            timeout(IDLE_TIMEOUT, stream.next()).await.map_err(|_| AgreeError::Silent)??
         {
             self.progress.send_modify(|so_far| so_far.bytes += payload.len() as u64);
             let payload = compressed::expand(payload)
@@ -125,11 +123,11 @@ impl Giver<'_> {
         Ok(end)
     }
 
-    /// Adds the rows of a page to a run, and makes that live whenever it is full; how many rows were left out.
+    /// Adds the rows of a page to a run, and ingests the run whenever it is full. Returns the number of rows left out.
     async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
         let mut early = 0;
         while !page.is_empty() {
-            let (mut worker, mut open) = (self.core.shards.repair_worker(), std::mem::take(run));
+            let (mut worker, mut open) = (self.repairs.shards.repair_worker(), std::mem::take(run));
             let full;
             (full, *run, page) = worker.run(move || (open.fill(&mut page), open, page)).await?;
             early += self.make_live(full?).await?;
@@ -137,23 +135,24 @@ impl Giver<'_> {
         Ok(early)
     }
 
-    /// Makes rows live that are not ahead of this node's clock; how many are.
+    /// Ingests the rows that are not ahead of this node's clock. Returns the number of the others.
     async fn make_live(&self, rows: Vec<SeriesRows>) -> Result<u64, AgreeError> {
-        let (rows, early) = credible(rows, self.core.highest_credible());
+        let (rows, early) = credible(rows, self.repairs.cx.highest_credible());
         self.progress.send_modify(|so_far| so_far.early += early);
         if rows.is_empty() {
             return Ok(early);
         }
         self.wait_for_room().await?;
-        let taken = self.core.take_in(self.shard, rows).await.map_err(AgreeError::Here)?;
+        let taken =
+            self.repairs.replicas.take_in(self.shard, rows).await.map_err(AgreeError::Here)?;
         self.progress.send_modify(|so_far| so_far.rows += taken.rows);
         Ok(early)
     }
 
-    /// Merges may be behind.
+    /// Waits while the merges of the shard are too far behind.
     async fn wait_for_room(&self) -> Result<(), AgreeError> {
-        let until = Instant::now() + ROOM;
-        while !self.core.shards.has_room(self.shard) {
+        let until = Instant::now() + ROOM_TIMEOUT;
+        while !self.repairs.shards.has_room(self.shard) {
             if Instant::now() >= until {
                 return Err(AgreeError::Full);
             }
@@ -164,7 +163,7 @@ impl Giver<'_> {
 }
 
 impl Stretch {
-    /// What is left behind a page that ends so.
+    /// The stretches that remain after a page.
     fn rest(self, end: End, page: &Page) -> Result<Vec<Self>, AgreeError> {
         if matches!(end, End::Complete) {
             return Ok(Vec::new());
@@ -172,7 +171,7 @@ impl Stretch {
         let (key, time) = last_row(page)?.ok_or(AgreeError::Malformed("a page without rows"))?;
         let (hash, region) = (series_hash(&key), self.region);
         let mut rest = vec![Self { region, after: Some(key) }];
-        // Rows of one time come together.
+        // A page never splits the rows of one time.
         let from = time.saturating_add(1);
         if matches!(end, End::Within) && from < region.to {
             let region = Region { from, to: region.to, slice: Slice { first: hash, last: hash } };
@@ -190,7 +189,7 @@ struct Run {
 }
 
 impl Run {
-    /// Decodes rows of a page until a run is full, and gives that back; nothing if the page ends before.
+    /// Decodes rows of a page until a run is full, and returns that run. Returns no rows if the page ends first.
     fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
         while let Some(frame) = page.front_mut() {
             let (key, block) = entry(frame)?;
@@ -204,7 +203,7 @@ impl Run {
         Ok(Vec::new())
     }
 
-    /// Adds rows. If that would be too many, they begin the next run, and what was there is given back.
+    /// Adds rows to the run. If they do not fit, they begin the next run, and the full run is returned.
     fn add(&mut self, one: SeriesRows) -> Option<Vec<SeriesRows>> {
         let bytes = one.ingest_bytes();
         let is_full = !self.rows.is_empty() && self.bytes + bytes > MAX_INGEST_BYTES;

@@ -13,13 +13,12 @@ use quorate_protocol::{
 use tokio::sync::watch;
 
 use super::{
-    Task,
+    Repairs, Task,
     agree::{self, AgreeError},
     ask_for_repair,
-    fetch::Giver,
+    fetch::Source,
     narrow::Region,
 };
-use crate::core::Core;
 
 /// Why a comparison did not reach its end.
 #[derive(Debug)]
@@ -43,13 +42,13 @@ impl From<AgreeError> for Incomplete {
 /// Pulls what `owner` has of the task's times and this node lacks. With `both_ways`, an owner whose copy differed is then
 /// asked to do the same.
 pub(crate) async fn include(
-    core: &Arc<Core>,
+    repairs: &Arc<Repairs>,
     owner: NodeId,
     task: Task,
     both_ways: bool,
 ) -> Result<(), Incomplete> {
     let Some((start, end)) =
-        core.directory.current().shard(task.shard).map(|it| (it.start, it.end))
+        repairs.cx.routing.current().shard(task.shard).map(|it| (it.start, it.end))
     else {
         return Ok(());
     };
@@ -58,25 +57,25 @@ pub(crate) async fn include(
         return Ok(());
     };
     let (progress, seen) = watch::channel(Repaired::default());
-    let giver = Giver::reach(core, owner, task.shard, &progress).await?;
-    let request = agree::digests(&giver, region, (0, 1), task.up_to);
-    let here = async { core.compare_of(request).await.map_err(AgreeError::Here) };
-    let (here, there) = tokio::try_join!(here, agree::ask(&giver, request))?;
+    let source = Source::reach(repairs, owner, task.shard, &progress).await?;
+    let request = agree::digests(&source, region, (0, 1), task.up_to);
+    let here = async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
+    let (here, there) = tokio::try_join!(here, agree::ask(&source, request))?;
     if here == there {
         return Ok(());
     }
-    agree::agree(core, owner, task, region, &progress).await?;
+    agree::agree(repairs, owner, task, region, &progress).await?;
     let Repaired { rows, lacking, .. } = *seen.borrow();
     if rows > 0 {
         tracing::info!(shard = %task.shard, %owner, lacking, rows, "a comparison has pulled missing rows");
         metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
     }
     if both_ways {
-        let task = Task { from: region.from, to: region.to, with: Some(core.node), ..task };
-        let (core, asked) = (Arc::clone(core), Arc::clone(core));
+        let task = Task { from: region.from, to: region.to, with: Some(repairs.cx.node), ..task };
+        let cx = Arc::clone(&repairs.cx);
         // The caller holds a turn, and the other owner may be waiting for one here.
-        crate::tasks::spawn(&core, async move {
-            if let Err(reason) = ask_for_repair(&asked, owner, task).await {
+        repairs.cx.spawn(async move {
+            if let Err(reason) = ask_for_repair(&cx, owner, task).await {
                 tracing::debug!(shard = %task.shard, %owner, reason, "an owner did not repair its copy");
             }
         });

@@ -1,15 +1,12 @@
-//! Telling the cluster which shards have lost their files on this node.
+//! Reports to the cluster which shards have lost their files on this node.
 //!
-//! Invariants: such a shard is made whole as after a lost disk ([`super::whole`]), since the other owners alone cannot
-//! tell whether only lost copies had something. Until the cluster knows, this node vouches for nothing
-//! ([`crate::service::fence`]), and marks about itself do not end ([`super::marks`]). Each start tells it anew, and so
-//! does each further loss. While a member runs an earlier version, the marks are all there is.
+//! Invariants: such a shard is made whole as after a lost disk ([`super::whole`]), because the other owners alone
+//! cannot tell whether only the lost copies had some write. Until the cluster knows of the loss, this node refuses
+//! fences, and its marks about itself do not end ([`super::marks`]). The node reports again at each start and after
+//! each further loss. While a member runs an earlier version, only the marks bring the data back.
 
 use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -21,51 +18,47 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::whole::propose;
-use crate::{core::Core, directory::Snapshot};
+use super::{Repairs, whole::propose};
+use crate::routing::Snapshot;
 
-/// How soon the cluster is told again.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long it waits for members that nobody has heard of since this version was installed: they may be gone for good.
-const UNHEARD: Duration = Duration::from_secs(60);
-
-/// How many of this node's losses the cluster knows, or need not know. Those that the start has found count as one.
-#[derive(Debug, Default)]
-pub(crate) struct Told(AtomicU64);
+/// The pause before a report is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long a report waits for members whose version is unknown, because they may be gone for good.
+const UNHEARD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tells the cluster of each loss, for as long as the node runs.
-pub(crate) async fn tell(core: Arc<Core>) {
-    let mut later = core.shards.lost();
+pub(crate) async fn report(repairs: Arc<Repairs>) {
+    let mut later = repairs.shards.lost();
     loop {
         let losses = *later.borrow_and_update() + 1;
-        let tell = async {
-            tell_once(&core, losses).await;
+        let report = async {
+            report_once(&repairs, losses).await;
             std::future::pending().await
         };
         tokio::select! {
             biased;
             changed = later.changed() => if changed.is_err() { return },
-            () = tell => {}
+            () = report => {}
         }
     }
 }
 
-/// Tells the cluster of the first `losses`, and takes note of what is whole again.
-async fn tell_once(core: &Arc<Core>, losses: u64) {
+/// Reports the first `losses` losses, and then records the shards that become whole again.
+async fn report_once(repairs: &Arc<Repairs>, losses: u64) {
     let begun = Instant::now();
     let index = loop {
-        let snapshot = core.directory.current();
-        // A node whose metadata begins anew sees maps from before its time.
-        if snapshot.map.node(core.node).is_some() {
-            let lost = lost(core, &snapshot);
+        let snapshot = repairs.cx.routing.current();
+        // A node that rebuilds its metadata sees maps from before it joined.
+        if snapshot.map.node(repairs.cx.node).is_some() {
+            let lost = lost(repairs, &snapshot);
             if lost.is_empty() {
                 break None;
             }
-            match propose(core, Change::Lose { node: core.node, shards: lost }).await {
+            match propose(&repairs.cx, Change::Lose { node: repairs.cx.node, shards: lost }).await {
                 Ok(index) => break Some(index),
                 Err(Failure { code, detail: why, .. })
                     if code == Code::Unsupported
-                        || code == Code::NotReady && begun.elapsed() >= UNHEARD =>
+                        || code == Code::NotReady && begun.elapsed() >= UNHEARD_TIMEOUT =>
                 {
                     tracing::info!(why, "repair marks alone bring back what is lost here");
                     break None;
@@ -75,41 +68,41 @@ async fn tell_once(core: &Arc<Core>, losses: u64) {
                 }
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_PAUSE).await;
     };
     if let Some(index) = index {
-        follow(core, index, losses).await;
+        follow(repairs, index, losses).await;
     } else {
-        core.told.0.store(losses, Ordering::Release);
+        repairs.reported_losses.store(losses, Ordering::Release);
     }
 }
 
-/// The shards of this node that lack here what they had, and have other owners.
-fn lost(core: &Core, snapshot: &Snapshot) -> Vec<ShardId> {
-    let mut lost = core.shards.lacking();
+/// The shards that have lost data on this node and have other owners.
+fn lost(repairs: &Repairs, snapshot: &Snapshot) -> Vec<ShardId> {
+    let mut lost = repairs.shards.lacking();
     lost.retain(|shard| match snapshot.shard(*shard) {
-        Some(place) => place.owners.len() > 1 && place.owners.contains(&core.node),
+        Some(place) => place.owners.len() > 1 && place.owners.contains(&repairs.cx.node),
         None => shard.0 >= snapshot.map.next.shard,
     });
     lost
 }
 
-/// Once the map of this index has come, shards are whole as soon as it says so.
-async fn follow(core: &Core, index: MetaIndex, losses: u64) {
-    let mut maps = core.directory.changes();
-    // The sender is in the core, so it cannot be gone.
+/// Waits for the map at `index`, and from then on records each shard that the map calls whole.
+async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
+    let mut maps = repairs.cx.routing.changes();
+    // The context holds the sender, so the channel cannot close.
     let _ = maps.wait_for(|current| *current >= index).await;
-    core.told.0.store(losses, Ordering::Release);
+    repairs.reported_losses.store(losses, Ordering::Release);
     loop {
         maps.borrow_and_update();
-        let snapshot = core.directory.current();
-        let lost = lost(core, &snapshot);
+        let snapshot = repairs.cx.routing.current();
+        let lost = lost(repairs, &snapshot);
         if lost.is_empty() {
             return;
         }
-        for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, core.node)) {
-            if !core.has_untold_losses() {
-                core.has_all_back(shard).await;
+        for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, repairs.cx.node)) {
+            if !repairs.has_unreported_losses() {
+                repairs.has_all_back(shard).await;
             }
         }
         if maps.changed().await.is_err() {
@@ -118,10 +111,10 @@ async fn follow(core: &Core, index: MetaIndex, losses: u64) {
     }
 }
 
-impl Core {
+impl Repairs {
     /// Whether shards have lost their files here, and the cluster does not know it yet.
-    pub(crate) fn has_untold_losses(&self) -> bool {
+    pub(crate) fn has_unreported_losses(&self) -> bool {
         let later = *self.shards.lost().borrow();
-        self.told.0.load(Ordering::Acquire) <= later && !self.shards.lacking().is_empty()
+        self.reported_losses.load(Ordering::Acquire) <= later && !self.shards.lacking().is_empty()
     }
 }

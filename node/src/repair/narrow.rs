@@ -1,10 +1,10 @@
-//! Where two copies of a shard differ, narrowed down in time and series.
+//! Narrows down the times and series in which two copies of a shard differ.
 //!
-//! A comparison lays a grid of [`DIVISIONS`] times and as many slices of series over a region and holds the digests
-//! of both copies against each other, cell by cell. What differs is fetched if that costs no more than looking
-//! closer, and divided again if not. So the work follows the difference: a lost batch narrows the times, a lost
-//! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided;
-//! a region that is divided is smaller than the one it came from, so narrowing ends. Pure; [`super::agree`] asks and fetches.
+//! A comparison divides a region into [`DIVISIONS`] ranges of time and as many slices of series, and compares the
+//! digests of both copies cell by cell. A cell that differs is fetched if that costs no more than a finer comparison,
+//! and is divided again otherwise. So the work follows the difference: a lost batch narrows the times, and a lost
+//! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided. A
+//! divided region is smaller than its parent, so narrowing ends. This file is pure; [`super::agree`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +14,13 @@ use crate::shard::BucketDigest;
 
 /// Into how many times, and into how many slices, a region is divided at once.
 const DIVISIONS: u32 = 16;
-/// Values of a region that are fetched without a closer look, which would take about as many bytes.
+/// A region with at most this many values is fetched at once, because a finer comparison would cost about as many
+/// bytes.
 const FEW: u64 = 1_024;
-/// Differences are scattered if they are in this many cells at least, and in three of four.
+/// Differences are scattered if they are in at least this many cells, and in three quarters of all cells.
 const SCATTERED: usize = 64;
-/// Scattered differences are fetched with all that lies between them if one of this many values lacks, as after a refill
-/// that was interrupted. Finding each of them would read the region many times over.
+/// Scattered differences are fetched with everything between them if one value in this many is missing, as after an
+/// interrupted refill. Finding each of them would read the region many times.
 const DENSE: u64 = 32;
 
 /// Times and series of a shard.
@@ -38,16 +39,16 @@ pub(super) struct Grid {
     pub(super) region: Region,
     /// Length of a cell in time, in ns.
     pub(super) bucket: u64,
-    /// Slices.
+    /// The number of slices.
     pub(super) parts: u32,
 }
 
-/// What a comparison of one region has shown.
+/// The result of comparing one region.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Found {
-    /// To be fetched from the other copy, which has so many values there.
+    /// The regions to fetch, each with the number of values that the other copy has there.
     pub(super) fetch: Vec<Cell>,
-    /// To be looked at more closely.
+    /// The regions to compare more finely.
     pub(super) divide: Vec<Region>,
     /// Values of the other copy that this one does not have, in the cells that are fetched.
     pub(super) lacking: u64,
@@ -79,7 +80,7 @@ impl Grid {
         Some(Region { from: start.max(from), to: end.min(to), slice })
     }
 
-    /// Holds the digests of this copy against those of another.
+    /// Compares the digests of this copy with those of another.
     pub(super) fn compare(&self, here: &[BucketDigest], there: &[BucketDigest]) -> Found {
         let known: BTreeMap<_, _> =
             here.iter().map(|cell| ((cell.part, cell.start), (cell.cells, cell.digest))).collect();
@@ -110,7 +111,8 @@ impl Grid {
             (cells, Vec::new())
         } else {
             let joined = self.joined(&cells);
-            // Lost series lack at all times alike, and lost batches in all slices: the uneven direction leads to them.
+            // Lost series are missing at all times alike, and lost batches in all slices. So the uneven direction leads
+            // to them.
             let best = match is_scattered {
                 true => joined.max_by(|a, b| unevenness(a, less).total_cmp(&unevenness(b, less))),
                 false => joined.min_by_key(Vec::len),
@@ -130,8 +132,8 @@ impl Grid {
         }
     }
 
-    /// The ways to join neighbours in one direction only: in both, or where there is one time or one slice, they could
-    /// become the region that they came from.
+    /// The ways to join neighbouring cells in one direction. A way that gives the whole region again is left out,
+    /// because narrowing would not end.
     fn joined(&self, cells: &[Cell]) -> impl Iterator<Item = Vec<Cell>> + use<> {
         let (whole, ways) = (
             self.region,
@@ -141,21 +143,21 @@ impl Grid {
     }
 }
 
-/// How much the shares differ that this copy lacks of each of the regions.
+/// The spread between the largest and the smallest share that this copy lacks of a region.
 fn unevenness(regions: &[Cell], lacking: impl Fn(&Region) -> u64) -> f64 {
     let shares = regions.iter().map(|(region, values)| lacking(region) as f64 / *values as f64);
     let (least, most) = shares.fold((1.0, 0.0), |(least, most), it| (it.min(least), it.max(most)));
     most - least
 }
 
-/// How many values this copy lacks in a cell that differs: one at least, since the content may be another one, unless it
-/// has more than the other copy, which lacks something then.
+/// The number of values that this copy lacks in a cell that differs. It is at least one, because values may differ. It
+/// is zero if this copy has more values, because then the other copy is behind.
 fn lacks(here: u64, there: u64) -> u64 {
     if here > there { 0 } else { (there - here).max(1) }
 }
 
 impl Region {
-    /// The part of it in which a copy has rows, if there is one.
+    /// The part of this region in which a copy has rows, if there is one.
     pub(super) fn within(self, span: Spanned) -> Option<Self> {
         let (from, to) = (self.from.max(span.from), self.to.min(span.to));
         (from < to).then_some(Self { from, to, ..self })

@@ -1,7 +1,7 @@
-//! How far a node is with the shards that it makes whole, for whoever asks how it is.
+//! Tracks the progress of refills, for notices.
 //!
-//! Invariant: told is what this node lacks by the map, so it ends when the map says so, whoever did the work. Giving
-//! up data is advised only by what the map and the connections say at that moment, never by an earlier attempt.
+//! Invariant: the notice follows the map, so it ends when the map says that the shards are whole, whichever node did
+//! the work. It advises giving up data only by the present map and connections, never by an earlier attempt.
 
 use std::{
     sync::{Mutex, PoisonError},
@@ -15,28 +15,28 @@ use quorate_protocol::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::whole::is_up;
-use crate::{core::Core, health::notices::notice};
+use super::Repairs;
+use crate::notice::notice;
 
-/// How long owners may be away before somebody is told that they may be lost.
-const LOST: Duration = Duration::from_secs(30);
-/// The share of the work on a shard that is done when its rows have come: they are compared afterwards.
+/// How long owners may be down before the notice says that they may be lost.
+const STUCK_AFTER: Duration = Duration::from_secs(30);
+/// The share of a shard's work that is done once its rows have arrived. The final comparison is the rest.
 const FETCHED: f64 = 0.8;
 
-/// Since when this node has been making shards whole, and what has come.
+/// The progress of the present refill.
 #[derive(Debug)]
 pub(crate) struct Refill {
     progress: watch::Sender<Repaired>,
-    state: Mutex<Option<State>>,
+    state: Mutex<Option<RefillState>>,
 }
 
 #[derive(Clone, Debug)]
-struct State {
+struct RefillState {
     since: Instant,
-    /// Shards that were to be made whole, and those that are.
+    /// The number of shards to refill, and the number that are done.
     shards: usize,
     done: usize,
-    /// Of the shard that is being fetched: the rows that had come before it, and about how many it needs.
+    /// For the shard that is being fetched: the rows fetched before it, and an estimate of the rows that it needs.
     fetching: Option<(u64, f64)>,
     stuck: Option<Stuck>,
 }
@@ -53,7 +53,7 @@ struct Stuck {
 }
 
 impl Stuck {
-    /// What an operator must do; none if the cause has passed, so that the next attempt will succeed.
+    /// The notice for the operator. There is none if the cause has passed, because the next attempt will succeed.
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
         let (shard, minutes) = (self.shard, self.since.elapsed().as_secs().div_ceil(60));
         map.not_whole_of(shard)?;
@@ -87,10 +87,10 @@ impl Stuck {
     }
 }
 
-impl Core {
-    /// That this node makes shards whole, how far it is, and what keeps it from going on.
+impl Repairs {
+    /// Reports a refill, its progress, and what blocks it.
     pub(crate) fn refill_notice(&self) -> Option<Notice> {
-        self.refill.notice(&self.directory.current().map, |node| is_up(self, node))
+        self.refill.notice(&self.cx.routing.current().map, |node| self.cx.is_up(node))
     }
 }
 
@@ -105,7 +105,7 @@ impl Refill {
         &self.progress
     }
 
-    /// So many are left. What was done before counts on, unless nothing was left then.
+    /// Sets the number of remaining shards. Earlier progress keeps counting, unless no shard remained in between.
     pub(super) fn left(&self, left: usize) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if left == 0 {
@@ -117,12 +117,13 @@ impl Refill {
             None => {
                 self.progress.send_replace(Repaired::default());
                 let since = Instant::now();
-                *state = Some(State { since, shards: left, done: 0, fetching: None, stuck: None });
+                *state =
+                    Some(RefillState { since, shards: left, done: 0, fetching: None, stuck: None });
             }
         }
     }
 
-    /// About so many rows of a shard begin to come.
+    /// Records that about `rows` rows of a shard are being fetched.
     pub(super) fn expect(&self, rows: f64) {
         let before = self.progress.borrow().rows;
         self.change(|state| state.fetching = Some((before, rows)).filter(|_| rows >= 1.0));
@@ -132,7 +133,7 @@ impl Refill {
         self.change(|state| (state.done, state.fetching) = (state.done + 1, None));
     }
 
-    /// Why a shard cannot be made whole as things are; none if all can.
+    /// Records the shard that cannot be refilled now, and why. `None` means that all can.
     pub(super) fn stuck(&self, why: Option<(ShardId, Option<String>)>) {
         self.change(|state| {
             let until = Instant::now();
@@ -141,7 +142,7 @@ impl Refill {
         });
     }
 
-    fn change(&self, change: impl FnOnce(&mut State)) {
+    fn change(&self, change: impl FnOnce(&mut RefillState)) {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(state) = state.as_mut() {
             change(state);
@@ -150,9 +151,9 @@ impl Refill {
 
     fn notice(&self, map: &ClusterMap, is_up: impl Fn(NodeId) -> bool) -> Option<Notice> {
         let state = self.state.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        let State { since, shards, done, fetching, stuck } = state;
-        // Nodes that have just started, or are being started, are no loss.
-        let stuck = stuck.filter(|stuck| stuck.until - stuck.since >= LOST);
+        let RefillState { since, shards, done, fetching, stuck } = state;
+        // Owners that are just starting are not lost.
+        let stuck = stuck.filter(|stuck| stuck.until - stuck.since >= STUCK_AFTER);
         if let Some(notice) = stuck.and_then(|stuck| stuck.notice(map, is_up)) {
             return Some(notice);
         }
@@ -171,7 +172,7 @@ impl Refill {
              {megabytes:.0} MB came at {rate:.0} MB/s, {left}; nothing to do, 'quorate status --wait healthy' waits",
             100.0 * back
         );
-        // Most are over before anybody could read it.
+        // Most refills end before an operator could read the notice.
         (took >= Duration::from_secs(2)).then(|| notice("refilling", false, detail))
     }
 }
@@ -233,7 +234,7 @@ mod tests {
             |lacking, down| refill.notice(&map(lacking), |node| node != NodeId(down)).unwrap();
         refill.left(1);
         refill.stuck(Some((ShardId(7), None)));
-        advance(2 * LOST).await;
+        advance(2 * STUCK_AFTER).await;
         assert_eq!(told(&[3], 2).kind, "refilling", "one attempt long ago proves nothing");
         refill.stuck(Some((ShardId(7), None)));
         assert_eq!(told(&[3], 0).kind, "refilling", "the owner is back");

@@ -1,11 +1,12 @@
-//! Making shards whole again: after a disk was replaced, and after an owner has left.
+//! Makes shards whole again after a disk was replaced, or an owner has left.
 //!
-//! For each shard that the map calls not whole, one owner gathers what the others have, the others get from it what
-//! they lack, and then one command says that all who took part agree. Invariants, each of which the search in
-//! `tests/owner_changes.rs` shows to be needed: every owner first ends the writes that older maps have let in
-//! ([`crate::service::fence`]), and only then is compared; what was agreed in one epoch counts for no other; owners
-//! that lack something, or whose folder is an old copy, vouch for nothing. Nothing is remembered: the map says what is
-//! to be done, and whoever is interrupted finds most of it done. Who gathers is told by the map and by who is up.
+//! For each shard that the map lists as not whole, one owner gathers the rows of the others, and the others then pull
+//! from it. One command records that all participants agree. The map and the connections decide which owner gathers. No
+//! progress is stored: the map says what is to do, and an interrupted round finds most of it done.
+//!
+//! The search in `tests/owner_changes.rs` shows that each of these invariants is needed. Every owner first ends the
+//! writes that older maps admitted ([`crate::replica::fence`]), and is compared only then. An agreement in one epoch
+//! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,30 +21,29 @@ use quorate_protocol::{
     code::Code,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
     map::{ClusterMap, NotWhole, ShardPlace},
-    message::{Failure, Fence, Propose, Repaired},
+    message::{Failure, Fence, Repaired},
 };
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
 };
 
-use super::{Task, ask_for_repair, bulk};
+use super::{Repairs, Task, ask_for_repair, bulk};
 use crate::{
-    core::Core,
-    handoff::{Mark, MarkReason},
-    service::survey::reach,
+    context::{Context, reach},
+    marks::{Mark, MarkReason},
 };
 
-/// How soon it is looked again after something could not be done.
-const AGAIN: Duration = Duration::from_secs(2);
-/// How soon, at the latest, owners are compared again that were there and did not agree: that reads all they have.
-const SELDOM: Duration = Duration::from_secs(60);
-/// The longest pause after something that may pass at any moment, as when nobody leads the metadata.
-const SOON: Duration = Duration::from_secs(15);
-/// How long an owner may take for the writes that it has under way.
-const FENCE: Duration = Duration::from_secs(60);
-/// How long it takes at most to find out that an owner is away.
-const REACH: Duration = Duration::from_secs(10);
+/// The pause before the first retry.
+const RETRY_PAUSE: Duration = Duration::from_secs(2);
+/// The longest pause after running owners have failed to agree. It is long because each attempt reads all their data.
+const MAX_DISAGREE_BACKOFF: Duration = Duration::from_secs(60);
+/// The longest pause after a failure that may pass at any moment, such as a missing leader.
+const MAX_FAILURE_BACKOFF: Duration = Duration::from_secs(15);
+/// How long an owner may take to end its writes in progress.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The longest time for finding out that an owner is down.
+const REACH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the leader may take for the command.
 const COMMAND_MS: u32 = 10_000;
 
@@ -54,7 +54,7 @@ struct Work {
     epoch: Epoch,
     /// All owners but this one.
     others: Vec<NodeId>,
-    /// How many of those that take part must lack nothing by the map.
+    /// The number of participants that must not be lacking by the map.
     needed: usize,
 }
 
@@ -63,8 +63,8 @@ impl Work {
         (self.shard, self.epoch)
     }
 
-    fn of(core: &Core, map: &ClusterMap, place: &ShardPlace<'_>) -> Self {
-        let others = place.shard.owners.iter().copied().filter(|owner| *owner != core.node);
+    fn of(repairs: &Repairs, map: &ClusterMap, place: &ShardPlace<'_>) -> Self {
+        let others = place.shard.owners.iter().copied().filter(|owner| *owner != repairs.cx.node);
         Self {
             shard: place.shard.id,
             epoch: place.shard.epoch,
@@ -74,11 +74,11 @@ impl Work {
     }
 }
 
-/// A shard whose owners were there and did not agree is left alone for a while.
-struct Rest {
+/// The pause before the next attempt for one shard.
+struct Backoff {
     until: Instant,
     pause: Duration,
-    /// For people, if owners did not agree.
+    /// The reason for the notice, if the owners did not agree.
     why: Option<String>,
 }
 
@@ -87,10 +87,10 @@ struct Rest {
 enum Unready {
     #[error("its owners have changed")]
     Changed,
-    /// Are there, or agree, if somebody did not.
+    /// Too few sound owners are up, or too few of them agree.
     #[error("{there} of the {needed} sound ones that it takes agree{}", .why.as_deref().unwrap_or_default())]
     TooFew { there: usize, needed: usize, why: Option<String> },
-    /// Somebody has said that those who are away are lost, and this one is not.
+    /// An operator has accepted the loss of the owners that are down, but this owner is up.
     #[error(
         "node {owner} is up, and what only it has would be given up, since its copy cannot be compared ({why}): see to \
          that, or stop the node if its copy is lost"
@@ -101,114 +101,118 @@ enum Unready {
 }
 
 /// Makes shards whole for as long as the node runs.
-pub(crate) async fn restore(core: Arc<Core>) {
-    let mut maps = core.directory.changes();
-    let mut rests: BTreeMap<(ShardId, Epoch), Rest> = BTreeMap::new();
+pub(crate) async fn restore(repairs: Arc<Repairs>) {
+    let mut maps = repairs.cx.routing.changes();
+    let mut backoffs: BTreeMap<(ShardId, Epoch), Backoff> = BTreeMap::new();
     loop {
         maps.borrow_and_update();
-        let map = Arc::clone(&core.directory.current().map);
-        let work = work(&core, &map);
-        if !rests.is_empty() {
+        let map = Arc::clone(&repairs.cx.routing.current().map);
+        let work = work(&repairs, &map);
+        if !backoffs.is_empty() {
             let keys: BTreeSet<_> = work.iter().map(Work::key).collect();
-            rests.retain(|key, _| keys.contains(key));
+            backoffs.retain(|key, _| keys.contains(key));
         }
         let mut left = work.len();
-        core.refill.left(left);
+        repairs.refill.left(left);
         let mut stuck = None;
         for one in work {
-            let rest = rests.get(&one.key());
-            if let Some(rest) = rest.filter(|rest| Instant::now() < rest.until) {
-                if let Some(why) = &rest.why {
+            let backoff = backoffs.get(&one.key());
+            if let Some(backoff) = backoff.filter(|backoff| Instant::now() < backoff.until) {
+                if let Some(why) = &backoff.why {
                     stuck.get_or_insert((one.shard, Some(why.clone())));
                 }
                 continue;
             }
-            let (core, map, work, progress) = (&core, &map, &one, core.refill.progress());
-            let round = Round { core, map, work, progress, accepts: false, why: None };
+            let (repairs, map, work, progress) = (&repairs, &map, &one, repairs.refill.progress());
+            let round = Round { repairs, map, work, progress, accepts: false, why: None };
             match round.run().await {
                 Ok(()) => {
                     left -= 1;
-                    core.refill.done();
+                    repairs.refill.done();
                 }
                 Err(Unready::TooFew { why: None, .. }) => {
                     stuck.get_or_insert((one.shard, None));
                 }
                 Err(why @ Unready::TooFew { .. }) => {
-                    let pause = rest.map_or(AGAIN, |rest| (rest.pause * 2).min(SELDOM));
+                    let pause = backoff.map_or(RETRY_PAUSE, |backoff| {
+                        (backoff.pause * 2).min(MAX_DISAGREE_BACKOFF)
+                    });
                     let (until, why) = (Instant::now() + pause, why.to_string());
                     stuck.get_or_insert((one.shard, Some(why.clone())));
-                    rests.insert(one.key(), Rest { until, pause, why: Some(why) });
+                    backoffs.insert(one.key(), Backoff { until, pause, why: Some(why) });
                 }
                 Err(Unready::Changed) => {}
                 Err(why) => {
                     tracing::debug!(shard = %one.shard, %why, "a shard is not whole yet");
-                    // Everything may have been read for it, as when nobody leads the metadata.
-                    let pause = rest.map_or(AGAIN, |rest| (rest.pause * 2).min(SOON));
+                    // The attempt may have read the whole shard before it failed, for example for lack of a leader.
+                    let pause = backoff.map_or(RETRY_PAUSE, |backoff| {
+                        (backoff.pause * 2).min(MAX_FAILURE_BACKOFF)
+                    });
                     let until = Instant::now() + pause;
-                    rests.insert(one.key(), Rest { until, pause, why: None });
+                    backoffs.insert(one.key(), Backoff { until, pause, why: None });
                 }
             }
         }
-        core.refill.left(left);
-        core.refill.stuck(stuck);
-        let waits = !core.directory.current().map.not_whole.is_empty();
+        repairs.refill.left(left);
+        repairs.refill.stuck(stuck);
+        let waits = !repairs.cx.routing.current().map.not_whole.is_empty();
         tokio::select! {
             changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(AGAIN), if waits => {}
+            () = sleep(RETRY_PAUSE), if waits => {}
         }
     }
 }
 
-/// Makes a shard whole with the owners that are there, also if a write that was acknowledged may be on none of them:
-/// somebody has said that the others are lost. Refused if one of them is up and cannot be compared.
-pub(super) async fn accept(
-    core: &Arc<Core>,
+/// Makes a shard whole with the owners that are up, even if none of them has some acknowledged write. An operator has
+/// declared the other owners lost. This is refused if an owner is up and cannot be compared.
+pub(crate) async fn accept(
+    repairs: &Arc<Repairs>,
     shard: ShardId,
     progress: &watch::Sender<Repaired>,
 ) -> Result<(), Failure> {
-    core.owned(shard, core.directory.index()).await?;
-    let map = Arc::clone(&core.directory.current().map);
+    repairs.cx.owned(shard, repairs.cx.routing.index()).await?;
+    let map = Arc::clone(&repairs.cx.routing.current().map);
     let Some(place) = map.shards().find(|place| place.shard.id == shard) else {
-        return Err(core.failure(Code::ShardGone, format!("shard {shard}")));
+        return Err(repairs.cx.failure(Code::ShardGone, format!("shard {shard}")));
     };
     if map.not_whole_of(shard).is_none() {
         return Ok(());
     }
-    let work = Work::of(core, &map, &place);
-    // One that came up a moment ago is there, too.
-    for peer in work.others.iter().filter_map(|other| core.pool.peer(*other)) {
-        let _ = reach(&peer, Instant::now() + REACH).await;
+    let work = Work::of(repairs, &map, &place);
+    // An owner that came up a moment ago counts too.
+    for peer in work.others.iter().filter_map(|other| repairs.cx.pool.peer(*other)) {
+        let _ = reach(&peer, Instant::now() + REACH_TIMEOUT).await;
     }
-    let round = Round { core, map: &map, work: &work, progress, accepts: true, why: None };
-    round.run().await.map_err(|why| core.failure(Code::NotReady, format!("shard {shard}: {why}")))
+    let round = Round { repairs, map: &map, work: &work, progress, accepts: true, why: None };
+    round
+        .run()
+        .await
+        .map_err(|why| repairs.cx.failure(Code::NotReady, format!("shard {shard}: {why}")))
 }
 
 /// The shards that this node shall gather, oldest first.
-fn work(core: &Core, map: &ClusterMap) -> Vec<Work> {
-    if map.not_whole.is_empty() || core.past.is_old() {
+fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
+    if map.not_whole.is_empty() || repairs.membership.freshness.is_old() {
         return Vec::new();
     }
     let mut all: Vec<(i64, Work)> = Vec::new();
-    // While those who lack something are away, nothing can be agreed on that the map does not say already.
-    let is_worth_it =
-        |known: &NotWhole| known.gone > 0 || known.lacking.iter().any(|owner| is_up(core, *owner));
+    // While all lacking owners are down, an agreement would add nothing to the map.
+    let is_worth_it = |known: &NotWhole| {
+        known.gone > 0 || known.lacking.iter().any(|owner| repairs.cx.is_up(*owner))
+    };
     let wanted = |place: &ShardPlace<'_>| map.not_whole_of(place.shard.id).is_some_and(is_worth_it);
     for place in map.shards().filter(wanted) {
         let owners: Vec<NodeId> =
-            place.shard.owners.iter().copied().filter(|owner| is_up(core, *owner)).collect();
-        if gatherer(map, &place, &owners) == Some(core.node) {
-            all.push((place.group.start, Work::of(core, map, &place)));
+            place.shard.owners.iter().copied().filter(|owner| repairs.cx.is_up(*owner)).collect();
+        if gatherer(map, &place, &owners) == Some(repairs.cx.node) {
+            all.push((place.group.start, Work::of(repairs, map, &place)));
         }
     }
     all.sort_by_key(|(start, work)| (*start, work.shard));
     all.into_iter().map(|(_, work)| work).collect()
 }
 
-pub(super) fn is_up(core: &Core, node: NodeId) -> bool {
-    node == core.node || core.pool.peer(node).is_some_and(|peer| peer.connection().is_some())
-}
-
-/// Who gathers: the first owner that lacks something, since it needs most, or the first of all.
+/// The owner that gathers: the first lacking owner, because it needs the most, or else the first owner.
 fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<NodeId> {
     let mut lacking = up.iter().filter(|owner| map.is_lacking(place.shard.id, **owner));
     lacking.next().or(up.first()).copied()
@@ -216,76 +220,77 @@ fn gatherer(map: &ClusterMap, place: &ShardPlace<'_>, up: &[NodeId]) -> Option<N
 
 /// One attempt to make a shard whole.
 struct Round<'a> {
-    core: &'a Arc<Core>,
+    repairs: &'a Arc<Repairs>,
     map: &'a ClusterMap,
     work: &'a Work,
     progress: &'a watch::Sender<Repaired>,
-    /// Whatever no owner has that is there is given up.
+    /// Whether rows that no running owner has are given up.
     accepts: bool,
-    /// The first reason why somebody who is there has not agreed.
+    /// The first reason why a running owner has not agreed.
     why: Option<String>,
 }
 
 impl Round<'_> {
-    /// Gathers, gives, and has the metadata say that it is whole.
+    /// Gathers the rows, distributes them, and records in the metadata that the shard is whole.
     async fn run(mut self) -> Result<(), Unready> {
-        let (core, work) = (self.core, self.work);
-        let epoch = core.directory.current().shard(work.shard).map(|place| place.epoch);
+        let (repairs, work) = (self.repairs, self.work);
+        let epoch = repairs.cx.routing.current().shard(work.shard).map(|place| place.epoch);
         if epoch != Some(work.epoch) {
             return Err(Unready::Changed);
         }
-        let all = std::iter::once(core.node).chain(work.others.iter().copied()).collect();
+        let all = std::iter::once(repairs.cx.node).chain(work.others.iter().copied()).collect();
         let mut agreed = self.fence(all).await?;
         for times in self.fetch_bulk(&agreed).await {
             let gathered = self.gather(agreed, &times).await?;
             agreed = self.give(gathered, &times).await?;
         }
-        // That may have taken hours: whoever has started again meanwhile may have lost what it had.
+        // That may have taken hours, and an owner that has restarted meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
         agreed.sort_unstable();
         self.mark_others(&agreed).await?;
         let shards = vec![(work.shard, work.epoch)];
         let change = Change::Whole { shards, agreed, confirmed: self.accepts };
-        let done = propose(core, change).await;
+        let done = propose(&repairs.cx, change).await;
         done.map(drop).map_err(|failure| Unready::Failed(failure.detail))
     }
 
-    /// Those who have ended the writes that maps before this one have let in, and vouch for what they have.
+    /// Fences the owners. Returns those that have ended the writes of older maps and vouch for their data.
     async fn fence(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
         let mut there = Vec::new();
         for owner in owners {
-            match fence(self.core, owner, self.map.index).await {
+            match fence(self.repairs, owner, self.map.index).await {
                 Ok(()) => there.push(owner),
-                Err(why) if self.accepts && is_up(self.core, owner) => {
+                Err(why) if self.accepts && self.repairs.cx.is_up(owner) => {
                     return Err(Unready::Unheard { owner: self.map.name_of(owner), why });
                 }
-                Err(why) if owner == self.core.node => return Err(Unready::Failed(why)),
+                Err(why) if owner == self.repairs.cx.node => return Err(Unready::Failed(why)),
                 Err(why) => tracing::debug!(%owner, why, "an owner cannot vouch for anything"),
             }
         }
         self.if_enough(there)
     }
 
-    /// Fetches most of what this copy lacks; the times at which the owners may still differ.
+    /// Fetches most of the missing rows. Returns the times at which the owners may still differ.
     async fn fetch_bulk(&self, owners: &[NodeId]) -> Vec<Range<i64>> {
-        let (core, shard) = (self.core, self.work.shard);
-        let others: Vec<NodeId> = owners.iter().copied().filter(|it| *it != core.node).collect();
-        bulk::fetch(core, shard, &others, self.progress).await.unwrap_or_else(|why| {
-            // Agreeing in pairs finds out whose fault it is, and whether the others are enough.
+        let (repairs, shard) = (self.repairs, self.work.shard);
+        let others: Vec<NodeId> =
+            owners.iter().copied().filter(|it| *it != repairs.cx.node).collect();
+        bulk::fetch(repairs, shard, &others, self.progress).await.unwrap_or_else(|why| {
+            // Comparing in pairs finds the owner that fails, and shows whether the others are enough.
             tracing::debug!(%shard, %why, "owners could not be compared all at once");
             std::iter::once(i64::MIN..i64::MAX).collect()
         })
     }
 
-    /// Takes over what the others have; those who have given it.
+    /// Pulls the rows of the other owners. Returns the owners whose rows this node now has.
     async fn gather(
         &mut self,
         owners: Vec<NodeId>,
         times: &Range<i64>,
     ) -> Result<Vec<NodeId>, Unready> {
-        let mut gathered = vec![self.core.node];
-        for other in owners.into_iter().filter(|owner| *owner != self.core.node) {
-            let unheard = self.core.mend(self.task(other, times), self.progress).await;
+        let mut gathered = vec![self.repairs.cx.node];
+        for other in owners.into_iter().filter(|owner| *owner != self.repairs.cx.node) {
+            let unheard = self.repairs.pull_missing(self.task(other, times), self.progress).await;
             match unheard.map_err(|failure| Unready::Failed(failure.detail))?.pop() {
                 None => gathered.push(other),
                 Some((_, why)) => self.disagrees(other, why)?,
@@ -294,15 +299,17 @@ impl Round<'_> {
         self.if_enough(gathered)
     }
 
-    /// Has the others get what they lack from here: what one of them has, all have then.
+    /// Has the other owners pull from this node, so that all have the rows of each. Returns those that did.
     async fn give(
         &mut self,
         owners: Vec<NodeId>,
         times: &Range<i64>,
     ) -> Result<Vec<NodeId>, Unready> {
-        let mut agreed = vec![self.core.node];
-        for other in owners.into_iter().filter(|owner| *owner != self.core.node) {
-            let asked = ask_for_repair(self.core, other, self.task(self.core.node, times)).await;
+        let mut agreed = vec![self.repairs.cx.node];
+        for other in owners.into_iter().filter(|owner| *owner != self.repairs.cx.node) {
+            let asked =
+                ask_for_repair(&self.repairs.cx, other, self.task(self.repairs.cx.node, times))
+                    .await;
             match asked.map(|(_, unheard)| unheard.into_iter().next()) {
                 Ok(None) => agreed.push(other),
                 Ok(Some((_, why))) | Err(why) => self.disagrees(other, why)?,
@@ -311,15 +318,15 @@ impl Round<'_> {
         self.if_enough(agreed)
     }
 
-    /// Marks the owners that count as having everything, and that nobody has compared: they are, once they are there.
+    /// Marks the owners that count as complete but were not compared, so that they are compared when they return.
     async fn mark_others(&self, agreed: &[NodeId]) -> Result<(), Unready> {
-        let snapshot = self.core.directory.current();
+        let snapshot = self.repairs.cx.routing.current();
         let place = snapshot.shard(self.work.shard).ok_or(Unready::Changed)?;
         let (shard, from, to) = (self.work.shard, place.start, place.end - 1);
         let others = self.work.others.iter().filter(|owner| !agreed.contains(owner));
         for owner in others.filter(|owner| !self.map.is_lacking(shard, **owner)) {
             let mark = Mark { shard, owner: *owner, reason: MarkReason::Asked, from, to };
-            let added = self.core.marks.add(mark).await;
+            let added = self.repairs.marks.add(mark).await;
             added.map_err(|error| Unready::Failed(error.to_string()))?;
         }
         Ok(())
@@ -337,7 +344,7 @@ impl Round<'_> {
         }
     }
 
-    /// Gives these owners back if so many of them lack nothing by the map that they can go on.
+    /// Returns these owners if enough of them are not lacking by the map.
     fn if_enough(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
         let is_sound = |owner: &&NodeId| !self.map.is_lacking(self.work.shard, **owner);
         let (there, needed) = (owners.iter().filter(is_sound).count(), self.work.needed);
@@ -347,7 +354,7 @@ impl Round<'_> {
         Err(Unready::TooFew { there, needed, why: self.why.clone() })
     }
 
-    /// Takes note of why somebody who is there does not agree. Such an owner's copy is never given up.
+    /// Records why a running owner does not agree. The copy of such an owner is never given up.
     fn disagrees(&mut self, owner: NodeId, why: String) -> Result<(), Unready> {
         tracing::debug!(shard = %self.work.shard, %owner, why, "not compared");
         if self.accepts {
@@ -358,29 +365,31 @@ impl Round<'_> {
     }
 }
 
-/// Has an owner end the writes that maps before this one have let in.
-pub(super) async fn fence(core: &Arc<Core>, owner: NodeId, index: MetaIndex) -> Result<(), String> {
-    if owner == core.node {
-        return core.fence(index).await.map(drop).map_err(|failure| failure.detail);
+/// Has an owner end the writes that maps before `index` admitted.
+pub(super) async fn fence(
+    repairs: &Arc<Repairs>,
+    owner: NodeId,
+    index: MetaIndex,
+) -> Result<(), String> {
+    if owner == repairs.cx.node {
+        return repairs.fence(index).await.map(drop).map_err(|failure| failure.detail);
     }
-    let connection = core.pool.peer(owner).and_then(|peer| peer.connection());
+    let connection = repairs.cx.connection(owner);
     let connection = connection.ok_or("it is not connected")?;
     if connection.welcome().minor < Fence::MINOR {
         return Err("it runs an earlier version".to_owned());
     }
     let request = Fence { meta_index: index };
-    let answer = connection.request(&request, Bytes::new(), Instant::now() + FENCE).await;
+    let answer = connection.request(&request, Bytes::new(), Instant::now() + FENCE_TIMEOUT).await;
     answer.map(drop).map_err(|error| error.to_string())
 }
 
-/// Proposes a change; the index of the map that has it.
-pub(super) async fn propose(core: &Core, change: Change) -> Result<MetaIndex, Failure> {
-    let request =
-        Propose { deadline_ms: COMMAND_MS, forwarded: false, after: core.directory.index() };
-    let (proposed, _) = core.propose(None, request, change).await?;
+/// Proposes a change. Returns the index of the map that has it.
+pub(super) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
+    let proposed = cx.propose(change, COMMAND_MS).await?;
     match proposed.outcome {
         Outcome::Refused { code, detail } | Outcome::Partly { code, detail } => {
-            Err(core.failure(code, detail))
+            Err(cx.failure(code, detail))
         }
         _ => Ok(proposed.index),
     }

@@ -1,8 +1,8 @@
-//! Changes metadata for clients and joining nodes.
+//! Checks and proposes the changes of metadata that clients and joining nodes ask for.
 //!
-//! Any node accepts a change: the leader proposes it, and the others forward it to the leader. If the lead is
-//! changing, the request waits for a moment. Invariants: a forwarded request is never forwarded again. A
-//! `Proposed` contains the map changes that bring the asker's map up to date.
+//! Any node accepts a change, and [`crate::context`] brings it to the leader. Invariants: the first node that gets a
+//! request checks who may ask for it, and a forwarded request is trusted. A `Proposed` contains the map updates that
+//! bring the requester's map up to date.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,24 +12,29 @@ use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
     id::NodeId,
-    message::{Failure, Join, Joined, Propose, Proposed, Request},
+    message::{Failure, Join, Joined, Propose, Proposed, Repair},
     point::key::check_new_field,
 };
 use tokio::time::Instant;
 
-use crate::{core::Core, members::rivals, meta::MetaError, session::Peer};
+use super::Core;
+use crate::{members::duplicates, meta::MetaError, session::Peer};
 
-/// A node that cannot be replaced yet can be once the old process has ended, or others are up: whoever joins waits.
+/// From this minor version on, a client relies on the node to spread the rows of a member that leaves.
+const SPREAD_MINOR: u16 = 3;
+
+/// Makes the refusal of a replacement temporary. It passes once the old process has ended or other nodes are up, so the
+/// joining node should wait.
 fn passing(refused: Failure) -> Failure {
     let code = if refused.code == Code::Invalid { Code::NotReady } else { refused.code };
     Failure { code, ..refused }
 }
 
 impl Core {
-    /// Proposes a change, or has the leader propose it, on behalf of a peer or for this node itself.
+    /// Proposes a change, or has the leader propose it, on behalf of a peer.
     pub(crate) async fn propose(
         &self,
-        asker: Option<&Peer>,
+        asker: &Peer,
         request: Propose,
         mut change: Change,
     ) -> Result<(Proposed, Bytes), Failure> {
@@ -40,98 +45,59 @@ impl Core {
             self.check_lost(asker, &request, *old, (name, *instance)).await?;
         }
         let left_out = self.check(&mut change)?;
-        let (mut proposed, map) = self.propose_checked(asker, request, change).await?;
+        let deadline = deadline(request.deadline_ms);
+        if let Change::LeaveNode { node } = change
+            && let Err((code, detail)) = self.check_leave(asker, &request, node).await
+        {
+            // A client would repeat a failure on the next node, which would begin the copying again.
+            let news = self.news(asker, request.after);
+            let outcome = Outcome::Refused { code, detail };
+            return Ok((Proposed { index: news.index, outcome }, news.joined()));
+        }
+        let (mut proposed, forwarded) = self.cx.submit(request, change, deadline).await?;
+        let is_limited =
+            !asker.identity.permits(Role::Admin) && !self.cx.meta.map().grants.is_empty();
+        let updates = match forwarded {
+            Some(updates) if !is_limited => updates,
+            // The leader's updates are for this node, and may have more than the client's grants allow.
+            Some(_) => {
+                let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
+                self.news(asker, request.after).joined()
+            }
+            None => self.news(asker, request.after).joined(),
+        };
         if let (Some((code, detail)), Outcome::Done) = (left_out, &proposed.outcome) {
             proposed.outcome = Outcome::Partly { code, detail };
         }
-        Ok((proposed, map))
+        Ok((proposed, updates))
     }
 
-    async fn propose_checked(
+    /// Refuses to let a running node leave until other owners have the rows that only it has.
+    async fn check_leave(
         &self,
-        asker: Option<&Peer>,
-        request: Propose,
-        change: Change,
-    ) -> Result<(Proposed, Bytes), Failure> {
-        let deadline = deadline(request.deadline_ms);
-        loop {
-            let at_ns = self.time_for(&change)?;
-            // One that is known need not be one that can be asked: it may be this node, whose disk is full, or its
-            // log may not say yet where that node is.
-            let known = self.meta.known_leader();
-            let asked = self.meta.propose_at(at_ns, change.clone(), deadline).await;
-            let (failure, leader) = match asked {
-                Ok(proposed) => {
-                    let map = self.meta.wait_for(proposed.index, deadline).await;
-                    map.map_err(|error| self.meta_failure(&error))?;
-                    return Ok((proposed, self.news(asker, request.after).joined()));
-                }
-                Err(MetaError::Forward { leader }) if !request.forwarded => {
-                    match self.pass_on(asker, request, &change, leader.id, deadline).await {
-                        Err(failure) if failure.code == Code::NoLeader => {
-                            (failure, Some(leader.id))
-                        }
-                        passed => return passed,
-                    }
-                }
-                Err(error @ MetaError::NoLeader) => (self.meta_failure(&error), known),
-                Err(error) => return Err(self.meta_failure(&error)),
-            };
-            // A leader that hands over has a successor at once. An election takes longer: the asker decides
-            // whether to wait for it.
-            if Instant::now() >= deadline || !self.meta.follows_other(leader, deadline).await {
-                return Err(failure);
-            }
+        asker: &Peer,
+        request: &Propose,
+        node: NodeId,
+    ) -> Result<(), (Code, String)> {
+        // Earlier commands do the copying themselves, and send `LeaveNode` also for `--yes`. Members of minor version 0
+        // can neither pull rows nor apply `Leave`, which is the way around this rule.
+        let can_spread = self.cx.meta.all_speak(&self.cx.meta.map(), Repair::MINOR);
+        if request.forwarded || asker.minor < SPREAD_MINOR || !can_spread {
+            return Ok(());
         }
-    }
-
-    /// The time that a change is applied at: what deletes by age goes by the earliest that it can be.
-    fn time_for(&self, change: &Change) -> Result<u64, Failure> {
-        match change {
-            Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
-                let detail = "too few members' clocks are known to tell what is over";
-                self.clocks.earliest().ok_or_else(|| self.failure(Code::NotReady, detail))
-            }
-            _ => Ok(self.clocks.now()),
-        }
-    }
-
-    /// Has the leader propose a change.
-    async fn pass_on(
-        &self,
-        asker: Option<&Peer>,
-        request: Propose,
-        change: &Change,
-        leader: NodeId,
-        deadline: Instant,
-    ) -> Result<(Proposed, Bytes), Failure> {
-        if self.speaks(leader).is_some_and(|minor| minor < change.minor()) {
-            let nodes = self.name_of(leader);
-            return Err(self.meta_failure(&MetaError::Earlier { nodes }));
-        }
-        let left = deadline.saturating_duration_since(Instant::now()).as_millis();
-        let deadline_ms = u32::try_from(left).unwrap_or(u32::MAX);
-        let request = Propose { deadline_ms, forwarded: true, ..request };
-        let change = change.encode();
-        let change = change.map_err(|why| self.failure(Code::Internal, why.to_string()))?;
-        let (proposed, news) = self.ask_leader(leader, &request, change, deadline).await?;
-        let client = asker.filter(|asker| !asker.identity.permits(Role::Admin));
-        if client.is_none() || self.meta.map().grants.is_empty() {
-            return Ok((proposed, news));
-        }
-        // The leader has told this node everything; the asker may not see all of it.
-        let _ = self.meta.wait_for(proposed.index, deadline).await;
-        Ok((proposed, self.news(client, request.after).joined()))
+        // The other half of the time is for the proposal.
+        self.repairs.spread(node, deadline(request.deadline_ms / 2)).await
     }
 
     /// Adds the node with this name to the map; the leader makes it a member afterwards.
     pub(crate) async fn join(&self, name: String, request: Join) -> Result<Joined, Failure> {
         let deadline = deadline(request.deadline_ms);
-        self.joiners.asks(request.forwarded_for.as_ref().unwrap_or(&name));
+        self.membership.joiners.asks(request.forwarded_for.as_ref().unwrap_or(&name));
         let asker = request.forwarded_for.clone().unwrap_or(name.clone());
         let Join { addr, zone, instance, .. } = request.clone();
         // A member that comes with another data directory has lost its disk.
         let lost = self
+            .cx
             .meta
             .map()
             .member_named(&asker)
@@ -144,161 +110,120 @@ impl Core {
             }
             None => Change::AddNode { name: asker, addr, zone, instance },
         };
-        match self.meta.propose(change, deadline).await {
+        match self.cx.meta.propose(change, deadline).await {
             Ok(Proposed { index, outcome: Outcome::Node(node) }) => {
-                Ok(Joined { cluster: self.cluster, node, index })
+                Ok(Joined { cluster: self.cx.cluster, node, index })
             }
             Ok(Proposed { outcome: Outcome::Refused { code, detail }, .. }) => {
-                let refused = self.failure(code, detail);
+                let refused = self.cx.failure(code, detail);
                 Err(if lost.is_some() { passing(refused) } else { refused })
             }
-            Ok(_) => Err(self.failure(Code::Internal, "joining came to an unexpected outcome")),
+            Ok(_) => Err(self.cx.failure(Code::Internal, "joining came to an unexpected outcome")),
             Err(MetaError::Forward { leader }) if request.forwarded_for.is_none() => {
                 let request = Join { forwarded_for: Some(name), ..request };
-                let asked = self.ask_leader(leader.id, &request, Bytes::new(), deadline).await;
+                let asked = self.cx.ask_leader(leader.id, &request, Bytes::new(), deadline).await;
                 asked.map(|(joined, _)| joined)
             }
-            Err(error) => Err(self.meta_failure(&error)),
+            Err(error) => Err(self.cx.meta_failure(&error)),
         }
     }
 
-    /// Only a node itself says where it is, and what it has lost; a member that passes it on has checked that.
-    fn check_own(
-        &self,
-        asker: Option<&Peer>,
-        request: &Propose,
-        node: NodeId,
-    ) -> Result<(), Failure> {
-        let Some(asker) = asker.filter(|_| !request.forwarded) else { return Ok(()) };
-        let map = &self.directory.current().map;
+    /// Only a node itself may announce its address and its losses. A member that forwards the request has checked that.
+    fn check_own(&self, asker: &Peer, request: &Propose, node: NodeId) -> Result<(), Failure> {
+        if request.forwarded {
+            return Ok(());
+        }
+        let map = &self.cx.routing.current().map;
         if map.node(node).is_none_or(|known| known.name == asker.identity.name()) {
             return Ok(());
         }
-        Err(self.failure(
+        Err(self.cx.failure(
             Code::Unauthorised,
             format!("only node {} says this of itself", map.name_of(node)),
         ))
     }
 
-    /// Only a node itself says that its disk is lost, an operator that a member takes the place of another one; and only if nobody answers as the old one: two that take
-    /// writes under one name could each have what the other lacks.
+    /// Checks a replacement. Only a node itself may declare its disk lost, but an operator may have a member replace
+    /// another one. The old node must not answer, because two nodes that take writes under one name could each have
+    /// what the other lacks.
     async fn check_lost(
         &self,
-        asker: Option<&Peer>,
+        asker: &Peer,
         request: &Propose,
         old: NodeId,
         (name, instance): (&str, u128),
     ) -> Result<(), Failure> {
-        let map = self.meta.map();
+        let map = self.cx.meta.map();
         let is_member = map.member_named(name).is_some_and(|node| node.instance == instance);
-        if let Some(asker) = asker.filter(|_| !request.forwarded && !is_member)
-            && asker.identity.name() != name
-        {
+        if !request.forwarded && !is_member && asker.identity.name() != name {
             let detail = format!(
                 "only {name} itself says that it takes the place of node {}",
                 map.name_of(old)
             );
-            return Err(self.failure(Code::Unauthorised, detail));
+            return Err(self.cx.failure(Code::Unauthorised, detail));
         }
-        // One whose folder is an old copy asks for a new id while it runs.
-        let is_itself = match asker {
-            Some(asker) => asker.node == old && !rivals::is_other(self, asker),
-            None => old == self.node,
-        };
+        // A node whose directory is an old copy asks for a new id while it runs.
+        let is_itself = asker.node == old && !duplicates::is_other(&self.cx, asker);
         if is_itself { Ok(()) } else { self.check_silent(old).await }
     }
 
     /// Refuses to replace a node that still answers.
     async fn check_silent(&self, old: NodeId) -> Result<(), Failure> {
-        if self.has_left(old) {
-            // Asked again, or refused where it is applied.
+        if self.cx.has_left(old) {
+            // The request is a repetition, or the state machine will refuse it.
             return Ok(());
         }
-        let connection = self.pool.peer(old).and_then(|peer| peer.connection());
+        let connection = self.cx.pool.peer(old).and_then(|peer| peer.connection());
         let at = match connection {
-            _ if old == self.node => self.pool.dialer().introduction().addr.clone(),
-            Some(connection) if rivals::answers(Arc::clone(&connection)).await => {
+            _ if old == self.cx.node => self.cx.pool.dialer().introduction().addr.clone(),
+            Some(connection) if duplicates::answers(Arc::clone(&connection)).await => {
                 connection.remote_addr().to_string()
             }
             _ => return Ok(()),
         };
-        let old = self.name_of(old);
+        let old = self.cx.name_of(old);
         let detail = format!(
             "node {old} still answers at {at}: stop it first, and start it with its own data directory if that is not lost"
         );
-        Err(self.failure(Code::Invalid, detail))
+        Err(self.cx.failure(Code::Invalid, detail))
     }
 
-    /// What clients may not ask for, however they are made. Times that are too far in the future
-    /// and names that no line can say are taken out, and one of them named, so that they cost no others their group
-    /// or field.
+    /// Checks the limits that hold for every client. It removes times that are too far in the future and names that the
+    /// line protocol cannot express, so that the other groups and fields are still created. Returns the first of the
+    /// removed items.
     fn check(&self, change: &mut Change) -> Result<Option<(Code, String)>, Failure> {
         match change {
             Change::CreateGroups { times, .. } => {
-                let limit = self.clocks.latest().saturating_add(self.config.future_limit_ns());
+                let limit =
+                    self.cx.clocks.latest().saturating_add(self.cx.config.future_limit_ns());
                 let limit = i64::try_from(limit).unwrap_or(i64::MAX);
                 let Some(first) = take_future(times, limit) else { return Ok(None) };
                 let detail = format!("{first} ns; check the precision of the timestamps");
                 if times.is_empty() {
-                    return Err(self.failure(Code::FutureTime, detail));
+                    return Err(self.cx.failure(Code::FutureTime, detail));
                 }
                 Ok(Some((Code::FutureTime, detail)))
             }
             Change::RegisterFields { fields, .. } => {
                 let Some(detail) = take_unsayable(fields) else { return Ok(None) };
                 if fields.is_empty() {
-                    return Err(self.failure(Code::Invalid, detail));
+                    return Err(self.cx.failure(Code::Invalid, detail));
                 }
                 Ok(Some((Code::Invalid, detail)))
             }
             _ => Ok(None),
         }
     }
-
-    /// The minor version that this node and a peer speak, if they are connected.
-    fn speaks(&self, peer: NodeId) -> Option<u16> {
-        let connection = self.pool.peer(peer)?.connection()?;
-        Some(connection.welcome().minor)
-    }
-
-    /// Passes a request on to the leader.
-    async fn ask_leader<R: Request>(
-        &self,
-        leader: NodeId,
-        request: &R,
-        payload: Bytes,
-        deadline: Instant,
-    ) -> Result<(R::Reply, Bytes), Failure> {
-        use quorate_transport::connection::RequestError;
-        let connection = self.pool.peer(leader).and_then(|peer| peer.connection());
-        let leader = self.name_of(leader);
-        let Some(connection) = connection else {
-            return Err(self.failure(Code::NoLeader, format!("leader {leader} is unreachable")));
-        };
-        let most = self.config.transport.max_message as usize;
-        match connection.exchange(request, payload, deadline, most).await {
-            Ok(reply) => Ok(reply),
-            Err(RequestError::Failure(failure)) => Err(failure),
-            Err(error) => {
-                let detail = format!("leader {leader}, op {:#06x}: {error}", R::OP);
-                Err(self.failure(Code::NoLeader, detail))
-            }
-        }
-    }
-
-    fn meta_failure(&self, error: &MetaError) -> Failure {
-        self.failure(error.code(), error.to_string())
-    }
 }
 
-/// Removes the times beyond `limit`; the first of them.
+/// Removes the times beyond `limit`. Returns the first of them.
 fn take_future(times: &mut Vec<i64>, limit: i64) -> Option<i64> {
     let first = times.iter().copied().find(|time| *time > limit);
     times.retain(|time| *time <= limit);
     first
 }
 
-/// Removes the fields whose names no line can say; why the first of them cannot be.
+/// Removes the fields whose names the line protocol cannot express. Returns the reason for the first of them.
 fn take_unsayable(fields: &mut Vec<NewField>) -> Option<String> {
     let mut first = None;
     fields.retain(|new| {

@@ -21,14 +21,15 @@ use tokio::{
     time::{Instant, sleep, sleep_until, timeout_at},
 };
 
-use crate::{core::Core, session::Peer};
+use super::Core;
+use crate::session::Peer;
 
 /// How long a node that may be behind tries to catch up before it hands out its map all the same.
 const CATCH_UP: Duration = Duration::from_secs(2);
 /// The longest time that a [`MetaSync`] may wait.
-const LONGEST: Duration = Duration::from_secs(60);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 /// The pause before a member is asked again. A new leader may have replaced the end of its log meanwhile.
-const AGAIN: Duration = Duration::from_millis(200);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 impl Core {
     /// Answers with a map that has every change which was committed before the request came.
@@ -37,20 +38,20 @@ impl Core {
         peer: &Peer,
         request: MetaSync,
     ) -> Result<(MetaSynced, Bytes), Failure> {
-        let patience = Duration::from_millis(request.deadline_ms.into()).min(LONGEST);
-        self.catch_up(Instant::now() + patience).await?;
-        let news = self.news(Some(peer), request.after);
+        let timeout = Duration::from_millis(request.deadline_ms.into()).min(MAX_TIMEOUT);
+        self.catch_up(Instant::now() + timeout).await?;
+        let news = self.news(peer, request.after);
         Ok((MetaSynced { index: news.index }, news.joined()))
     }
 
     /// How far this node's log reaches, if other nodes may rely on that.
     pub(crate) async fn meta_log(&self) -> Result<MetaLogEnd, Failure> {
-        self.knows_past().await;
-        if self.has_forgotten() || self.replaced().is_some() {
+        self.membership.await_freshness().await;
+        if self.membership.has_forgotten() || self.membership.replaced().is_some() {
             let detail = "the data directory of this node is an old copy, or has lost its metadata";
-            return Err(self.failure(Code::NotReady, detail));
+            return Err(self.cx.failure(Code::NotReady, detail));
         }
-        self.meta.durable_end().map_err(|error| self.failure(error.code(), error.to_string()))
+        self.cx.meta.durable_end().map_err(|error| self.cx.failure(error.code(), error.to_string()))
     }
 
     /// Tries to catch up before a client gets the map without having asked for a current one.
@@ -62,10 +63,10 @@ impl Core {
         if peer.minor < MetaSync::MINOR {
             // This client will read by whatever map it gets, so members that are down get time to come back.
             while self.catch_up(deadline).await.is_err() && Instant::now() < deadline {
-                self.pool.nudge_all();
-                sleep_until(deadline.min(Instant::now() + AGAIN)).await;
+                self.cx.pool.nudge_all();
+                sleep_until(deadline.min(Instant::now() + RETRY_PAUSE)).await;
             }
-        } else if !self.meta.has_been_led() || self.meta.leaderless().is_some() {
+        } else if !self.cx.meta.has_been_led() || self.cx.meta.leaderless().is_some() {
             // This client asks for a current map where it needs one.
             let _ = self.catch_up(deadline).await;
         }
@@ -78,24 +79,24 @@ impl Core {
         if timeout_at(deadline, self.collect(&mut ends, deadline)).await == Ok(true) {
             return Ok(());
         }
-        let position = self.meta.position();
+        let position = self.cx.meta.position();
         if position.is_ok_and(|position| position.is_majority(ends.keys().copied())) {
             let detail = "it has not received the newest metadata yet";
-            return Err(self.failure(Code::DeadlineExceeded, detail));
+            return Err(self.cx.failure(Code::DeadlineExceeded, detail));
         }
-        Err(self.failure(Code::NoLeader, "it reaches no majority of the voting nodes"))
+        Err(self.cx.failure(Code::NoLeader, "it reaches no majority of the voting nodes"))
     }
 
     /// Collects the ends of logs until they prove the map current. Returns false if too few voters can be asked.
     async fn collect(&self, ends: &mut BTreeMap<NodeId, MetaLogEnd>, deadline: Instant) -> bool {
-        let mut connections = self.pool.changes();
+        let mut connections = self.cx.pool.changes();
         let (mut asked, mut answers) = (BTreeSet::new(), JoinSet::new());
         let mut own = std::pin::pin!(self.meta_log());
-        asked.insert(self.node);
+        asked.insert(self.cx.node);
         let mut has_own = false;
         loop {
             connections.mark_unchanged();
-            let Ok(position) = self.meta.position() else { return false };
+            let Ok(position) = self.cx.meta.position() else { return false };
             if position.is_current(ends) {
                 return true;
             }
@@ -105,7 +106,7 @@ impl Core {
                 return false;
             }
             for node in members {
-                let connection = self.pool.peer(node).and_then(|peer| peer.connection());
+                let connection = self.cx.pool.peer(node).and_then(|peer| peer.connection());
                 if let Some(connection) = connection.filter(|_| asked.insert(node)) {
                     answers.spawn(ask(node, connection, Duration::ZERO, deadline));
                 }
@@ -114,21 +115,21 @@ impl Core {
                 biased;
                 end = &mut own, if !has_own => {
                     has_own = true;
-                    ends.extend(end.ok().map(|end| (self.node, end)));
+                    ends.extend(end.ok().map(|end| (self.cx.node, end)));
                 }
                 Some(Ok((node, end))) = answers.join_next() => {
                     // The first answer is the best one unless the log has become shorter.
                     let is_better = |end: &MetaLogEnd| ends.get(&node).is_none_or(|old| end.last < old.last);
                     let better = end.filter(is_better);
                     ends.extend(better.map(|end| (node, end)));
-                    match self.pool.peer(node).and_then(|peer| peer.connection()) {
-                        Some(connection) => drop(answers.spawn(ask(node, connection, AGAIN, deadline))),
+                    match self.cx.pool.peer(node).and_then(|peer| peer.connection()) {
+                        Some(connection) => drop(answers.spawn(ask(node, connection, RETRY_PAUSE, deadline))),
                         None => drop(asked.remove(&node)),
                     }
                 }
-                () = self.meta.applies_beyond(position.applied) => {
+                () = self.cx.meta.applies_beyond(position.applied) => {
                     // This node's own log may have become shorter, too.
-                    if let Some((old, new)) = ends.get_mut(&self.node).zip(self.meta.durable_end().ok()) {
+                    if let Some((old, new)) = ends.get_mut(&self.cx.node).zip(self.cx.meta.durable_end().ok()) {
                         old.last = old.last.min(new.last);
                     }
                 }
@@ -139,8 +140,8 @@ impl Core {
 
     /// Whether a member is connected, or its first dial has not ended yet.
     fn may_answer(&self, node: NodeId) -> bool {
-        let state = self.pool.peer(node).map(|peer| peer.state());
-        node == self.node
+        let state = self.cx.pool.peer(node).map(|peer| peer.state());
+        node == self.cx.node
             || matches!(state, Some(PeerState::Connecting | PeerState::Up(_) | PeerState::Trial(_)))
     }
 }

@@ -19,16 +19,16 @@ use quorate_protocol::{
     },
 };
 
+use super::Core;
 use crate::{
-    core::Core,
-    directory::Snapshot,
     meta::News,
+    routing::Snapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
 
 /// What a request touches.
 struct Touches {
-    /// The index of the map it was made with.
+    /// The index of the map that the request was made with.
     index: MetaIndex,
     what: What,
 }
@@ -40,7 +40,7 @@ enum What {
     Everything,
 }
 
-/// What limits somebody; none: nothing but the certificate.
+/// The grants that limit a client. `None` means that only its certificate limits it.
 pub(super) fn limits<'m>(map: &'m ClusterMap, identity: &Identity) -> Option<&'m ClientGrants> {
     if identity.permits(Role::Admin) {
         return None;
@@ -48,7 +48,7 @@ pub(super) fn limits<'m>(map: &'m ClusterMap, identity: &Identity) -> Option<&'m
     map.limits(identity.name()).map(AsRef::as_ref)
 }
 
-/// Whether somebody may do this in a database, as far as grants say.
+/// Whether the grants allow a client this access to a database.
 pub(crate) fn allows(
     map: &ClusterMap,
     identity: &Identity,
@@ -59,7 +59,7 @@ pub(crate) fn allows(
 }
 
 impl Core {
-    /// Why grants forbid a request that the peer's certificate allows; none if they do not.
+    /// Returns the refusal if grants forbid a request that the peer's certificate allows.
     pub(crate) async fn refused_by_grants(&self, peer: &Peer, request: &Frame) -> Option<Failure> {
         if peer.identity.permits(Role::Admin) {
             return None;
@@ -67,23 +67,23 @@ impl Core {
         let asked = rule(request).and_then(|rule| Ok(touches(rule, request)?.zip(access(rule))));
         let (touches, access) = match asked {
             Ok(asked) => asked?,
-            Err(denied) => return Some(self.failure(denied.code(), denied.to_string())),
+            Err(denied) => return Some(self.cx.failure(denied.code(), denied.to_string())),
         };
-        let Ok(snapshot) = self.snapshot_for(touches.index).await else {
-            return Some(self.failure(Code::StaleMeta, ""));
+        let Ok(snapshot) = self.cx.snapshot_for(touches.index).await else {
+            return Some(self.cx.failure(Code::StaleMeta, ""));
         };
         let limits = limits(&snapshot.map, &peer.identity)?;
         let database = match databases(&snapshot, &touches.what) {
             Ok(databases) => databases.into_iter().find(|it| !limits.access(*it).covers(access)),
-            // A map to come may say whose it is.
-            Err(code) => return Some(self.failure(code, "")),
+            // A later map may say which database this is.
+            Err(code) => return Some(self.cx.failure(code, "")),
         };
         let everything = matches!(touches.what, What::Everything) && !limits.all.covers(access);
         let place = match database {
             None if everything => "all databases".to_owned(),
             None => return None,
             Some(id) => {
-                // Its name is no news to whoever may do something else there.
+                // Only a client with some access to the database may learn its name.
                 let seen = !limits.access(id).is_none();
                 let name = snapshot.map.database(id).filter(|_| seen).map(|it| it.name.as_str());
                 name.map_or_else(|| format!("database {id}"), |name| format!("database '{name}'"))
@@ -96,48 +96,44 @@ impl Core {
             "client '{name}' is not granted to {verb} {place}; an admin allows it with `quorate grant \
              {name} DATABASE --role {role}`"
         );
-        Some(self.failure(Code::Unauthorised, detail))
+        Some(self.cx.failure(Code::Unauthorised, detail))
     }
 
-    /// What leads somebody's map from `after` to the newest one.
-    pub(crate) fn news(&self, asker: Option<&Peer>, after: MetaIndex) -> News {
-        let news = self.meta.since(after);
-        match asker {
-            Some(peer) => visible(news, &peer.identity),
-            None => news,
-        }
+    /// The updates that bring a peer's map from `after` to the newest map.
+    pub(crate) fn news(&self, asker: &Peer, after: MetaIndex) -> News {
+        visible(self.cx.meta.since(after), &asker.identity)
     }
 
-    /// What has been granted: to all clients, for admins, else to whoever asks.
+    /// Lists grants: all of them for an admin, and its own for any other client.
     pub(crate) async fn grant_list(
         &self,
         peer: &Peer,
         request: Grants,
     ) -> Result<(GrantList, bytes::Bytes), Failure> {
-        let snapshot = self.snapshot_for(request.meta_index).await;
-        let map = &snapshot.map_err(|code| self.failure(code, ""))?.map;
+        let snapshot = self.cx.snapshot_for(request.meta_index).await;
+        let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
         let all = peer.identity.permits(Role::Admin);
         let list = if all { map.grants.iter().collect() } else { Vec::new() };
         let own = map.limits(peer.identity.name()).filter(|_| !all);
         let list: Vec<_> = list.into_iter().chain(own).collect();
         let list = postcard::to_allocvec(&list);
-        let list = list.map_err(|why| self.failure(Code::Internal, why.to_string()))?;
+        let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((GrantList { index: map.index }, list.into()))
     }
 }
 
-/// The access that a row is about.
+/// The access that a rule requires.
 fn access(rule: &Rule) -> Option<Access> {
     match (rule.grant, rule.who) {
         (Grant::None, _) => None,
         (_, Who::Client(Role::Read)) => Some(Access::READ),
         (_, Who::Client(Role::Write)) => Some(Access::WRITE),
-        // No such row.
+        // No rule has this combination.
         _ => Some(Access::ALL),
     }
 }
 
-/// What a request touches, if its row has a grant.
+/// What a request touches, if its rule has a grant.
 fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
     let shards = |index, shards: Vec<ShardId>| Touches { index, what: What::Shards(shards) };
     Ok(Some(match (rule.grant, request.op) {
@@ -176,15 +172,15 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
                 Change::RegisterFields { database, .. } => What::Database(database),
                 _ => What::Everything,
             };
-            // Not the asker's: the leader may know more than this node, and decides.
+            // The requester's index is not waited for, because the leader decides and may know more than this node.
             Touches { index: MetaIndex(0), what }
         }
-        // Hints, and whatever is forgotten here.
+        // Ops for hints, and any op that is not listed above, need a grant for all databases.
         _ => Touches { index: MetaIndex(0), what: What::Everything },
     }))
 }
 
-/// The databases that are touched. What is gone for good is left to whoever answers.
+/// The databases that a request touches. The op's own handler refuses what was dropped.
 fn databases(snapshot: &Snapshot, what: &What) -> Result<Vec<DatabaseId>, Code> {
     let map = &snapshot.map;
     match what {
@@ -210,7 +206,7 @@ fn databases(snapshot: &Snapshot, what: &What) -> Result<Vec<DatabaseId>, Code> 
     }
 }
 
-/// The news that somebody may have.
+/// Removes the databases that a client may not see from the updates of its map.
 pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
     let map = &news.map;
     let name = identity.name();
@@ -222,7 +218,7 @@ pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
     let regranted = news.regranted.iter().any(regranted);
     match limits(map, identity) {
         None if !regranted => {}
-        // Its map may have too little, and now too much.
+        // The client's grants have changed, so its map may have too few databases or too many.
         limits if regranted => {
             let mut whole = map.as_ref().clone();
             if let Some(limits) = limits {
@@ -232,7 +228,7 @@ pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
         }
         Some(limits) if limits.all.is_none() => {
             for (_, update) in &mut news.updates {
-                // What this node has encoded it can read.
+                // This node encoded the update, so decoding cannot fail.
                 let Ok(read) = postcard::from_bytes::<MapUpdate>(update) else { continue };
                 *update = encode(&cut(read, limits));
             }
@@ -246,7 +242,7 @@ fn sees(limits: &ClientGrants, database: DatabaseId) -> bool {
     !limits.access(database).is_none()
 }
 
-/// An update without what is not granted.
+/// Removes the databases that are not granted from an update.
 fn cut(update: MapUpdate, limits: &ClientGrants) -> MapUpdate {
     match update {
         MapUpdate::Whole(mut map) => {

@@ -14,19 +14,19 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
+use super::Core;
 use crate::{
-    core::Core,
     handoff::{Choice, HandoffError, Seen},
-    service::write::hint_code,
+    marks::Mark,
     session::ReplySink,
 };
 
 /// Payload bytes after which a frame is sent.
 const FRAME_BYTES: usize = 256 << 10;
-/// Measurements that are named.
+/// The most measurements that are named for one hint.
 const MAX_NAMES: usize = 8;
 
-/// A hint as it travels.
+/// A hint in its encoded form.
 struct HintEntry {
     info: Vec<u8>,
     batch: Bytes,
@@ -54,7 +54,7 @@ impl Core {
                 match entry {
                     Ok(entry) => entry.put(&mut payload),
                     Err(error) => {
-                        let failure = self.failure(Code::Internal, error.to_string());
+                        let failure = self.cx.failure(Code::Internal, error.to_string());
                         return reply.fail(failure).await;
                     }
                 }
@@ -68,13 +68,13 @@ impl Core {
         }
     }
 
-    /// Retries or drops hints; what was done when it fails, or the node stops, stays done.
+    /// Retries or drops hints. The work that is done before a failure or a stop stays done.
     pub(crate) async fn hints_do(&self, request: HintsDo) -> Result<HintsDone, Failure> {
         let HintsDo { target, action, shard, force_any } = request;
         let choice = Choice { shard, force_any };
         let work = async {
             match action {
-                HintAction::Retry => self.handoff.retry(target, choice, self.clocks.now()).await,
+                HintAction::Retry => self.handoff.retry(target, choice, self.cx.clocks.now()).await,
                 HintAction::Drop => self.handoff.discard(target, choice).await,
                 HintAction::DropQuarantined => {
                     self.handoff.discard_quarantined(target, choice).await
@@ -83,7 +83,7 @@ impl Core {
         };
         let taken = tokio::select! {
             biased;
-            () = self.cancel.cancelled() => Err(HandoffError::Closed),
+            () = self.cx.cancel.cancelled() => Err(HandoffError::Closed),
             taken = work => taken,
         };
         let taken = taken.map_err(|error| self.hint_failure(&error))?;
@@ -91,13 +91,13 @@ impl Core {
         Ok(HintsDone { done: taken.done, any: taken.any, damaged: taken.damaged })
     }
 
-    /// All repair marks, as they travel.
+    /// Encodes the list of all repair marks.
     pub(crate) fn mark_list(&self) -> Result<Bytes, Failure> {
         let marks = self.marks.list();
-        let info = |mark: &crate::handoff::Mark| MarkInfo {
+        let info = |mark: &Mark| MarkInfo {
             shard: mark.shard,
             owner: mark.owner,
-            // There are few reasons.
+            // The codes of reasons are small.
             reason: mark.reason.code() as u32,
             from: mark.from,
             to: mark.to,
@@ -113,11 +113,11 @@ impl Core {
 
     fn list<T: Serialize>(&self, list: &[T]) -> Result<Bytes, Failure> {
         let encoded = postcard::to_stdvec(list);
-        encoded.map(Bytes::from).map_err(|why| self.failure(Code::Internal, why.to_string()))
+        encoded.map(Bytes::from).map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
     }
 
     fn hint_failure(&self, error: &HandoffError) -> Failure {
-        self.failure(hint_code(error), error.to_string())
+        self.cx.failure(error.code(), error.to_string())
     }
 }
 
@@ -137,7 +137,7 @@ impl HintEntry {
     }
 }
 
-/// What is said of a hint.
+/// Describes a hint for operators.
 pub fn info_of(seen: &Seen) -> HintInfo {
     HintInfo {
         sequence: seen.sequence,

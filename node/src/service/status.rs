@@ -2,23 +2,23 @@
 
 use quorate_protocol::message::{NodeStatus, QueueStatus, ShardState};
 
-use crate::core::Core;
+use super::Core;
 
 impl Core {
     pub(crate) fn status(&self) -> NodeStatus {
-        let log = self.meta.log();
-        let leader = self.meta.leader().filter(|_| self.meta.leaderless().is_none());
+        let log = self.cx.meta.log();
+        let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         NodeStatus {
-            node: self.node,
-            role: self.meta.role(),
+            node: self.cx.node,
+            role: self.cx.meta.role(),
             leader: leader.map(|peer| peer.id),
-            meta_index: self.directory.index(),
-            poisoned: self.journal.poison().is_set(),
+            meta_index: self.cx.routing.index(),
+            poisoned: self.replicas.journal.poison().is_set(),
             fresh_bytes: self.shards.stats().fresh_bytes,
-            journal_bytes: self.journal.stats().bytes,
+            journal_bytes: self.replicas.journal.stats().bytes,
             queues: self.queues(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            sync_interval_ms: self.config.durability.interval_ms(),
+            sync_interval_ms: self.cx.config.durability.interval_ms(),
             log_index: log.last,
             applied_index: log.applied,
             certificate_expires_s: self.certificate_expires_s(),
@@ -26,10 +26,10 @@ impl Core {
     }
 
     fn certificate_expires_s(&self) -> u64 {
-        u64::try_from(self.pool.dialer().credentials().not_after().0).unwrap_or(0)
+        u64::try_from(self.cx.pool.dialer().credentials().not_after().0).unwrap_or(0)
     }
 
-    /// How much there is of every shard.
+    /// The size and state of every shard.
     pub(crate) fn shard_states(&self) -> Vec<ShardState> {
         let state = |size: crate::shard::ShardSize| ShardState {
             shard: size.shard,

@@ -13,39 +13,34 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
     message::{Failure, Lacking, Member, MemberReport, Survey},
 };
-use quorate_transport::{
-    connection::Connection,
-    pool::{PeerHandle, PeerState},
-};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, timeout_at},
-};
+use quorate_transport::pool::PeerHandle;
+use tokio::{task::JoinSet, time::Instant};
 
-use crate::core::Core;
+use super::Core;
+use crate::context::reach;
 
-/// Bytes of one member's answer at most, as for a list of its shards.
+/// The largest answer of one member, in bytes. A list of its shards has the same limit.
 const MAX_ANSWER: usize = 64 << 20;
-/// The longest deadline, in milliseconds: nobody waits for longer to see how a cluster is.
+/// The longest deadline of a survey, in milliseconds.
 const MAX_DEADLINE_MS: u32 = 60_000;
 
 impl Core {
-    /// The list of members, as it travels.
+    /// Returns the encoded reports of all members.
     pub(crate) async fn survey(self: &Arc<Self>, request: Survey) -> Result<Bytes, Failure> {
-        let patience = Duration::from_millis(request.deadline_ms.min(MAX_DEADLINE_MS).into());
-        let deadline = Instant::now() + patience;
+        let timeout = Duration::from_millis(request.deadline_ms.min(MAX_DEADLINE_MS).into());
+        let deadline = Instant::now() + timeout;
         let mut asked = JoinSet::new();
         if !request.forwarded {
-            let map = self.directory.current().map.clone();
-            for node in map.active_nodes().filter(|node| node.id != self.node) {
-                let (peer, id) = (self.pool.peer(node.id), node.id);
+            let map = self.cx.routing.current().map.clone();
+            for node in map.active_nodes().filter(|node| node.id != self.cx.node) {
+                let (peer, id) = (self.cx.pool.peer(node.id), node.id);
                 asked.spawn(async move {
                     let answer = ask(peer, id, deadline).await;
                     answer.unwrap_or_else(|why| Member::silent(id, why))
                 });
             }
         }
-        let broken = |why: postcard::Error| self.failure(Code::Internal, why.to_string());
+        let broken = |why: postcard::Error| self.cx.failure(Code::Internal, why.to_string());
         let own = Member::answered(&self.report().await).map_err(broken)?;
         let mut members = asked.join_all().await;
         members.push(own);
@@ -59,12 +54,12 @@ impl Core {
             shards: self.shard_states(),
             lacking: self.lacking().await,
             notices: Some(self.notices()),
-            joining: self.joining(),
-            comparisons: self.comparisons(),
+            joining: self.membership.joining(),
+            comparisons: self.anti_entropy.comparisons(),
         }
     }
 
-    /// What this node keeps for others, or notes that they lack.
+    /// The hints and marks that this node keeps, by shard and owner, and the shards that it lacks itself.
     async fn lacking(&self) -> Vec<Lacking> {
         let mut all: BTreeMap<(ShardId, NodeId), Lacking> = BTreeMap::new();
         let none = |(shard, owner)| Lacking { shard, owner, hints: 0, marks: 0 };
@@ -74,11 +69,11 @@ impl Core {
         for mark in self.marks.list() {
             all.entry((mark.shard, mark.owner)).or_insert_with_key(|key| none(*key)).marks += 1;
         }
-        all.into_values().chain(self.lacking_here()).collect()
+        all.into_values().chain(self.membership.lacking_here()).collect()
     }
 }
 
-/// What a member says of itself, or why it says nothing.
+/// Asks a member for its report. The error is the reason why there is none.
 async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Result<Member, String> {
     let peer = peer.ok_or("it is not dialled yet")?;
     let connection = reach(&peer, deadline).await?;
@@ -91,23 +86,4 @@ async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Resul
     let members = members.map_err(|error| format!("its answer cannot be read: {error}"))?;
     let own = members.into_iter().find(|member| member.node == node);
     own.ok_or_else(|| "its answer is about another node".to_owned())
-}
-
-/// The connection to a member. One that is down is dialled once more first, for half of the time:
-/// whoever asks wants to know how it is now.
-pub(crate) async fn reach(peer: &PeerHandle, deadline: Instant) -> Result<Arc<Connection>, String> {
-    let mut watch = peer.watch();
-    watch.mark_unchanged();
-    if let Some(connection) = peer.connection() {
-        return Ok(connection);
-    }
-    peer.nudge();
-    let now = Instant::now();
-    let _ = timeout_at(now + deadline.saturating_duration_since(now) / 2, watch.changed()).await;
-    match (peer.connection(), peer.state()) {
-        (Some(connection), _) => Ok(connection),
-        (None, PeerState::Down { reason, .. }) => Err(reason.to_string()),
-        (None, PeerState::Removed) => Err("it is no longer a member".to_owned()),
-        (None, _) => Err("the first dial has not come to anything yet".to_owned()),
-    }
 }

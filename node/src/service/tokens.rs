@@ -1,8 +1,8 @@
-//! Tells gateways which tokens there are.
+//! Tells gateways which tokens exist.
 //!
-//! Invariants: nodes and admins learn all of every token. Any other client learns of those that allow something which
-//! it may do itself, and of that part alone: so a gateway can check whoever it may write for, and a stolen certificate
-//! says nothing about other databases. The secrets are nowhere to be told.
+//! Invariants: nodes and admins get every token in full. Any other client gets only the tokens that allow something
+//! which it may do itself, and only that part of them. So a gateway can check its senders, and a stolen certificate
+//! reveals nothing about other databases. The cluster does not store the secrets.
 
 use std::sync::Arc;
 
@@ -17,8 +17,8 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::grants::limits;
-use crate::{core::Core, session::Peer};
+use super::{Core, grants::limits};
+use crate::session::Peer;
 
 impl Core {
     /// The tokens that concern a peer, unless it has this list already.
@@ -27,11 +27,11 @@ impl Core {
         peer: &Peer,
         request: Tokens,
     ) -> Result<(TokenList, Bytes), Failure> {
-        let snapshot = self.snapshot_for(request.meta_index).await;
-        let map = &snapshot.map_err(|code| self.failure(code, ""))?.map;
+        let snapshot = self.cx.snapshot_for(request.meta_index).await;
+        let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
         let list = postcard::to_allocvec(&concerning(map, &peer.identity));
-        let list = list.map_err(|why| self.failure(Code::Internal, why.to_string()))?;
-        // 0 says that there is none.
+        let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
+        // Edition 0 means that the peer has no list.
         let edition = xxh3_64(&list).max(1);
         let answer = TokenList { index: map.index, edition, any: !map.tokens.is_empty() };
         let known = edition == request.edition;
@@ -39,7 +39,7 @@ impl Core {
     }
 }
 
-/// The tokens of a map as somebody may know them.
+/// The part of a map's tokens that a peer may know.
 fn concerning(map: &ClusterMap, who: &Identity) -> Vec<Arc<Token>> {
     if who.permits(Role::Admin) {
         return map.tokens.clone();

@@ -12,33 +12,31 @@ use quorate_protocol::{
     message::{MetaChanged, MetaGet, MetaState, MetaWatch},
 };
 
-use crate::{
-    core::Core,
-    session::{Gone, Peer, ReplySink},
-};
+use super::Core;
+use crate::session::{Gone, Peer, ReplySink};
 
 const WATCHERS: &str = "quorate_meta_watchers";
 const SENT: &str = "quorate_meta_news_bytes_total";
 
 impl Core {
-    /// What is newer than the asker's map.
+    /// Returns the updates since the requester's map.
     pub(crate) async fn meta_get(&self, peer: &Peer, request: MetaGet) -> (MetaState, Bytes) {
         self.catch_up_for(peer).await;
-        let news = self.news(Some(peer), request.after);
+        let news = self.news(peer, request.after);
         (MetaState { index: news.index }, news.joined())
     }
 
-    /// What comes to the map, as it comes, until the watcher is gone or this node stops.
+    /// Streams the updates of the map until the watcher disconnects or this node stops.
     pub(crate) async fn meta_watch(&self, peer: &Peer, request: MetaWatch, mut reply: ReplySink) {
         let _watching = Watching::new();
         let stopping = reply.stopping();
         tokio::select! {
             biased;
-            // Its stream is gone, and so is this.
+            // The watcher's stream is closed, so no failure can be sent.
             Err(Gone) = self.tell(peer, request.after, &mut reply) => return,
             () = stopping => {}
         }
-        reply.fail(self.failure(Code::ShuttingDown, "watch another node")).await;
+        reply.fail(self.cx.failure(Code::ShuttingDown, "watch another node")).await;
     }
 
     async fn tell(
@@ -51,13 +49,13 @@ impl Core {
             // A command acts on the first map that it gets.
             self.catch_up_for(peer).await;
         }
-        let mut watch = self.meta.watch();
+        let mut watch = self.cx.meta.watch();
         loop {
-            for (index, update) in self.news(Some(peer), have).updates {
+            for (index, update) in self.news(peer, have).updates {
                 send(reply, index, update).await?;
                 have = index;
             }
-            // Ends with the node.
+            // The channel closes only when the node stops.
             let newer = watch.wait_for(|map| map.index > have);
             newer.await.map_err(|_| Gone)?;
         }
@@ -69,7 +67,7 @@ async fn send(reply: &mut ReplySink, index: MetaIndex, mut update: Bytes) -> Res
     metrics::counter!(SENT).increment(update.len() as u64);
     loop {
         let piece = update.split_to(update.len().min(MAX_PAYLOAD));
-        // No map is as large as that.
+        // No map has 4 GiB.
         let left = u32::try_from(update.len()).unwrap_or(u32::MAX);
         reply.more(&MetaChanged { index, left }, piece).await?;
         if update.is_empty() {

@@ -24,11 +24,8 @@ use quorate_transport::{
     },
 };
 
-use super::Peer;
-use crate::{
-    limits::Share,
-    server::{Greeting, Shared},
-};
+use super::{Greeting, Peer, Shared};
+use crate::limits::Share;
 
 /// A peer that may be served, and its first stream.
 pub(crate) struct Greeted {

@@ -1,22 +1,22 @@
-//! How the processes before this one have ended.
+//! Records how earlier processes of the node have ended.
 //!
-//! LMDB reads through memory, so a sector that cannot be read ends the process without a word, at each start
-//! again. Invariant: the file `running` is there while a node has the data directory open, and says when starts
-//! found it left behind; two of them within ten minutes are taken for such an end, and what was open is read
-//! through first. Used by [`crate::start`].
+//! LMDB reads through a memory map, so an unreadable sector kills the process without a message, at every start.
+//! Invariant: the file `running` exists while a node has the data directory open, and lists the starts that found it
+//! left behind. Two such starts within ten minutes suggest an unreadable file, so the node reads its open files through
+//! before it maps them.
 
 use std::time::Duration;
 
 use crate::data::DataDir;
 
 const FILE: &str = "running";
-/// Says when a node last ended itself to be started again.
+/// The file that records when the node last stopped in order to be restarted.
 const RESTARTED: &str = "restarted";
-/// Time within which ends without a stop belong together.
+/// Crashes within this time count together.
 const TOGETHER: Duration = Duration::from_secs(600);
 
-/// Takes note of a start at `now`, in ns since the Unix epoch. Returns whether the processes before it may have
-/// ended for a file that cannot be read.
+/// Records a start at `now`, in ns since the Unix epoch. Returns whether earlier processes may have crashed on an
+/// unreadable file.
 pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
     let before = match data.read(&data.join(FILE)) {
         Ok(before) => before,
@@ -33,15 +33,15 @@ pub(crate) fn begin(data: &DataDir, now: u64) -> bool {
     found.len() > 1
 }
 
-/// The node has stopped in order.
+/// Records a clean stop.
 pub(crate) fn end(data: &DataDir) {
     if let Err(error) = data.remove(FILE) {
         tracing::warn!(%error, "the stop was not written down");
     }
 }
 
-/// Whether a node that another process could help may end itself at `now`: not again within ten minutes, and only
-/// if that can be written down.
+/// Whether the node may stop at `now` in order to be restarted. It may do so once in ten minutes, and only if it can
+/// record that.
 pub(crate) fn may_restart(data: &DataDir, now: u64) -> bool {
     let path = data.join(RESTARTED);
     let Ok(last) = data.read(&path) else { return false };
@@ -50,7 +50,7 @@ pub(crate) fn may_restart(data: &DataDir, now: u64) -> bool {
     !lately && data.replace(&path, format!("{now}\n").as_bytes()).is_ok()
 }
 
-/// The starts, this one included, that lately found a process gone without a stop.
+/// The recent starts, including this one, that followed a crash.
 fn found(before: Option<&[u8]>, now: u64) -> Vec<u64> {
     let Some(before) = before else { return Vec::new() };
     let times = String::from_utf8_lossy(before);

@@ -30,37 +30,37 @@ pub enum StartError {
          empty --data directory, a certificate with a new name, and --join HOST:PORT"
     )]
     Left {
-        /// Its name.
+        /// The node's name.
         name: String,
     },
     /// The port cannot be served on.
     #[error(transparent)]
     Endpoint(#[from] BindError),
-    /// An empty directory and nothing that says what to do with it.
+    /// The data directory is empty, and the start mode neither founds nor joins a cluster.
     #[error("this node is in no cluster yet; start it with --bootstrap or --join HOST:PORT")]
     NoCluster,
     /// No member has let the node in.
     #[error("could not join through {addresses}: {reason}")]
     Join {
-        /// Who was asked.
+        /// The addresses that were asked.
         addresses: String,
         /// The last reason.
         reason: String,
     },
-    /// The cluster that the node belonged to lives and does not let it in, and the node has nothing.
+    /// The data directory is empty, and the node's running cluster does not let it in.
     #[error(
         "the data directory {} of node {name} is empty, and its cluster lives, but does not let it in: {member} \
          says {reason}. The node makes no second cluster. If the disk is only not mounted, mount it and start the \
          node again", data.display()
     )]
     DataLost {
-        /// Its name.
+        /// The node's name.
         name: String,
-        /// Its data directory.
+        /// The node's data directory.
         data: PathBuf,
-        /// Where a member of the cluster is.
+        /// The address of a member of the cluster.
         member: String,
-        /// Why it does not let the node in.
+        /// Why that member refuses the node.
         reason: String,
     },
     /// The directory has data, its identity and metadata are lost, and no member of its cluster answers.

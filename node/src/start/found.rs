@@ -1,9 +1,9 @@
-//! Becoming a member of a cluster: of a new one, unless one lives that this node belongs to.
+//! Makes a node a member: of its old cluster if that still runs, and of a new cluster otherwise.
 //!
-//! A lost disk looks like a new machine, and the command line still says `--bootstrap`. Invariants: a node that
-//! a living cluster knows founds none; where nothing names other members, nobody is waited for. It knows of
-//! them by the file beside its certificates ([`crate::members::cluster_file`]) and by the setting `members`; it asks
-//! them, and listens for as long as members take to dial a node that is lost. Used by [`super`].
+//! A lost disk looks like a new machine, and the command line still says `--bootstrap`. So the node asks the members
+//! that its cluster file ([`crate::members::cluster_file`]) and the setting `members` name. It also listens for as long
+//! as members take to dial a lost node. Invariants: a node that a running cluster knows founds no other. If nothing
+//! names other members, the node does not wait.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -30,11 +30,11 @@ const DIAL_PAUSE: Duration = Duration::from_millis(200);
 /// Pause between attempts to come back into a cluster that refuses this node for now.
 const REFUSED_PAUSE: Duration = Duration::from_secs(5);
 
-/// Whom a node asks before it makes a cluster.
+/// The members that a node asks before it founds a cluster.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Members {
     addresses: Vec<String>,
-    /// Whether the node has belonged to a cluster that had others, as far as it knows.
+    /// Whether the node's last cluster had other members, as far as it knows.
     had_others: bool,
 }
 
@@ -48,7 +48,7 @@ impl Members {
                     members.had_others = !members.addresses.is_empty();
                 }
                 Ok(None) => {}
-                // It was in a cluster; nobody knows in which.
+                // The node was in a cluster, but it is unknown in which.
                 Err(error) => {
                     tracing::warn!("{} cannot be read: {error}", path.display());
                     members.had_others = true;
@@ -64,8 +64,8 @@ impl Members {
     }
 }
 
-/// Makes a node that is in no cluster a member of one: of a new one, of that which it is told to join, or of
-/// that which it belonged to.
+/// Makes a node without a cluster a member: of a new cluster, of the one that it is to join, or of the one that it
+/// belonged to.
 pub(super) async fn enter(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
@@ -120,8 +120,8 @@ async fn rejoin(
     Err(StartError::IdentityLost { data: config.data.clone() })
 }
 
-/// Looks for a cluster that this node belongs to, and joins it again if it can. None if there is none, so that
-/// the node may make one.
+/// Looks for a cluster that this node belongs to, and joins it again. Returns `None` if there is none, so that the node
+/// may found one.
 async fn look_for_cluster(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
@@ -133,19 +133,19 @@ async fn look_for_cluster(
     if members == Members::default() {
         return Ok(None);
     }
-    let patience =
+    let timeout =
         if members.had_others { config.found_after() } else { config.transport.connect_timeout };
     let asked = members.addresses.join(",");
     let file = config.cluster_file.as_deref().unwrap_or(Path::new("")).display();
     if members.had_others {
         tracing::warn!(
             "{file} says that this node belongs to a cluster, and its data directory is empty: looking for \
-             that cluster for up to {patience:?} ({asked}) before it makes a new one"
+             that cluster for up to {timeout:?} ({asked}) before it makes a new one"
         );
     } else {
         tracing::info!("asking {asked} for a cluster before this node makes one");
     }
-    let Some(living) = search(dialer, lobby, &members.addresses, patience).await else {
+    let Some(living) = search(dialer, lobby, &members.addresses, timeout).await else {
         if members.had_others {
             tracing::warn!("nobody there is in a cluster: this node makes a new one");
         }
@@ -158,15 +158,15 @@ async fn look_for_cluster(
     come_back(config, dialer, identity, advertise, &through).await.map(Some)
 }
 
-/// The address of a node that is in a cluster; none if all that are asked are in none, or nobody has
+/// Returns the address of a node that is in a cluster. Returns `None` if no node that was asked is in one, or none
 /// answered in time.
 async fn search(
     dialer: &Arc<Dialer>,
     lobby: &Lobby,
     addresses: &[String],
-    patience: Duration,
+    timeout: Duration,
 ) -> Option<String> {
-    let until = Instant::now() + patience;
+    let until = Instant::now() + timeout;
     let mut asked = JoinSet::new();
     for address in addresses {
         let (dialer, address) = (Arc::clone(dialer), address.clone());
@@ -203,9 +203,9 @@ pub(super) async fn ask(dialer: Arc<Dialer>, address: String) -> Arc<Connection>
     }
 }
 
-/// Joins the cluster that lives, in the place of the lost disk if it knows this node's name. If it takes that name
-/// no more, the node says so at once, and goes on asking for as long as joining may take: a service manager that
-/// starts it again does so seldom, and finds a disk that was mounted meanwhile.
+/// Joins the running cluster, which replaces the lost disk if it knows this node's name. If the cluster refuses that
+/// name, the node logs it at once, but keeps asking until the join times out. So a service manager restarts it only
+/// rarely, and a restart finds a disk that was mounted meanwhile.
 async fn come_back(
     config: &NodeConfig,
     dialer: &Dialer,
@@ -214,7 +214,7 @@ async fn come_back(
     through: &[String],
 ) -> Result<Joined, StartError> {
     let deadline = Instant::now() + config.join_timeout();
-    let mut told = false;
+    let mut is_logged = false;
     loop {
         let joined = join_until(config, dialer, identity, advertise, through, deadline).await;
         let Unjoined { reason, refused } = match joined {
@@ -230,7 +230,7 @@ async fn come_back(
         if Instant::now() + REFUSED_PAUSE >= deadline {
             return Err(known);
         }
-        if !std::mem::replace(&mut told, true) {
+        if !std::mem::replace(&mut is_logged, true) {
             tracing::error!("{known}");
         }
         sleep(REFUSED_PAUSE).await;

@@ -1,8 +1,7 @@
-//! Becoming a member of a cluster that exists: asking its members to be let in.
+//! Joins an existing cluster by asking its members.
 //!
-//! Invariant: a reason that passes is waited out until the deadline; one that does not ends the attempt
-//! with what to do. Asking again is harmless: the same name and disk get the same id. Used by
-//! [`super`], and by [`super::found`] where there is a cluster already.
+//! Invariant: the node retries a temporary refusal until the deadline. A permanent refusal ends the attempt, and says
+//! what to do. Asking again is harmless, because the same name and disk get the same id.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,18 +15,18 @@ use quorate_transport::connection::{ConnectError, Dialer, RequestError};
 use tokio::time::{Instant, sleep};
 
 use super::StartError;
-use crate::{config::NodeConfig, core::Core, data::Identity};
+use crate::{config::NodeConfig, data::Identity, service::Core};
 
 /// Pause between attempts to join.
 const JOIN_PAUSE: Duration = Duration::from_millis(300);
 
-/// Pause before a member that nobody knows asks again, after an attempt that has failed for good.
+/// The pause after a permanent refusal, before a node that the map does not have asks again.
 const AGAIN_PAUSE: Duration = Duration::from_secs(5);
 
 /// Why no member has let this node in.
 pub(super) struct Unjoined {
     pub(super) reason: String,
-    /// What the cluster has said about this node, for good.
+    /// The code of the cluster's permanent refusal, if there was one.
     pub(super) refused: Option<Code>,
 }
 
@@ -73,27 +72,27 @@ pub(super) async fn join_until(
     }
 }
 
-/// Says where this node is: one that was killed before it had the map, and has another address since,
-/// knows nobody, and nobody finds it. One that the lost nodes of a recovered cluster had let in is not known
-/// there: it gets another id, and goes over to that.
+/// Joins again while the map does not have this node. A node that was killed before it had the map, and has changed its
+/// address since, knows no member, and no member finds it. A node that only the lost members of a recovered cluster had
+/// admitted is unknown there, so it gets another id and continues under that.
 pub(super) async fn join_again(
     core: Arc<Core>,
     identity: Identity,
     addr: String,
     through: Vec<String>,
 ) {
-    let mut watch = core.meta.watch();
+    let mut watch = core.cx.meta.watch();
     loop {
         let joined = tokio::select! {
             biased;
-            () = core.cancel.cancelled() => return,
-            found = watch.wait_for(|map| map.node(core.node).is_some()) => return drop(found),
-            joined = join(&core.config, core.pool.dialer(), &identity, &addr, &through) => joined,
+            () = core.cx.cancel.cancelled() => return,
+            found = watch.wait_for(|map| map.node(core.cx.node).is_some()) => return drop(found),
+            joined = join(&core.cx.config, core.cx.pool.dialer(), &identity, &addr, &through) => joined,
         };
         match joined {
-            Ok(joined) if joined.node == core.node => return,
+            Ok(joined) if joined.node == core.cx.node => return,
             Ok(joined) => {
-                if let Err(error) = core.go_over(joined.cluster, joined.node) {
+                if let Err(error) = core.membership.go_over(joined.cluster, joined.node) {
                     tracing::error!(%error, "this node cannot take its new id; restart it");
                 }
                 return;
@@ -102,7 +101,7 @@ pub(super) async fn join_again(
         }
         tokio::select! {
             biased;
-            () = core.cancel.cancelled() => return,
+            () = core.cx.cancel.cancelled() => return,
             () = sleep(AGAIN_PAUSE) => {}
         }
     }

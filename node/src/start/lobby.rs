@@ -1,9 +1,8 @@
-//! Answers for a node until it is open, and hands everything on to it from then on.
+//! Answers peers while the node starts, and passes everything to the service afterwards.
 //!
-//! Invariants: nobody takes this node for a member before it is one; a node that is in no cluster says so to
-//! others like it at once, so that a founder need not wait for them; whoever else comes waits for a moment
-//! until the node is open. A member of a cluster that comes here looks for a node that has been one: that is
-//! remembered for [`super::found`].
+//! Invariants: no peer takes this node for a member before it is one. A node without a cluster tells other such nodes
+//! so at once, so that a founder need not wait for them. Any other peer waits briefly for the node to open. A member
+//! that dials here is looking for a former member, and [`super::found`] gets its address.
 
 use std::{
     net::SocketAddr,
@@ -31,10 +30,10 @@ use crate::{
     session::{Peer, ReplySink},
 };
 
-/// How long somebody waits for the node to open before it is sent away; less than a dial may take.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// When to ask again for what only a member can answer, in ms.
-const AGAIN_MS: u32 = 300;
+/// How long a peer waits for the node to open before it is refused. This is shorter than the timeout of a dial.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// The pause, in ms, before a peer repeats a request that only a member can answer.
+const RETRY_MS: u32 = 300;
 
 /// Answers for a node that may not be open yet.
 pub(super) struct Lobby {
@@ -43,12 +42,12 @@ pub(super) struct Lobby {
     outside: AtomicBool,
     node: OnceLock<NodeService>,
     open: watch::Sender<bool>,
-    /// Where a member of a cluster is that has looked for this node.
+    /// The address of a member that has looked for this node.
     sought_by: watch::Sender<Option<SocketAddr>>,
 }
 
 impl Lobby {
-    /// Of a node that is in no cluster yet (`outside`), or is a member that is not open yet.
+    /// Creates the lobby of a node that has no cluster yet (`outside`), or of a member that is not open yet.
     pub(super) fn new(dialer: Arc<Dialer>, outside: bool) -> Self {
         Self {
             dialer,
@@ -59,12 +58,12 @@ impl Lobby {
         }
     }
 
-    /// The node belongs to a cluster, and will be open soon.
+    /// Records that the node has a cluster and will open soon.
     pub(super) fn enter(&self) {
         self.outside.store(false, Ordering::Release);
     }
 
-    /// The node answers from now on.
+    /// Passes all requests to the service from now on.
     pub(super) fn open(&self, node: NodeService) {
         if self.node.set(node).is_ok() {
             self.open.send_replace(true);
@@ -77,7 +76,7 @@ impl Lobby {
         let found = sought_by.wait_for(Option::is_some).await.ok().and_then(|by| *by);
         match found {
             Some(addr) => addr,
-            // The sender is in here, so it cannot be gone.
+            // `self` holds the sender, so the channel cannot close.
             None => std::future::pending().await,
         }
     }
@@ -92,7 +91,7 @@ impl Lobby {
             return Err("this node is in no cluster".to_owned());
         }
         let mut open = self.open.subscribe();
-        if timeout(PATIENCE, open.wait_for(|open| *open)).await.is_ok() {
+        if timeout(OPEN_TIMEOUT, open.wait_for(|open| *open)).await.is_ok() {
             return Ok(());
         }
         Err(if outside { "this node waits to join a cluster" } else { "this node is starting" }
@@ -161,7 +160,7 @@ impl Service for Lobby {
         }
         let failure = Failure {
             code: Code::NotReady,
-            retry_after_ms: AGAIN_MS,
+            retry_after_ms: RETRY_MS,
             meta_index: MetaIndex(0),
             detail: "this node is in no cluster yet".to_owned(),
         };

@@ -1,38 +1,38 @@
-//! Opens all that a node keeps.
+//! Opens all stores of a node, and builds its rooms from them.
 //!
-//! Invariant: nothing is given out before everything the journal holds is visible; what was found damaged or gone is
-//! noted before anybody is answered.
+//! Invariant: when [`open`] returns, the whole journal is visible in the shards, and everything that was found damaged
+//! or missing is noted as a loss.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, AtomicU64},
-};
+use std::sync::{Arc, atomic::AtomicU64};
 
 use quorate_protocol::id::{Sequence, Version};
 use quorate_transport::pool::Pool;
-use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{NodeEnv, StartError, ends};
+use super::{NodeEnv, StartError, ends, succession};
 use crate::{
-    anti_entropy::{AntiEntropy, Ledger},
+    anti_entropy::AntiEntropy,
+    arrivals::Ledger,
     clock::Clocks,
     config::NodeConfig,
-    core::Core,
+    context::Context,
     data::{DataDir, Identity},
-    directory::Directory,
+    drain::Drains,
     executor::Executor,
     feed::Feeds,
-    handoff::{self, Handoff, Marks},
+    handoff::Handoff,
     journal::{Journal, JournalHome, Recovery},
+    leaving::Departure,
     losses::{Losses, Owner},
+    marks::{self, MarkReason, Marks},
     members::{
-        cluster_file::ClusterFile, disowned::Relatives, joiners::Joiners, older::Older, past::Past,
-        rivals::Rivals, succession,
+        Membership, cluster_file::ClusterFile, freshness::Freshness, second_cluster::SecondCluster,
     },
     meta::{Meta, raft::Lanes},
-    repair::{Refill, Told, Turns},
-    service::{accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
+    repair::Repairs,
+    replica::{Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
+    routing::RoutingTable,
+    service::Core,
     shard::ShardStore,
     sink::ShardSink,
 };
@@ -66,7 +66,7 @@ pub(super) async fn open(
     let ledger = Arc::new(Ledger::open(&data, identity.cluster(), world.env.clock.wall_ns()));
     let sink = Arc::new(ShardSink::new(shards.clone(), Arc::clone(&feeds), Arc::clone(&ledger)));
     let saved = data.highest_version()?;
-    // One that a broken clock has left far ahead would hide all others from clients.
+    // A version that a broken clock left far ahead would hide all others from clients.
     let limit = saved.0.max(world.env.clock.wall_ns()).saturating_add(config.max_clock_skew_ns());
     let limit = Version(limit);
     let mut highest_version = saved;
@@ -83,7 +83,7 @@ pub(super) async fn open(
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
-    // The journal may give sequences again that the old file counts as logged.
+    // The journal may reuse sequences that the old file counts as logged.
     if let Err(error) = ledger.save(&data, &shards) {
         tracing::warn!(%error, "the record of comparisons could not be saved");
     }
@@ -95,7 +95,7 @@ pub(super) async fn open(
     tracing::info!(records = recovery.records, torn = recovery.torn, "journal replayed");
     let directory = data.join("handoff");
     let marks = Marks::open(
-        directory.join(handoff::marks::FILE),
+        directory.join(marks::FILE),
         world.env.entropy.next_u64(),
         Arc::clone(&world.disk),
         executor,
@@ -104,7 +104,7 @@ pub(super) async fn open(
     let disk = Arc::clone(&world.disk);
     let losses = shards.losses().clone();
     for mark in marks.list() {
-        if mark.owner == identity.node && mark.reason == handoff::MarkReason::Damaged {
+        if mark.owner == identity.node && mark.reason == MarkReason::Damaged {
             losses.suspect(mark.shard);
         }
     }
@@ -139,63 +139,103 @@ pub(super) async fn open(
         meta.set_forgotten(true).await?;
     }
     if marks.was_damaged() {
-        // The lost marks may have been about any owner.
+        // A lost mark may have stood for damage in any shard here. Comparisons cover the lost marks about other owners.
         losses.note(Owner::Here, None, None);
-        for node in meta.map().active_nodes().filter(|node| node.id != identity.node) {
-            losses.note(Owner::At(node.id), None, None);
-        }
+        shards.shards().into_iter().for_each(|shard| losses.suspect(shard));
     }
     succession::complete(&data, &meta, identity).await?;
     let member = (identity.cluster(), identity.node);
-    let past = Past::open(&data, member, remembered.as_ref(), recovery.highest);
-    if past.was_old {
+    let freshness = Freshness::open(&data, member, remembered.as_ref(), recovery.highest);
+    // Comparisons do not wait for an owner that is down, so a known loss needs a mark to keep reads at quorum away.
+    if freshness.was_old {
         losses.note(Owner::Here, None, None);
     }
-    Ok(Arc::new(Core {
-        drain: watch::Sender::new(config.drain.clone()),
-        left: watch::Sender::new(false),
-        awaited: AtomicBool::new(false),
-        outlived: watch::Sender::new(false),
-        past,
-        older: Older::new(identity.founder, remembered),
-        accepted: Accepted::default(),
-        fences: Fences::default(),
-        checks: Checks::new(config.shard.checked_series_bytes, executor),
-        intake: Intake::new(&config),
-        joiners: Joiners::default(),
+    let (data, handoff, marks) = (Arc::new(data), Arc::new(handoff), Arc::new(marks));
+    let cx = Arc::new(Context {
         config,
-        clocks,
         env: world.env,
-        writers: world.writers,
         node: identity.node,
         cluster: identity.cluster(),
-        directory: Directory::new(identity.node),
-        shards,
-        feeds,
-        journal,
-        handoff,
-        marks,
-        repairs: Turns::default(),
-        anti_entropy: AntiEntropy::new(ledger, executor),
-        refill: Refill::default(),
-        told: Told::default(),
-        losses,
+        clocks,
         meta,
-        rivals: Rivals::default(),
-        relatives: Relatives::default(),
-        data,
+        routing: RoutingTable::new(identity.node),
         pool,
-        look_at_certificates: Notify::new(),
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
+    });
+    let membership = Membership::new(
+        Arc::clone(&cx),
+        Arc::clone(&data),
+        Arc::clone(&feeds),
+        shards.clone(),
+        world.writers,
+        freshness,
+        SecondCluster::new(identity.founder, remembered),
+    );
+    let replicas = Replicas {
+        checks: Checks::new(cx.config.shard.checked_series_bytes, executor),
+        cx,
+        data,
+        shards,
+        journal,
+        feeds,
+        ledger,
+        accepted: Accepted::default(),
+        fences: Fences::default(),
+        executor,
         highest_version: AtomicU64::new(highest_version.0),
-    }))
+    };
+    Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
 }
 
-/// What the journal could not read, this node may lack. `had_journal`: shards have folded records of one.
+/// Builds the upper rooms from the lower ones.
+fn assemble(
+    replicas: Arc<Replicas>,
+    membership: Arc<Membership>,
+    handoff: Arc<Handoff>,
+    marks: Arc<Marks>,
+) -> Core {
+    let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
+    let intake = Arc::new(Intake::new(&cx.config));
+    let drains = Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff)));
+    let repairs =
+        Arc::new(Repairs::new(Arc::clone(&replicas), Arc::clone(&marks), Arc::clone(&membership)));
+    let anti_entropy = AntiEntropy::new(
+        &replicas,
+        Arc::clone(&repairs),
+        Arc::clone(&handoff),
+        Arc::clone(&intake),
+    );
+    let departure = Departure::new(
+        Arc::clone(&cx),
+        Arc::clone(&data),
+        Arc::clone(&membership),
+        Arc::clone(&drains),
+        Arc::clone(&repairs),
+    );
+    Core {
+        cx,
+        shards: replicas.shards.clone(),
+        handoff,
+        marks,
+        feeds: Arc::clone(&replicas.feeds),
+        intake,
+        replicas,
+        membership,
+        drains,
+        repairs,
+        anti_entropy: Arc::new(anti_entropy),
+        departure: Arc::new(departure),
+        data,
+    }
+}
+
+/// Notes the records that the journal could not read as losses. `had_journal` says that shards have folded records
+/// before.
 fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
     let Recovery { damaged_records: records, unreadable_segments: segments, .. } = *recovery;
-    // A journal is never without a segment, however little it holds.
+    // A journal always has a segment. As a known loss, this needs a mark: a co-owner that has the rows may be down, and an
+    // only owner has nobody to compare with.
     if had_journal && recovery.segments + segments == 0 {
         tracing::error!("the journal is gone; repair marks say what this node may lack");
         losses.note(Owner::Here, None, None);
@@ -214,7 +254,7 @@ fn note_damage(losses: &Losses, recovery: &Recovery, had_journal: bool) {
         losses.note(Owner::Here, None, None);
     }
     for damage in recovery.damage.iter().filter(|damage| damage.records > 0) {
-        // The header that is intact is that of the last record.
+        // The intact header belongs to the last record of the damaged range.
         let shard = damage.shard.filter(|_| damage.records == 1);
         losses.note(Owner::Here, shard, None);
     }

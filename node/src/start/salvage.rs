@@ -14,12 +14,12 @@ use quorate_protocol::{
 use quorate_transport::connection::Dialer;
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{NodeEnv, StartError, found::ask};
+use super::{NodeEnv, StartError, found::ask, succession::put_aside};
 use crate::{
     config::NodeConfig,
     data::{DataDir, DataError, Identity},
     disk::{Disk, Open},
-    members::{cluster_file::ClusterFile, succession::put_aside},
+    members::cluster_file::ClusterFile,
     meta::{self, Intact, MetaError, StoreError, Stored},
     segment::{
         header::{Header, Kind, Parsed},
@@ -32,7 +32,7 @@ use crate::{
 const ASIDE: &str = "meta.damaged";
 
 /// Reads the metadata of a directory through.
-pub(crate) fn inspect(data: &DataDir) -> Result<Stored, StartError> {
+pub(super) fn inspect(data: &DataDir) -> Result<Stored, StartError> {
     meta::inspect(&data.join("meta")).map_err(|error| match error {
         StoreError::Env(error @ EnvError::Unreadable { .. }) => StartError::LostMetadata(error),
         error => MetaError::from(error).into(),

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::sleep;
 
-use crate::core::Core;
+use crate::{context::Context, shard::ShardStore};
 
 /// The minor version that introduced the checksum of a shard's tables.
 const MINOR: u16 = 3;
@@ -16,12 +16,12 @@ const MINOR: u16 = 3;
 const PAUSE: Duration = Duration::from_secs(10);
 
 /// Runs for as long as the node does.
-pub(crate) async fn keep(core: Arc<Core>) {
+pub(crate) async fn keep(cx: Arc<Context>, shards: ShardStore) {
     loop {
         sleep(PAUSE).await;
-        let migrate = core.meta.all_speak(&core.directory.current().map, MINOR);
-        for shard in core.shards.doubted(migrate) {
-            if let Err(error) = core.shards.certify(shard, migrate).await {
+        let migrate = cx.meta.all_speak(&cx.routing.current().map, MINOR);
+        for shard in shards.doubted(migrate) {
+            if let Err(error) = shards.certify(shard, migrate).await {
                 tracing::warn!(%shard, %error, "the shard could not be verified");
             }
         }

@@ -1,9 +1,8 @@
-//! Deletes shard groups that have expired, creates the next groups ahead, and forgets deleted groups later.
+//! Deletes expired shard groups, creates the next groups ahead, and forgets deleted groups later.
 //!
-//! Each of these has its own timer, which nothing else can delay. The leader deletes. Owners create groups
-//! ahead, because only they know that clients write to a policy: the first owner of a shard with data asks
-//! first, the others only if nobody did. Invariant: both only ask. The metadata command decides which groups
-//! have expired and which are missing.
+//! The leader deletes. Owners create groups ahead, because only they know that clients write to a policy. The first
+//! owner of a shard with data asks first, and the others ask only if the group is still missing. Invariant: these tasks
+//! only propose. The metadata command decides which groups have expired and which are missing.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,59 +10,57 @@ use quorate_protocol::{
     change::Change,
     id::{NodeId, PolicyId, ShardId},
     map::{ClusterMap, Policy},
-    message::{Propose, RaftRole},
+    message::RaftRole,
 };
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::{clock, core::Core};
+use crate::{context::Context, shard::ShardStore};
 
-/// Time given to one command, in ms.
+/// The timeout of one command, in ms.
 const TIMEOUT_MS: u32 = 10_000;
 
-/// Has groups deleted that are over.
-pub(crate) async fn expire(core: Arc<Core>) {
-    let mut timer = interval(core.config.retention_check());
+/// Proposes the deletion of expired groups and old tombstones.
+pub(crate) async fn expire(cx: Arc<Context>) {
+    let mut timer = interval(cx.config.retention_check());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let grace_ns = core.config.retention_grace_ns();
+    let grace_ns = cx.config.retention_grace_ns();
     loop {
         timer.tick().await;
-        let is_over = |now| is_due(&core.meta.map(), now, grace_ns);
-        if core.meta.role() == RaftRole::Leader && core.clocks.earliest().is_some_and(is_over) {
-            // Clocks that were set since they were read delete nothing.
-            clock::ask::ask(&core, Duration::ZERO).await;
-            if core.clocks.earliest().is_some_and(is_over) {
-                ask(&core, Change::ExpireGroups { grace_ns }).await;
+        let is_over = |now| is_due(&cx.meta.map(), now, grace_ns);
+        if cx.meta.role() == RaftRole::Leader && cx.clocks.earliest().is_some_and(is_over) {
+            // The clocks are read again, so that a clock that was corrected since deletes nothing.
+            cx.read_clocks(Duration::ZERO).await;
+            if cx.clocks.earliest().is_some_and(is_over) {
+                ask(&cx, Change::ExpireGroups { grace_ns }).await;
             }
         }
-        let keep_ns = core.config.tombstone_keep_ns();
-        let is_old = |now| has_old(&core.meta.map(), now, keep_ns);
-        if core.meta.role() == RaftRole::Leader && core.clocks.earliest().is_some_and(is_old) {
-            ask(&core, Change::PruneTombstones { keep_ns }).await;
+        let keep_ns = cx.config.tombstone_keep_ns();
+        let is_old = |now| has_old(&cx.meta.map(), now, keep_ns);
+        if cx.meta.role() == RaftRole::Leader && cx.clocks.earliest().is_some_and(is_old) {
+            ask(&cx, Change::PruneTombstones { keep_ns }).await;
         }
     }
 }
 
-/// Has groups made that will be needed soon.
-pub(crate) async fn precreate(core: Arc<Core>) {
-    let mut timer = interval(core.config.precreate_check());
+/// Proposes the groups that will be needed soon.
+pub(crate) async fn precreate(cx: Arc<Context>, shards: ShardStore) {
+    let mut timer = interval(cx.config.precreate_check());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         timer.tick().await;
-        let now = i64::try_from(core.clocks.now()).unwrap_or(i64::MAX);
-        let written: BTreeSet<ShardId> = core.shards.shards().into_iter().collect();
-        let lead = core.config.precreate_lead_ns();
-        let wanted = ahead(&core.meta.map(), core.node, &written, now, lead);
+        let now = i64::try_from(cx.clocks.now()).unwrap_or(i64::MAX);
+        let written: BTreeSet<ShardId> = shards.shards().into_iter().collect();
+        let lead = cx.config.precreate_lead_ns();
+        let wanted = ahead(&cx.meta.map(), cx.node, &written, now, lead);
         if !wanted.is_empty() {
-            ask(&core, Change::PrecreateGroups { wanted }).await;
+            ask(&cx, Change::PrecreateGroups { wanted }).await;
         }
     }
 }
 
-/// Tried again at the next tick if it fails.
-async fn ask(core: &Core, change: Change) {
-    let after = core.directory.index();
-    let request = Propose { deadline_ms: TIMEOUT_MS, forwarded: false, after };
-    if let Err(failure) = core.propose(None, request, change).await {
+/// Proposes a change. The next tick retries after a failure.
+async fn ask(cx: &Context, change: Change) {
+    if let Err(failure) = cx.propose(change, TIMEOUT_MS).await {
         let (code, detail) = (failure.code, failure.detail);
         tracing::warn!(%code, detail, "shard groups were not made or deleted");
     }
@@ -74,14 +71,13 @@ fn has_old(map: &ClusterMap, now: u64, keep_ns: u64) -> bool {
     map.policies().any(|policy| policy.deleted.iter().any(|stone| stone.is_old(now, keep_ns)))
 }
 
-/// Whether any group is over.
+/// Whether any group has expired.
 fn is_due(map: &ClusterMap, now: u64, grace_ns: u64) -> bool {
     map.policies()
         .any(|policy| policy.groups.iter().any(|group| policy.is_over(group, now, grace_ns)))
 }
 
-/// Policies that are written to now, and the end of their present group if it comes soon and nothing
-/// is behind it.
+/// The policies that clients write to and whose present group ends soon without a successor, each with that end.
 fn ahead(
     map: &ClusterMap,
     node: NodeId,

@@ -10,70 +10,80 @@ use quorate_protocol::id::ShardId;
 use tokio::time::sleep;
 
 use crate::{
-    core::Core,
-    shard::{Pass, Place, ShardError, VerifyReport, Walk},
+    context::Context,
+    shard::{Pass, Place, ShardError, ShardStore, VerifyReport, Walk},
 };
 
 /// The longest sleep between two passes before the clock is read again, because the clock may be set.
-const LOOK: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Runs for as long as the node does.
-pub(crate) async fn run(core: Arc<Core>) {
-    let interval = Duration::from_secs(core.config.shard.verify_interval_s);
+pub(crate) async fn run(cx: Arc<Context>, shards: ShardStore) {
+    let interval = Duration::from_secs(cx.config.shard.verify_interval_s);
     if interval.is_zero() {
         return;
     }
-    let Ok(saved) = core.shards.load_pass().await else { return };
-    let mut pass = saved.unwrap_or(Pass { began_ns: core.clocks.now(), ended_ns: 0, place: None });
+    let Ok(saved) = shards.load_pass().await else { return };
+    let mut pass = saved.unwrap_or(Pass { began_ns: cx.clocks.now(), ended_ns: 0, place: None });
     loop {
-        core.shards.save_pass(pass).await;
+        shards.save_pass(pass).await;
         metrics::gauge!("quorate_shard_verify_pass_timestamp_seconds")
             .set(pass.ended_ns as f64 / 1e9);
         if pass.place.is_none() {
-            wait_until_due(&core, pass.began_ns, interval).await;
-            pass.began_ns = core.clocks.now();
+            wait_until_due(&cx, pass.began_ns, interval).await;
+            pass.began_ns = cx.clocks.now();
         }
         let mut from = pass.place.unwrap_or(Place::start_of(ShardId(0)));
-        while let Some(shard) = core.shards.shards().into_iter().find(|it| *it >= from.shard) {
+        while let Some(shard) = shards.shards().into_iter().find(|it| *it >= from.shard) {
             let place = if shard == from.shard { from } else { Place::start_of(shard) };
-            match verify(&core, pass, place).await {
+            match verify(&cx, &shards, pass, place).await {
                 Err(ShardError::Closed) => return,
                 result => count(shard, result),
             }
             from = Place::start_of(ShardId(shard.0.saturating_add(1)));
-            core.shards.save_pass(Pass { place: Some(from), ..pass }).await;
+            shards.save_pass(Pass { place: Some(from), ..pass }).await;
         }
-        pass = Pass { ended_ns: core.clocks.now(), place: None, ..pass };
+        pass = Pass { ended_ns: cx.clocks.now(), place: None, ..pass };
     }
 }
 
 /// A clock that was set back by more than an interval makes a pass due too.
-async fn wait_until_due(core: &Core, began_ns: u64, interval: Duration) {
+async fn wait_until_due(cx: &Context, began_ns: u64, interval: Duration) {
     loop {
-        let passed = Duration::from_nanos(core.clocks.now().abs_diff(began_ns));
+        let passed = Duration::from_nanos(cx.clocks.now().abs_diff(began_ns));
         match interval.checked_sub(passed).filter(|left| !left.is_zero()) {
-            Some(left) => sleep(left.min(LOOK)).await,
+            Some(left) => sleep(left.min(POLL_INTERVAL)).await,
             None => return,
         }
     }
 }
 
-async fn verify(core: &Core, pass: Pass, place: Place) -> Result<VerifyReport, ShardError> {
-    let mut walk = core.shards.walk_begin(place).await?;
-    let report = read_slowly(core, pass, &mut walk).await;
-    core.shards.walk_end(walk).await?;
+async fn verify(
+    cx: &Context,
+    shards: &ShardStore,
+    pass: Pass,
+    place: Place,
+) -> Result<VerifyReport, ShardError> {
+    let mut walk = shards.walk_begin(place).await?;
+    let report = read_slowly(cx, shards, pass, &mut walk).await;
+    shards.walk_end(walk).await?;
     report
 }
 
-async fn read_slowly(core: &Core, pass: Pass, walk: &mut Walk) -> Result<VerifyReport, ShardError> {
-    let rate = core.config.shard.verify_rate_bytes.max(1);
+async fn read_slowly(
+    cx: &Context,
+    shards: &ShardStore,
+    pass: Pass,
+    walk: &mut Walk,
+) -> Result<VerifyReport, ShardError> {
+    let rate = cx.config.shard.verify_rate_bytes.max(1);
     loop {
-        let (bytes, report) = core.shards.walk_on(walk).await?;
+        let (bytes, report) = shards.walk_on(walk).await?;
         metrics::counter!("quorate_shard_verified_bytes_total").increment(bytes);
         if let Some(report) = report {
             return Ok(report);
         }
-        core.shards.save_pass(Pass { place: Some(walk.place), ..pass }).await;
+        shards.save_pass(Pass { place: Some(walk.place), ..pass }).await;
         sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
     }
 }

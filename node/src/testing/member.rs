@@ -16,8 +16,8 @@ use tokio::{sync::Mutex, task::JoinHandle};
 use super::ClusterError;
 use crate::{
     config::{JournalConfig, MetaConfig, NodeConfig},
-    core::Core,
     endpoint::Port,
+    service::Core,
     start::{Node, NodeEnv, StartMode},
 };
 
@@ -83,7 +83,7 @@ impl Member {
         let mut state = self.state.lock().await;
         let Some(node) = state.running.take() else { return Ok(()) };
         // Nobody hears of it from here on, so nobody can tell that it still closes its files.
-        let cut_off = Port::cut_off(node.core.pool.dialer().endpoint());
+        let cut_off = Port::cut_off(node.core.cx.pool.dialer().endpoint());
         state.dying = Some(tokio::spawn(node.shutdown()));
         cut_off
     }

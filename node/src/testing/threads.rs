@@ -10,7 +10,7 @@ use tokio::runtime::{Builder, Handle};
 /// Threads for the tasks of all nodes. Each node has a few more of its own for its disk.
 const WORKERS: usize = 2;
 /// How long work that blocks may take to end.
-const PATIENCE: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Threads {
     runtime: Handle,
@@ -33,7 +33,7 @@ impl Threads {
                     let _ = started.send(Ok(runtime.handle().clone()));
                     // An error is the end that is waited for.
                     let _ = end.recv();
-                    runtime.shutdown_timeout(PATIENCE);
+                    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
                 }
                 Err(error) => drop(started.send(Err(error))),
             }

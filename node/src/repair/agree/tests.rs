@@ -17,8 +17,9 @@ use quorate_transport::{
 use super::*;
 use crate::{
     endpoint,
+    replica::take_in::tests::{OWN, START, map, rows, started},
     server::{Greeting, Server, Service},
-    service::take_in::tests::{OWN, START, map, rows, started},
+    service::Core,
     session::{Peer, ReplySink},
 };
 
@@ -59,11 +60,11 @@ async fn what_was_fetched_is_compared_again() {
     let (full, _, _first) = started(dirs[0].path()).await;
     let (empty, _, _second) = started(dirs[1].path()).await;
     for node in [&full, &empty] {
-        node.core.directory.install(map(node.id(), 1_000, None).into());
+        node.core.cx.routing.install(map(node.id(), 1_000, None).into());
     }
     let key = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let key = key.into_iter().find(|key| series_hash(key).is_multiple_of(2));
-    full.core.take_in(OWN, rows(key.unwrap(), &[START, START + 1], 7)).await.unwrap();
+    full.core.replicas.take_in(OWN, rows(key.unwrap(), &[START, START + 1], 7)).await.unwrap();
 
     let authority = Authority::ephemeral("c", Default::default(), UnixTime::now()).unwrap();
     let sans = ["127.0.0.1".to_owned()];
@@ -79,9 +80,9 @@ async fn what_was_fetched_is_compared_again() {
     let connection = dialer.dial(&addr, FORGETFUL).await.unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let (core, page_bytes) = (&empty.core, PAGE_BYTES);
-    let giver = Giver {
-        core,
+    let (repairs, page_bytes) = (&empty.core.repairs, PAGE_BYTES);
+    let source = Source {
+        repairs,
         connection,
         shard: OWN,
         span: Spanned::UNKNOWN,
@@ -91,12 +92,12 @@ async fn what_was_fetched_is_compared_again() {
     let region = Region { from: START, to: START + 9, slice: Slice::ALL };
     let (from, to, up_to) = (region.from, region.to, Version(u64::MAX));
     let task = Task { shard: OWN, from, to, up_to, with: None, dry_run: false };
-    let lacking = agree_with(&giver, task, region).await;
+    let lacking = agree_with(&source, task, region).await;
     assert!(matches!(lacking, Err(AgreeError::Lacking)), "{lacking:?}");
     // From now on it gives what it has.
-    agree_with(&giver, task, region).await.unwrap();
+    agree_with(&source, task, region).await.unwrap();
     assert_eq!(seen.borrow().rows, 2);
-    drop(giver);
+    drop(source);
     server.shutdown().await;
     dialer.shutdown().await;
     for node in [full, empty] {

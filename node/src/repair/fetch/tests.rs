@@ -8,7 +8,7 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::service::take_in::tests::{OWN, START, map, rows, started};
+use crate::replica::take_in::tests::{OWN, START, map, rows, started};
 
 #[test]
 fn many_short_series_are_more_than_one_run() {
@@ -34,7 +34,7 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     let core = &node.core;
     let mut map = map(node.id(), 1_000, None);
     Arc::make_mut(&mut map.policy_mut(PolicyId(1)).unwrap().groups[0]).end = START + MANY;
-    core.directory.install(map.into());
+    core.cx.routing.install(map.into());
     let keys = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(40);
     let mut all: Vec<SeriesRows> = keys.flat_map(|key| rows(key, &[START, START + 9], 7)).collect();
@@ -45,11 +45,11 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
     all[20] = rows(key, &times, 7).remove(0);
     all[20].rows.columns[0].values = Values::Integer(noise);
     let count = 39 * 2 + MANY as u64;
-    assert_eq!(core.take_in(OWN, all).await.unwrap().rows, count);
+    assert_eq!(core.replicas.take_in(OWN, all).await.unwrap().rows, count);
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let giver = Giver {
-        core,
+    let source = Source {
+        repairs: &core.repairs,
         connection,
         shard: OWN,
         span: Spanned::UNKNOWN,
@@ -57,11 +57,11 @@ async fn pages_bring_each_row_once_also_of_a_series_that_is_larger() {
         page_bytes: 500,
     };
     let region = Region { from: START, to: START + MANY, slice: Slice::ALL };
-    assert_eq!(giver.fetch(region).await.unwrap(), 0);
+    assert_eq!(source.fetch(region).await.unwrap(), 0);
     let done = *seen.borrow();
     assert!(done.bytes > 8 * MANY as u64, "the series fits into a frame: {done:?}");
     assert_eq!(done.rows, count);
-    drop(giver);
+    drop(source);
     dialer.shutdown().await;
     node.shutdown().await;
 }
@@ -72,23 +72,27 @@ async fn what_has_come_is_kept_when_the_connection_breaks() {
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
     let core = &node.core;
-    core.directory.install(map(node.id(), 1_000, None).into());
+    core.cx.routing.install(map(node.id(), 1_000, None).into());
     let keys = (0..).map(|number| Bytes::from(format!("m,t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(SERIES);
-    core.take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect()).await.unwrap();
+    core.replicas
+        .take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect())
+        .await
+        .unwrap();
 
     let (progress, mut seen) = watch::channel(Repaired::default());
     let (span, progress) = (Spanned::UNKNOWN, &progress);
-    let giver = Giver { core, connection, shard: OWN, span, progress, page_bytes: 100 };
+    let source =
+        Source { repairs: &core.repairs, connection, shard: OWN, span, progress, page_bytes: 100 };
     let region = Region { from: START, to: START + 1, slice: Slice::ALL };
-    let (fetched, ()) = tokio::join!(giver.fetch(region), async {
+    let (fetched, ()) = tokio::join!(source.fetch(region), async {
         drop(seen.wait_for(|so_far| so_far.bytes > 0).await);
-        giver.connection.close(Close::Done, "");
+        source.connection.close(Close::Done, "");
     });
     assert!(matches!(fetched, Err(AgreeError::There(_))), "{fetched:?}");
     let kept = seen.borrow().rows;
     assert!((1..SERIES as u64).contains(&kept), "{kept}");
-    drop(giver);
+    drop(source);
     dialer.shutdown().await;
     node.shutdown().await;
 }
@@ -98,19 +102,29 @@ async fn what_short_series_have_in_common_does_not_come_with_each() {
     let dir = tempfile::tempdir().unwrap();
     let (node, connection, dialer) = started(dir.path()).await;
     let core = &node.core;
-    core.directory.install(map(node.id(), 1_000, None).into());
+    core.cx.routing.install(map(node.id(), 1_000, None).into());
     let common = "m,arch=x64,datacenter=eu-central-1a,os=Ubuntu16.10,region=eu-central-1";
     let keys = (0..).map(|number| Bytes::from(format!("{common},t={number}")));
     let keys = keys.filter(|key| series_hash(key).is_multiple_of(2)).take(400);
-    core.take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect()).await.unwrap();
+    core.replicas
+        .take_in(OWN, keys.flat_map(|key| rows(key, &[START], 7)).collect())
+        .await
+        .unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
     let (span, progress) = (Spanned::UNKNOWN, &progress);
-    let giver = Giver { core, connection, shard: OWN, span, progress, page_bytes: 10_000 };
-    giver.fetch(Region { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
+    let source = Source {
+        repairs: &core.repairs,
+        connection,
+        shard: OWN,
+        span,
+        progress,
+        page_bytes: 10_000,
+    };
+    source.fetch(Region { from: START, to: START + 1, slice: Slice::ALL }).await.unwrap();
     let done = *seen.borrow();
     assert!(done.rows == 400 && done.bytes < 400 * common.len() as u64 / 2, "{done:?}");
-    drop(giver);
+    drop(source);
     dialer.shutdown().await;
     node.shutdown().await;
 }

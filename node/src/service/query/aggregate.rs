@@ -8,7 +8,7 @@ use quorate_protocol::{
 
 use super::page::{Page, PageEntry, Reading, at_a_time};
 use crate::{
-    core::Core,
+    service::Core,
     session::ReplySink,
     shard::{AggregateFilter, AggregateItem, Aggregation, ScanFilter, ShardError, ShardStore},
 };
@@ -65,6 +65,6 @@ impl Core {
         };
         let filter = AggregateFilter { scan, windows: Windows::new(request.every) };
         let aggregation = self.shards.aggregate_begin(request.shard, filter).await;
-        aggregation.map_err(|error| self.shard_failure(&error))
+        aggregation.map_err(|error| self.replicas.shard_failure(&error))
     }
 }

@@ -3,31 +3,17 @@
 //! Invariant: an answer covers everything that was asked for, or is a failure.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_protocol::{
-    aggregate::Windows,
-    code::Code,
-    message::{Compare, Compared, Failure, Span, Spanned},
-};
+use quorate_protocol::message::{Compare, Compared};
 
-use crate::{
-    core::Core,
-    session::ReplySink,
-    shard::{BucketDigest, DigestFilter},
-};
+use crate::{service::Core, session::ReplySink, shard::BucketDigest};
 
 /// Bytes of a cell in an answer.
 const CELL_BYTES: usize = 36;
 
 impl Core {
-    /// The times that are worth comparing. If the shard cannot be read, these are all, and the comparison says why.
-    pub(crate) async fn span(&self, request: Span) -> Result<Spanned, Failure> {
-        self.owned(request.shard, request.meta_index).await?;
-        Ok(self.shards.span(request.shard).await.unwrap_or(Spanned::UNKNOWN))
-    }
-
     /// Sends the digests of all cells.
     pub(crate) async fn compare(&self, request: Compare, reply: ReplySink) {
-        match self.compare_of(request).await {
+        match self.replicas.compare_of(request).await {
             Ok(cells) => {
                 // Bounded by the store's limit on buckets.
                 let count = u32::try_from(cells.len()).unwrap_or(u32::MAX);
@@ -35,24 +21,6 @@ impl Core {
             }
             Err(failure) => reply.fail(failure).await,
         }
-    }
-
-    /// What this node answers itself, ascending by part and start.
-    pub(crate) async fn compare_of(&self, request: Compare) -> Result<Vec<BucketDigest>, Failure> {
-        let Compare { shard, slice, parts, .. } = request;
-        if parts == 0 || slice.is_empty() {
-            return Err(self.failure(Code::Invalid, "a comparison of no series"));
-        }
-        self.owned(shard, request.meta_index).await?;
-        let filter = DigestFilter {
-            from: request.from,
-            to: request.to,
-            buckets: Windows::new(request.bucket),
-            up_to: request.up_to,
-            slice,
-            parts,
-        };
-        self.digests(shard, filter).await
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::frame::Message;
 
 use crate::{
-    core::Core,
     repair::compressed::compress,
+    service::Core,
     session::ReplySink,
     shard::{ScanError, ShardError, ShardStore},
 };
@@ -17,25 +17,25 @@ use crate::{
 /// Payload bytes after which a frame is sent.
 const FRAME_BYTES: usize = 256 << 10;
 
-/// Fewest bytes that are read of a shard at a time.
+/// The fewest bytes that are read from a shard at a time.
 const LEAST_BYTES: usize = 4 << 10;
-/// A row takes about as much in memory, with a field or two.
+/// The estimated memory of a row with one or two fields.
 const ROW_BYTES: usize = 64;
 
-/// A limit of a request, of which 0 is none.
+/// The limit of a request, where 0 means no limit.
 const fn most(limit: u32) -> usize {
     if limit == 0 { usize::MAX } else { limit as usize }
 }
 
-/// Bytes to read of a shard at a time for an answer of so many payload bytes and rows: what is read beyond it is read
-/// for nobody.
+/// The bytes to read from a shard at a time for an answer with these limits. Reading more than the answer takes would
+/// be wasted.
 pub(super) fn at_a_time(limit: u32, rows: u32) -> usize {
     most(limit).min(most(rows).saturating_mul(ROW_BYTES)).max(LEAST_BYTES)
 }
 
-/// Something of one series, on its way into a page.
+/// An entry of a page, which belongs to one series.
 pub(super) trait PageEntry {
-    /// Says how many of them are in a frame.
+    /// The header of a frame, which counts the entries.
     type Answer: Message;
 
     /// The key of its series.
@@ -44,17 +44,18 @@ pub(super) trait PageEntry {
     /// Appends its pieces.
     fn put(&self, page: &mut Page);
 
-    /// Its rows, of which those of one time count once; cut off behind the first so many, where rows can be.
+    /// Keeps at most the first `most` rows, if this kind of entry can be cut. Returns the number kept. Rows of one time
+    /// count once.
     fn cut(&mut self, most: usize) -> usize;
 
-    /// `complete`: nothing is left.
+    /// Builds the header of a frame. `complete` says that the read has reached its end.
     fn answer(entries: u32, complete: bool) -> Self::Answer;
 }
 
-/// Some entries, and the reading that goes on behind them.
+/// The rest of a read, and its next entries.
 type Next<R> = Result<(R, Vec<Result<<R as Reading>::Entry, ScanError>>), ShardError>;
 
-/// What the store reads page by page.
+/// A read that the store performs page by page.
 pub(super) trait Reading: Sized {
     type Entry: PageEntry;
 
@@ -67,7 +68,7 @@ pub(super) trait Reading: Sized {
     }
 }
 
-/// Entries on their way into frames, and how much of the page that was asked for is left.
+/// The entries of the next frame, and the room that is left in the requested page.
 pub(super) struct Page {
     entries: u32,
     payload: BytesMut,
@@ -131,7 +132,7 @@ impl Page {
 }
 
 impl Core {
-    /// Streams one page of a reading, which ends behind so many rows.
+    /// Streams one page of a read, within the limits on bytes and rows.
     pub(super) async fn stream<R: Reading>(
         &self,
         mut reading: R,
@@ -146,7 +147,7 @@ impl Core {
             }
             let (rest, entries) = match reading.next(&self.shards).await {
                 Ok(next) => next,
-                Err(error) => return reply.fail(self.shard_failure(&error)).await,
+                Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
             };
             reading = rest;
             if entries.is_empty() {
@@ -156,7 +157,7 @@ impl Core {
             for entry in entries {
                 let mut entry = match entry {
                     Ok(entry) => entry,
-                    Err(error) => return reply.fail(self.scan_failure(&error)).await,
+                    Err(error) => return reply.fail(self.replicas.scan_failure(&error)).await,
                 };
                 if page.rows == 0 || !page.enters(entry.key()) {
                     let (last, payload) = page.frame::<R::Entry>(false);

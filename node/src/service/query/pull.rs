@@ -8,7 +8,7 @@ use quorate_protocol::message::{Failure, Pull, Pulled};
 
 use super::page::{Page, PageEntry, Reading};
 use crate::{
-    core::Core,
+    service::Core,
     session::ReplySink,
     shard::{RepairScan, ScanError, ScanFilter, SeriesRows, ShardError, ShardStore},
 };
@@ -82,9 +82,9 @@ impl Core {
 
     async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
-        self.owned(shard, meta_index).await?;
+        self.cx.owned(shard, meta_index).await?;
         let filter = ScanFilter { from, to, slice, after, ..ScanFilter::default() };
         let scan = self.shards.repair_scan(shard, filter).await;
-        scan.map_err(|error| self.shard_failure(&error))
+        scan.map_err(|error| self.replicas.shard_failure(&error))
     }
 }

@@ -8,7 +8,7 @@ use quorate_protocol::{
 
 use super::page::{Page, PageEntry, Reading, at_a_time};
 use crate::{
-    core::Core,
+    service::Core,
     session::ReplySink,
     shard::{self, ScanFilter, ScanItem, SeriesRows, ShardError, ShardStore},
 };
@@ -52,7 +52,7 @@ impl Reading for shard::Scan {
 }
 
 impl Core {
-    /// Streams the answer to a scan; if the reader names an epoch, only as an owner in that.
+    /// Streams the answer to a scan. If the reader names an epoch, the shard must be in that epoch.
     pub(crate) async fn scan(
         &self,
         request: Scan,
@@ -76,7 +76,9 @@ impl Core {
         self.readable(request.shard, request.meta_index).await?;
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
         if epoch.is_some() || minor == 0 {
-            self.counts_for_quorum(request.shard, (request.from, request.to), minor).await?;
+            self.anti_entropy
+                .counts_for_quorum(request.shard, (request.from, request.to), minor)
+                .await?;
         }
         self.in_epoch(request.shard, epoch)?;
         let filter = ScanFilter {
@@ -90,6 +92,6 @@ impl Core {
             ..ScanFilter::default()
         };
         let scan = self.shards.scan_begin(request.shard, filter).await;
-        scan.map_err(|error| self.shard_failure(&error))
+        scan.map_err(|error| self.replicas.shard_failure(&error))
     }
 }

@@ -4,19 +4,19 @@
 
 use quorate_protocol::message::{Failure, ShardProblem, Verified, Verify};
 
-use crate::{core::Core, shard::VerifyReport};
+use crate::{service::Core, shard::VerifyReport};
 
-/// Bytes of a problem's description at most: a hundred of them fit into a header.
+/// The longest description of a problem, in bytes. A hundred of them fit into a header.
 const MAX_DETAIL: usize = 400;
 
 impl Core {
     /// Verifies a shard that this node owns.
     pub(crate) async fn verify(&self, request: Verify) -> Result<Verified, Failure> {
-        self.owned(request.shard, request.meta_index).await?;
+        self.cx.owned(request.shard, request.meta_index).await?;
         let mut verification = self.shards.verify_begin(request.shard);
         loop {
             let page = self.shards.verify_page(verification).await;
-            let (rest, done) = page.map_err(|error| self.shard_failure(&error))?;
+            let (rest, done) = page.map_err(|error| self.replicas.shard_failure(&error))?;
             match done {
                 Some(report) => return Ok(verified(report)),
                 None => verification = rest,
@@ -25,7 +25,7 @@ impl Core {
     }
 }
 
-/// A report as it travels.
+/// Converts a report to its form in the protocol.
 pub fn verified(report: VerifyReport) -> Verified {
     let problem = |problem: crate::shard::Problem| {
         let mut detail = problem.detail;

@@ -1,0 +1,346 @@
+//! The logs of all shards of a node, its cursors into the logs of other nodes, and the file that keeps both.
+//!
+//! Invariants: the logs cover everything in the shards. What the file misses is replayed from the journal. If that is not
+//! possible, or the file is gone or damaged, every shard that may have changed gets an entry for all of its times. A cursor
+//! is saved only when the shard has folded everything that it had when the cursor was proved, and is dropped at the start if
+//! the shard has gone back since. Losing the file never loses data: it only makes the next comparisons longer.
+
+mod log;
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::{
+    batch::{EncodedBatch, HEADER_LEN},
+    id::{ClusterId, NodeId, Sequence, ShardId, Version},
+    message::Arrival,
+};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+use xxhash_rust::xxh3::xxh3_64;
+
+use self::log::{History, Log};
+use crate::{
+    data::{DataDir, DataError},
+    shard::{Progress, ShardStore},
+};
+
+pub(crate) use self::log::Extent;
+
+/// The file in the data directory.
+const FILE: &str = "compared";
+const FORMAT: u32 = 1;
+/// A start skips this many positions, because peers may have seen positions that were not saved.
+const UNSAVED: u64 = 1 << 30;
+/// The number of positions that a cursor keeps while they wait for a fold.
+const UNFOLDED: usize = 8;
+
+/// The arrivals of each shard that has some.
+pub(crate) type ShardArrivals = Vec<(ShardId, Vec<Arrival>)>;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+struct Saved {
+    format: u32,
+    cluster: u128,
+    position: u64,
+    /// The logs cover the journal up to this record.
+    through: Sequence,
+    /// Repairs may have written rows that the logs do not cover.
+    repairing: bool,
+    shards: Vec<(ShardId, SavedShard)>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct SavedShard {
+    stamp: Stamp,
+    due_ms: u64,
+    history: History,
+    cursors: Vec<(NodeId, u64)>,
+}
+
+/// The last folded record of a shard, and its stored bytes. Every fold and every repair changes one of them.
+type Stamp = (Sequence, u64);
+
+const fn stamp(progress: Progress) -> Stamp {
+    (progress.folded, progress.bytes)
+}
+
+#[derive(Debug, Default)]
+struct Cursor {
+    /// This position holds even if the journal is lost.
+    folded: u64,
+    /// Later positions, each with the journal record that must be folded first.
+    waiting: VecDeque<(u64, Sequence)>,
+}
+
+#[derive(Debug, Default)]
+struct Shard {
+    log: Log,
+    cursors: BTreeMap<NodeId, Cursor>,
+    /// When the whole shard is compared next, in ms since the Unix epoch; 0 if that is not planned yet.
+    due_ms: u64,
+    /// The stamp in the file that this start has read.
+    found: Stamp,
+}
+
+#[derive(Debug, Default)]
+struct LedgerState {
+    position: u64,
+    through: Sequence,
+    /// The journal has records behind the file's last one that were not replayed.
+    has_gap: bool,
+    /// The number of repairs that are writing rows.
+    repairs: usize,
+    shards: BTreeMap<ShardId, Shard>,
+}
+
+impl LedgerState {
+    fn note(&mut self, shard: ShardId, extent: Extent, hash: Option<u64>) {
+        self.position += 1;
+        let log = &mut self.shards.entry(shard).or_default().log;
+        log.note(self.position, extent, hash, Instant::now());
+    }
+}
+
+/// What the file has now.
+#[derive(Debug, Default)]
+struct Written {
+    hash: u64,
+    repairing: bool,
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Ledger {
+    cluster: ClusterId,
+    state: Mutex<LedgerState>,
+    /// Held from the snapshot until the file is written, so that files replace each other in order.
+    written: Mutex<Written>,
+}
+
+/// Notes the rows of a repair when it is dropped, whether they were stored or not.
+pub(crate) struct Repairing<'a> {
+    ledger: &'a Ledger,
+    shard: ShardId,
+    extent: Extent,
+}
+
+impl Drop for Repairing<'_> {
+    fn drop(&mut self) {
+        let mut state = locked(&self.ledger.state);
+        state.note(self.shard, self.extent, None);
+        state.repairs -= 1;
+    }
+}
+
+impl Ledger {
+    /// Reads the file. The journal is replayed into [`Self::note`] next, and [`Self::replayed`] follows.
+    pub(crate) fn open(data: &DataDir, cluster: ClusterId, wall_ns: u64) -> Self {
+        let bytes = data.read(&data.join(FILE)).ok().flatten();
+        let saved = bytes.and_then(|bytes| decode(&bytes));
+        let saved = saved.filter(|saved| saved.format == FORMAT && saved.cluster == cluster.0);
+        let has_gap = saved.as_ref().is_none_or(|saved| saved.repairing);
+        let Saved { position, through, shards, .. } = saved.unwrap_or_default();
+        let shard = |SavedShard { stamp, due_ms, history, cursors }| {
+            let cursor = |(node, folded)| (node, Cursor { folded, ..Cursor::default() });
+            let cursors = Vec::into_iter(cursors).map(cursor).collect();
+            Shard { log: Log::of(history), cursors, due_ms, found: stamp }
+        };
+        let state = LedgerState {
+            // The clock keeps the positions of a restored directory ahead of those that it has forgotten.
+            position: wall_ns.max(position + UNSAVED),
+            through,
+            has_gap,
+            repairs: 0,
+            shards: shards.into_iter().map(|(id, saved)| (id, shard(saved))).collect(),
+        };
+        Self { cluster, state: Mutex::new(state), written: Mutex::default() }
+    }
+
+    /// Notes a record of the journal after the shard has taken it. Records come in the order of their sequences.
+    pub(crate) fn note(&self, shard: ShardId, sequence: Sequence, batch: &EncodedBatch) {
+        let header = batch.header();
+        let to = header.max_time.saturating_add(1);
+        let extent = Extent { from: header.min_time, to, highest: header.part.version };
+        // The header has the batch's id and the checksum of its rows.
+        let hash = batch.bytes().get(..HEADER_LEN).map(xxh3_64);
+        let mut state = locked(&self.state);
+        if sequence > state.through {
+            state.has_gap |= sequence.0 > state.through.0 + 1;
+            state.through = sequence;
+            state.note(shard, extent, hash);
+        }
+    }
+
+    /// Holds the file against what the shards really have. `highest` is the journal's last sequence.
+    pub(crate) fn replayed(&self, store: &ShardStore, highest: Sequence) {
+        let mut state = locked(&self.state);
+        let has_gap = state.has_gap || state.through < highest;
+        state.through = highest;
+        for id in store.shards() {
+            state.shards.entry(id).or_default();
+        }
+        let mut unknown = Vec::new();
+        for (id, shard) in &mut state.shards {
+            let now = stamp(store.progress(*id));
+            if now.0 < shard.found.0 {
+                shard.cursors.clear();
+            }
+            if has_gap && now != shard.found {
+                unknown.push(*id);
+            }
+        }
+        unknown.into_iter().for_each(|id| state.note(id, Extent::ALL, None));
+    }
+
+    /// Announces rows that a repair is about to write. The second value says whether [`Self::save`] must come first.
+    pub(crate) fn repairing(
+        &self,
+        shard: ShardId,
+        (from, last): (i64, i64),
+        highest: Version,
+    ) -> (Repairing<'_>, bool) {
+        locked(&self.state).repairs += 1;
+        let extent = Extent { from, to: last.saturating_add(1), highest };
+        // A save that is under way may have missed this repair.
+        let is_known = self.written.try_lock().is_ok_and(|written| written.repairing);
+        (Repairing { ledger: self, shard, extent }, !is_known)
+    }
+
+    /// The latest position, and the arrivals behind the cursors in the wanted shards.
+    pub(crate) fn since(
+        &self,
+        cursors: &BTreeMap<ShardId, u64>,
+        is_wanted: impl Fn(ShardId) -> bool,
+    ) -> (u64, ShardArrivals) {
+        let (state, now) = (locked(&self.state), Instant::now());
+        let wanted = state.shards.iter().filter(|(id, _)| is_wanted(**id));
+        let arrivals = wanted.map(|(id, shard)| {
+            // A cursor that is ahead belongs to a log that this node has lost.
+            let cursor = cursors.get(id).copied().filter(|cursor| *cursor <= state.position);
+            (*id, shard.log.since(cursor.unwrap_or(0), now))
+        });
+        (state.position, arrivals.filter(|(_, arrivals)| !arrivals.is_empty()).collect())
+    }
+
+    /// Takes out the arrivals of a co-owner whose batches this node has taken too.
+    pub(crate) fn keep_unmatched(&self, list: &mut ShardArrivals) {
+        for (id, arrivals) in list {
+            if let Some(shard) = locked(&self.state).shards.get(id) {
+                arrivals.retain(|arrival| !shard.log.has(arrival));
+            }
+        }
+    }
+
+    /// The cursors into the log of a node.
+    pub(crate) fn cursors(&self, node: NodeId) -> BTreeMap<ShardId, u64> {
+        let state = locked(&self.state);
+        let latest = |(id, shard): (&ShardId, &Shard)| {
+            let cursor = shard.cursors.get(&node)?;
+            Some((*id, cursor.waiting.back().map_or(cursor.folded, |(position, _)| *position)))
+        };
+        state.shards.iter().filter_map(latest).collect()
+    }
+
+    /// Notes that a shard has everything up to a position in the log of a node. `needs` is the shard's last record.
+    pub(crate) fn advance(&self, shard: ShardId, node: NodeId, position: u64, needs: Sequence) {
+        let mut state = locked(&self.state);
+        let cursor = state.shards.entry(shard).or_default().cursors.entry(node).or_default();
+        cursor.folded = cursor.folded.min(position);
+        cursor.waiting.retain(|(earlier, _)| *earlier < position);
+        cursor.waiting.truncate(UNFOLDED - 1);
+        cursor.waiting.push_back((position, needs));
+    }
+
+    /// At most `most` shards whose comparison as a whole is due. A shard without a date gets one, `period` from now.
+    pub(crate) fn due(&self, now_ms: u64, period: Duration, most: usize) -> Vec<ShardId> {
+        let (mut due, latest) = (Vec::new(), now_ms + period.as_millis() as u64);
+        for (id, shard) in &mut locked(&self.state).shards {
+            // A date that is too far ahead comes from a wrong clock.
+            if shard.due_ms == 0 || shard.due_ms > latest + period.as_millis() as u64 {
+                shard.due_ms = latest;
+            } else if shard.due_ms <= now_ms && due.len() < most {
+                due.push(*id);
+            }
+        }
+        due
+    }
+
+    /// Plans the next comparison of a whole shard.
+    pub(crate) fn plan(&self, shard: ShardId, due_ms: u64) {
+        locked(&self.state).shards.entry(shard).or_default().due_ms = due_ms;
+    }
+
+    /// Shortens the log of a shard whose dense pass is over.
+    pub(crate) fn finish(&self, shard: ShardId) {
+        locked(&self.state).shards.entry(shard).or_default().log.collapse();
+    }
+
+    /// Forgets dropped shards, and the cursors for nodes that have left.
+    pub(crate) fn forget(
+        &self,
+        is_dropped: impl Fn(ShardId) -> bool,
+        has_left: impl Fn(NodeId) -> bool,
+    ) {
+        locked(&self.state).shards.retain(|id, shard| {
+            shard.cursors.retain(|node, _| !has_left(*node));
+            !is_dropped(*id)
+        });
+    }
+
+    /// Writes the file unless it would stay the same. Blocks.
+    pub(crate) fn save(&self, data: &DataDir, store: &ShardStore) -> Result<(), DataError> {
+        let mut written = locked(&self.written);
+        let saved = self.snapshot(store);
+        let body = postcard::to_stdvec(&saved);
+        let body = body.map_err(|error| data.failed(std::io::Error::other(error)))?;
+        let hash = xxh3_64(&body);
+        if hash != written.hash {
+            // After a failure either file may be on the disk.
+            *written = Written::default();
+            data.replace(&data.join(FILE), &[&hash.to_le_bytes()[..], &body].concat())?;
+            *written = Written { hash, repairing: saved.repairing };
+        }
+        Ok(())
+    }
+
+    fn snapshot(&self, store: &ShardStore) -> Saved {
+        // The stamps come first, so that the logs cover at least what they stand for.
+        let stamps: BTreeMap<ShardId, Stamp> =
+            store.shards().into_iter().map(|id| (id, stamp(store.progress(id)))).collect();
+        let mut state = locked(&self.state);
+        let saved = |(id, shard): (&ShardId, &mut Shard)| {
+            let stamp = stamps.get(id).copied().unwrap_or_default();
+            let cursors = shard.cursors.iter_mut().map(|(node, cursor)| {
+                while let Some((position, _)) = cursor.waiting.front().filter(|it| it.1 <= stamp.0)
+                {
+                    cursor.folded = *position;
+                    cursor.waiting.pop_front();
+                }
+                (*node, cursor.folded)
+            });
+            let (cursors, history) = (cursors.collect(), shard.log.history());
+            (*id, SavedShard { stamp, due_ms: shard.due_ms, history, cursors })
+        };
+        Saved {
+            format: FORMAT,
+            cluster: self.cluster.0,
+            position: state.position,
+            through: state.through,
+            repairing: state.repairs > 0,
+            shards: state.shards.iter_mut().map(saved).collect(),
+        }
+    }
+}
+
+fn decode(bytes: &[u8]) -> Option<Saved> {
+    let (hash, body) = bytes.split_first_chunk()?;
+    (u64::from_le_bytes(*hash) == xxh3_64(body)).then(|| postcard::from_bytes(body).ok())?
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

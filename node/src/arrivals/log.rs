@@ -1,0 +1,224 @@
+//! The log of what has entered one shard: precise for the last minutes, and coarser with age.
+//!
+//! Invariants: everything that was noted is covered by an entry whose last position is at least its own, and whose times
+//! include its rows. So a cursor may get too much, never too little. The log has a bounded number of recent entries, and a
+//! number of older ones that grows with the logarithm of its age.
+
+use std::collections::VecDeque;
+
+use quorate_protocol::{id::Version, message::Arrival};
+use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
+
+/// Batches share an entry if their versions differ only in this many low bits, which is about two seconds. Owners take
+/// batches in different orders, but they all put a batch into the same entry.
+const INTERVAL_BITS: u32 = 31;
+/// The number of entries that keep their sums: nine minutes of steady writing.
+const RECENT: usize = 256;
+
+/// The rows of a batch, or those that a repair has brought.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Extent {
+    pub(super) from: i64,
+    /// The time behind the last row.
+    pub(super) to: i64,
+    pub(super) highest: Version,
+}
+
+impl Extent {
+    /// Covers whatever a shard may hold.
+    pub(crate) const ALL: Self = Self { from: i64::MIN, to: i64::MAX, highest: Version(u64::MAX) };
+
+    fn join(self, other: Self) -> Self {
+        let (from, to) = (self.from.min(other.from), self.to.max(other.to));
+        Self { from, to, highest: self.highest.max(other.highest) }
+    }
+
+    /// An arrival without a sum, long ago.
+    pub(crate) const fn at(self, position: u64) -> Arrival {
+        let Self { from, to, highest } = self;
+        Arrival { first: 0, last: position, from, to, highest, sum: 0, age_ms: u32::MAX }
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Recent {
+    first: u64,
+    last: u64,
+    extent: Extent,
+    /// 0 for rows that came without a batch.
+    sum: u64,
+    changed: Instant,
+}
+
+impl Recent {
+    const fn has_batches_like(&self, version: Version) -> bool {
+        self.sum != 0 && self.extent.highest.0 >> INTERVAL_BITS == version.0 >> INTERVAL_BITS
+    }
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+struct Old {
+    last: u64,
+    extent: Extent,
+    /// The entry stands for 2 to the power of this many recent ones.
+    level: u8,
+}
+
+/// The entries without sums, oldest first. This is also the form in which a whole log is stored.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct History(Vec<Old>);
+
+impl History {
+    /// Adds an entry. Whenever three entries have the same level, the older two are joined. So a cursor gets at most about
+    /// twice as much as has arrived behind it.
+    fn push(&mut self, Recent { last, extent, .. }: Recent) {
+        self.0.push(Old { last, extent, level: 0 });
+        let mut newest = self.0.len() - 1;
+        while newest >= 2 && self.0[newest - 2].level == self.0[newest].level {
+            let oldest = self.0.remove(newest - 2);
+            newest -= 2;
+            let joined = &mut self.0[newest];
+            joined.extent = joined.extent.join(oldest.extent);
+            joined.level += 1;
+        }
+    }
+}
+
+/// The log of one shard.
+#[derive(Debug, Default)]
+pub(super) struct Log {
+    history: History,
+    /// In the order of their last positions.
+    recent: VecDeque<Recent>,
+}
+
+impl Log {
+    pub(super) const fn of(history: History) -> Self {
+        Self { history, recent: VecDeque::new() }
+    }
+
+    /// Notes a batch by the hash of its header, or other rows. `position` is higher than all earlier ones.
+    pub(super) fn note(&mut self, position: u64, extent: Extent, hash: Option<u64>, now: Instant) {
+        let sum = hash.unwrap_or(0);
+        let mut entry = Recent { first: position, last: position, extent, sum, changed: now };
+        let same = |known: &Recent| sum != 0 && known.has_batches_like(extent.highest);
+        if let Some(known) = self.recent.iter().rposition(same).and_then(|i| self.recent.remove(i))
+        {
+            entry.first = known.first;
+            entry.extent = extent.join(known.extent);
+            entry.sum = sum.wrapping_add(known.sum);
+        }
+        self.recent.push_back(entry);
+        if self.recent.len() > RECENT
+            && let Some(oldest) = self.recent.pop_front()
+        {
+            self.history.push(oldest);
+        }
+    }
+
+    /// The entries that cover everything behind a cursor.
+    pub(super) fn since(&self, cursor: u64, now: Instant) -> Vec<Arrival> {
+        let old = self.history.0.iter().rev().take_while(|old| old.last > cursor);
+        let recent = self.recent.iter().rev().take_while(|recent| recent.last > cursor);
+        let recent = recent.map(|recent| Arrival {
+            first: recent.first,
+            sum: recent.sum,
+            age_ms: u32::try_from((now - recent.changed).as_millis()).unwrap_or(u32::MAX),
+            ..recent.extent.at(recent.last)
+        });
+        recent.chain(old.map(|old| old.extent.at(old.last))).collect()
+    }
+
+    /// Whether this log has exactly the batches of a co-owner's entry.
+    pub(super) fn has(&self, arrival: &Arrival) -> bool {
+        let mut recent = self.recent.iter().rev();
+        recent.any(|own| own.sum == arrival.sum && own.has_batches_like(arrival.highest))
+    }
+
+    /// The whole log without its sums.
+    pub(super) fn history(&self) -> History {
+        let mut history = self.history.clone();
+        self.recent.iter().for_each(|recent| history.push(*recent));
+        history
+    }
+
+    /// Joins all entries. A finished shard is compared as a whole, by its stored digest, so it needs no more.
+    pub(super) fn collapse(&mut self) {
+        let join = |older: Old, newer: Old| Old {
+            last: newer.last,
+            extent: older.extent.join(newer.extent),
+            level: older.level,
+        };
+        *self = Self::of(History(self.history().0.into_iter().reduce(join).into_iter().collect()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn batch(interval: u64, time: i64) -> Extent {
+        Extent { from: time, to: time + 1, highest: Version(interval << INTERVAL_BITS) }
+    }
+
+    fn log_of(batches: impl IntoIterator<Item = (u64, i64)>) -> Log {
+        let (mut log, now) = (Log::default(), Instant::now());
+        for (position, (interval, time)) in (1..).zip(batches) {
+            let hash = xxhash_rust::xxh3::xxh3_64(&time.to_le_bytes());
+            log.note(position, batch(interval, time), Some(hash), now);
+        }
+        log
+    }
+
+    #[test]
+    fn the_same_batches_match_in_any_order_and_a_missing_one_does_not() {
+        let theirs = log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).since(0, Instant::now());
+        let unmatched = |own: Log| -> Vec<(i64, i64)> {
+            theirs.iter().filter(|it| !own.has(it)).map(|it| (it.from, it.to)).collect()
+        };
+        assert_eq!(unmatched(log_of([(2, 13), (1, 11), (2, 12), (1, 10)])), []);
+        assert_eq!(unmatched(log_of([(1, 10), (1, 11), (2, 13)])), [(12, 14)]);
+        let restarted = Log::of(log_of([(1, 10), (1, 11), (2, 12), (2, 13)]).history());
+        assert_eq!(unmatched(restarted).len(), 2, "sums do not outlive the process");
+    }
+
+    #[test]
+    fn a_week_of_writing_is_a_small_log_that_stays_precise_for_late_cursors() {
+        let history = log_of((0..300_000_u64).map(|n| (n, n.cast_signed()))).history();
+        assert!(history.0.len() <= 40, "{}", history.0.len());
+        let log = Log::of(history);
+        for behind in [1, 10, 1_000, 50_000] {
+            let entries = log.since(300_000 - behind, Instant::now());
+            let covered: u64 = entries.iter().map(|it| it.to.abs_diff(it.from)).sum();
+            assert!((behind..=2 * behind + 1).contains(&covered), "{behind}: {covered}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn everything_behind_a_cursor_is_covered(
+            batches in prop::collection::vec((0..400_u64, -999..999_i64), 1..700),
+            cursor in 0..700_usize,
+            form in 0..3,
+        ) {
+            let mut log = log_of(batches.clone());
+            match form {
+                0 => log.collapse(),
+                1 => log = Log::of(log.history()),
+                _ => {}
+            }
+            let entries = log.since(cursor as u64, Instant::now());
+            for (position, (interval, time)) in (1..).zip(batches).skip(cursor) {
+                let covers = |it: &Arrival| {
+                    (it.first..=it.last).contains(&position)
+                        && (it.from..it.to).contains(&time)
+                        && batch(interval, time).highest <= it.highest
+                };
+                prop_assert!(entries.iter().any(covers));
+            }
+        }
+    }
+}

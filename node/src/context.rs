@@ -1,0 +1,167 @@
+//! This node's place in its cluster: its ids and settings, the map, the cluster's time, and its peers.
+//!
+//! Invariant: the context holds none of the stores for points, hints or marks. A room that needs such a store gets its
+//! own handle to it when the node starts, so the room's struct shows which data it can touch.
+
+mod propose;
+
+use std::{pin::Pin, sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    code::Code,
+    id::{ClusterId, MetaIndex, NodeId, ShardId, Version},
+    map::{ClusterMap, Node},
+    message::Failure,
+};
+use quorate_transport::{
+    connection::Connection,
+    env::Env,
+    pool::{PeerHandle, PeerState, Pool},
+};
+use tokio::time::{Instant, timeout_at};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+use crate::{
+    clock::Clocks,
+    config::NodeConfig,
+    meta::Meta,
+    routing::{RoutingTable, Snapshot},
+};
+
+/// How long a node that is behind waits for its own map before it answers `StaleMeta`.
+const CATCH_UP: Duration = Duration::from_secs(2);
+
+/// See the module.
+pub(crate) struct Context {
+    pub(crate) config: NodeConfig,
+    pub(crate) env: Env,
+    pub(crate) node: NodeId,
+    pub(crate) cluster: ClusterId,
+    /// The cluster's time, which judges versions, retention and the age of hints.
+    pub(crate) clocks: Arc<Clocks>,
+    pub(crate) meta: Meta,
+    /// The map that requests are checked against. It follows the map of `meta`.
+    pub(crate) routing: RoutingTable,
+    pub(crate) pool: Arc<Pool>,
+    pub(crate) tasks: TaskTracker,
+    /// Cancelled when the node stops.
+    pub(crate) cancel: CancellationToken,
+}
+
+impl Context {
+    /// The highest version that a clock within the allowed skew may give now.
+    pub(crate) fn highest_credible(&self) -> Version {
+        Version(self.clocks.latest().saturating_add(self.config.max_clock_skew_ns()))
+    }
+
+    /// Whether the map lists a node as a former member.
+    pub(crate) fn has_left(&self, node: NodeId) -> bool {
+        self.routing.current().map.node(node).is_some_and(|node| !node.is_member())
+    }
+
+    /// Whether the name in a certificate belongs only to former members. Unlike an id, a peer cannot choose its name.
+    pub(crate) fn is_named_as_left(&self, name: &str) -> bool {
+        let map = &self.routing.current().map;
+        // A node that was replaced has left, but its successor has the same name.
+        map.nodes.iter().any(|node| node.name == name) && map.member_named(name).is_none()
+    }
+
+    /// The name of a node, for messages.
+    pub(crate) fn name_of(&self, node: NodeId) -> String {
+        self.routing.current().map.name_of(node)
+    }
+
+    /// A failure reply that carries this node's metadata index.
+    pub(crate) fn failure(&self, code: Code, detail: impl Into<String>) -> Failure {
+        let meta_index = self.routing.index();
+        Failure { code, retry_after_ms: 0, meta_index, detail: detail.into() }
+    }
+
+    /// The map at or beyond `index`.
+    pub(crate) async fn snapshot_for(&self, index: MetaIndex) -> Result<Arc<Snapshot>, Code> {
+        self.routing.reach(index, CATCH_UP).await.ok_or(Code::StaleMeta)
+    }
+
+    /// Refuses a request for a shard that this node does not own, or that is gone.
+    pub(crate) async fn owned(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
+        let snapshot = self.snapshot_for(index).await;
+        let snapshot = snapshot.map_err(|code| self.failure(code, ""))?;
+        let Some(place) = snapshot.shard(shard) else {
+            return Err(self.failure(Code::ShardGone, format!("shard {shard}")));
+        };
+        if !place.owners.contains(&self.node) {
+            return Err(self.failure(Code::NotOwner, format!("shard {shard}")));
+        }
+        Ok(())
+    }
+
+    /// Installs a map, unless a peer has supplied a newer one. Returns whether connections to former members remain,
+    /// which Raft's group needs until it has agreed to continue without them.
+    pub(crate) fn install(&self, map: Arc<ClusterMap>) -> bool {
+        if map.index.0 == 0 || map.index < self.routing.index() {
+            return false;
+        }
+        let members = self.meta.members();
+        let lingers = |node: &Node| !node.is_member() && members.contains(&node.id);
+        let others = map.nodes.iter().filter(|node| node.id != self.node);
+        let dialled = others.filter(|node| node.is_member() || lingers(node));
+        self.pool.update(dialled);
+        // Before Raft has started, its members are unknown.
+        let unknown = members.is_empty() && map.nodes.iter().any(|node| !node.is_member());
+        let lingering = unknown || map.nodes.iter().any(lingers);
+        self.routing.install(map);
+        lingering
+    }
+
+    /// The connection to another member, if that member is up.
+    pub(crate) fn connection(&self, node: NodeId) -> Option<Arc<Connection>> {
+        self.pool.peer(node)?.connection()
+    }
+
+    /// Whether a member is this node, or is connected to it.
+    pub(crate) fn is_up(&self, node: NodeId) -> bool {
+        node == self.node || self.connection(node).is_some()
+    }
+
+    /// Reads the clocks of the members whose last reading is older than `every`.
+    pub(crate) async fn read_clocks(&self, every: Duration) {
+        let timeout = self.config.transport.mute_after;
+        self.clocks.read_peers(self.node, &self.pool, &self.meta, every, timeout).await;
+    }
+
+    /// Runs work until it ends or the node stops.
+    pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(Box::pin(work));
+    }
+
+    /// This is not generic, because tokio's code for a task is compiled four times for each type of future.
+    fn spawn_boxed(&self, work: Pin<Box<dyn Future<Output = ()> + Send>>) {
+        let cancel = self.cancel.clone();
+        self.tasks.spawn(async move {
+            tokio::select! {
+                biased;
+                () = cancel.cancelled() => {}
+                () = work => {}
+            }
+        });
+    }
+}
+
+/// The connection to a member. A member that is down is dialled once more, for half of the remaining time, because the
+/// caller needs its present state.
+pub(crate) async fn reach(peer: &PeerHandle, deadline: Instant) -> Result<Arc<Connection>, String> {
+    let mut watch = peer.watch();
+    watch.mark_unchanged();
+    if let Some(connection) = peer.connection() {
+        return Ok(connection);
+    }
+    peer.nudge();
+    let now = Instant::now();
+    let _ = timeout_at(now + deadline.saturating_duration_since(now) / 2, watch.changed()).await;
+    match (peer.connection(), peer.state()) {
+        (Some(connection), _) => Ok(connection),
+        (None, PeerState::Down { reason, .. }) => Err(reason.to_string()),
+        (None, PeerState::Removed) => Err("it is no longer a member".to_owned()),
+        (None, _) => Err("the first dial has not come to anything yet".to_owned()),
+    }
+}

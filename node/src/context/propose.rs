@@ -1,0 +1,130 @@
+//! Proposes changes of the metadata: through Raft on the leader, and through the leader on every other node.
+//!
+//! Invariants: a forwarded request is never forwarded again. While the lead is being handed over, a proposal waits for
+//! the successor. The caller has checked that the change is allowed.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    id::NodeId,
+    message::{Failure, Propose, Proposed, Request},
+};
+use tokio::time::Instant;
+
+use super::Context;
+use crate::meta::MetaError;
+
+impl Context {
+    /// Proposes a change on behalf of this node itself.
+    pub(crate) async fn propose(
+        &self,
+        change: Change,
+        deadline_ms: u32,
+    ) -> Result<Proposed, Failure> {
+        let request = Propose { deadline_ms, forwarded: false, after: self.routing.index() };
+        let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
+        self.submit(request, change, deadline).await.map(|(proposed, _)| proposed)
+    }
+
+    /// Proposes a change, or forwards it. A forwarded change also returns the leader's map updates since `request.after`.
+    pub(crate) async fn submit(
+        &self,
+        request: Propose,
+        change: Change,
+        deadline: Instant,
+    ) -> Result<(Proposed, Option<Bytes>), Failure> {
+        loop {
+            let at_ns = self.time_for(&change)?;
+            // A known leader may still be unusable: it may be this node, whose disk is full, or this node's log may not
+            // have its address yet.
+            let known = self.meta.known_leader();
+            let asked = self.meta.propose_at(at_ns, change.clone(), deadline).await;
+            let (failure, leader) = match asked {
+                Ok(proposed) => {
+                    let map = self.meta.wait_for(proposed.index, deadline).await;
+                    map.map_err(|error| self.meta_failure(&error))?;
+                    return Ok((proposed, None));
+                }
+                Err(MetaError::Forward { leader }) if !request.forwarded => {
+                    match self.forward(request, &change, leader.id, deadline).await {
+                        Ok((proposed, updates)) => return Ok((proposed, Some(updates))),
+                        Err(failure) if failure.code == Code::NoLeader => {
+                            (failure, Some(leader.id))
+                        }
+                        Err(failure) => return Err(failure),
+                    }
+                }
+                Err(error @ MetaError::NoLeader) => (self.meta_failure(&error), known),
+                Err(error) => return Err(self.meta_failure(&error)),
+            };
+            // A leader that hands over has a successor at once. An election takes longer, so the caller decides
+            // whether to wait for it.
+            if Instant::now() >= deadline || !self.meta.follows_other(leader, deadline).await {
+                return Err(failure);
+            }
+        }
+    }
+
+    /// Asks the leader to propose a change.
+    async fn forward(
+        &self,
+        request: Propose,
+        change: &Change,
+        leader: NodeId,
+        deadline: Instant,
+    ) -> Result<(Proposed, Bytes), Failure> {
+        if self.connection(leader).is_some_and(|it| it.welcome().minor < change.minor()) {
+            let nodes = self.name_of(leader);
+            return Err(self.meta_failure(&MetaError::Earlier { nodes }));
+        }
+        let left = deadline.saturating_duration_since(Instant::now()).as_millis();
+        let deadline_ms = u32::try_from(left).unwrap_or(u32::MAX);
+        let request = Propose { deadline_ms, forwarded: true, ..request };
+        let change = change.encode();
+        let change = change.map_err(|why| self.failure(Code::Internal, why.to_string()))?;
+        self.ask_leader(leader, &request, change, deadline).await
+    }
+
+    /// The time at which a change is applied. A change that deletes by age gets the earliest time that it can be.
+    fn time_for(&self, change: &Change) -> Result<u64, Failure> {
+        match change {
+            Change::ExpireGroups { .. } | Change::PruneTombstones { .. } => {
+                let detail = "too few members' clocks are known to tell what is over";
+                self.clocks.earliest().ok_or_else(|| self.failure(Code::NotReady, detail))
+            }
+            _ => Ok(self.clocks.now()),
+        }
+    }
+
+    /// Passes a request on to the leader.
+    pub(crate) async fn ask_leader<R: Request>(
+        &self,
+        leader: NodeId,
+        request: &R,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(R::Reply, Bytes), Failure> {
+        use quorate_transport::connection::RequestError;
+        let connection = self.connection(leader);
+        let leader = self.name_of(leader);
+        let Some(connection) = connection else {
+            return Err(self.failure(Code::NoLeader, format!("leader {leader} is unreachable")));
+        };
+        let most = self.config.transport.max_message as usize;
+        match connection.exchange(request, payload, deadline, most).await {
+            Ok(reply) => Ok(reply),
+            Err(RequestError::Failure(failure)) => Err(failure),
+            Err(error) => {
+                let detail = format!("leader {leader}, op {:#06x}: {error}", R::OP);
+                Err(self.failure(Code::NoLeader, detail))
+            }
+        }
+    }
+
+    pub(crate) fn meta_failure(&self, error: &MetaError) -> Failure {
+        self.failure(error.code(), error.to_string())
+    }
+}

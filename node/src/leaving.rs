@@ -1,0 +1,242 @@
+//! Takes a removed node out of service: it gives its hints and marks to other nodes, and then stays down.
+//!
+//! A node whose directory was restored from an old copy continues under a new id instead ([`crate::members::new_id`]).
+//!
+//! The node may not hear of its removal through Raft, because the leader drops it and its connections as soon as the
+//! others have agreed. So a node that sees no leader asks its peers for a newer map, which they give to any node.
+//! Invariants: a node leaves only if a map says so. It keeps voting until it knows of a committed configuration without
+//! it, because without its vote the others might never agree on one. It records that it has left only when it has no
+//! pending hints.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::NodeId,
+    map::{ClusterMap, apply_updates},
+    message::{HandOn, MetaGet, Notice, RaftRole, RaftVoters},
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, MissedTickBehavior, interval, sleep},
+};
+
+use crate::{
+    context::Context,
+    data::DataDir,
+    drain::Drains,
+    members::{Membership, new_id},
+    meta::raft::HANDOVER,
+    notice::notice,
+    repair::{Repairs, marks},
+};
+
+/// How often a removed node checks whether its vote still counts, and retries handing its hints on.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The state of this node's departure from the cluster, and the handles that it uses.
+pub(crate) struct Departure {
+    cx: Arc<Context>,
+    data: Arc<DataDir>,
+    membership: Arc<Membership>,
+    drains: Arc<Drains>,
+    repairs: Arc<Repairs>,
+    /// Set when the node has left and has nothing more to hand on.
+    pub(crate) left: watch::Sender<bool>,
+    /// Set while the node is removed, but the others still need its vote.
+    awaited: AtomicBool,
+}
+
+impl Departure {
+    pub(crate) fn new(
+        cx: Arc<Context>,
+        data: Arc<DataDir>,
+        membership: Arc<Membership>,
+        drains: Arc<Drains>,
+        repairs: Arc<Repairs>,
+    ) -> Self {
+        let (left, awaited) = (watch::Sender::new(false), AtomicBool::new(false));
+        Self { cx, data, membership, drains, repairs, left, awaited }
+    }
+}
+
+/// Runs until the node has left, or as long as it lives.
+pub(crate) async fn run(departure: Arc<Departure>) {
+    let config = departure.cx.config.leaving.clone();
+    let mut timer = interval(Duration::from_millis(config.ask_ms.max(1)));
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut maps = departure.cx.routing.changes();
+    while !is_removed(&departure.cx.routing.current().map, departure.cx.node) {
+        tokio::select! {
+            biased;
+            _ = timer.tick() => {
+                let role = departure.cx.meta.role();
+                // A node with an old directory never campaigns, so its role does not show that it has no leader.
+                let is_unled = departure.membership.has_forgotten() || !departure.cx.meta.has_been_led();
+                if matches!(role, RaftRole::Candidate | RaftRole::Learner) || is_unled {
+                    ask(&departure.cx).await;
+                }
+            }
+            changed = maps.changed() => if changed.is_err() { return },
+        }
+    }
+    let next = next_id(&departure, Duration::from_millis(config.ask_ms.max(1))).await;
+    if next.is_none() {
+        tracing::warn!(
+            "this node is no longer a member of the cluster; it hands its hints to other nodes"
+        );
+    }
+    wait_until_vote_is_dropped(&departure, Duration::from_millis(config.dropped_ms.max(1))).await;
+    departure.awaited.store(false, Ordering::Relaxed);
+    if let Some(node) = next {
+        return new_id::go_on(&departure.membership, node).await;
+    }
+    loop {
+        let handed = departure.drains.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
+        if handed.pending == 0 && marks::hand_on(&departure.repairs).await {
+            break;
+        }
+        tracing::warn!(
+            handed.pending,
+            "this node still has hints or repair marks: no other node that is up takes them"
+        );
+        sleep(POLL_INTERVAL).await;
+    }
+    match departure.data.save_left() {
+        Ok(()) => tracing::warn!("this node has left the cluster; it will not start again"),
+        // After a restart, the node would learn of its removal again.
+        Err(error) => {
+            tracing::error!(%error, "it could not be written down that this node has left")
+        }
+    }
+    departure.left.send_replace(true);
+}
+
+/// The id under which this node continues, or `None` if it leaves.
+async fn next_id(departure: &Departure, pause: Duration) -> Option<NodeId> {
+    loop {
+        if let Some(node) = new_id::next_id(&departure.membership).await {
+            return Some(node);
+        }
+        match new_id::take_back(&departure.membership).await {
+            Ok(next) => return next,
+            Err(why) => tracing::warn!("this node cannot join again under a new id yet: {why}"),
+        }
+        sleep(pause).await;
+        ask(&departure.cx).await;
+    }
+}
+
+/// Whether the map lists this node as a former member.
+fn is_removed(map: &ClusterMap, node: NodeId) -> bool {
+    map.node(node).is_some_and(|node| !node.is_member())
+}
+
+/// Waits until the other members no longer need this node's vote.
+async fn wait_until_vote_is_dropped(departure: &Departure, timeout: Duration) {
+    let mut until = Instant::now() + timeout;
+    loop {
+        match counts(&departure.cx).await {
+            Some(false) => return,
+            // Only older nodes can be asked, so the node goes by its own configuration.
+            None if !follows(&departure.cx) || Instant::now() >= until => return,
+            _ => {}
+        }
+        if Instant::now() >= until {
+            until += timeout;
+            departure.awaited.store(true, Ordering::Relaxed);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+impl Departure {
+    /// Reports that this node cannot leave yet.
+    pub(crate) fn leaving_notice(&self) -> Option<Notice> {
+        self.awaited.load(Ordering::Relaxed).then(|| {
+            let detail = "this node has left, but the others have not agreed to go on without its vote: start \
+                          those that are down, or remove them with 'quorate node-ctl remove NODE --yes'";
+            notice("left_awaited", false, detail)
+        })
+    }
+}
+
+/// Whether this node is a voter by its own configuration, which may not be committed.
+fn follows(cx: &Context) -> bool {
+    let role = cx.meta.role();
+    let votes = matches!(role, RaftRole::Leader | RaftRole::Follower);
+    votes && cx.meta.members().contains(&cx.node)
+}
+
+/// Whether this node's vote counts by a committed configuration. Returns `None` if only older nodes can be asked.
+async fn counts(cx: &Context) -> Option<bool> {
+    let without = |voters: Option<Vec<NodeId>>| voters.is_some_and(|all| !all.contains(&cx.node));
+    if without(cx.meta.voters().await) {
+        return Some(false);
+    }
+    let mut able = cx.pool.up();
+    let alone = able.is_empty();
+    able.retain(|peer| peer.welcome().minor >= HANDOVER);
+    if able.is_empty() && !alone {
+        return None;
+    }
+    for connection in able {
+        let deadline = Instant::now() + Duration::from_millis(cx.config.leaving.answer_ms);
+        let answer = connection.request(&RaftVoters {}, Bytes::new(), deadline).await;
+        if answer.is_ok_and(|(answer, _)| without(answer.voters)) {
+            return Some(false);
+        }
+    }
+    Some(true)
+}
+
+/// Installs a peer's map if it says that this node has left. Other maps arrive through Raft.
+async fn ask(cx: &Context) {
+    for connection in cx.pool.up() {
+        let request = MetaGet { after: cx.routing.index() };
+        let deadline = Instant::now() + Duration::from_millis(cx.config.leaving.answer_ms);
+        let most = cx.config.transport.max_message as usize;
+        let answer = connection.exchange(&request, Bytes::new(), deadline, most).await;
+        let Ok((_, payload)) = answer else { continue };
+        let known = &cx.routing.current().map;
+        let Ok(Some(mut map)) = apply_updates(known, &payload) else { continue };
+        // A peer's map has no grants and no tokens, and the known ones must stay in force.
+        let told = Arc::make_mut(&mut map);
+        told.grants.clone_from(&known.grants);
+        told.tokens.clone_from(&known.tokens);
+        if map.cluster == cx.cluster && is_removed(&map, cx.node) {
+            cx.install(map);
+            return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::map::{Node, NodeState};
+
+    use super::*;
+
+    #[test]
+    fn only_a_map_that_knows_a_node_can_say_that_it_has_left() {
+        let node = |state| Node {
+            id: NodeId(2),
+            name: "n2".to_owned(),
+            addr: "h:1".to_owned(),
+            zone: None,
+            state,
+            instance: 1,
+        };
+        let map = |nodes| ClusterMap { nodes, ..ClusterMap::default() };
+        assert!(!is_removed(&map(vec![]), NodeId(2)), "a map from before it joined");
+        assert!(!is_removed(&map(vec![node(NodeState::Active)]), NodeId(2)));
+        assert!(!is_removed(&map(vec![node(NodeState::NonVoter)]), NodeId(2)));
+        assert!(is_removed(&map(vec![node(NodeState::Removed)]), NodeId(2)));
+    }
+}

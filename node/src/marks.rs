@@ -1,0 +1,497 @@
+//! Durable repair marks: which owner may lack points of which shard, in which range of time.
+//!
+//! Invariants: [`Marks::add`] answers only when the mark is synced. Each (shard, owner, reason) has one range that
+//! covers all its additions, so memory and file are bounded by the number of shards and owners. A mark ends only if
+//! nothing was added to it since the check of its owner began (`Marks::end`). The public paths of these types are in
+//! `handoff`.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::id::{NodeId, ShardId};
+use serde::Serialize;
+use tokio::sync::Notify;
+
+use crate::{
+    disk::{Disk, Open},
+    executor::Executor,
+    handoff_error::{HandoffError, refused},
+    segment::{
+        Found, Reader, Writer,
+        commit::{Committer, Limits, Log, SubmitError},
+        header::{self, Header, Kind, Parsed},
+        record::RecordMeta,
+        renew::renew,
+        writer::FlushError,
+    },
+};
+
+/// The usual file name, inside the directory of the hint queues.
+pub const FILE: &str = "marks";
+
+const PAYLOAD: usize = 32;
+/// A rewrite numbers its records so that the last one has this sequence. A file that ends earlier was cut. Released
+/// versions begin at 1, and their files promise nothing.
+const LAST_REWRITTEN: u64 = 1 << 32;
+const LIMITS: Limits = Limits { group_bytes: 1 << 20, queue_bytes: 1 << 20 };
+
+/// Why an owner may lack data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum MarkReason {
+    /// The owner's hint reached the age limit.
+    HintExpired,
+    /// The owner's hint was refused, because a queue or a disk was full.
+    HintRefused,
+    /// A client gave up the owner's copy, because the owner was slow.
+    CopyDropped,
+    /// Data that was stored for the owner was damaged.
+    Damaged,
+    /// An operator or a node has asked for a repair.
+    Asked,
+    /// A read found rows on other owners that this owner lacks. Only nodes of protocol 1.1 and 1.2 make such marks.
+    Read,
+}
+
+impl MarkReason {
+    /// The stored form.
+    #[must_use]
+    pub const fn code(self) -> u64 {
+        match self {
+            Self::HintExpired => 1,
+            Self::HintRefused => 2,
+            Self::CopyDropped => 3,
+            Self::Damaged => 4,
+            Self::Asked => 5,
+            Self::Read => 6,
+        }
+    }
+
+    /// Reads the stored form; `None` for a reason of a later version.
+    #[must_use]
+    pub const fn from_code(code: u64) -> Option<Self> {
+        Some(match code {
+            1 => Self::HintExpired,
+            2 => Self::HintRefused,
+            3 => Self::CopyDropped,
+            4 => Self::Damaged,
+            5 => Self::Asked,
+            6 => Self::Read,
+            _ => return None,
+        })
+    }
+}
+
+impl fmt::Display for MarkReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::HintExpired => "hint expired",
+            Self::HintRefused => "hint refused",
+            Self::CopyDropped => "copy given up",
+            Self::Damaged => "damaged",
+            Self::Asked => "asked for",
+            Self::Read => "missed by a read",
+        })
+    }
+}
+
+/// A range of times in which one owner of a shard may lack points.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+pub struct Mark {
+    /// The shard.
+    pub shard: ShardId,
+    /// The owner that may lack data.
+    pub owner: NodeId,
+    /// Why the owner may lack data.
+    pub reason: MarkReason,
+    /// The earliest point time, nanoseconds since the Unix epoch.
+    pub from: i64,
+    /// The latest point time, inclusive.
+    pub to: i64,
+}
+
+pub(crate) type Key = (ShardId, NodeId, MarkReason);
+
+impl Mark {
+    pub(crate) fn key(&self) -> Key {
+        (self.shard, self.owner, self.reason)
+    }
+
+    fn payload(&self) -> [u8; PAYLOAD] {
+        let words =
+            [self.owner.0, self.reason.code(), self.from.cast_unsigned(), self.to.cast_unsigned()];
+        let mut bytes = [0; PAYLOAD];
+        let (places, _) = bytes.as_chunks_mut::<8>();
+        places.iter_mut().zip(words).for_each(|(place, word)| *place = word.to_le_bytes());
+        bytes
+    }
+
+    /// Reads the stored form. Returns `None` for a mark of a later version.
+    pub(crate) fn parse(shard: u64, payload: &Bytes) -> Option<Self> {
+        let ([owner, reason, from, to], []) = payload.as_chunks::<8>() else {
+            return None;
+        };
+        Some(Self {
+            shard: ShardId(shard),
+            owner: NodeId(u64::from_le_bytes(*owner)),
+            reason: MarkReason::from_code(u64::from_le_bytes(*reason))?,
+            from: i64::from_le_bytes(*from),
+            to: i64::from_le_bytes(*to),
+        })
+    }
+}
+
+/// The present marks.
+#[derive(Debug, Default)]
+struct Kept {
+    marks: BTreeMap<Key, Mark>,
+    /// The number of additions to each mark, including ranges that it covered already.
+    added: BTreeMap<Key, u64>,
+    /// Whether the file may lack some marks, because its replacement has failed half-way.
+    unsure: bool,
+}
+
+impl Kept {
+    fn add(&mut self, mark: Mark) {
+        widen(&mut self.marks, mark);
+        *self.added.entry(mark.key()).or_default() += 1;
+    }
+
+    fn covers(&self, mark: &Mark) -> bool {
+        let known = self.marks.get(&mark.key()).filter(|_| !self.unsure);
+        known.is_some_and(|known| known.from <= mark.from && mark.to <= known.to)
+    }
+}
+
+type Live = Arc<Mutex<Kept>>;
+
+/// A mark as it was at some moment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SeenMark {
+    pub(crate) mark: Mark,
+    /// The mark's count of additions at that moment.
+    pub(crate) added: u64,
+}
+
+/// An operation on the file.
+enum Item {
+    Add(Mark),
+    End(SeenMark),
+}
+
+/// The repair marks of a node.
+#[derive(Debug)]
+pub struct Marks {
+    committer: Committer<MarksLog>,
+    live: Live,
+    wanted: Notify,
+    was_damaged: bool,
+}
+
+struct MarksLog {
+    disk: Arc<dyn Disk>,
+    path: PathBuf,
+    salt: u64,
+    live: Live,
+    /// `None` after a failed write. The next group then rewrites the file.
+    writer: Option<Writer>,
+    number: u64,
+    next_record: u64,
+}
+
+impl Marks {
+    /// Opens or creates the file at `path`. Blocks on the disk.
+    ///
+    /// # Errors
+    /// Any I/O error; damaged marks are skipped.
+    pub fn open(
+        path: PathBuf,
+        salt: u64,
+        disk: Arc<dyn Disk>,
+        executor: Executor,
+    ) -> Result<Self, HandoffError> {
+        if let Some(directory) = path.parent() {
+            disk.create_directory(directory)?;
+        }
+        let (number, marks, was_damaged) = read(&*disk, &path)?;
+        let live: Live = Arc::new(Mutex::new(Kept { marks, ..Kept::default() }));
+        let mut log = MarksLog {
+            disk,
+            path,
+            salt,
+            live: Arc::clone(&live),
+            writer: None,
+            number,
+            next_record: 1,
+        };
+        match log.rewrite(&[]) {
+            Ok(()) => {}
+            // On a full disk the old file serves until the next mark.
+            Err(FlushError::Full) => log.renew()?,
+            Err(FlushError::Failed(error)) => return Err(error.into()),
+        }
+        let committer = Committer::start(log, executor, "marks", LIMITS)?;
+        Ok(Self { committer, live, wanted: Notify::new(), was_damaged })
+    }
+
+    /// Whether the file was damaged when it was opened, so that marks may be missing.
+    pub(crate) const fn was_damaged(&self) -> bool {
+        self.was_damaged
+    }
+
+    /// Adds a mark; answers when it is durable. A range that is marked already costs nothing.
+    ///
+    /// # Errors
+    /// Disk full, I/O, or closed.
+    pub async fn add(&self, mark: Mark) -> Result<(), HandoffError> {
+        {
+            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            if live.covers(&mark) {
+                live.add(mark);
+                self.wanted.notify_one();
+                return Ok(());
+            }
+        }
+        self.submit(Item::Add(mark)).await?;
+        self.wanted.notify_one();
+        Ok(())
+    }
+
+    /// A snapshot of all marks, for [`Self::end`].
+    pub(crate) fn seen(&self) -> Vec<SeenMark> {
+        let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+        let added = |mark: &Mark| live.added.get(&mark.key()).copied().unwrap_or_default();
+        let marks = live.marks.values();
+        marks.map(|mark| SeenMark { mark: *mark, added: added(mark) }).collect()
+    }
+
+    /// Waits until something was added since the last call.
+    pub(crate) async fn added(&self) {
+        self.wanted.notified().await;
+    }
+
+    /// Ends a mark, durably, unless something was added to it since it was seen.
+    pub(crate) async fn end(&self, seen: SeenMark) -> Result<(), HandoffError> {
+        self.submit(Item::End(seen)).await
+    }
+
+    async fn submit(&self, item: Item) -> Result<(), HandoffError> {
+        match self.committer.submit(item, PAYLOAD).await {
+            Ok(output) => output,
+            Err(SubmitError::Closed) => Err(HandoffError::Closed),
+            Err(SubmitError::Died) => Err(io::Error::other(SubmitError::Died).into()),
+        }
+    }
+
+    /// All marks, by shard, owner and reason.
+    #[must_use]
+    pub fn list(&self) -> Vec<Mark> {
+        let live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+        live.marks.values().copied().collect()
+    }
+
+    /// One mark, if it exists.
+    pub(crate) fn get(&self, key: Key) -> Option<Mark> {
+        self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.get(&key).copied()
+    }
+
+    /// Commits what was submitted and stops.
+    pub async fn close(&self) {
+        self.committer.close().await;
+    }
+}
+
+fn widen(marks: &mut BTreeMap<Key, Mark>, mark: Mark) -> Mark {
+    let known = marks.entry(mark.key()).or_insert(mark);
+    known.from = known.from.min(mark.from);
+    known.to = known.to.max(mark.to);
+    *known
+}
+
+/// The number of the file, its intact marks, and whether it is damaged.
+fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, bool)> {
+    let (mut marks, mut is_damaged) = (BTreeMap::new(), false);
+    let file = match disk.open(path, Open::Read) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok((0, marks, false)),
+        other => other?,
+    };
+    let header = match Header::read(&*file)? {
+        Parsed::Header(header) if header.kind == Kind::Marks => header,
+        // The file gets its name only when its header is synced.
+        Parsed::Blank | Parsed::Damaged => return Ok((0, marks, true)),
+        _ => {
+            let text = format!("{} is not a file of repair marks; move it away", path.display());
+            return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+        }
+    };
+    let mut reader = Reader::new(&*file, &header)?;
+    let mut next = header.first_sequence;
+    loop {
+        match reader.next_found()? {
+            Found::Record(record) => {
+                next = record.meta.sequence + 1;
+                if let Some(mark) = Mark::parse(record.meta.shard, &record.payload) {
+                    widen(&mut marks, mark);
+                }
+            }
+            Found::Damaged(damage) => {
+                tracing::warn!(records = damage.records, "damaged repair marks were skipped");
+                is_damaged = true;
+            }
+            Found::End { .. } => {
+                let is_cut = header.first_sequence > 1 && next <= LAST_REWRITTEN;
+                if is_cut {
+                    tracing::warn!("the file of repair marks ends too early");
+                }
+                return Ok((header.number, marks, is_damaged || is_cut));
+            }
+        }
+    }
+}
+
+impl MarksLog {
+    /// Makes the file durable as it is, if there is one.
+    fn renew(&self) -> io::Result<()> {
+        match self.disk.open(&self.path, Open::Existing) {
+            Ok(file) => renew(&*file, file.length()?),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Writes a new file with all marks, and those of a group, in the place of the old one.
+    fn rewrite(&mut self, group: &[Mark]) -> Result<(), FlushError> {
+        let mut marks = self.live.lock().unwrap_or_else(PoisonError::into_inner).marks.clone();
+        for mark in group {
+            widen(&mut marks, *mark);
+        }
+        let written = self.write_new(&marks);
+        let (writer, next_record) = written.map_err(|error| {
+            if crate::disk::is_full(&error) { FlushError::Full } else { FlushError::Failed(error) }
+        })?;
+        self.number += 1;
+        self.writer = Some(writer);
+        self.next_record = next_record;
+        self.set_unsure(false);
+        Ok(())
+    }
+
+    fn set_unsure(&self, unsure: bool) {
+        self.live.lock().unwrap_or_else(PoisonError::into_inner).unsure = unsure;
+    }
+
+    fn write_new(&mut self, marks: &BTreeMap<Key, Mark>) -> io::Result<(Writer, u64)> {
+        let new = self.path.with_extension("new");
+        match self.disk.remove(&new) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+            _ => {}
+        }
+        let mut next_record = LAST_REWRITTEN + 1 - marks.len() as u64;
+        let header = Header {
+            kind: Kind::Marks,
+            owner: 0,
+            number: self.number + 1,
+            first_sequence: next_record,
+            capacity: 0,
+            salt: self.salt,
+        };
+        let mut writer = Writer::create(&*self.disk, &new, header)?;
+
+        for mark in marks.values() {
+            push(&mut writer, &mut next_record, mark);
+        }
+        match writer.flush() {
+            Ok(()) => {}
+            Err(FlushError::Full) => return Err(io::ErrorKind::StorageFull.into()),
+            Err(FlushError::Failed(error)) => return Err(error),
+        }
+        // If this fails, it is unknown which of the two files has the name, so the next group writes another one.
+        self.writer = None;
+        self.set_unsure(true);
+        self.disk.rename(&new, &self.path)?;
+        if let Some(directory) = self.path.parent() {
+            self.disk.sync_directory(directory)?;
+        }
+        debug_assert!(writer.position() >= header::LENGTH);
+        Ok((writer, next_record))
+    }
+
+    fn end(&mut self, seen: SeenMark) -> Result<(), HandoffError> {
+        let key = seen.mark.key();
+        {
+            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            if live.added.get(&key).copied().unwrap_or_default() != seen.added {
+                return Ok(());
+            }
+            // From here on, an addition to this mark is written again.
+            live.marks.remove(&key);
+        }
+        self.rewrite(&[]).map_err(|error| {
+            self.live.lock().unwrap_or_else(PoisonError::into_inner).add(seen.mark);
+            refused(error)
+        })
+    }
+
+    fn store(&mut self, group: &[Mark]) -> Result<(), FlushError> {
+        // A cut that takes appended records looks like a crash before their sync. Comparisons find what those marks stood
+        // for, but they do not find damage, so a mark of damage goes into a rewrite.
+        let has_damage = group.iter().any(|mark| mark.reason == MarkReason::Damaged);
+        let Some(writer) = self.writer.as_mut().filter(|_| !has_damage) else {
+            return self.rewrite(group);
+        };
+        let mut next_record = self.next_record;
+        for mark in group {
+            push(writer, &mut next_record, mark);
+        }
+        match writer.flush() {
+            Ok(()) => {
+                self.next_record = next_record;
+                Ok(())
+            }
+            Err(FlushError::Full) => Err(FlushError::Full),
+            Err(error) => {
+                self.writer = None;
+                Err(error)
+            }
+        }
+    }
+}
+
+fn push(writer: &mut Writer, next_record: &mut u64, mark: &Mark) {
+    let sequence = *next_record;
+    *next_record += 1;
+    let meta = RecordMeta { sequence, shard: mark.shard.0, ..RecordMeta::default() };
+    writer.push(&meta, &mark.payload());
+}
+
+impl Log for MarksLog {
+    type Item = Item;
+    type Output = Result<(), HandoffError>;
+
+    fn commit(&mut self, group: Vec<Item>) -> Vec<Self::Output> {
+        let is_new = |item: &Item| match item {
+            Item::Add(mark) => Some(*mark),
+            Item::End(_) => None,
+        };
+        let new: Vec<Mark> = group.iter().filter_map(is_new).collect();
+        let stored = if new.is_empty() { Ok(()) } else { self.store(&new).map_err(refused) };
+        if stored.is_ok() {
+            let mut live = self.live.lock().unwrap_or_else(PoisonError::into_inner);
+            new.into_iter().for_each(|mark| live.add(mark));
+        }
+        let done = |item: Item| match item {
+            Item::Add(_) => stored.clone(),
+            Item::End(seen) => self.end(seen),
+        };
+        group.into_iter().map(done).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

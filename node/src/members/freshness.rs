@@ -1,0 +1,500 @@
+//! Detects that this node's data directory is an old copy, from what other members remember of it.
+//!
+//! A restored directory has forgotten writes and votes that the node acknowledged, and cannot see that itself. So each
+//! member reports its extent (the end of its journal and its metadata index) to the others, through [`super::contact`].
+//! [`judge`] is pure.
+//!
+//! Invariants:
+//! - A member stores the extents of others in its own directory, so backups of a whole cluster agree with each other.
+//! - A directory is old only if some member remembers a larger extent, and the node and the members that agree with it
+//!   are no majority. Otherwise the whole cluster was restored.
+//! - An old directory stays old, however far it grows again.
+//! - A node with an old directory does not campaign, votes only for the only other voter, and refuses reads that
+//!   another owner can answer. It takes writes until it continues under a new id ([`super::new_id`]).
+//! - After a start, the node delays reads until enough members have answered, or for two seconds at most.
+//! - If the node got a new id after the copy was made, it learns that from the members, and until then from
+//!   [`super::cluster_file`].
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_protocol::{
+    code::Code,
+    id::{ClusterId, NodeId, Sequence, ShardId},
+    map::Node,
+    message::{Contacted, Extent, Failure, Lacking, Notice},
+};
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout, timeout_at},
+};
+
+use super::Membership;
+use crate::{
+    data::DataDir,
+    members::{cluster_file::ClusterFile, recovery},
+    notice::notice,
+};
+
+/// The file in the data directory.
+const FILE: &str = "members.json";
+/// The extents of other members are saved this long after a change, and when the node stops.
+const WRITE_AFTER: Duration = Duration::from_secs(30);
+/// How long a vote waits for the candidate's opinion of this directory. An answer takes a round trip.
+const OPINION_TIMEOUT: Duration = Duration::from_millis(400);
+/// How long after the start reads wait for the members' opinions. A dial whose first packet is lost takes half of this
+/// time. An only survivor answers after it.
+const STARTUP_WAIT: Duration = Duration::from_secs(2);
+
+/// The content of the file.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Saved {
+    /// The cluster whose members these are; hexadecimal.
+    cluster: String,
+    /// The largest known extent of each member.
+    members: BTreeMap<NodeId, Extent>,
+    /// What this directory lacks, once that is known.
+    lacks: Option<Lacks>,
+    /// Further addresses of members, from the last start that named any.
+    #[serde(default)]
+    places: Vec<String>,
+}
+
+/// What an old directory lacks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Lacks {
+    /// The id that lacks the data. For the node's next id, the map says what it lacks.
+    node: NodeId,
+    /// The end of the journal when the directory was restored.
+    journal: Sequence,
+    /// Shards with lower ids may lack points.
+    shards: ShardId,
+}
+
+/// What one member remembers of this node's directory.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct Opinion {
+    known: Option<Extent>,
+    next_shard: ShardId,
+}
+
+/// The judgement of a directory by the members' opinions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Newest,
+    /// The directory is old, unless the members that have not answered yet were restored with it.
+    Old,
+    /// The directory is old, whatever the other members answer.
+    OldForGood,
+}
+
+/// The judgement of this node's data directory, and the extents of the other members.
+#[derive(Debug)]
+pub(crate) struct Freshness {
+    node: NodeId,
+    /// Whether the cluster file says that a later id has replaced this one.
+    replaced: bool,
+    /// Whether the map of a member says that a later id has replaced this one.
+    superseded: AtomicBool,
+    /// Whether the directory was an old copy in the node's previous cluster.
+    pub(crate) was_old: bool,
+    /// When the directory was opened.
+    since: Instant,
+    /// The end of the journal when the directory was opened.
+    opened: Sequence,
+    saved: Mutex<Saved>,
+    /// Since when `saved` has differed from the file.
+    unwritten: Mutex<Option<Instant>>,
+    opinions: watch::Sender<BTreeMap<NodeId, Opinion>>,
+    verdict: watch::Sender<Verdict>,
+    /// Why the node has no new id yet, if its directory is old.
+    waits: Mutex<Option<String>>,
+}
+
+/// Judges a directory with the extent `own` by the extents that other members remember, in a cluster of `members`
+/// nodes.
+fn judge(own: Extent, known: impl Iterator<Item = Option<Extent>>, members: usize) -> Verdict {
+    // The node itself counts as a member that has answered and agrees.
+    let (mut newer, mut agree, mut spoken) = (0, 1, 1);
+    for known in known {
+        spoken += 1;
+        match known {
+            Some(known) if own.covers(&known) => agree += 1,
+            Some(_) => newer += 1,
+            None => {}
+        }
+    }
+    let (half, silent) = (members / 2, members.saturating_sub(spoken));
+    if newer == 0 || agree > half {
+        Verdict::Newest
+    } else if agree + silent > half {
+        Verdict::Old
+    } else {
+        Verdict::OldForGood
+    }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Freshness {
+    /// Reads the file. The extents of another cluster's members are dropped.
+    pub(crate) fn open(
+        data: &DataDir,
+        (cluster, node): (ClusterId, NodeId),
+        remembered: Option<&ClusterFile>,
+        opened: Sequence,
+    ) -> Self {
+        let replaced = remembered.is_some_and(|file| file.has_replaced(node, cluster));
+        let cluster = format!("{:032x}", cluster.0);
+        let mut was_old = false;
+        let mut saved = match data.read_json::<Saved>(FILE) {
+            Ok(Some(saved)) if saved.cluster == cluster => saved,
+            Ok(before) => {
+                was_old = before.is_some_and(|before| before.lacks.is_some());
+                Saved { cluster, ..Saved::default() }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "what is known of other members is forgotten");
+                Saved { cluster, ..Saved::default() }
+            }
+        };
+        saved.lacks = saved.lacks.filter(|lacks| lacks.node == node);
+        Self { replaced, was_old, opened, ..Self::of(node, saved) }
+    }
+
+    fn of(node: NodeId, saved: Saved) -> Self {
+        let before = if saved.lacks.is_some() { Verdict::Old } else { Verdict::Newest };
+        Self {
+            node,
+            replaced: false,
+            superseded: AtomicBool::new(false),
+            was_old: false,
+            since: Instant::now(),
+            opened: Sequence::default(),
+            saved: Mutex::new(saved),
+            unwritten: Mutex::default(),
+            opinions: watch::Sender::default(),
+            verdict: watch::Sender::new(before),
+            waits: Mutex::default(),
+        }
+    }
+
+    /// Whether this directory is an old one.
+    pub(crate) fn is_old(&self) -> bool {
+        *self.verdict.borrow() != Verdict::Newest
+    }
+
+    /// Waits until it is known that this directory is an old one.
+    pub(crate) async fn became_old(&self) {
+        // `self` holds the sender, so the channel cannot close.
+        let _ = self.verdict.subscribe().wait_for(|verdict| *verdict != Verdict::Newest).await;
+    }
+
+    /// Whether this directory has lost writes of the node, whatever the remaining members answer.
+    pub(crate) fn has_lost(&self) -> bool {
+        self.lacking().is_some() && *self.verdict.borrow() == Verdict::OldForGood
+    }
+
+    /// Takes note that the cluster has given this node's name to a later id.
+    pub(crate) fn supersede(&self) {
+        self.superseded.store(true, Ordering::Relaxed);
+    }
+
+    /// Records why the node has no new id yet.
+    pub(crate) fn waits_for(&self, why: String) {
+        *locked(&self.waits) = Some(why);
+    }
+
+    /// Records the extent of another member. Returns the largest extent that was known before.
+    pub(crate) fn remember(&self, node: NodeId, extent: Extent) -> Option<Extent> {
+        let mut saved = locked(&self.saved);
+        let known = saved.members.get(&node).copied();
+        let furthest = known.map_or(extent, |known| known.max(extent));
+        if known != Some(furthest) {
+            saved.members.insert(node, furthest);
+            locked(&self.unwritten).get_or_insert_with(Instant::now);
+        }
+        known
+    }
+
+    /// Further addresses of members: those that this start names, or else those of an earlier start.
+    pub(crate) fn places(&self, named: Vec<String>) -> Vec<String> {
+        let mut saved = locked(&self.saved);
+        if !named.is_empty() && saved.places != named {
+            saved.places = named;
+            locked(&self.unwritten).get_or_insert_with(Instant::now);
+        }
+        saved.places.clone()
+    }
+
+    /// Shards with ids below the result may lack points here.
+    fn lacking(&self) -> Option<ShardId> {
+        locked(&self.saved).lacks.map(|lacks| lacks.shards)
+    }
+
+    fn write(&self, data: &DataDir) {
+        let saved = locked(&self.saved).clone();
+        *locked(&self.unwritten) = None;
+        if let Err(error) = data.write_json(FILE, &saved) {
+            tracing::warn!(%error, "what is known of other members could not be written down");
+            locked(&self.unwritten).get_or_insert_with(Instant::now);
+        }
+    }
+}
+
+impl Membership {
+    /// The extent of this node's directory. For an old directory, the journal counts only up to the restore.
+    pub(crate) fn extent(&self) -> Extent {
+        let lacks = locked(&self.freshness.saved).lacks;
+        let journal = lacks.map_or_else(|| self.feeds.durable(), |lacks| lacks.journal);
+        Extent { journal, meta_index: self.cx.meta.map().index }
+    }
+
+    /// The extent when the directory was opened. Unless the directory is old, no member remembers a larger one from
+    /// before.
+    fn found_extent(&self) -> Extent {
+        let lacks = locked(&self.freshness.saved).lacks;
+        let journal = lacks.map_or(self.freshness.opened, |lacks| lacks.journal);
+        Extent { journal, meta_index: self.cx.meta.map().index }
+    }
+
+    /// The extent to report to a member. Writes since the start count only after the member has given its opinion.
+    pub(crate) fn extent_for(&self, member: NodeId) -> Extent {
+        let has_said = self.freshness.opinions.borrow().contains_key(&member);
+        if has_said { self.extent() } else { self.found_extent() }
+    }
+
+    /// Records a member's opinion. Only its first answer is from before this start.
+    pub(crate) fn record_opinion(&self, member: NodeId, said: &Contacted) {
+        let opinion = Opinion { known: said.known, next_shard: said.next_shard };
+        self.freshness.opinions.send_modify(|all| {
+            all.entry(member).or_insert(opinion);
+        });
+        self.judge_freshness();
+    }
+
+    /// Decides again whether the directory is old.
+    pub(crate) fn judge_freshness(&self) {
+        let map = &self.cx.routing.current().map;
+        let own = self.found_extent();
+        let mut opinions = self.freshness.opinions.borrow().clone();
+        opinions.retain(|member, _| map.node(*member).is_none_or(Node::is_member));
+        let known = opinions.values().map(|opinion| opinion.known);
+        let verdict = judge(own, known.clone(), map.active_nodes().count());
+        let is_old = verdict != Verdict::Newest;
+        let heard = opinions.values().filter(|opinion| opinion.known.is_some()).count();
+        // Until a member has given an opinion, the saved verdict counts.
+        if heard == 0 {
+            return;
+        }
+        let mut saved = locked(&self.freshness.saved);
+        let before = saved.lacks;
+        let journal = known.flatten().map(|known| known.journal).max().unwrap_or_default();
+        saved.lacks = match before {
+            None if is_old && own.journal < journal => {
+                let shards = opinions.values().map(|opinion| opinion.next_shard).max();
+                let shards = shards.unwrap_or_default().max(ShardId(map.next.shard));
+                Some(Lacks { node: self.freshness.node, journal: own.journal, shards })
+            }
+            lacks => lacks.filter(|_| is_old),
+        };
+        let changed = saved.lacks != before;
+        drop(saved);
+        if changed {
+            self.freshness.write(&self.data);
+        }
+        let mut was = verdict;
+        self.freshness.verdict.send_if_modified(|now| {
+            was = std::mem::replace(now, verdict);
+            was != verdict
+        });
+        if (was != Verdict::Newest) != is_old {
+            self.hold_elections();
+        }
+    }
+
+    /// Saves the extents if they changed some time ago, or at once with `all`.
+    pub(crate) fn save_extents(&self, all: bool) {
+        let since = *locked(&self.freshness.unwritten);
+        if since.is_some_and(|since| all || since.elapsed() >= WRITE_AFTER) {
+            self.freshness.write(&self.data);
+        }
+    }
+
+    /// Whether this node may have forgotten entries of the metadata log, or votes.
+    pub(crate) fn has_forgotten(&self) -> bool {
+        self.freshness.is_old() || self.cx.meta.has_forgotten()
+    }
+
+    /// Refuses to vote if this node has forgotten earlier votes. It first waits briefly for the candidate's opinion.
+    pub(crate) async fn may_vote(&self, asker: NodeId, introduced: bool) -> Result<(), Failure> {
+        if introduced {
+            let mut opinions = self.freshness.opinions.subscribe();
+            let heard = opinions.wait_for(|all| all.contains_key(&asker));
+            let _ = timeout(OPINION_TIMEOUT, heard).await;
+        }
+        // With two voters, every majority has both. So the candidate has every committed entry, and took part in every
+        // election that was won. A vote for it loses no entry and makes no second leader, whatever this node has
+        // forgotten, and this node does not campaign itself.
+        if !self.has_forgotten() || introduced && recovery::are_all_voters(&self.cx, asker).await {
+            return Ok(());
+        }
+        Err(self.cx.failure(Code::NotReady, "the data directory of this node is an old copy"))
+    }
+
+    /// Returns the reason for refusing reads and writes if a later id has replaced this directory's id. If a leader
+    /// accepts this id as a follower, the whole cluster was restored, and the cluster file does not count.
+    pub(crate) fn replaced(&self) -> Option<String> {
+        let is_replaced = self.freshness.superseded.load(Ordering::Relaxed)
+            || self.freshness.replaced && !self.cx.meta.has_been_led();
+        is_replaced.then(|| {
+            format!(
+                "the data directory of this node is an old copy, from when it had id {}; it joins again under a new \
+                 id when it reaches the other members: start those that are down, or name one with --join HOST:PORT",
+                self.cx.node
+            )
+        })
+    }
+
+    /// Waits, just after the start, for the opinions of a majority. Before that, an answer could come from an old
+    /// directory. Comparisons do not replace this wait: they cover neither reads at level one, nor fences, nor the
+    /// metadata log.
+    pub(crate) async fn await_freshness(&self) {
+        let until = self.freshness.since + STARTUP_WAIT;
+        if Instant::now() >= until {
+            return;
+        }
+        let members = self.cx.routing.current().map.active_nodes().count();
+        let mut opinions = self.freshness.opinions.subscribe();
+        let heard = opinions.wait_for(|all| all.len() + 1 > members / 2);
+        let _ = timeout_at(until, heard).await;
+        // The opinions that have just arrived count too.
+        self.judge_freshness();
+    }
+
+    /// Refuses a read of a shard that lacks points here, if another owner can answer it.
+    pub(crate) fn is_whole(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
+        let lacks =
+            self.freshness.is_old() && self.freshness.lacking().is_some_and(|end| shard < end);
+        if !lacks || owners.len() < 2 {
+            return Ok(());
+        }
+        let detail = format!(
+            "shard {shard}: the data directory of this node is an old copy, which lacks points"
+        );
+        Err(self.cx.failure(Code::Io, detail))
+    }
+
+    /// The shards that lack points on this node, for the survey.
+    pub(crate) fn lacking_here(&self) -> Vec<Lacking> {
+        let end = self.freshness.lacking();
+        let map = &self.cx.routing.current().map;
+        if end.is_none() && map.not_whole.is_empty() {
+            return Vec::new();
+        }
+        let own = map.shards().filter(|place| place.shard.owners.contains(&self.cx.node));
+        let lacks = |shard: &ShardId| {
+            end.is_some_and(|end| *shard < end) || map.is_lacking(*shard, self.cx.node)
+        };
+        let lacking = own.map(|place| place.shard.id).filter(lacks);
+        lacking.map(|shard| Lacking { shard, owner: self.cx.node, hints: 0, marks: 1 }).collect()
+    }
+
+    /// Reports that the directory is an old copy, and what helps.
+    pub(crate) fn old_copy_notice(&self) -> Option<Notice> {
+        if let Some(why) = self.replaced() {
+            return Some(notice("replaced_folder", true, why));
+        }
+        // Lost metadata has a notice of its own.
+        if !self.freshness.is_old()
+            || self.cx.meta.has_forgotten() && self.freshness.lacking().is_none()
+        {
+            return None;
+        }
+        let name = self.cx.routing.current().map.node(self.cx.node).map(|node| node.name.clone());
+        let name = name.unwrap_or_else(|| self.cx.node.to_string());
+        let own = self.extent();
+        let opinions = self.freshness.opinions.borrow().clone();
+        let known = opinions.values().filter_map(|opinion| opinion.known);
+        let missing = known.map(|known| known.journal.0).max().unwrap_or(0);
+        let missing = missing.saturating_sub(own.journal.0);
+        let next = match &*locked(&self.freshness.waits) {
+            None => "which begins in a moment".to_owned(),
+            Some(why) => format!("which waits, since {why}"),
+        };
+        let detail = format!(
+            "the data directory of {name} is an old copy: other members know of {missing} batches that it had \
+             and lacks now; it takes writes, but does not vote and answers no reads before it has got back what the \
+             others have, {next}; if its newest directory is still there, stop {name} and put that back"
+        );
+        Some(notice("old_copy", true, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::id::MetaIndex;
+
+    use super::*;
+
+    const fn extent(journal: u64) -> Extent {
+        Extent { journal: Sequence(journal), meta_index: MetaIndex(1) }
+    }
+
+    fn verdict(own: u64, known: &[Option<u64>], members: usize) -> Verdict {
+        judge(extent(own), known.iter().map(|known| known.map(extent)), members)
+    }
+
+    fn is_old(own: u64, known: &[Option<u64>], members: usize) -> bool {
+        verdict(own, known, members) != Verdict::Newest
+    }
+
+    #[test]
+    fn what_silent_members_may_say_is_waited_for_only_if_it_matters() {
+        assert_eq!(verdict(5, &[Some(9)], 3), Verdict::Old, "the other may be as old");
+        assert_eq!(verdict(5, &[Some(9), Some(9)], 3), Verdict::OldForGood);
+        assert_eq!(verdict(5, &[Some(9), None], 3), Verdict::OldForGood, "it has never met it");
+        assert_eq!(verdict(5, &[Some(9)], 2), Verdict::OldForGood);
+        assert_eq!(verdict(5, &[Some(9), Some(9)], 5), Verdict::Old);
+        assert_eq!(verdict(5, &[Some(9), Some(9), Some(9)], 5), Verdict::OldForGood);
+        assert_eq!(verdict(5, &[Some(9), Some(9), Some(5)], 4), Verdict::OldForGood);
+    }
+
+    #[test]
+    fn a_directory_is_old_if_no_majority_is_as_old() {
+        // An ordinary restart.
+        assert!(!is_old(9, &[Some(9), Some(8)], 3));
+        assert!(!is_old(9, &[], 3));
+        assert!(!is_old(9, &[None, None], 3), "nobody remembers anything");
+        // One of three was put back.
+        assert!(is_old(5, &[Some(9), Some(9)], 3));
+        assert!(is_old(5, &[Some(9)], 3), "the other is down");
+        assert!(is_old(5, &[Some(9), None], 3), "the other has never met it");
+        // Two of three were, or all.
+        assert!(!is_old(5, &[Some(5), Some(9)], 3));
+        assert!(!is_old(5, &[Some(5), Some(4)], 3));
+        assert!(is_old(5, &[Some(9)], 2));
+        assert!(is_old(5, &[Some(5), Some(9), Some(9), Some(9)], 5));
+    }
+
+    #[test]
+    fn the_furthest_extent_is_remembered_and_told() {
+        let freshness = Freshness::of(NodeId(1), Saved::default());
+        let node = NodeId(3);
+        assert_eq!(freshness.remember(node, extent(7)), None);
+        assert!(locked(&freshness.unwritten).take().is_some());
+        assert_eq!(freshness.remember(node, extent(7)), Some(extent(7)));
+        assert_eq!(freshness.remember(node, extent(4)), Some(extent(7)));
+        assert_eq!(freshness.remember(node, extent(7)), Some(extent(7)));
+        assert!(locked(&freshness.unwritten).is_none(), "an idle cluster writes nothing");
+    }
+}

@@ -1,0 +1,192 @@
+//! Detects that this node has founded a second cluster beside an older one that it belongs to.
+//!
+//! That happens if its data was lost and it reached no member of the older cluster. Invariants: the only evidence is a
+//! member of another cluster that dials this very node, because such a member knows it from before. From then on the
+//! node refuses writes until it stops, and a notice says how to move its data. A successor or predecessor of this
+//! cluster does not count ([`quorate_protocol::succession`]).
+
+use std::{
+    net::SocketAddr,
+    sync::{Mutex, PoisonError},
+};
+
+use quorate_certs::Identity;
+use quorate_protocol::{
+    hello::Hello,
+    id::{ClusterId, NodeId},
+    map::{ClusterMap, Policy},
+    message::Notice,
+    placement::default_group_duration,
+    succession::Kin,
+};
+
+use super::Membership;
+use crate::{members::cluster_file::ClusterFile, notice::notice};
+
+/// This node's knowledge of an older cluster.
+#[derive(Debug, Default)]
+pub(crate) struct SecondCluster {
+    /// Whether this node founded its cluster. Only a founder can have made a second one.
+    pub(crate) founder: bool,
+    /// The cluster file as it was at the start.
+    remembered: Option<ClusterFile>,
+    /// The address of a member of the older cluster.
+    met: Mutex<Option<String>>,
+}
+
+impl SecondCluster {
+    pub(crate) fn new(founder: bool, remembered: Option<ClusterFile>) -> Self {
+        Self { founder, remembered, met: Mutex::default() }
+    }
+
+    /// The addresses of the other members when the node last ran, even if its data directory is older.
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &String> {
+        self.remembered.iter().flat_map(|file| &file.members).map(|member| &member.addr)
+    }
+
+    fn met(&self) -> Option<String> {
+        self.met.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn meet(&self, addr: String) {
+        *self.met.lock().unwrap_or_else(PoisonError::into_inner) = Some(addr);
+    }
+
+    fn is_older(&self, cluster: ClusterId, than: ClusterId) -> bool {
+        self.founder && !self.remembered.as_ref().is_some_and(|file| file.is_later(cluster, than))
+    }
+}
+
+impl Membership {
+    /// Takes note of a member of another cluster that looks for this node.
+    pub(crate) fn sought(&self, who: &Identity, hello: &Hello, addr: SocketAddr) {
+        let is_member = who.is_node() && hello.cluster != ClusterId(0) && hello.node != NodeId(0);
+        let knows_us = hello.expect == self.cx.node;
+        if is_member
+            && knows_us
+            && self.cx.cluster.kin(hello.cluster) == Kin::Stranger
+            && self.second_cluster.is_older(hello.cluster, self.cx.cluster)
+        {
+            self.second_cluster.meet(addr.to_string());
+        }
+    }
+
+    /// Returns the reason for refusing writes if this node's cluster is a second one.
+    pub(crate) fn superseded(&self) -> Option<String> {
+        self.second_cluster.met().map(|addr| {
+            format!(
+                "this cluster was made when the one at {addr} lived already: write there; see 'quorate status'"
+            )
+        })
+    }
+
+    /// Reports the second cluster, with the commands that move its data.
+    pub(crate) fn second_cluster_notice(&self) -> Option<Notice> {
+        let addr = self.second_cluster.met()?;
+        let map = &self.cx.routing.current().map;
+        let own = map.node(self.cx.node).map_or("", |node| &node.addr);
+        let commands = carry_over(map, own, &addr);
+        let next = if commands.is_empty() {
+            "It has no data: stop it, empty its data directory, and start it with --join".to_owned()
+        } else {
+            let commands = commands.join("; ");
+            format!(
+                "Stop it and empty its data directory once you have brought its data over: '{commands}'"
+            )
+        };
+        let detail = format!(
+            "this node founded a second cluster while the one that it belongs to lives at {addr}, and takes no \
+             more writes. {next}"
+        );
+        Some(notice("older_cluster", true, detail))
+    }
+}
+
+/// The commands that copy all data of a cluster to another one. Data that is already there stays.
+fn carry_over(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
+    let mut commands = Vec::new();
+    for database in &map.databases {
+        let name = &database.name;
+        for policy in database.policies.iter().filter(|policy| !policy.groups.is_empty()) {
+            let is_default = policy.id == database.default_policy;
+            let (make, rp) = if is_default {
+                (format!("db create {name}"), String::new())
+            } else {
+                (format!("rp create {name} {}", policy.name), format!(" --rp {}", policy.name))
+            };
+            // One of two owners may be this very node, which the other cluster has lost.
+            let level = if policy.replication < 3 { " --consistency any" } else { "" };
+            let settings = settings(policy);
+            commands.push(format!("quorate {make}{settings} --connect {to}"));
+            commands.push(format!(
+                "quorate export {name}{rp} --connect {from} | quorate write {name}{rp}{level} --encoding bytes --connect {to}"
+            ));
+        }
+    }
+    commands
+}
+
+/// The flags that make a policy like this one, defaults left out.
+fn settings(policy: &Policy) -> String {
+    let mut flags = String::new();
+    let mut add = |flag: String| flags.extend([" ", &flag]);
+    if policy.replication != 3 {
+        add(format!("--replication {}", policy.replication));
+    }
+    if policy.duration != 0 {
+        add(format!("--retention {}ns", policy.duration));
+    }
+    if policy.group_duration != default_group_duration(policy.duration) {
+        add(format!("--shard-duration {}ns", policy.group_duration));
+    }
+    flags
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{
+        id::{DatabaseId, GroupId, PolicyId},
+        map::{Database, Group},
+    };
+
+    use super::*;
+
+    #[test]
+    fn every_policy_that_has_data_is_copied_and_made_as_it_is() {
+        let policy = |id, name: &str, duration, replication, groups: &[u64]| {
+            let group = |id: &u64| {
+                let (id, shards) = (GroupId(*id), Vec::new());
+                Group { id, start: 0, end: 1, shards, truncation: None }.into()
+            };
+            let policy = Policy {
+                id: PolicyId(id),
+                name: name.to_owned(),
+                duration,
+                group_duration: default_group_duration(duration),
+                replication,
+                groups: groups.iter().map(group).collect(),
+                deleted: Vec::new(),
+            };
+            policy.into()
+        };
+        let database = Database {
+            id: DatabaseId(1),
+            name: "d".to_owned(),
+            default_policy: PolicyId(1),
+            policies: vec![
+                policy(1, "autogen", 0, 3, &[1]),
+                policy(2, "empty", 0, 3, &[]),
+                policy(3, "hour", 3_600_000_000_000, 2, &[2]),
+            ],
+            measurements: Vec::new(),
+        };
+        let map = ClusterMap { databases: vec![database.into()], ..ClusterMap::default() };
+        let wanted = [
+            "quorate db create d --connect b:1",
+            "quorate export d --connect a:1 | quorate write d --encoding bytes --connect b:1",
+            "quorate rp create d hour --replication 2 --retention 3600000000000ns --connect b:1",
+            "quorate export d --rp hour --connect a:1 | quorate write d --rp hour --consistency any --encoding bytes --connect b:1",
+        ];
+        assert_eq!(carry_over(&map, "a:1", "b:1"), wanted);
+    }
+}

@@ -1,0 +1,10 @@
+//! Builds notices: problems of this node that an operator should see.
+//!
+//! Invariant: each room builds the notices about its own subject from memory, and each notice says what to do.
+
+use quorate_protocol::message::Notice;
+
+/// Builds a notice. `stops` says that the node cannot do its work while the notice lasts.
+pub(crate) fn notice(kind: &str, stops: bool, detail: impl Into<String>) -> Notice {
+    Notice { kind: kind.to_owned(), detail: detail.into(), stops }
+}

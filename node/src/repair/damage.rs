@@ -1,0 +1,145 @@
+//! Turns the losses that the stores report into durable repair marks, and tells readers and operators about them.
+//!
+//! Invariant: a loss stays in [`crate::losses::Losses`] until each shard that it may concern has a durable mark. If it is unknown what
+//! was lost, the mark covers everything that it may have been. Repair then compares more than necessary, and misses nothing.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_protocol::{id::ShardId, message::Notice};
+use tokio::time::sleep;
+
+use super::Repairs;
+use crate::{
+    losses::{Owner, Range},
+    marks::{Mark, MarkReason},
+    notice::notice,
+};
+
+/// Pause after a mark could not be written.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// The result of marking one loss.
+enum Kept {
+    /// The loss has its marks, or needs none.
+    Done,
+    /// The map does not have the shard yet.
+    Unknown,
+    /// A mark could not be written.
+    Failed,
+}
+
+/// Turns losses into marks for as long as the node runs.
+pub(crate) async fn keep_marks(repairs: Arc<Repairs>) {
+    let mut maps = repairs.cx.routing.changes();
+    loop {
+        maps.borrow_and_update();
+        let (mut unknown, mut failed) = (false, false);
+        let waiting = repairs.shards.losses().waiting().clone();
+        for ((who, shard), range) in waiting {
+            match keep(&repairs, who, shard, range).await {
+                Kept::Done => {
+                    let mut waiting = repairs.shards.losses().waiting();
+                    // The loss may have grown meanwhile.
+                    if waiting.get(&(who, shard)) == Some(&range) {
+                        waiting.remove(&(who, shard));
+                    }
+                }
+                Kept::Unknown => unknown = true,
+                Kept::Failed => failed = true,
+            }
+        }
+        tokio::select! {
+            () = repairs.shards.losses().noted() => {}
+            changed = maps.changed(), if unknown => if changed.is_err() { return },
+            () = sleep(RETRY), if failed => {}
+        }
+    }
+}
+
+async fn keep(repairs: &Repairs, who: Owner, shard: Option<ShardId>, range: Range) -> Kept {
+    let snapshot = repairs.cx.routing.current();
+    // A node that rebuilds its metadata sees maps from before it joined.
+    if snapshot.map.node(repairs.cx.node).is_none() {
+        return Kept::Unknown;
+    }
+    let owner = match who {
+        Owner::Here => repairs.cx.node,
+        Owner::At(node) => node,
+    };
+    let shards = match shard {
+        Some(shard) if snapshot.shard(shard).is_some() => vec![shard],
+        Some(shard) if shard.0 >= snapshot.map.next.shard => return Kept::Unknown,
+        // The shard was dropped, so no owner lacks anything.
+        Some(_) => Vec::new(),
+        None => snapshot.map.shards().map(|place| place.shard.id).collect(),
+    };
+    let owned = shards.iter().filter_map(|shard| Some((*shard, snapshot.shard(*shard)?)));
+    for (shard, place) in owned.filter(|(_, place)| place.owners.contains(&owner)) {
+        let all = (place.start, place.end - 1);
+        // An invalid batch may claim any times.
+        let within = |(from, to): (i64, i64)| (from.max(all.0), to.min(all.1));
+        let (from, to) = range.map(within).filter(|(from, to)| from <= to).unwrap_or(all);
+        let mark = Mark { shard, owner, reason: MarkReason::Damaged, from, to };
+        if let Err(error) = repairs.marks.add(mark).await {
+            tracing::warn!(%shard, %owner, %error, "what was lost could not be marked; trying again");
+            return Kept::Failed;
+        }
+    }
+    Kept::Done
+}
+
+impl Repairs {
+    /// Whether this node is known to have lost data of a shard between two times, of which the second is excluded.
+    pub(crate) fn has_damage(&self, shard: ShardId, (from, to): (i64, i64)) -> bool {
+        let overlaps = |(first, last): (i64, i64)| first < to && from <= last;
+        // A loss leaves this list only after its mark exists, so the list is read first.
+        let is_waiting = [None, Some(shard)].into_iter().any(|shard| {
+            let waiting = self.shards.losses().waiting();
+            waiting.get(&(Owner::Here, shard)).is_some_and(|range| range.is_none_or(overlaps))
+        });
+        let mark = self.marks.get((shard, self.cx.node, MarkReason::Damaged));
+        is_waiting || mark.is_some_and(|mark| overlaps((mark.from, mark.to)))
+    }
+
+    /// Reports damaged or missing data, for as long as the affected nodes still own the shards.
+    pub(crate) fn damage_notice(&self) -> Option<Notice> {
+        let snapshot = self.cx.routing.current();
+        let mut marks = self.marks.list();
+        marks.retain(|mark| {
+            let place = snapshot.shard(mark.shard);
+            mark.reason == MarkReason::Damaged
+                && place.is_some_and(|place| place.owners.contains(&mark.owner))
+        });
+        let first = marks.first()?;
+        let (shard, owner, count) = (first.shard, first.owner, marks.len());
+        let alone = snapshot.shard(shard).is_some_and(|place| place.owners.len() == 1);
+        let is_stopped = self.shards.damaged().contains(&shard);
+        let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {
+            "no other node has them, so reads are answered without them: load them from an export with \
+             'quorate write DB FILE'"
+                .to_owned()
+        } else if alone {
+            "no other node has them: load them from an export with 'quorate write DB FILE'"
+                .to_owned()
+        } else if owner == self.cx.node {
+            "they come back from its other owners by themselves once all of those are up".to_owned()
+        } else {
+            "they come back by themselves once all owners are up".to_owned()
+        };
+        let others = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+        let owner = self.cx.name_of(owner);
+        let detail = format!(
+            "something on this node's disk was damaged or gone: node {owner} may lack points of shard {shard}\
+             {others}; 'quorate hints ls --marks' lists what; {remedy}"
+        );
+        Some(notice("damaged", false, detail))
+    }
+
+    /// Reports shards that have stopped taking writes.
+    pub(crate) fn stopped_shards_notice(&self) -> Option<Notice> {
+        let (count, first) = self.shards.stopped()?;
+        let others =
+            if count > 1 { format!(" (and {} more shards)", count - 1) } else { String::new() };
+        Some(notice("shards_stopped", true, format!("{first}{others}")))
+    }
+}

@@ -1,0 +1,168 @@
+//! Resets shards whose files are damaged, so that they are refilled from their other owners.
+//!
+//! Invariants: the node moves damaged files away only once every other owner has confirmed that it owns the shard, and
+//! one of them can read it. An only owner keeps its files, and the shard stays stopped. A shard that was reset refuses
+//! reads that another owner can answer, until a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
+//! are removed under the same conditions, and their shard then counts as reset.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::{Digest, Failure, Notice},
+};
+use tokio::time::{Instant, sleep};
+
+use super::Repairs;
+use crate::{
+    context::Context,
+    marks::{Mark, MarkReason},
+    notice::notice,
+};
+
+/// How often the node checks whether the other owners are up, and whether the moved files still exist.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How long damaged blocks stay after the first was found. Removing them reads the whole shard and interrupts its reads,
+/// so the read or verification that found them may finish first.
+const BLOCKS_STAY: Duration = Duration::from_secs(5);
+/// The timeout and the largest size of another owner's answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_BYTES: usize = 1024;
+
+/// Moves damaged files and blocks away for as long as the node runs.
+pub(crate) async fn run(repairs: Arc<Repairs>) {
+    loop {
+        move_files(&repairs).await;
+        remove_blocks(&repairs).await;
+        let shards = &repairs.shards;
+        shards.look_aside().await;
+        let is_done = shards.damaged().is_empty() && shards.with_damaged_blocks().is_empty();
+        if is_done && shards.aside().is_empty() {
+            shards.damage_found().await;
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn remove_blocks(repairs: &Repairs) {
+    let shards = repairs.shards.with_damaged_blocks();
+    if !shards.is_empty() {
+        sleep(BLOCKS_STAY).await;
+    }
+    for shard in shards {
+        if !have_others(&repairs.cx, shard).await {
+            continue;
+        }
+        match repairs.shards.excise(shard).await {
+            Ok(blocks) => tracing::warn!(
+                %shard,
+                blocks,
+                "damaged blocks were moved to quarantine; the shard gets their rows from its other owners"
+            ),
+            Err(error) => tracing::warn!(%shard, %error, "damaged blocks could not be removed"),
+        }
+    }
+}
+
+async fn move_files(repairs: &Repairs) {
+    for shard in repairs.shards.damaged() {
+        if !have_others(&repairs.cx, shard).await {
+            continue;
+        }
+        match repairs.shards.begin_anew(shard).await {
+            Ok(aside) => tracing::warn!(
+                %shard,
+                aside = %aside.display(),
+                "the damaged files of a shard were put aside; it gets what it had from its other owners"
+            ),
+            Err(error) => {
+                tracing::debug!(%shard, %error, "damaged files could not be put aside");
+            }
+        }
+    }
+}
+
+/// Whether a shard has other owners, all of them confirm that, and one of them can read its copy.
+async fn have_others(cx: &Context, shard: ShardId) -> bool {
+    let snapshot = cx.routing.current();
+    let Some(place) = snapshot.shard(shard).filter(|place| place.owners.contains(&cx.node)) else {
+        return false;
+    };
+    // The range is as short as possible, because only the kind of answer matters.
+    let request = Digest {
+        shard,
+        meta_index: snapshot.map.index,
+        from: place.start,
+        to: place.start + 1,
+        bucket: 0,
+        up_to: Version(0),
+    };
+    let mut can_read = false;
+    for other in place.owners.iter().filter(|owner| **owner != cx.node) {
+        let connection = cx.connection(*other);
+        let Some(connection) = connection else { return false };
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        match connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES).await {
+            Ok(_) => can_read = true,
+            // The other node owns the shard, but its own files are damaged.
+            Err(error) if error.code() == Code::Io => {}
+            Err(_) => return false,
+        }
+    }
+    can_read
+}
+
+impl Repairs {
+    /// Refuses a read of a shard that was reset and is not refilled yet, if another owner can answer it.
+    pub(crate) fn has_back(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
+        if owners.len() < 2 || !self.shards.lacks(shard) {
+            return Ok(());
+        }
+        let detail = format!(
+            "shard {shard}: its files on this node were damaged or gone, and not everything is back yet"
+        );
+        Err(self.cx.failure(Code::Io, detail))
+    }
+
+    /// Handles the end of a repair mark. If the mark covered this node's whole copy, the shard is refilled.
+    pub(super) async fn mark_ended(&self, mark: &Mark) {
+        let snapshot = self.cx.routing.current();
+        let Some(place) = snapshot.shard(mark.shard) else { return };
+        let is_all = mark.from <= place.start && place.end - 1 <= mark.to;
+        let is_own = mark.owner == self.cx.node && place.owners.contains(&self.cx.node);
+        if !is_own || !is_all || mark.reason != MarkReason::Damaged {
+            return;
+        }
+        self.has_all_back(mark.shard).await;
+    }
+
+    /// Records that a shard is refilled.
+    pub(super) async fn has_all_back(&self, shard: ShardId) {
+        if let Err(error) = self.shards.made_whole(shard).await {
+            tracing::warn!(%shard, %error, "it answers no reads until the next start");
+        }
+    }
+
+    /// Reports damaged files that were moved away, until an operator deletes them.
+    pub(crate) fn aside_notice(&self) -> Option<Notice> {
+        let aside = self.shards.aside();
+        let (shard, path) = aside.first()?;
+        let others = if aside.len() > 1 {
+            format!(" (and {} more)", aside.len() - 1)
+        } else {
+            String::new()
+        };
+        let when = if self.shards.lacks(*shard) {
+            "it gets what it had from its other owners; once 'quorate status' says 'damaged' no more, delete them"
+        } else {
+            "it is repaired: delete them"
+        };
+        let detail = format!(
+            "the files of shard {shard} were damaged and are in {}{others} now; {when}",
+            path.display()
+        );
+        Some(notice("damaged_aside", false, detail))
+    }
+}

@@ -1,0 +1,179 @@
+//! Before a running node leaves, the other owners of its shards pull the rows that only this node has.
+//!
+//! Invariants: each shard is spread once at least one other owner has everything, because the others get it from there.
+//! The work runs as a task of the node that was asked, so a large node may take many requests. A result answers one request,
+//! and only while it is recent. A node that is down is not waited for: removing it gives up what only it had.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::Repaired,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, timeout_at},
+};
+
+use super::{Repairs, Task, ask_for_repair};
+use crate::{context::reach, members::duplicates::answers_late};
+
+/// How often the other owners of a shard are asked, and the pause in between.
+const TRIES: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The time for dialling an owner that has come up a moment ago.
+const REACH_TIMEOUT: Duration = Duration::from_secs(2);
+/// An older result is not used, because the leaving node has taken writes since.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// How far the spreading of one node's rows is.
+#[derive(Clone, Debug, Default)]
+struct Progress {
+    shards_done: usize,
+    shards: usize,
+    /// When the work ended, and why it failed if it did.
+    end: Option<(Instant, Result<(), String>)>,
+}
+
+/// The work that is running or has not been collected, by leaving node.
+#[derive(Debug, Default)]
+pub(super) struct Spreads(Mutex<BTreeMap<NodeId, watch::Receiver<Progress>>>);
+
+impl Spreads {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, watch::Receiver<Progress>>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Repairs {
+    /// Returns once other owners have all rows of a node that wants to leave.
+    ///
+    /// # Errors
+    /// `NotReady` if the work is still running at the deadline. `Invalid` if a shard has no other owner that can pull now.
+    pub(crate) async fn spread(
+        self: &Arc<Self>,
+        node: NodeId,
+        deadline: Instant,
+    ) -> Result<(), (Code, String)> {
+        let mut progress = self.begin_spread(node);
+        let _ = timeout_at(deadline, progress.wait_for(|it| it.end.is_some())).await;
+        let Progress { shards_done, shards, end } = progress.borrow().clone();
+        let Some((_, result)) = end else {
+            let name = self.cx.name_of(node);
+            let detail = format!(
+                "the other owners are still copying what only {name} has: {shards_done} of {shards} shards are done; ask again"
+            );
+            return Err((Code::NotReady, detail));
+        };
+        self.spreads.lock().remove(&node);
+        result.map_err(|why| (Code::Invalid, why))
+    }
+
+    /// Begins the work, unless it is running or has a recent result.
+    fn begin_spread(self: &Arc<Self>, node: NodeId) -> watch::Receiver<Progress> {
+        let mut spreads = self.spreads.lock();
+        spreads
+            .retain(|_, it| it.borrow().end.as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
+        let begin = || {
+            let (progress, seen) = watch::channel(Progress::default());
+            let repairs = Arc::clone(self);
+            self.cx.spawn(async move {
+                let result = repairs.spread_all(node, &progress).await;
+                progress.send_modify(|it| it.end = Some((Instant::now(), result)));
+            });
+            seen
+        };
+        spreads.entry(node).or_insert_with(begin).clone()
+    }
+
+    async fn spread_all(
+        self: &Arc<Self>,
+        node: NodeId,
+        progress: &watch::Sender<Progress>,
+    ) -> Result<(), String> {
+        let map = self.cx.meta.map();
+        let own = map.shards().map(|place| place.shard).filter(|it| it.owners.contains(&node));
+        let shards: Vec<_> = own.collect();
+        // The metadata refuses an only owner, with a better message.
+        if shards.is_empty() || map.sole_shards(node).count() > 0 || !self.is_running(node).await {
+            return Ok(());
+        }
+        progress.send_modify(|it| it.shards = shards.len());
+        let mut up = Vec::new();
+        for other in map.active_nodes().filter(|other| other.id != node) {
+            if self.is_running(other.id).await {
+                up.push(other.id);
+            }
+        }
+        for shard in shards {
+            let others: Vec<NodeId> =
+                shard.owners.iter().copied().filter(|it| up.contains(it)).collect();
+            self.spread_shard(shard.id, node, &others).await.map_err(|why| {
+                let (name, shard) = (map.name_of(node), shard.id);
+                format!(
+                    "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
+                     ('quorate status') and ask again, or let the node leave anyway with 'quorate node-ctl leave {name} --yes'"
+                )
+            })?;
+            progress.send_modify(|it| it.shards_done += 1);
+        }
+        Ok(())
+    }
+
+    /// Whether a member answers now. An open connection is not enough, because it outlasts a killed process.
+    async fn is_running(&self, node: NodeId) -> bool {
+        let Some(peer) = self.cx.pool.peer(node) else { return node == self.cx.node };
+        match reach(&peer, Instant::now() + REACH_TIMEOUT).await {
+            Ok(connection) => answers_late(connection).await,
+            Err(_) => false,
+        }
+    }
+
+    /// Has all of `others` pull a shard from the leaving node. One success is enough.
+    async fn spread_shard(
+        self: &Arc<Self>,
+        shard: ShardId,
+        from: NodeId,
+        others: &[NodeId],
+    ) -> Result<(), String> {
+        if others.is_empty() {
+            return Err("no other owner of it is up".to_owned());
+        }
+        let (up_to, with) = (Version(u64::MAX), Some(from));
+        let task = Task { shard, from: i64::MIN, to: i64::MAX, up_to, with, dry_run: false };
+        let mut why = String::new();
+        for attempt in 0..TRIES {
+            if attempt > 0 {
+                sleep(RETRY_PAUSE).await;
+            }
+            let mut is_copied = false;
+            for other in others {
+                match self.pull_on(*other, task).await {
+                    Ok(()) => is_copied = true,
+                    Err(reason) => why = reason,
+                }
+            }
+            // A shard that was dropped meanwhile needs no copy.
+            if is_copied || self.cx.meta.map().shard(shard).is_none() {
+                return Ok(());
+            }
+        }
+        Err(why)
+    }
+
+    /// Runs a repair on an owner, which may be this node.
+    async fn pull_on(self: &Arc<Self>, owner: NodeId, task: Task) -> Result<(), String> {
+        let unheard = if owner == self.cx.node {
+            let progress = watch::Sender::new(Repaired::default());
+            self.pull_missing(task, &progress).await.map_err(|failure| failure.detail)?
+        } else {
+            ask_for_repair(&self.cx, owner, task).await?.1
+        };
+        unheard.into_iter().next().map_or(Ok(()), |(_, reason)| Err(reason))
+    }
+}

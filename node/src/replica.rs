@@ -1,0 +1,71 @@
+//! This node's copies of shards: the checks that data must pass to enter them, and their digests.
+//!
+//! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So each of them is checked
+//! against the map, counted for truncations, and reflected in the highest version.
+//!
+//! [`check`] validates content. [`store`] appends batches, and [`take_in`] ingests the rows of a repair. [`accepted`] and
+//! [`fence`] order writes against changes of the map. [`intake`] limits delivered hints, and [`digest`] reads for comparisons.
+
+pub(crate) mod accepted;
+pub(crate) mod check;
+pub(crate) mod digest;
+mod failure;
+pub(crate) mod fence;
+pub(crate) mod intake;
+mod series_limit;
+pub(crate) mod store;
+pub(crate) mod take_in;
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering},
+};
+
+use quorate_protocol::id::Version;
+
+use self::{accepted::Accepted, check::Checks, fence::Fences};
+use crate::{
+    arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
+    journal::Journal, shard::ShardStore,
+};
+
+/// See the module.
+pub(crate) struct Replicas {
+    pub(crate) cx: Arc<Context>,
+    /// Holds the file of `ledger`.
+    pub(crate) data: Arc<DataDir>,
+    pub(crate) shards: ShardStore,
+    pub(crate) journal: Journal,
+    pub(crate) feeds: Arc<Feeds>,
+    pub(crate) ledger: Arc<Ledger>,
+    pub(crate) checks: Checks,
+    pub(crate) accepted: Accepted,
+    pub(crate) fences: Fences,
+    pub(crate) executor: Executor,
+    /// Raised by [`Self::saw_version`].
+    pub(crate) highest_version: AtomicU64,
+}
+
+impl Replicas {
+    /// The highest version of a batch this node has accepted.
+    pub(crate) fn highest_version(&self) -> Version {
+        Version(self.highest_version.load(Ordering::Relaxed))
+    }
+
+    /// Raises the highest version. A version that no client would believe does not count, because it would hide all
+    /// others.
+    pub(crate) fn saw_version(&self, version: Version) {
+        if version <= self.cx.highest_credible() {
+            self.highest_version.fetch_max(version.0, Ordering::Relaxed);
+        }
+    }
+
+    /// Writes the ledger to the disk if it has changed. A failure loses nothing: the next start compares more.
+    pub(crate) async fn save_ledger(self: &Arc<Self>) {
+        let replicas = Arc::clone(self);
+        let work = move || replicas.ledger.save(&replicas.data, &replicas.shards);
+        if let Ok(Err(error)) = self.executor.run(work).await {
+            tracing::debug!(%error, "the record of comparisons could not be saved");
+        }
+    }
+}

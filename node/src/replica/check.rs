@@ -1,0 +1,179 @@
+//! Checks a part against all rules before it is stored.
+//!
+//! Invariant: a [`CheckedPart`] follows the rules of its format, and agrees with a map that is at least as new as the
+//! batch. So it can be folded here, and wherever a hint of it goes. Only this type reaches the journal and the hint
+//! queues from peers. [`CheckedRows`] agree with the map in the same way.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{Column, EncodedBatch, Home, KnownSeries, PartError},
+    code::Code,
+    hash::series_hash,
+    id::{ShardId, Version},
+    map::Measurement,
+    point::key,
+};
+
+use crate::{executor::Executor, routing::Snapshot, shard::SeriesRows};
+
+/// Parts with more rows are checked on another thread, so that they delay no other request.
+const MANY_ROWS: u32 = 50_000;
+
+/// A part that was checked.
+#[derive(Clone, Debug)]
+pub(crate) struct CheckedPart(EncodedBatch);
+
+impl std::ops::Deref for CheckedPart {
+    type Target = EncodedBatch;
+
+    fn deref(&self) -> &EncodedBatch {
+        &self.0
+    }
+}
+
+/// Checked rows; there is at least one.
+#[derive(Debug)]
+pub(crate) struct CheckedRows {
+    pub(crate) rows: Vec<SeriesRows>,
+    /// The earliest and the latest time.
+    pub(crate) times: (i64, i64),
+    /// The highest version.
+    pub(crate) highest: Version,
+}
+
+/// The code of a refusal, and the rule that the data breaks.
+#[derive(Clone, Debug)]
+pub(crate) struct Violation {
+    pub(crate) code: Code,
+    pub(crate) rule: String,
+}
+
+/// Runs the checks, and caches the series that have passed them.
+#[derive(Debug)]
+pub(crate) struct Checks {
+    known: Arc<KnownSeries>,
+    executor: Executor,
+}
+
+impl Checks {
+    pub(crate) fn new(known_bytes: usize, executor: Executor) -> Self {
+        Self { known: Arc::new(KnownSeries::new(known_bytes)), executor }
+    }
+}
+
+impl Checks {
+    /// Checks a part.
+    pub(crate) async fn check_part(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        batch: EncodedBatch,
+    ) -> Result<CheckedPart, Violation> {
+        if batch.header().rows <= MANY_ROWS {
+            return check(snapshot, batch, &self.known);
+        }
+        let (snapshot, known) = (Arc::clone(snapshot), Arc::clone(&self.known));
+        let checked = self.executor.run(move || check(&snapshot, batch, &known)).await;
+        checked.unwrap_or_else(|stopped| {
+            Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })
+        })
+    }
+
+    /// Checks rows for a shard. Returns `None` if there are no rows.
+    pub(crate) async fn check_rows(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        shard: ShardId,
+        rows: Vec<SeriesRows>,
+    ) -> Result<Option<CheckedRows>, Violation> {
+        let snapshot = Arc::clone(snapshot);
+        let checked = self.executor.run(move || check_rows(&snapshot, shard, rows)).await;
+        checked.unwrap_or_else(|stopped| {
+            Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })
+        })
+    }
+}
+
+/// The database and position of a shard, if the map has the shard.
+fn home(snapshot: &Snapshot, shard: ShardId) -> Option<Home<'_>> {
+    let place = snapshot.shard(shard)?;
+    let database = snapshot.map.database(place.database)?;
+    Some(Home { database, shards: place.shards, index: place.index })
+}
+
+fn check(
+    snapshot: &Snapshot,
+    batch: EncodedBatch,
+    known: &KnownSeries,
+) -> Result<CheckedPart, Violation> {
+    let part = batch.header().part;
+    // The caller decides whether a shard that the map lacks is gone or not known yet.
+    let home = home(snapshot, part.shard);
+    let Err(error) = batch.check(home.as_ref(), known) else { return Ok(CheckedPart(batch)) };
+    let code = match &error {
+        // A holder may know of fields that this node has not heard of yet.
+        PartError::Unregistered { .. } if snapshot.map.index < part.meta_index => Code::StaleMeta,
+        PartError::OtherType { .. } => Code::TypeConflict,
+        _ => Code::Corrupt,
+    };
+    Err(Violation { code, rule: error.to_string() })
+}
+
+fn check_rows(
+    snapshot: &Snapshot,
+    shard: ShardId,
+    rows: Vec<SeriesRows>,
+) -> Result<Option<CheckedRows>, Violation> {
+    let Some(home) = home(snapshot, shard) else {
+        return Err(Violation { code: Code::ShardGone, rule: "the map lacks it".to_owned() });
+    };
+    let mut known: Option<(&[u8], Option<&Measurement>)> = None;
+    let (mut times, mut highest) = ((i64::MAX, i64::MIN), Version(0));
+    for SeriesRows { key, rows } in &rows {
+        if !key::is_series_key(key) {
+            let rule = format!("{} is not a series", key.escape_ascii());
+            return Err(Violation { code: Code::Corrupt, rule });
+        }
+        if series_hash(key) % home.shards.max(1) as u64 != home.index as u64 {
+            return Err(violation(&PartError::OtherShard(key.clone())));
+        }
+        let name = key::measurement_of(key);
+        let measurement = match known {
+            Some((last, measurement)) if last == name => measurement,
+            _ => home.database.measurement(&key::unescape_measurement(name)),
+        };
+        known = Some((name, measurement));
+        for column in &rows.columns {
+            fits(name, measurement, column).map_err(|error| violation(&error))?;
+        }
+        let fold = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
+        times = rows.times.iter().fold(times, fold);
+        highest = rows.versions.iter().fold(highest, |highest, version| highest.max(*version));
+    }
+    Ok((times.0 <= times.1).then_some(CheckedRows { rows, times, highest }))
+}
+
+/// The rows do not say by which map they were written, so this node's map may be the older one.
+fn violation(error: &PartError) -> Violation {
+    let code = match error {
+        PartError::Unregistered { .. } => Code::StaleMeta,
+        PartError::OtherType { .. } => Code::TypeConflict,
+        _ => Code::Corrupt,
+    };
+    Violation { code, rule: error.to_string() }
+}
+
+/// Checks a column against the registered field of its name.
+fn fits(name: &[u8], registered: Option<&Measurement>, column: &Column) -> Result<(), PartError> {
+    let known = registered.and_then(|registered| registered.field(&column.name));
+    if known.is_some_and(|known| (known.id, known.kind) == (column.field, column.kind())) {
+        return Ok(());
+    }
+    let (measurement, field) = (Bytes::copy_from_slice(name), column.name.clone());
+    Err(if known.is_some_and(|known| known.id == column.field) {
+        PartError::OtherType { measurement, field }
+    } else {
+        PartError::Unregistered { measurement, field, id: column.field.0 }
+    })
+}

@@ -1,0 +1,172 @@
+//! Waits until the live writes that an older map has admitted have ended.
+//!
+//! Invariants: a write counts from before it looks at any map until it is stored and visible, or refused. So
+//! after a new map is installed, and all writes that counted by then have ended, no write that only the older
+//! map allowed can follow. A fence never waits for writes that begin after it. Hints do not count: more copies
+//! of acknowledged data do no harm. Used when shards are made whole.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_protocol::id::MetaIndex;
+use tokio::sync::Notify;
+
+/// Counts the writes in progress on two sides: those that began before the last fence, and those that began after it.
+#[derive(Debug, Default)]
+struct Sides {
+    under_way: [u64; 2],
+    /// The side that counts the next write.
+    current: usize,
+}
+
+impl Sides {
+    fn enter(&mut self) -> usize {
+        self.under_way[self.current] += 1;
+        self.current
+    }
+
+    /// Ends a write. Returns whether it was the last one of its side.
+    fn leave(&mut self, side: usize) -> bool {
+        self.under_way[side] -= 1;
+        self.under_way[side] == 0
+    }
+
+    /// Switches to the other side, unless that still has writes. Returns the side that must now end.
+    fn flip(&mut self) -> Option<usize> {
+        let (old, new) = (self.current, 1 - self.current);
+        if self.under_way[new] > 0 {
+            return None;
+        }
+        self.current = new;
+        Some(old)
+    }
+
+    fn has_ended(&self, side: usize) -> bool {
+        self.under_way[side] == 0
+    }
+}
+
+/// This node's writes in progress, and the last fence that has passed.
+#[derive(Debug, Default)]
+pub(crate) struct Fences {
+    sides: Mutex<Sides>,
+    ended: Notify,
+    /// No write that a map before this index admitted is in progress. The one fence that waits holds this lock.
+    passed: tokio::sync::Mutex<MetaIndex>,
+}
+
+/// Counts a write as in progress until it is dropped.
+#[derive(Debug)]
+pub(crate) struct UnderWay<'f> {
+    fences: &'f Fences,
+    side: usize,
+}
+
+impl Fences {
+    /// Counts a write, which must not have looked at a map yet.
+    pub(crate) fn enter(&self) -> UnderWay<'_> {
+        UnderWay { fences: self, side: self.sides().enter() }
+    }
+
+    /// Waits until no write that a map before `index` admitted is in progress. `installed` returns the index of the
+    /// newest map that writes can see, which has reached `index`.
+    pub(crate) async fn pass(&self, index: MetaIndex, installed: impl Fn() -> MetaIndex) {
+        let mut passed = self.passed.lock().await;
+        if *passed >= index {
+            return;
+        }
+        // This is read before the sides switch, so every write on the new side sees this map.
+        let installed = installed();
+        let old = loop {
+            if let Some(old) = self.sides().flip() {
+                break old;
+            }
+            // An earlier fence was cancelled, and its side still has writes.
+            self.ended.notified().await;
+        };
+        while !self.sides().has_ended(old) {
+            self.ended.notified().await;
+        }
+        *passed = installed;
+    }
+
+    fn sides(&self) -> MutexGuard<'_, Sides> {
+        self.sides.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for UnderWay<'_> {
+    fn drop(&mut self) {
+        let was_last = self.fences.sides().leave(self.side);
+        if was_last {
+            // The permit is kept for a fence that is about to wait. At most one fence waits.
+            self.fences.ended.notify_one();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{future::Future, time::Duration};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_secs(1);
+
+    async fn ends(fence: impl Future<Output = ()>) -> bool {
+        timeout(SOON, fence).await.is_ok()
+    }
+
+    fn pass(fences: &Fences, index: u64) -> impl Future<Output = ()> + '_ {
+        fences.pass(MetaIndex(index), move || MetaIndex(index))
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fence_waits_for_what_came_before_it_and_for_nothing_else() {
+        let fences = Fences::default();
+        assert!(ends(pass(&fences, 1)).await, "nothing is under way");
+        let (one, two) = (fences.enter(), fences.enter());
+        let fence = pass(&fences, 2);
+        tokio::pin!(fence);
+        assert!(!ends(&mut fence).await);
+        let _later = fences.enter();
+        drop(one);
+        assert!(!ends(&mut fence).await);
+        drop(two);
+        assert!(ends(&mut fence).await, "one that began later is under way");
+        assert!(ends(pass(&fences, 2)).await, "it was passed already");
+        assert!(!ends(pass(&fences, 3)).await, "a newer map, and the later one is by an older");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fence_that_was_given_up_lets_nothing_slip_through() {
+        let fences = Fences::default();
+        let old = fences.enter();
+        assert!(!ends(pass(&fences, 1)).await);
+        assert!(!ends(pass(&fences, 2)).await, "nothing is under way on the other side");
+        // Counted behind the fence that was given up, before the next one.
+        let newer = fences.enter();
+        assert!(!ends(pass(&fences, 2)).await);
+        drop(newer);
+        assert!(!ends(pass(&fences, 2)).await, "the first is still under way");
+        drop(old);
+        assert!(ends(pass(&fences, 2)).await);
+        let last = fences.enter();
+        assert!(!ends(pass(&fences, 3)).await);
+        drop(last);
+        assert!(ends(pass(&fences, 3)).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn many_fences_at_once_need_one_wait() {
+        let fences = Fences::default();
+        let old = fences.enter();
+        let all = async { tokio::join!(pass(&fences, 5), pass(&fences, 4), pass(&fences, 5)) };
+        tokio::pin!(all);
+        assert!(timeout(SOON, &mut all).await.is_err());
+        let _new = fences.enter();
+        drop(old);
+        assert!(timeout(SOON, &mut all).await.is_ok());
+    }
+}

@@ -1,0 +1,186 @@
+//! Limits the hints that other nodes deliver at once.
+//!
+//! Invariants: hints that have arrived and are not answered yet take at most `hint_receive_bytes`, from all holders
+//! together. So any number of nodes may deliver to a node that comes back. At most `hint_store_bytes` of them are in
+//! the journal's queue, so the sync of a live write waits for no more than that. While clients write, the node also
+//! pauses after each message. Together these keep the 99th percentile of live writes low during a drain. A message that
+//! is larger than a limit takes all of it.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, sleep},
+};
+
+use crate::config::NodeConfig;
+
+/// How long after a live write clients count as writing.
+const LIVE: Duration = Duration::from_secs(1);
+/// How long after a delivery more hints are expected.
+const MORE: Duration = Duration::from_secs(10);
+/// The longest pause after a message.
+const REST: Duration = Duration::from_millis(500);
+
+const BYTES: &str = "quorate_deliveries_bytes";
+
+/// The limits, and whether clients write.
+pub(crate) struct Intake {
+    received: Limit,
+    stored: Limit,
+    pause_percent: u32,
+    start: Instant,
+    /// Milliseconds from `start` to the end of the time for which clients count as writing.
+    live_until: AtomicU64,
+    /// Milliseconds from `start` to the end of the time in which more hints are expected.
+    hints_until: AtomicU64,
+}
+
+struct Limit {
+    most: u32,
+    left: Arc<Semaphore>,
+}
+
+impl Limit {
+    fn new(most: u32) -> Self {
+        let most = most.max(1);
+        Self { most, left: Arc::new(Semaphore::new(most as usize)) }
+    }
+}
+
+/// The share of `hint_receive_bytes` that one message holds until it is dropped.
+pub(crate) struct Received {
+    bytes: u32,
+    _room: OwnedSemaphorePermit,
+}
+
+impl Drop for Received {
+    fn drop(&mut self) {
+        metrics::gauge!(BYTES).decrement(self.bytes);
+    }
+}
+
+impl Intake {
+    pub(crate) fn new(config: &NodeConfig) -> Self {
+        metrics::gauge!(BYTES).set(0);
+        Self {
+            received: Limit::new(config.hint_receive_bytes),
+            stored: Limit::new(config.hint_store_bytes),
+            pause_percent: config.hint_pause_percent,
+            start: Instant::now(),
+            live_until: AtomicU64::new(0),
+            hints_until: AtomicU64::new(0),
+        }
+    }
+
+    fn at(&self, after: Duration) -> u64 {
+        (self.start.elapsed() + after).as_millis() as u64
+    }
+
+    /// Records a live write.
+    pub(crate) fn live(&self) {
+        self.live_until.store(self.at(LIVE), Ordering::Relaxed);
+    }
+
+    /// Whether hints have arrived recently, so that the next ones may bring what this node lacks.
+    pub(crate) fn has_hints(&self) -> bool {
+        self.at(Duration::ZERO) < self.hints_until.load(Ordering::Relaxed)
+    }
+
+    /// Reserves room for hints that have arrived. Returns `None` at the limit.
+    pub(crate) fn receive(&self, bytes: u32) -> Option<Received> {
+        self.hints_until.store(self.at(MORE), Ordering::Relaxed);
+        let limit = &self.received;
+        let room = Arc::clone(&limit.left).try_acquire_many_owned(bytes.min(limit.most)).ok()?;
+        metrics::gauge!(BYTES).increment(bytes);
+        Some(Received { bytes, _room: room })
+    }
+
+    /// Waits for room in the journal's queue, in the order of arrival.
+    pub(crate) async fn store(&self, bytes: u32) -> Option<Stored> {
+        let limit = &self.stored;
+        // The semaphore is never closed.
+        let room = Arc::clone(&limit.left).acquire_many_owned(bytes.min(limit.most)).await.ok()?;
+        Some(Stored { room, since: Instant::now() })
+    }
+
+    /// The pause after a message that took `used` to store. There is none unless clients are writing.
+    fn rest(&self, used: Duration) -> Duration {
+        if self.at(Duration::ZERO) >= self.live_until.load(Ordering::Relaxed) {
+            return Duration::ZERO;
+        }
+        (used.saturating_mul(self.pause_percent) / 100).min(REST)
+    }
+
+    /// Gives the room to the next message, at once or after a rest.
+    pub(crate) fn done(&self, stored: Stored) {
+        let rest = self.rest(stored.since.elapsed());
+        if !rest.is_zero() {
+            tokio::spawn(async move {
+                sleep(rest).await;
+                drop(stored.room);
+            });
+        }
+    }
+}
+
+/// A share of `hint_store_bytes`, which is returned when it is dropped, or by [`Intake::done`].
+pub(crate) struct Stored {
+    room: OwnedSemaphorePermit,
+    since: Instant,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn what_is_received_is_limited_in_total_and_what_is_stored_takes_turns() {
+        let config =
+            NodeConfig { hint_receive_bytes: 100, hint_store_bytes: 40, ..NodeConfig::default() };
+        let intake = Intake::new(&config);
+        let first = intake.receive(60).unwrap();
+        assert!(intake.receive(41).is_none());
+        let second = intake.receive(40).unwrap();
+        assert!(intake.receive(1).is_none());
+        drop(first);
+        assert!(intake.receive(60).is_some());
+        drop(second);
+        // As large as it may be: alone.
+        let large = intake.receive(4_000).unwrap();
+        assert!(intake.receive(1).is_none());
+        drop(large);
+        let turn = intake.store(30).await.unwrap();
+        let wait = Duration::from_secs(1);
+        assert!(tokio::time::timeout(wait, intake.store(11)).await.is_err());
+        let small = intake.store(10).await.unwrap();
+        drop((turn, small));
+        assert!(intake.store(4_000).await.is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hints_rest_while_clients_write_and_only_then() {
+        let config =
+            NodeConfig { hint_store_bytes: 40, hint_pause_percent: 200, ..NodeConfig::default() };
+        let intake = Intake::new(&config);
+        let waited = async || {
+            let stored = intake.store(40).await.unwrap();
+            sleep(Duration::from_millis(10)).await;
+            intake.done(stored);
+            let begun = Instant::now();
+            drop(intake.store(40).await.unwrap());
+            begun.elapsed()
+        };
+        assert_eq!(waited().await, Duration::ZERO);
+        intake.live();
+        assert_eq!(waited().await, Duration::from_millis(20));
+        sleep(LIVE).await;
+        assert_eq!(waited().await, Duration::ZERO);
+    }
+}

@@ -1,0 +1,211 @@
+//! Appends a batch to the journal, for a shard that this node owns.
+//!
+//! Invariants: a refused batch was not appended. The node answers `ShardGone` only if its map is at least as new as the
+//! batch. While a group is being truncated, a batch after its wanted end is refused, or this node's answer to the
+//! truncation includes it ([`super::accepted`]).
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    batch::{BatchHeader, EncodedBatch},
+    code::{Class, Code},
+    id::{Epoch, MetaIndex},
+};
+
+use super::{
+    Replicas,
+    check::{CheckedPart, Violation},
+};
+use crate::{
+    journal::{Appended, JournalError},
+    routing::{ShardRoute, Snapshot},
+    shard::AdmitError,
+};
+
+/// The pause, in ms, before a write retries a group that is being truncated. Nodes answer a truncation in a few round
+/// trips.
+const CLOSING_RETRY_MS: u32 = 100;
+
+/// Why a batch was refused.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Refusal {
+    pub(crate) code: Code,
+    pub(crate) retry_after_ms: u32,
+}
+
+impl From<Code> for Refusal {
+    fn from(code: Code) -> Self {
+        Self { code, retry_after_ms: 0 }
+    }
+}
+
+/// The source of a batch. Live writes are checked against the clock, and hints are not.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Live {
+        /// The refusal by the limit on series, if there is one.
+        refused: Option<Code>,
+        /// The shard's epoch in the sender's map. The epoch in the batch may be earlier.
+        epoch: Epoch,
+    },
+    Hint,
+}
+
+impl Replicas {
+    pub(crate) async fn store(
+        &self,
+        snapshot: &Snapshot,
+        batch: CheckedPart,
+        origin: Origin,
+    ) -> Result<Appended, Refusal> {
+        let header = batch.header();
+        let part = header.part;
+        let place = self.own(snapshot, header)?;
+        if let Origin::Live { refused, epoch } = origin {
+            if place.epoch != epoch {
+                return Err(Code::StaleEpoch.into());
+            }
+            self.in_time(header)?;
+            if let Some(code) = refused {
+                return Err(code.into());
+            }
+        }
+        let bytes = batch.bytes().clone();
+        // The reservation lasts until the journal has handed the batch to the store.
+        let room = match origin {
+            Origin::Live { .. } => self.shards.admit_live(part.shard, bytes.len() as u64).await,
+            Origin::Hint => self.shards.admit_hint(part.shard, bytes.len() as u64),
+        };
+        let _room = room.map_err(|e| match e {
+            AdmitError::Busy { retry_after_ms } | AdmitError::Unread { retry_after_ms, .. } => {
+                Refusal { code: Code::Busy, retry_after_ms }
+            }
+            AdmitError::Stalled { is_full: true, .. } => Code::DiskFull.into(),
+            AdmitError::Stalled { .. } => Code::Io.into(),
+            AdmitError::Gone(_) => Code::ShardGone.into(),
+            _ => Code::Poisoned.into(),
+        })?;
+        // This comes after all other checks, because a noted time counts as accepted.
+        self.accepted.accept(part.shard, header.max_time, || {
+            self.own(&self.cx.routing.current(), header).map(drop)
+        })?;
+        // The version is raised before the record can be folded and released, because it must outlive the record.
+        self.saw_version(part.version);
+        let appended = match origin {
+            Origin::Live { .. } => self.journal.append(part.shard, bytes).await,
+            // The holder deletes the hint after the answer, so it is always synced.
+            Origin::Hint => self.journal.append_durable(part.shard, bytes).await,
+        };
+        appended.map_err(|error| Refusal {
+            code: journal_code(&error),
+            retry_after_ms: match error {
+                JournalError::Busy { retry_after_ms } => retry_after_ms,
+                _ => 0,
+            },
+        })
+    }
+
+    /// Stores a hint from this node's own queues, because this node now owns its shard.
+    pub(crate) async fn take_hint(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        batch: EncodedBatch,
+    ) -> Result<(), Code> {
+        let batch = self.check_hint(snapshot, batch).await?;
+        self.store(snapshot, batch, Origin::Hint).await.map(drop).map_err(|refusal| refusal.code)
+    }
+
+    /// Checks a hint that another node, or an earlier version, has accepted. The holder quarantines a hint that is
+    /// refused for good, but gets only the code, so this node logs the rule.
+    pub(crate) async fn check_hint(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        batch: EncodedBatch,
+    ) -> Result<CheckedPart, Code> {
+        let part = batch.header().part;
+        self.checks.check_part(snapshot, batch).await.map_err(|Violation { code, rule }| {
+            if code.class() == Class::Never {
+                let (shard, version) = (part.shard, part.version);
+                tracing::warn!(%shard, %version, rule, "a hint is refused for good");
+            }
+            code
+        })
+    }
+
+    /// Checks that neither the version nor the times of a live write are too far ahead of the cluster's clock.
+    fn in_time(&self, header: &BatchHeader) -> Result<(), Code> {
+        if header.part.version > self.cx.highest_credible() {
+            return Err(Code::ClockSkew);
+        }
+        let now = self.cx.clocks.latest();
+        let horizon = i64::try_from(now.saturating_add(self.cx.config.future_limit_ns()));
+        if header.max_time > horizon.unwrap_or(i64::MAX) {
+            return Err(Code::FutureTime);
+        }
+        Ok(())
+    }
+
+    /// Checks that this node owns the batch's shard, and that the batch belongs there. Returns the shard's route.
+    fn own<'s>(
+        &self,
+        snapshot: &'s Snapshot,
+        header: &BatchHeader,
+    ) -> Result<&'s ShardRoute, Refusal> {
+        let part = header.part;
+        let place = snapshot.shard(part.shard).ok_or_else(|| absent(snapshot, part.meta_index))?;
+        if !place.owners.contains(&self.cx.node) {
+            return Err(Code::NotOwner.into());
+        }
+        if place.database != part.database || place.policy != part.policy {
+            return Err(Code::Corrupt.into());
+        }
+        fits(place, (header.min_time, header.max_time))?;
+        Ok(place)
+    }
+}
+
+/// Checks that a range of times lies in the shard's group, and before the end that a truncation may give the group.
+pub(crate) fn fits(place: &ShardRoute, (first, last): (i64, i64)) -> Result<(), Refusal> {
+    if first < place.start || last >= place.end {
+        return Err(Code::OutOfGroup.into());
+    }
+    if place.closing.is_some_and(|at| last >= at) {
+        return Err(Refusal { code: Code::GroupClosing, retry_after_ms: CLOSING_RETRY_MS });
+    }
+    Ok(())
+}
+
+/// The code for a shard that the map lacks: it is gone, or not known yet. The index in the batch decides, because the
+/// request may carry the index of a holder that is behind itself.
+pub(crate) fn absent(snapshot: &Snapshot, resolved: MetaIndex) -> Code {
+    if snapshot.map.index >= resolved { Code::ShardGone } else { Code::StaleMeta }
+}
+
+/// The code for an error of the journal. Only after a failed sync may the batch appear all the same.
+const fn journal_code(error: &JournalError) -> Code {
+    match error {
+        JournalError::Busy { .. } => Code::Busy,
+        JournalError::DiskFull => Code::DiskFull,
+        JournalError::Poisoned(_) => Code::Poisoned,
+        JournalError::TooLarge { .. } => Code::TooLarge,
+        JournalError::Closed => Code::ShuttingDown,
+        JournalError::Io(_) => Code::Io,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{id::NodeId, map::ClusterMap};
+
+    use super::*;
+    use crate::routing::RoutingTable;
+
+    #[test]
+    fn a_shard_is_gone_only_for_a_map_that_must_have_known_it() {
+        let routing = RoutingTable::new(NodeId(1));
+        routing.install(Arc::new(ClusterMap { index: MetaIndex(5), ..ClusterMap::default() }));
+        let snapshot = routing.current();
+        assert_eq!(absent(&snapshot, MetaIndex(5)), Code::ShardGone);
+        assert_eq!(absent(&snapshot, MetaIndex(6)), Code::StaleMeta);
+    }
+}

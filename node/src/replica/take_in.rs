@@ -1,0 +1,134 @@
+//! Accepts rows that another owner of a shard has and this node lacks.
+//!
+//! Invariants: the rows could also have come as a write: this node owns the shard by the newest map, and times,
+//! series and fields belong to the shard ([`super::check`]). No row gets behind the end of a group that is being
+//! truncated ([`super::accepted`]). Followers of the shard hear that there is something besides the batches. A
+//! caller that gives up leaves nothing half done. Refused rows were not stored. If the result is unknown, the
+//! caller repeats the request.
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    code::Code,
+    id::{NodeId, ShardId, Version},
+    message::Failure,
+};
+
+use super::{
+    Replicas,
+    check::{CheckedRows, Violation},
+    store::{Refusal, fits},
+};
+use crate::{
+    routing::{ShardRoute, Snapshot},
+    shard::{SeriesRows, ShardError},
+};
+
+/// The size of ingested rows, including those that the shard had already.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Taken {
+    /// The number of rows. Each version of a row counts.
+    pub(crate) rows: u64,
+    /// Their size in memory, in bytes.
+    pub(crate) bytes: u64,
+}
+
+impl Taken {
+    fn of(rows: &[SeriesRows]) -> Self {
+        let (mut count, mut bytes) = (0, 0);
+        for one in rows {
+            count += one.rows.len() as u64;
+            bytes += one.approximate_bytes() as u64;
+        }
+        Self { rows: count, bytes }
+    }
+}
+
+impl Replicas {
+    /// Ingests at most [`crate::shard::MAX_INGEST_BYTES`] of rows, in any order, durably. `ClockSkew` means that some
+    /// rows are from the future, and will be accepted later.
+    pub(crate) async fn take_in(
+        self: &Arc<Self>,
+        shard: ShardId,
+        rows: Vec<SeriesRows>,
+    ) -> Result<Taken, Failure> {
+        let replicas = Arc::clone(self);
+        let done = self.cx.tasks.spawn(async move { replicas.take_rows(shard, rows).await }).await;
+        done.unwrap_or_else(|_| Err(self.cx.failure(Code::Internal, "the task has failed")))
+    }
+
+    async fn take_rows(
+        self: &Arc<Self>,
+        shard: ShardId,
+        rows: Vec<SeriesRows>,
+    ) -> Result<Taken, Failure> {
+        let refused = |Refusal { code, retry_after_ms }| Failure {
+            retry_after_ms,
+            ..self.cx.failure(code, format!("rows for shard {shard}"))
+        };
+        let snapshot = self.cx.routing.current();
+        owned(&snapshot, self.cx.node, shard).map_err(refused)?;
+        let sound = self.checks.check_rows(&snapshot, shard, rows).await;
+        let sound = sound.map_err(|Violation { code, rule }| {
+            self.cx.failure(code, format!("rows for shard {shard}: {rule}"))
+        })?;
+        let Some(CheckedRows { rows, times, highest }) = sound else {
+            return Ok(Taken::default());
+        };
+        let taken = Taken::of(&rows);
+        let credible = self.cx.highest_credible();
+        let look = || may_enter(&self.cx.routing.current(), self.cx.node, shard, times);
+        // The checks run once before the time is noted, because a noted time counts as accepted.
+        look().and_then(|()| in_time(highest, credible)).map_err(refused)?;
+        self.accepted.accept(shard, times.1, look).map_err(refused)?;
+        // The version is raised before the rows become visible.
+        self.saw_version(highest);
+        let (repairing, must_save) = self.ledger.repairing(shard, times, highest);
+        if must_save {
+            self.save_ledger().await;
+        }
+        let done = self.shards.ingest(shard, rows).await;
+        drop(repairing);
+        // Followers are also told after a failure, because it may have come after the last commit.
+        if !matches!(
+            done,
+            Err(ShardError::Gone(_) | ShardError::TooManyRows { .. } | ShardError::TooManyRuns(_))
+        ) {
+            self.feeds.added(shard);
+        }
+        match done {
+            Ok(()) => Ok(taken),
+            Err(error @ ShardError::Poisoned { .. }) => {
+                Err(self.cx.failure(Code::Poisoned, error.to_string()))
+            }
+            Err(error) => Err(self.shard_failure(&error)),
+        }
+    }
+}
+
+/// Whether rows between two times may enter a shard of a node.
+fn may_enter(
+    snapshot: &Snapshot,
+    node: NodeId,
+    shard: ShardId,
+    times: (i64, i64),
+) -> Result<(), Refusal> {
+    fits(owned(snapshot, node, shard)?, times)
+}
+
+/// Checks that a version is not from the future.
+fn in_time(highest: Version, credible: Version) -> Result<(), Refusal> {
+    if highest > credible { Err(Code::ClockSkew.into()) } else { Ok(()) }
+}
+
+/// The route of a live shard that this node owns.
+fn owned(snapshot: &Snapshot, node: NodeId, shard: ShardId) -> Result<&ShardRoute, Refusal> {
+    let place = snapshot.shard(shard).ok_or_else(|| match shard.0 >= snapshot.map.next.shard {
+        true => Code::StaleMeta,
+        false => Code::ShardGone,
+    })?;
+    if place.owners.contains(&node) { Ok(place) } else { Err(Code::NotOwner.into()) }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

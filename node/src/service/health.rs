@@ -1,0 +1,153 @@
+//! Whether a node can do its work, for `/health`, load balancers and alarms.
+//!
+//! Invariant: the answer comes from memory at once, without asking another node. A node without a leader still
+//! takes writes into existing groups and fields. It counts as unhealthy all the same, because it cannot know how
+//! long its map stays valid.
+
+mod certificate;
+mod copies;
+mod folds;
+pub(crate) mod notices;
+mod space;
+
+use std::sync::Weak;
+
+use quorate_protocol::{
+    id::{MetaIndex, NodeId},
+    message::Notice,
+};
+use serde::Serialize;
+
+use super::Core;
+use crate::limits::Limits;
+
+/// The health of a node.
+#[derive(Clone, Debug, Serialize)]
+pub struct Health {
+    status: &'static str,
+    node: Option<NodeId>,
+    role: Option<&'static str>,
+    leader: Option<NodeId>,
+    meta_index: Option<MetaIndex>,
+    version: &'static str,
+    /// The problems that keep the node from working.
+    reasons: Vec<Trouble>,
+    /// The problems that need an operator while the node still works.
+    warnings: Vec<Trouble>,
+}
+
+/// One problem of a node, with a name for programs and a text for people.
+#[derive(Clone, Debug, Serialize)]
+struct Trouble {
+    reason: String,
+    detail: String,
+}
+
+impl Trouble {
+    fn new(reason: &str, detail: impl Into<String>) -> Self {
+        Self { reason: reason.to_owned(), detail: detail.into() }
+    }
+}
+
+impl Health {
+    /// Whether the node can do its work.
+    pub const fn is_ok(&self) -> bool {
+        self.reasons.is_empty()
+    }
+
+    /// Formats the health as one JSON object.
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).unwrap_or_else(|error| format!("{{\"error\":\"{error}\"}}"))
+    }
+
+    /// The health of a node that does not serve yet.
+    pub fn starting() -> Self {
+        let detail = "the node is starting: it replays its journal, or waits to join";
+        Self::of(vec![Trouble::new("starting", detail)])
+    }
+
+    /// The health of a node that no longer serves.
+    pub fn stopping() -> Self {
+        Self::of(vec![Trouble::new("stopping", "the node is stopping")])
+    }
+
+    /// A health with these problems and without the details of a node.
+    fn of(reasons: Vec<Trouble>) -> Self {
+        Self {
+            status: if reasons.is_empty() { "ok" } else { "unavailable" },
+            node: None,
+            role: None,
+            leader: None,
+            meta_index: None,
+            version: env!("CARGO_PKG_VERSION"),
+            reasons,
+            warnings: Vec::new(),
+        }
+    }
+}
+
+/// A handle for health checks and metrics, which does not keep the node open.
+pub struct View {
+    pub(crate) core: Weak<Core>,
+    pub(crate) limits: Weak<Limits>,
+}
+
+impl View {
+    /// The node's present health.
+    pub fn health(&self) -> Health {
+        self.core.upgrade().map_or_else(Health::stopping, |core| core.health())
+    }
+
+    /// Sets the gauges whose values change without an event.
+    pub fn publish(&self) {
+        if let Some(limits) = self.limits.upgrade() {
+            limits.publish();
+        }
+        let Some(core) = self.core.upgrade() else { return };
+        let set = |name: &'static str, value: f64| metrics::gauge!(name).set(value);
+        let log = core.cx.meta.log();
+        set("quorate_node_healthy", f64::from(u8::from(core.health().is_ok())));
+        set("quorate_meta_has_leader", f64::from(u8::from(core.cx.meta.leaderless().is_none())));
+        set("quorate_meta_log_index", log.last as f64);
+        set("quorate_meta_applied_index", log.applied as f64);
+        let expires = core.cx.pool.dialer().credentials().not_after();
+        set("quorate_tls_certificate_expiry_timestamp_seconds", expires.0 as f64);
+        core.feeds.publish();
+        core.anti_entropy.publish_comparisons();
+        set("quorate_shard_fresh_bytes", core.shards.stats().fresh_bytes as f64);
+        set("quorate_shard_copies_missing", core.thin_shards() as f64);
+        set("quorate_marks_open", core.marks.list().len() as f64);
+        if let Some(free) = core.free_bytes() {
+            set("quorate_disk_free_bytes", free as f64);
+        }
+    }
+}
+
+impl Core {
+    /// This node's present health.
+    pub(crate) fn health(&self) -> Health {
+        if self.cx.cancel.is_cancelled() {
+            return Health::stopping();
+        }
+        let (stops, warns): (Vec<Notice>, Vec<Notice>) =
+            self.notices().into_iter().partition(|notice| notice.stops);
+        let told = |notices: Vec<Notice>| {
+            let trouble = |notice: Notice| Trouble { reason: notice.kind, detail: notice.detail };
+            notices.into_iter().map(trouble).collect::<Vec<_>>()
+        };
+        let mut reasons = told(stops);
+        let leaderless = self.cx.meta.leaderless();
+        let leader = self.cx.meta.leader().filter(|_| leaderless.is_none());
+        if let Some(why) = leaderless.filter(|_| self.cx.meta.failure().is_none()) {
+            reasons.insert(0, Trouble::new("no_leader", why));
+        }
+        Health {
+            node: Some(self.cx.node),
+            role: Some(self.cx.meta.role().name()),
+            leader: leader.map(|peer| peer.id),
+            meta_index: Some(self.cx.routing.index()),
+            warnings: told(warns),
+            ..Health::of(reasons)
+        }
+    }
+}

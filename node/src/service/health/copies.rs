@@ -1,0 +1,43 @@
+//! Counts the shards of this node that have fewer copies than their policy wants.
+//!
+//! Invariant: every owner in the map counts, even if it is down, because such a node comes back. An owner that has left
+//! does not count.
+
+use quorate_protocol::{map::ShardPlace, message::Notice};
+
+use crate::{notice::notice, service::Core};
+
+impl Core {
+    /// How many shards of this node lack copies.
+    pub(crate) fn thin_shards(&self) -> usize {
+        let map = &self.cx.routing.current().map;
+        map.shards().filter(|place| self.is_thin(place)).count()
+    }
+
+    fn is_thin(&self, place: &ShardPlace<'_>) -> bool {
+        place.policy.missing_copies(place.shard) > 0 && place.shard.owners.contains(&self.cx.node)
+    }
+
+    /// Reports missing copies. A node that has always been alone gets no notice, because it can have only one copy.
+    pub(crate) fn copies_notice(&self) -> Option<Notice> {
+        let map = &self.cx.routing.current().map;
+        let mut thin = map.shards().filter(|place| self.is_thin(place));
+        let first = thin.next().filter(|_| map.nodes.len() > 1)?;
+        let (shards, policy) = (1 + thin.count(), first.policy);
+        let wanted = policy.replication;
+        let new_groups = if map.active_nodes().count() < wanted as usize {
+            format!(
+                "new groups have all copies once there are {wanted} nodes ('quorate node --join')"
+            )
+        } else {
+            "new groups have all copies".to_owned()
+        };
+        let detail = format!(
+            "shards of this node with fewer copies than their policy wants: {shards}, such as shard {} with {} of \
+             {wanted}; keep their other owners ('quorate shard ls'), {new_groups}",
+            first.shard.id,
+            first.shard.owners.len(),
+        );
+        Some(notice("copies", false, detail))
+    }
+}

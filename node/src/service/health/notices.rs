@@ -1,0 +1,103 @@
+//! The notices: everything on this node that needs attention, for `quorate status`, `/health`, the metrics and
+//! the log.
+//!
+//! Invariants: every notice comes from memory at once, and says what to do. The log has a line when a notice
+//! begins and when it ends. Each subject provides its own notices; [`Core::notices`] is the list.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use quorate_protocol::message::Notice;
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::{notice::notice, service::Core};
+
+/// How often the node checks whether a notice has begun or ended.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Core {
+    /// All present notices.
+    pub(crate) fn notices(&self) -> Vec<Notice> {
+        let mut all = Vec::new();
+        all.extend(self.metadata_notice());
+        all.extend(self.repairs.stopped_shards_notice());
+        all.extend(self.repairs.damage_notice());
+        all.extend(self.repairs.aside_notice());
+        all.extend(self.anti_entropy.comparison_notice());
+        all.extend(self.clock_notice());
+        all.extend(self.journal_notice());
+        all.extend(self.certificate_notice());
+        all.extend(self.space_notice());
+        all.extend(self.folds_notice());
+        all.extend(self.copies_notice());
+        all.extend(self.repairs.refill_notice());
+        all.extend(self.membership.duplicate_notice());
+        all.extend(self.membership.old_copy_notice());
+        all.extend(self.membership.forgotten_notice());
+        all.extend(self.membership.disowned_notice());
+        all.extend(self.membership.address_notice());
+        all.extend(self.membership.alone_notice());
+        all.extend(self.departure.leaving_notice());
+        all.extend(self.membership.majority_notice());
+        all.extend(self.membership.kept_notice());
+        all.extend(self.membership.second_cluster_notice());
+        all
+    }
+
+    /// Reports a wrong clock, or clocks that are not known.
+    fn clock_notice(&self) -> Option<Notice> {
+        let map = self.cx.meta.map();
+        let name = map.node(self.cx.node).map_or("this node", |node| &node.name);
+        let troubles = self.cx.clocks.troubles(name, self.cx.config.clock_tolerance());
+        (!troubles.is_empty()).then(|| notice("clock", false, troubles.join("; ")))
+    }
+
+    /// Reports metadata that waits for a full or failing disk, or that has stopped for good.
+    fn metadata_notice(&self) -> Option<Notice> {
+        if let Some(failure) = self.cx.meta.failure() {
+            let detail = format!(
+                "metadata has stopped on this node ({failure}): check its disk, then restart the node"
+            );
+            return Some(notice("metadata_stopped", true, detail));
+        }
+        let trouble = self.cx.meta.trouble()?;
+        // While the metadata lives on its reserve, the notice about free space is enough.
+        if trouble.full && !trouble.stops && self.space_notice().is_some() {
+            return None;
+        }
+        let kind = if trouble.full { "disk_full" } else { "disk_failed" };
+        Some(notice(kind, trouble.stops, trouble.detail))
+    }
+
+    /// Reports a journal that takes no writes after a failed sync, because the content of the disk is unknown.
+    fn journal_notice(&self) -> Option<Notice> {
+        let stopped = self.replicas.journal.poison().check().err()?;
+        let detail =
+            format!("this node takes no writes ({stopped}): check its disk, then restart it");
+        Some(notice("journal_stopped", true, detail))
+    }
+}
+
+/// Logs the beginning and the end of each notice, and sets its gauge.
+pub(crate) async fn watch(core: Arc<Core>) {
+    let mut timer = interval(POLL_INTERVAL);
+    timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut known: BTreeMap<String, Notice> = BTreeMap::new();
+    loop {
+        timer.tick().await;
+        let now: BTreeMap<String, Notice> =
+            core.notices().into_iter().map(|notice| (notice.kind.clone(), notice)).collect();
+        for (kind, notice) in now.iter().filter(|(kind, _)| !known.contains_key(*kind)) {
+            if notice.stops {
+                tracing::error!(kind, "{}", notice.detail);
+            } else {
+                tracing::warn!(kind, "{}", notice.detail);
+            }
+            metrics::gauge!("quorate_notice", "kind" => kind.clone()).set(1.0);
+        }
+        for kind in known.keys().filter(|kind| !now.contains_key(*kind)) {
+            tracing::info!(kind, "over");
+            metrics::gauge!("quorate_notice", "kind" => kind.clone()).set(0.0);
+        }
+        known = now;
+    }
+}

@@ -1,0 +1,79 @@
+//! Answers `Repair`: runs a repair and streams its progress.
+//!
+//! Invariant: the repair runs as a task of the node, so it continues when the requester disconnects.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::NodeId,
+    message::{Repair, RepairMode, Repaired},
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::Core;
+use crate::{
+    repair::{Task, Unheard, whole},
+    session::ReplySink,
+};
+
+/// How often an asker hears how far a repair is.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
+
+impl Core {
+    /// Answers [`Repair`]: how far it is, and what it came to. The work goes on when the asker goes away.
+    pub(crate) async fn repair(self: &Arc<Self>, request: Repair, mut reply: ReplySink) {
+        if let Err(code) = self.cx.snapshot_for(request.meta_index).await {
+            return reply.fail(self.cx.failure(code, "")).await;
+        }
+        let Repair { shard, from, to, up_to, with, mode, .. } = request;
+        if mode == RepairMode::Later {
+            return match self.repairs.note_asked(shard, from, to).await {
+                Ok(()) => reply.send(&Repaired::default(), Bytes::from_static(&[0])).await,
+                Err(failure) => reply.fail(failure).await,
+            };
+        }
+        let with = Some(with).filter(|with| *with != NodeId(0));
+        let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look };
+        let (progress, seen) = watch::channel(Repaired::default());
+        let core = Arc::clone(self);
+        let mut work = self.cx.tasks.spawn(async move {
+            let cancelled = core.cx.cancel.clone();
+            let work = async {
+                if mode == RepairMode::Accept {
+                    let accepted = whole::accept(&core.repairs, shard, &progress).await;
+                    return accepted.map(|()| Unheard::new());
+                }
+                core.repairs.pull_missing(task, &progress).await
+            };
+            tokio::select! {
+                biased;
+                () = cancelled.cancelled() => Err(core.cx.failure(Code::ShuttingDown, "")),
+                done = work => done,
+            }
+        });
+        let done = loop {
+            tokio::select! {
+                biased;
+                done = &mut work => break done,
+                () = sleep(PROGRESS_INTERVAL) => {
+                    let far = *seen.borrow();
+                    if reply.more(&far, Bytes::new()).await.is_err() {
+                        return;
+                    }
+                }
+            }
+        };
+        let unheard = match done {
+            Ok(Ok(unheard)) => postcard::to_stdvec(&unheard).map_err(|why| why.to_string()),
+            Ok(Err(failure)) => return reply.fail(failure).await,
+            Err(_) => Err("the request's task failed".to_owned()),
+        };
+        let far = *seen.borrow();
+        match unheard {
+            Ok(unheard) => reply.send(&far, unheard.into()).await,
+            Err(why) => reply.fail(self.cx.failure(Code::Internal, why)).await,
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! The interface between sessions and the service that answers their requests.
+//!
+//! Invariant: sessions know the node only through [`Service`]. The public paths of these types are in `server`.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, atomic::AtomicU64},
+};
+
+use quorate_certs::{Credentials, Identity};
+use quorate_protocol::{
+    frame::Frame,
+    hello::{Hello, Introduction, MINOR},
+    id::{ClusterId, MetaIndex, NodeId, Version},
+};
+use quorate_transport::{config::TransportConfig, env::BoxFuture};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::ReplySink;
+use crate::{limits::Limits, peer::Peer};
+
+/// The facts that a node states in `Welcome`. The server asks for them again for every connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Greeting {
+    /// The node's highest minor version, normally [`MINOR`]. Other values are for tests of mixed versions.
+    pub minor: u16,
+    /// The cluster, 0 before the node has joined one.
+    pub cluster: ClusterId,
+    /// The node, 0 before it has joined.
+    pub node: NodeId,
+    /// The node's metadata index.
+    pub meta_index: MetaIndex,
+    /// The highest version of a batch that the node has accepted.
+    pub highest_version: Version,
+}
+
+impl Default for Greeting {
+    /// The greeting of a node of this version that has no cluster yet.
+    fn default() -> Self {
+        Self {
+            minor: MINOR,
+            cluster: ClusterId(0),
+            node: NodeId(0),
+            meta_index: MetaIndex(0),
+            highest_version: Version(0),
+        }
+    }
+}
+
+/// Answers the requests of sessions.
+pub trait Service: Send + Sync + 'static {
+    /// The node's greeting.
+    fn greeting(&self) -> Greeting;
+
+    /// The introduction that follows `Welcome`.
+    fn introduction(&self) -> Arc<Introduction> {
+        Arc::default()
+    }
+
+    /// Called with a peer's `Hello`, before that is checked. An error refuses the peer with this reason. The future may
+    /// wait until the node knows its own id.
+    fn knock<'a>(
+        &'a self,
+        _who: &'a Identity,
+        _hello: &'a Hello,
+        _addr: SocketAddr,
+    ) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// The name that belongs to a node's id, if that is known. Must not wait for anything.
+    fn name_of(&self, _node: NodeId) -> Option<String> {
+        None
+    }
+
+    /// Decides whether an authenticated peer may enter. The error is the reason for a refusal.
+    fn admit<'a>(&'a self, _peer: &'a Peer) -> BoxFuture<'a, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Returns once a peer that was let in must leave, with the reason.
+    fn dismissed(&self, _peer: &Peer) -> BoxFuture<'static, String> {
+        Box::pin(std::future::pending())
+    }
+
+    /// Called when a node dials that names this cluster, which may be another one. Must not wait for anything.
+    fn met(&self, _cluster: ClusterId) {}
+
+    /// Called when a peer was admitted. Must not wait for anything.
+    fn seen(&self, _peer: &Peer) {}
+
+    /// Answers one request, which `peer` is allowed to make: exactly one final answer through
+    /// `reply`. The future is dropped when the peer cancels the request or is gone; if it ends
+    /// without a final answer, the peer gets `Internal`. A request of several frames arrives
+    /// joined.
+    fn call(&self, peer: Arc<Peer>, request: Frame, reply: ReplySink) -> BoxFuture<'static, ()>;
+}
+
+/// What all sessions share.
+pub(crate) struct Shared {
+    pub(crate) service: Arc<dyn Service>,
+    pub(crate) config: TransportConfig,
+    /// Sessions watch the credentials, so that a revoked peer is disconnected.
+    pub(crate) credentials: watch::Sender<Arc<Credentials>>,
+    /// Set when the node stops: no new requests.
+    pub(crate) stop: CancellationToken,
+    pub(crate) limits: Arc<Limits>,
+    pub(crate) last_session: AtomicU64,
+}

@@ -1,0 +1,45 @@
+//! Replaces the certificates of a running node.
+//!
+//! Invariant: listening and dialling change together. A node that cannot use the new certificates keeps the old
+//! ones. [`follow`] watches the directory, and this file applies what it finds.
+
+use std::sync::Arc;
+
+use quorate_certs::{Credentials, Folder};
+use quorate_transport::certificates::follow;
+
+use super::Node;
+use crate::{context::Context, server::Server};
+
+impl Node {
+    /// Uses these credentials from now on, for incoming and outgoing connections. Connections with the old credentials
+    /// are replaced within `transport.renew_spread`, while requests continue. Connections of peers that the new
+    /// credentials refuse are closed at once, with the reason.
+    ///
+    /// # Errors
+    /// If the TLS library cannot use the credentials. The old ones then stay.
+    pub fn set_credentials(&self, credentials: Credentials) -> Result<(), rustls::Error> {
+        take(&self.core.cx, &self.server, credentials)
+    }
+
+    /// Follows the directory that the credentials came from, until the node is shut down. Call it once.
+    pub fn follow_certificates(&self, directory: Folder) {
+        let (cx, server) = (Arc::clone(&self.core.cx), Arc::clone(&self.server));
+        let changed = Arc::clone(&self.certificates_changed);
+        self.core.cx.spawn(async move {
+            let (config, env) = (&cx.config.certificates, &cx.env);
+            let new = |credentials| take(&cx, &server, credentials);
+            follow(directory, config, env, &changed, new).await;
+        });
+    }
+
+    /// Checks the directory of [`Self::follow_certificates`] now.
+    pub fn look_at_certificates(&self) {
+        self.certificates_changed.notify_one();
+    }
+}
+
+fn take(cx: &Context, server: &Server, credentials: Credentials) -> Result<(), rustls::Error> {
+    server.set_credentials(credentials.clone())?;
+    cx.pool.dialer().set_credentials(credentials)
+}

@@ -1,0 +1,56 @@
+//! Spawns the background tasks of all rooms, and hands each the handles that it needs.
+//!
+//! Invariant: every task belongs to the tracker of the node's context, and ends when the node stops.
+
+use std::sync::Arc;
+
+use crate::{
+    anti_entropy, drain, leaving,
+    members::{adopt, catch_up, cluster_file, contact, disowned, duplicates, new_id, succession},
+    repair,
+    service::{Core, health::notices},
+    tasks::{self, checksums, lifecycle, truncate, verify},
+};
+
+/// Starts everything that runs for as long as the node does.
+pub(super) fn spawn_tasks(core: &Arc<Core>) {
+    let Core { cx, shards, handoff, marks, replicas, membership, repairs, .. } = &**core;
+    cx.spawn(tasks::follow_map(Arc::clone(cx)));
+    cx.spawn(ask_members(Arc::clone(core)));
+    cx.spawn(tasks::housekeeping(Arc::clone(replicas)));
+    cx.spawn(tasks::expire_hints(Arc::clone(cx), Arc::clone(handoff), Arc::clone(marks)));
+    cx.spawn(repair::damage::keep_marks(Arc::clone(repairs)));
+    cx.spawn(repair::marks::work_off(Arc::clone(repairs)));
+    cx.spawn(repair::reset::run(Arc::clone(repairs)));
+    cx.spawn(repair::lost::report(Arc::clone(repairs)));
+    cx.spawn(repair::whole::restore(Arc::clone(repairs)));
+    cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));
+    let synced = Arc::clone(replicas);
+    cx.spawn(async move { synced.journal.keep_synced().await });
+    cx.spawn(notices::watch(Arc::clone(core)));
+    cx.spawn(drain::run(Arc::clone(&core.drains)));
+    cx.spawn(leaving::run(Arc::clone(&core.departure)));
+    cx.spawn(duplicates::watch(Arc::clone(membership)));
+    cx.spawn(succession::watch(Arc::clone(membership)));
+    cx.spawn(disowned::watch(Arc::clone(membership)));
+    cx.spawn(catch_up::run(Arc::clone(membership)));
+    cx.spawn(new_id::ask(Arc::clone(membership)));
+    cx.spawn(adopt::watch(Arc::clone(membership)));
+    cx.spawn(cluster_file::keep(Arc::clone(membership)));
+    cx.spawn(lifecycle::expire(Arc::clone(cx)));
+    cx.spawn(lifecycle::precreate(Arc::clone(cx), shards.clone()));
+    cx.spawn(truncate::answer(Arc::clone(cx), Arc::clone(replicas), Arc::clone(handoff)));
+    cx.spawn(truncate::reopen(Arc::clone(cx)));
+    cx.spawn(repair::add_owners::run(Arc::clone(repairs)));
+    cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
+    shards.start();
+}
+
+/// Runs the three loops that a new connection wakes. They share one task, so that their requests always go out in the
+/// same order. Separate tasks would wake in a random order, and a simulation would not be repeatable.
+async fn ask_members(core: Arc<Core>) {
+    let clocks = tasks::follow_clocks(&core.cx);
+    let contacts = contact::run(Arc::clone(&core.membership));
+    let comparisons = anti_entropy::rounds::run(Arc::clone(&core.anti_entropy));
+    tokio::join!(biased; clocks, contacts, comparisons);
+}

@@ -1,0 +1,79 @@
+//! Carries out a succession that the last run recorded: the node continues in another cluster, or under a new id.
+//!
+//! Invariants: shards, journal and hints stay. The old metadata is moved away or deleted, because its log is another
+//! history. A crash at any moment leaves a directory in which the next start repeats the same steps.
+
+use std::{fs, io, path::Path};
+
+use quorate_protocol::succession::Kin;
+
+use super::{StartError, salvage};
+use crate::{
+    data::{DataDir, Identity},
+    members::succession::FORMER,
+    meta::{Meta, Stored},
+};
+
+/// Carries out the recorded succession, except for the step that needs open metadata.
+pub(super) fn begin(data: &DataDir, identity: &mut Identity) -> Result<(), StartError> {
+    let Some(succession) = identity.succession.clone() else { return Ok(()) };
+    if succession.recovers && !matches!(salvage::inspect(data)?, Stored::Intact(_)) {
+        // No peer has heard of the new cluster yet, and it would begin with nothing.
+        identity.succession = None;
+        return Ok(data.save_identity(identity)?);
+    }
+    let former = identity.cluster();
+    identity.founder = false;
+    if succession.is_old {
+        match fs::remove_dir_all(data.join("meta")) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                return Err(data.failed(error).into());
+            }
+            _ => {}
+        }
+        identity.take_next_instance();
+        identity.succession = None;
+    } else if !succession.recovers {
+        let aside = data.join(FORMER).join(format!("{:032x}-{}", former.0, identity.node));
+        put_aside(&data.join("meta"), &aside).map_err(|source| data.failed(source))?;
+        identity.succession = None;
+    }
+    identity.set_member(succession.cluster(), succession.node);
+    // A node that returns to a predecessor has voted there before.
+    identity.fresh = !succession.recovers && former.kin(succession.cluster()) != Kin::Predecessor;
+    // A founder saves its identity only after its metadata has changed, in `complete`.
+    if succession.recovers { Ok(()) } else { Ok(data.save_identity(identity)?) }
+}
+
+/// Turns this node's metadata into that of the successor cluster, if this node founds it.
+pub(super) async fn complete(
+    data: &DataDir,
+    meta: &Meta,
+    identity: &Identity,
+) -> Result<(), StartError> {
+    if identity.succession.is_none() {
+        return Ok(());
+    }
+    meta.succeed(identity.cluster(), identity.node).await?;
+    let mut done = identity.clone();
+    done.succession = None;
+    Ok(data.save_identity(&done)?)
+}
+
+/// Moves a directory, unless that was done before a crash. It replaces one that was moved there earlier.
+pub(super) fn put_aside(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.exists() {
+        return Ok(());
+    }
+    if to.exists() {
+        fs::remove_dir_all(to)?;
+    }
+    let sync =
+        |directory: Option<&Path>| directory.map_or(Ok(()), |it| fs::File::open(it)?.sync_all());
+    if let Some(parent) = to.parent() {
+        fs::create_dir_all(parent)?;
+    }
+    fs::rename(from, to)?;
+    sync(to.parent())?;
+    sync(from.parent())
+}

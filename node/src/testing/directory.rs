@@ -1,0 +1,126 @@
+//! The directory of a cluster for tests.
+//!
+//! Invariants: it goes with its owner; as long as it has one, the owner holds a lock on it. The system gives that back
+//! however a process ends, so a directory that can be locked was left behind, and the next owner of one removes it.
+
+use std::{
+    env,
+    fs::{self, DirBuilder, File},
+    io,
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use quorate_transport::env::Env;
+use rustix::{
+    fs::{FlockOperation, flock},
+    io::Errno,
+};
+
+use super::ClusterError;
+
+const PREFIX: &str = "quorate-testing-";
+/// How often, and how long apart, it is tried to remove a directory: threads that are just ending may make a last file.
+const ATTEMPTS: usize = 20;
+const PAUSE: Duration = Duration::from_millis(10);
+
+pub(super) struct Directory {
+    path: PathBuf,
+    /// The lock goes with the handle.
+    _lock: File,
+}
+
+impl Directory {
+    /// Makes one among the system's temporary files, and removes those that were left behind there.
+    pub(super) fn new() -> Result<Self, ClusterError> {
+        let parent = env::temp_dir();
+        remove_left(&parent);
+        Self::within(&parent).map_err(|source| ClusterError::Folder { parent, source })
+    }
+
+    fn within(parent: &Path) -> io::Result<Self> {
+        let entropy = Env::system().entropy;
+        loop {
+            let path = parent.join(format!("{PREFIX}{:016x}", entropy.next_u64()));
+            // There are keys in it.
+            DirBuilder::new().mode(0o700).create(&path)?;
+            if let Some(lock) = lock(&path)? {
+                return Ok(Self { path, _lock: lock });
+            }
+        }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl Drop for Directory {
+    fn drop(&mut self) {
+        for _ in 0..ATTEMPTS {
+            match fs::remove_dir_all(&self.path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => thread::sleep(PAUSE),
+                _ => return,
+            }
+        }
+        let left = self.path.display();
+        tracing::warn!("{left} is left behind; the next cluster for tests removes it");
+    }
+}
+
+/// Locks a new directory; none if somebody was faster, and has taken it for one that was left behind.
+fn lock(path: &Path) -> io::Result<Option<File>> {
+    let directory = match File::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        opened => opened?,
+    };
+    match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
+        Ok(()) if !path.exists() => Ok(None),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        // A file system without locks on directories: there nobody can take it for one that was left behind.
+        Ok(()) | Err(_) => Ok(Some(directory)),
+    }
+}
+
+/// Removes the directories that no process has any more.
+fn remove_left(parent: &Path) {
+    let Ok(entries) = fs::read_dir(parent) else { return };
+    for entry in entries.flatten() {
+        let is_directory = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        if !is_directory || !entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            continue;
+        }
+        // One that cannot be opened or removed is another user's.
+        let Ok(directory) = File::open(entry.path()) else { continue };
+        if flock(&directory, FlockOperation::NonBlockingLockExclusive).is_ok() {
+            let _ = fs::remove_dir_all(entry.path());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_goes_with_its_owner_and_one_that_was_left_behind_with_the_next() {
+        let parent = tempfile::tempdir().unwrap();
+        let left = parent.path().join(format!("{PREFIX}left"));
+        fs::create_dir_all(left.join("n1/journal")).unwrap();
+        let other = parent.path().join("quorate-test-other");
+        fs::create_dir(&other).unwrap();
+
+        let owned = Directory::within(parent.path()).unwrap();
+        fs::write(owned.path().join("file"), "content").unwrap();
+        remove_left(parent.path());
+        assert!(!left.exists(), "it was left behind");
+        assert!(owned.path().join("file").exists(), "its owner has it");
+        assert!(other.exists(), "it is somebody else's");
+
+        let path = owned.path().to_owned();
+        drop(owned);
+        assert!(!path.exists());
+    }
+}
