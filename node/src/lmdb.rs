@@ -1,1 +1,456 @@
-//! LMDB environments, as shards and metadata use them.
+//! Opens, grows and closes LMDB environments. This is the only unsafe code of the repository.
+//!
+//! Invariants: only default flags, so that every commit is synced (no writable map, no `NO_SYNC`). heed refuses
+//! to open a path twice in one process. The map changes only while this process has no transaction: every
+//! transaction holds a shared lock in [`Environment`]. If the map of an environment could not grow, the
+//! environment is closed, and the next transaction opens it again. LMDB maps only files that have passed an
+//! [`Audit`]. Used by the shard store and the metadata store.
+#![allow(unsafe_code)]
+
+mod audit;
+mod error;
+mod files;
+mod page;
+
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        PoisonError, RwLock, RwLockWriteGuard,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use heed::{
+    CommitOrAbort, Database, Env, EnvFlags, EnvOpenOptions, MdbError, RoTxn, RwTxn, WithoutTls,
+    types::Bytes,
+};
+
+pub use self::error::EnvError;
+pub(crate) use self::{
+    audit::Audit,
+    files::{is_uninitialized, read_through},
+};
+use crate::disk::is_full;
+
+/// A database of raw keys and values; named databases live as long as their environment.
+pub(crate) type Table = Database<'static, Bytes, Bytes>;
+
+/// Free bytes of a file system below which a failed write counts as one without room.
+const LITTLE_ROOM: u64 = 1 << 20;
+
+/// Sizes of an environment.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct EnvLimits {
+    /// Map size at first, in bytes; only address space until it is used.
+    pub(crate) map_bytes: usize,
+    /// Map size at most, in bytes.
+    pub(crate) max_map_bytes: usize,
+    /// Read transactions alive at once, at most.
+    pub(crate) readers: u32,
+}
+
+/// An environment that was opened to be read.
+pub(crate) enum ReadOnly<const N: usize> {
+    /// It has all tables.
+    Whole(Environment<N>),
+    /// Nothing was ever committed to it.
+    Unwritten,
+    /// A table is missing.
+    Incomplete,
+}
+
+/// What happened inside a write transaction.
+enum WriteFailure {
+    /// The map is full: grow and try again.
+    Map,
+    Body(heed::Error),
+    Commit(heed::Error),
+}
+
+/// What LMDB has open.
+struct Opened<const N: usize> {
+    env: Env<WithoutTls>,
+    tables: [Table; N],
+}
+
+/// An open environment with `N` databases that can grow.
+pub(crate) struct Environment<const N: usize> {
+    /// Held shared by every transaction, alone by whoever changes the map. `None` after that has failed:
+    /// LMDB's pointers would lead nowhere.
+    opened: RwLock<Option<Opened<N>>>,
+    path: PathBuf,
+    limits: EnvLimits,
+    names: [&'static str; N],
+    /// Up to where the file has blocks in reserve.
+    reserved: AtomicU64,
+}
+
+impl<const N: usize> Opened<N> {
+    fn open(path: &Path, limits: EnvLimits, names: [&str; N]) -> Result<Self, EnvError> {
+        let wrap = |source| open_error(path, source);
+        let dbs = u32::try_from(N).unwrap_or(u32::MAX);
+        let new = files::remove_uninitialized(path).map_err(|error| wrap(error.into()))?;
+        files::renew_lock(path, limits.readers).map_err(|error| wrap(error.into()))?;
+        let mut map = round_up(limits.map_bytes);
+        loop {
+            let env = open(path, map, dbs, limits.readers).map_err(wrap)?;
+            match create_tables(&env, names) {
+                Ok(tables) => {
+                    if new {
+                        files::sync_directory(path).map_err(|error| wrap(error.into()))?;
+                    }
+                    let opened = Self { env, tables };
+                    opened.lengthen().map_err(wrap)?;
+                    return Ok(opened);
+                }
+                Err(heed::Error::Mdb(MdbError::MapFull)) if map < limits.max_map_bytes => {
+                    map = round_up(map.saturating_mul(2));
+                }
+                Err(error) => return Err(wrap(error)),
+            }
+        }
+    }
+
+    /// Extends a file that ends before its last page. The audit has shown that the missing pages are free.
+    fn lengthen(&self) -> heed::Result<()> {
+        let (file, used) = (self.env.try_clone_inner_file()?, self.used_bytes());
+        if file.metadata()?.len() < used {
+            file.set_len(used)?;
+        }
+        Ok(())
+    }
+
+    /// Where the pages end that were ever used.
+    fn used_bytes(&self) -> u64 {
+        let pages = self.env.info().last_page_number as u64 + 1;
+        pages * rustix::param::page_size() as u64
+    }
+}
+
+/// Has LMDB open or create its files in the directory `path`.
+pub(crate) fn open(
+    path: &Path,
+    map: usize,
+    dbs: u32,
+    readers: u32,
+) -> heed::Result<Env<WithoutTls>> {
+    let mut options = EnvOpenOptions::new().read_txn_without_tls();
+    options.map_size(map).max_dbs(dbs).max_readers(readers);
+    // SAFETY: a map is undefined behaviour only if something other than LMDB writes to the file
+    // while it is open. The file lies in the node's data directory, which one node locks for
+    // itself, and heed refuses a second opening in this process.
+    unsafe { options.open(path) }
+}
+
+/// What a failure to open the environment at `path` means.
+fn open_error(path: &Path, source: heed::Error) -> EnvError {
+    let path = path.to_owned();
+    if disk_full(&source) || matches!(source, heed::Error::Io(_)) && no_room(&path) {
+        return EnvError::Full { path, cause: "the disk is full" };
+    }
+    EnvError::Open { path, source }
+}
+
+impl<const N: usize> Environment<N> {
+    /// Opens or creates the environment and its databases; the directory must exist. A file that is truncated, whose
+    /// pages are damaged or that lacks a database is refused with [`EnvError::Damaged`].
+    pub(crate) fn open(
+        path: &Path,
+        limits: EnvLimits,
+        names: [&'static str; N],
+    ) -> Result<Self, EnvError> {
+        let data = path.join(files::DATA);
+        if data.exists() && !is_uninitialized(&data) {
+            Audit::begin(path)?.run(&names)?.check_large(|_| true)?;
+        }
+        Self::open_audited(path, limits, names)
+    }
+
+    /// As [`Self::open`], for a new file or one that the caller has audited.
+    pub(crate) fn open_audited(
+        path: &Path,
+        limits: EnvLimits,
+        names: [&'static str; N],
+    ) -> Result<Self, EnvError> {
+        let opened = Opened::open(path, limits, names)?;
+        Ok(Self::of(opened, path, limits, names))
+    }
+
+    fn of(opened: Opened<N>, path: &Path, limits: EnvLimits, names: [&'static str; N]) -> Self {
+        let (opened, reserved) = (RwLock::new(Some(opened)), AtomicU64::new(0));
+        Self { opened, path: path.to_owned(), limits, names, reserved }
+    }
+
+    /// The largest number of bytes the map can hold now.
+    #[cfg(test)]
+    pub(crate) fn map_bytes(&self) -> usize {
+        self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size)).unwrap()
+    }
+
+    /// Runs `work` while the map stays as it is, and opens the environment first if it is closed.
+    fn with<T, E: From<EnvError>>(
+        &self,
+        work: impl FnOnce(&Opened<N>) -> Result<T, E>,
+    ) -> Result<T, E> {
+        loop {
+            let opened = self.opened.read().unwrap_or_else(PoisonError::into_inner);
+            if let Some(opened) = &*opened {
+                return work(opened);
+            }
+            drop(opened);
+            let mut exclusive = self.exclusive();
+            if exclusive.is_none() {
+                *exclusive = Some(Opened::open(&self.path, self.limits, self.names)?);
+            }
+        }
+    }
+
+    fn exclusive(&self) -> RwLockWriteGuard<'_, Option<Opened<N>>> {
+        self.opened.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Closes the environment and opens it anew, with what was committed: after [`EnvError::Sync`] LMDB takes
+    /// no more writes. If that fails, the next transaction tries again.
+    pub(crate) fn reopen(&self) -> Result<(), EnvError> {
+        let mut exclusive = self.exclusive();
+        // First: a path cannot be open twice.
+        *exclusive = None;
+        let opened = Opened::open(&self.path, self.limits, self.names)?;
+        // A record of the last commit that LMDB took back may have reached the disk all the same. Its pages
+        // are about to be written over.
+        opened.env.force_sync().map_err(|error| self.wrap(error))?;
+        *exclusive = Some(opened);
+        Ok(())
+    }
+
+    /// Takes `bytes` of the disk for the file, behind its last page, if less than half of that is in reserve
+    /// there. LMDB grows into them, also while the disk is full.
+    ///
+    /// # Errors
+    /// [`EnvError::Full`]: the disk has no room for them.
+    pub(crate) fn reserve(&self, bytes: u64) -> Result<(), EnvError> {
+        self.with(|opened| {
+            let used = opened.used_bytes();
+            let (from, to) = (self.reserved.load(Ordering::Relaxed).max(used), used + bytes);
+            if from >= used + bytes / 2 {
+                return Ok(());
+            }
+            let file = opened.env.try_clone_inner_file().map_err(|error| self.wrap(error))?;
+            // Not what is there already: file systems may give all of it back where a part has no room.
+            match files::allocate(&file, from, to - from) {
+                Ok(()) => {
+                    self.reserved.store(to, Ordering::Relaxed);
+                    Ok(())
+                }
+                Err(error) if is_full(&error) => Err(self.full("the disk is full")),
+                Err(error) => Err(self.wrap(error.into())),
+            }
+        })
+    }
+
+    /// Runs `body` on a snapshot. It must be quick (pages freed meanwhile cannot be reused) and
+    /// must not start another transaction of this environment: growth waits for it.
+    pub(crate) fn read<T, E: From<EnvError>>(
+        &self,
+        body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
+    ) -> Result<T, E> {
+        self.with(|Opened { env, tables }| {
+            let txn = match env.read_txn() {
+                Err(heed::Error::Mdb(MdbError::ReadersFull)) => {
+                    env.clear_stale_readers().map_err(|e| self.wrap(e))?;
+                    env.read_txn()
+                }
+                other => other,
+            };
+            let txn = txn.map_err(|e| self.wrap(e))?;
+            body(&txn, tables)
+        })
+    }
+
+    /// Audits the open file. Writes wait only while the free list is read; a snapshot keeps the other pages in place.
+    pub(crate) fn audit(&self, may_delete: impl Fn(&[u8]) -> bool) -> Result<(), EnvError> {
+        self.with(|Opened { env, .. }| {
+            let no_commits = env.write_txn().map_err(|error| self.wrap(error))?;
+            let _snapshot = env.read_txn().map_err(|error| self.wrap(error))?;
+            let audit = Audit::begin(&self.path)?;
+            drop(no_commits);
+            audit.run(&self.names)?.check_large(may_delete)
+        })
+    }
+
+    /// Runs `body` in a write transaction and commits it, synced. `body` runs again, from nothing,
+    /// when the map had to grow.
+    pub(crate) fn write<T>(
+        &self,
+        mut body: impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
+    ) -> Result<T, EnvError> {
+        loop {
+            match self.with(|opened| Ok::<_, EnvError>(try_write(opened, &mut body)))? {
+                Ok(done) => return Ok(done),
+                Err(WriteFailure::Map) => self.grow()?,
+                Err(WriteFailure::Body(source)) if disk_full(&source) => {
+                    return Err(self.full("the disk is full"));
+                }
+                // LMDB calls a write that was cut short for want of room an I/O error.
+                Err(WriteFailure::Commit(source)) if disk_full(&source) || no_room(&self.path) => {
+                    return Err(self.full("the disk is full"));
+                }
+                // LMDB panics (in its own sense) after a half-written meta page.
+                Err(WriteFailure::Body(source @ heed::Error::Mdb(MdbError::Panic)))
+                | Err(WriteFailure::Commit(source)) => {
+                    return Err(EnvError::Sync { path: self.path.clone(), source });
+                }
+                Err(WriteFailure::Body(source)) => return Err(self.wrap(source)),
+            }
+        }
+    }
+
+    fn grow(&self) -> Result<(), EnvError> {
+        let now = self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size))?;
+        let next = round_up(grown(now).min(self.limits.max_map_bytes));
+        if next <= now {
+            return Err(self.full("max_map_bytes is reached"));
+        }
+        self.resize(next)
+    }
+
+    fn resize(&self, bytes: usize) -> Result<(), EnvError> {
+        let mut exclusive = self.exclusive();
+        let Some(opened) = &*exclusive else { return Ok(()) };
+        // SAFETY: resizing is sound while this process has no transaction alive in the environment: all
+        // of them hold `opened` shared, and it is held alone here.
+        let resized = unsafe { opened.env.resize(bytes) };
+        resized.map_err(|error| {
+            // LMDB has given the old map back and has no new one.
+            *exclusive = None;
+            self.wrap(error)
+        })
+    }
+
+    fn full(&self, cause: &'static str) -> EnvError {
+        EnvError::Full { path: self.path.clone(), cause }
+    }
+
+    /// An error of a read, with the environment's name.
+    pub(crate) fn wrap(&self, source: heed::Error) -> EnvError {
+        let path = self.path.clone();
+        match source {
+            heed::Error::Mdb(MdbError::ReadersFull) => EnvError::ReadersFull { path },
+            source => EnvError::Lmdb { path, source },
+        }
+    }
+
+    /// Opens an audited environment that nobody else has open, to read it; nothing in the directory is
+    /// changed, not even the lock file.
+    pub(crate) fn open_read_only(
+        path: &Path,
+        names: [&'static str; N],
+    ) -> Result<ReadOnly<N>, EnvError> {
+        let wrap = |source| open_error(path, source);
+        let file = path.join(files::DATA).metadata().map_err(|e| wrap(e.into()))?;
+        let map = round_up(usize::try_from(file.len()).unwrap_or(usize::MAX));
+        let mut options = EnvOpenOptions::new().read_txn_without_tls();
+        options.map_size(map).max_dbs(u32::try_from(N).unwrap_or(u32::MAX));
+        // SAFETY: without a lock file, LMDB does not know of other processes; the caller has said
+        // that there are none. The file is not written to here, and not mapped for writing.
+        let env = unsafe {
+            options.flags(EnvFlags::READ_ONLY | EnvFlags::NO_LOCK);
+            options.open(path)
+        };
+        let env = env.map_err(wrap)?;
+        if env.info().last_txn_id == 0 {
+            return Ok(ReadOnly::Unwritten);
+        }
+        let Some(tables) = open_tables(&env, names).map_err(wrap)? else {
+            return Ok(ReadOnly::Incomplete);
+        };
+        let limits = EnvLimits { map_bytes: map, max_map_bytes: map, readers: 1 };
+        Ok(ReadOnly::Whole(Self::of(Opened { env, tables }, path, limits, names)))
+    }
+}
+
+fn try_write<T, const N: usize>(
+    Opened { env, tables }: &Opened<N>,
+    body: &mut impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
+) -> Result<T, WriteFailure> {
+    let mut txn = env.write_txn().map_err(WriteFailure::Body)?;
+    let done = body(&mut txn, tables).map_err(|error| match error {
+        heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
+        other => WriteFailure::Body(other),
+    })?;
+    txn.commit().map_err(|error| match error {
+        heed::Error::Mdb(MdbError::MapFull) => WriteFailure::Map,
+        other => WriteFailure::Commit(other),
+    })?;
+    Ok(done)
+}
+
+fn open_tables<const N: usize>(
+    env: &Env<WithoutTls>,
+    names: [&str; N],
+) -> heed::Result<Option<[Table; N]>> {
+    let done = env.open_databases_and_commit(env.read_txn()?, |opener, txn| {
+        let mut tables = Vec::with_capacity(N);
+        for name in names {
+            tables.extend(opener.open_database::<Bytes, Bytes>(txn, Some(name))?);
+        }
+        let tables: Result<[_; N], _> = tables.try_into();
+        Ok::<_, heed::Error>(match tables {
+            Ok(tables) => CommitOrAbort::Commit(tables),
+            Err(_) => CommitOrAbort::Abort(()),
+        })
+    })?;
+    Ok(match done {
+        CommitOrAbort::Commit(tables) => Some(tables),
+        CommitOrAbort::Abort(()) => None,
+    })
+}
+
+fn create_tables<const N: usize>(
+    env: &Env<WithoutTls>,
+    names: [&str; N],
+) -> heed::Result<[Table; N]> {
+    let txn = env.write_txn()?;
+    let done = env.create_databases_and_commit(txn, |opener, txn| {
+        let mut tables = Vec::with_capacity(N);
+        for name in names {
+            tables.push(opener.create_database::<Bytes, Bytes>(txn, Some(name))?);
+        }
+        let tables: Result<[_; N], _> = tables.try_into();
+        Ok::<_, heed::Error>(match tables {
+            Ok(tables) => CommitOrAbort::Commit(tables),
+            Err(_) => CommitOrAbort::Abort(()),
+        })
+    })?;
+    match done {
+        CommitOrAbort::Commit(tables) => Ok(tables),
+        // One table was pushed per name, so the conversion above cannot fail.
+        CommitOrAbort::Abort(()) => Err(heed::Error::Mdb(MdbError::DbsFull)),
+    }
+}
+
+/// Whether the file system has next to no room. The failed transaction is done over from what was
+/// committed, writing all of its pages again, so this may even be wrong.
+fn no_room(path: &Path) -> bool {
+    let room = |stat: rustix::fs::StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
+    rustix::fs::statvfs(path).is_ok_and(|stat| room(stat) < LITTLE_ROOM)
+}
+
+fn disk_full(error: &heed::Error) -> bool {
+    matches!(error, heed::Error::Io(error) if is_full(error))
+}
+
+/// The next size of a full map. The step is limited so that the open shards, and only those have maps, take little
+/// more address space than their files take disk.
+fn grown(bytes: usize) -> usize {
+    let step = usize::try_from(16_u64 << 30).unwrap_or(usize::MAX);
+    bytes.saturating_add(bytes.min(step))
+}
+
+/// Map sizes are multiples of 64 KiB, which every page size divides.
+const fn round_up(bytes: usize) -> usize {
+    bytes.saturating_add(0xffff) & !0xffff
+}
+
+#[cfg(test)]
+mod tests;

@@ -4,7 +4,7 @@
 //!
 //! - a shard in memory: `fresh`, `slot`;
 //! - a shard on disk: `directory`, `env`, `open`, `state`, `series`, `run`, `block`, `checksum`;
-//! - writing: `fold` (with `gather` and `enrol`), `ingest` for rows of another owner, `merge` and `dense` (with `cursor` and `weave`),
+//! - writing: `fold` (with `gather` and `enrol`), `ingest` for rows of another owner, `merge` and `dense` (with `cursor` and `interleave`),
 //!   all through `assemble` and `writer`; `background` decides when;
 //! - the start: `recovery`; `anew` for shards whose files are damaged or gone, and `excise` for damaged blocks;
 //! - reading: `read` and `filter` for scans, `aggregate` and `digest` for summaries, `verify` for checks; `retention` deletes.
@@ -41,80 +41,44 @@ use quorate_protocol::{
 use tokio::sync::{Notify, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-mod aggregate;
-mod anew;
-mod assemble;
-mod background;
-mod block;
-mod cardinality;
-mod checksum;
+mod build;
+mod compact;
 mod config;
 mod counters;
-mod cursor;
-mod dense;
-mod digest;
-mod directory;
-mod enrol;
-pub(crate) mod env;
+mod damage;
 mod error;
-mod excise;
 pub mod fault;
-mod filter;
-mod fold;
-mod fold_first;
-mod fresh;
-mod gather;
-mod index;
-mod ingest;
-mod live;
-mod merge;
-#[cfg(test)]
-mod naive;
-mod open;
-mod opened;
-mod outside;
-mod pace;
-mod pieces;
-mod quarantine;
+mod format;
 mod read;
-mod recovery;
-mod repairs;
 pub mod retention;
-mod run;
-mod series;
-mod series_cache;
-mod slot;
-mod source;
-mod span;
-mod splice;
-mod stack;
-mod stall;
-mod state;
-mod summary;
+mod store;
 mod verify;
-mod weave;
-mod work;
-mod writer;
+mod write;
 
+use self::{
+    compact::scheduler,
+    counters::Counters,
+    fault::Probe,
+    store::{pool::OpenShards, slot::Slot},
+    write::{fold, fresh::Budget, stall::Stalls},
+};
 pub use self::{
-    aggregate::{AggregateFilter, AggregateItem, Aggregation},
-    cardinality::LookupError,
     config::Config,
     counters::{ShardSize, Stats},
-    digest::{BucketDigest, DigestFilter, Digesting},
-    directory::FORMAT,
     error::{AdmitError, EnvError, ScanError, ShardError, ShardGone},
-    filter::{ScanFilter, TagFilter, TagTest},
-    fresh::Admission,
-    ingest::MAX_INGEST_BYTES,
-    read::{Scan, ScanItem, SeriesRows},
+    format::directory::FORMAT,
+    read::{
+        aggregate::{AggregateFilter, AggregateItem, Aggregation},
+        digest::{BucketDigest, DigestFilter, Digesting},
+        filter::{ScanFilter, TagFilter, TagTest},
+        scan::{Scan, ScanItem, SeriesRows},
+    },
     verify::{MAX_PROBLEMS, Problem, ProblemKind, Verification, VerifyReport, verify_dir},
+    write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
 };
-use self::{counters::Counters, fault::Probe, fresh::Budget, opened::OpenShards, slot::Slot};
 pub(crate) use self::{
-    repairs::RepairScan,
-    span::Progress,
-    verify::background::{Pass, Place, Walk},
+    read::{repair_scan::RepairScan, time_range::Progress},
+    verify::background::{Checkpoint as Place, Pass, ShardCheck as Walk},
 };
 use crate::{executor::Executor, losses::Losses};
 
@@ -135,7 +99,7 @@ struct Inner {
     /// shards each time. None after each change of `slots`.
     in_order: Mutex<Option<Arc<[Arc<Slot>]>>>,
     budget: Arc<Budget>,
-    stalls: stall::Stalls,
+    stalls: Stalls,
     counters: Counters,
     /// What could not be read, or is in quarantine.
     losses: Losses,
@@ -143,7 +107,7 @@ struct Inner {
     lost: watch::Sender<u64>,
     /// Notified when damaged files or blocks were found.
     damage_found: Notify,
-    /// Damaged folders that were moved away.
+    /// Damaged directories that were moved away.
     aside: Mutex<Vec<(ShardId, PathBuf)>>,
     /// Shards whose dense pass has ended, until [`ShardStore::take_finished`] takes them.
     finished: Mutex<BTreeSet<ShardId>>,
@@ -159,7 +123,7 @@ struct Inner {
 }
 
 /// What the store knows of a shard.
-enum Known {
+enum SlotEntry {
     /// It takes batches.
     Live(Arc<Slot>),
     /// Dropped since the store was opened: late records for it are refused.
@@ -167,7 +131,7 @@ enum Known {
 }
 
 /// Shards by id. The hasher is fixed: nothing may depend on a random order.
-type Slots = DashMap<ShardId, Known, BuildHasherDefault<DefaultHasher>>;
+type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
     /// How many shards take no writes until somebody has seen to them, and why the first does.
@@ -187,7 +151,7 @@ impl ShardStore {
     /// Starts folding and merging on the current runtime, until [`Self::close`].
     pub fn start(&self) {
         let inner = &self.inner;
-        background::start(inner);
+        scheduler::start(inner);
     }
 
     /// Stops the tasks and closes all environments. What is fresh stays in the journal. Scans that
@@ -472,13 +436,13 @@ impl ShardStore {
 impl Inner {
     fn slot(&self, shard: ShardId) -> Option<Arc<Slot>> {
         match self.slots.get(&shard).as_deref() {
-            Some(Known::Live(slot)) => Some(Arc::clone(slot)),
-            Some(Known::Dropped) | None => None,
+            Some(SlotEntry::Live(slot)) => Some(Arc::clone(slot)),
+            Some(SlotEntry::Dropped) | None => None,
         }
     }
 
     fn is_dropped(&self, shard: ShardId) -> bool {
-        matches!(self.slots.get(&shard).as_deref(), Some(Known::Dropped))
+        matches!(self.slots.get(&shard).as_deref(), Some(SlotEntry::Dropped))
     }
 
     /// The shard's slot; `None` if it was dropped.
@@ -487,10 +451,10 @@ impl Inner {
             return Some(slot);
         }
         let new = || Slot::new(shard, Arc::clone(&self.budget));
-        let known = self.slots.entry(shard).or_insert_with(|| Known::Live(Arc::new(new())));
+        let known = self.slots.entry(shard).or_insert_with(|| SlotEntry::Live(Arc::new(new())));
         let slot = match &*known {
-            Known::Live(slot) => Some(Arc::clone(slot)),
-            Known::Dropped => None,
+            SlotEntry::Live(slot) => Some(Arc::clone(slot)),
+            SlotEntry::Dropped => None,
         };
         drop(known);
         self.reorder();
@@ -509,8 +473,8 @@ impl Inner {
 
     fn sorted(&self) -> Vec<Arc<Slot>> {
         let live = self.slots.iter().filter_map(|known| match &*known {
-            Known::Live(slot) => Some(Arc::clone(slot)),
-            Known::Dropped => None,
+            SlotEntry::Live(slot) => Some(Arc::clone(slot)),
+            SlotEntry::Dropped => None,
         });
         let mut live: Vec<_> = live.collect();
         live.sort_by_key(|slot| slot.id);
@@ -546,7 +510,7 @@ impl Inner {
     }
 
     fn try_fold(&self, slot: &Slot) -> Result<bool, ShardError> {
-        if self.read_late(slot)? {
+        if self.recover_unread(slot)? {
             self.publish_released();
             return Ok(true);
         }
@@ -559,13 +523,13 @@ impl Inner {
     }
 
     fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
-        let known = self.slots.insert(shard, Known::Dropped);
+        let known = self.slots.insert(shard, SlotEntry::Dropped);
         self.reorder();
-        if let Some(Known::Live(slot)) = known {
+        if let Some(SlotEntry::Live(slot)) = known {
             slot.fresh().drop_all();
             // Only to let a fold end that has begun: whoever comes now finds the shard gone, and a
             // merge that has it pinned may wait for this right itself.
-            drop(slot.last_writer());
+            drop(slot.lock_writes_unchecked());
         }
         self.open.remove(shard)?;
         self.delete_aside(shard)?;

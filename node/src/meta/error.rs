@@ -6,7 +6,7 @@
 use quorate_protocol::{code::Code, id::NodeId};
 
 use super::Peer;
-use crate::shard::EnvError;
+use crate::lmdb::EnvError;
 
 /// Why metadata could not do what it was asked.
 #[derive(Debug, thiserror::Error)]
@@ -168,7 +168,7 @@ impl StoreError {
         match self {
             // Nothing was committed, and what is done over is written and synced again as a whole.
             Self::Env(EnvError::Sync { .. }) => true,
-            Self::Env(error) => !error.lasts(),
+            Self::Env(error) => !error.is_permanent(),
             _ => false,
         }
     }

@@ -19,7 +19,7 @@ use super::{
     store::{FORMAT, FORMAT_KEY, TABLES, unseal},
     succeed::GAPS,
 };
-use crate::shard::env::{Audit, EnvError, is_stillborn};
+use crate::lmdb::{Audit, EnvError, is_uninitialized};
 
 /// The keys of the table `state`.
 const RECORDS: [&str; 10] =
@@ -51,7 +51,7 @@ pub(crate) struct Intact {
 /// The file cannot be read, or a later version wrote it.
 pub(crate) fn inspect(dir: &Path) -> Result<Stored, StoreError> {
     let file = dir.join("data.mdb");
-    if !file.try_exists()? || is_stillborn(&file) {
+    if !file.try_exists()? || is_uninitialized(&file) {
         return Ok(Stored::Nothing);
     }
     match read(dir) {

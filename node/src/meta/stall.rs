@@ -23,7 +23,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{command::Raft, election::Heard, error::StoreError, store::Store};
-use crate::shard::EnvError;
+use crate::lmdb::EnvError;
 
 /// Pause between attempts to write.
 const PAUSE: Duration = Duration::from_millis(500);

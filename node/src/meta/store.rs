@@ -23,7 +23,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use super::{MetaConfig, error::StoreError, stall::Stall};
 use crate::{
     executor::Executor,
-    shard::env::{EnvError, EnvLimits, Environment, Table},
+    lmdb::{EnvError, EnvLimits, Environment, Table},
 };
 
 /// Version of the layout above.

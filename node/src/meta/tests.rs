@@ -20,7 +20,7 @@ use quorate_protocol::{
 use tempfile::TempDir;
 
 use super::*;
-use crate::{executor::Executor, shard::EnvError};
+use crate::{executor::Executor, lmdb::EnvError};
 
 struct Stores(Executor);
 

@@ -7,7 +7,7 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use quorate_protocol::id::ShardId;
 
-pub use super::env::EnvError;
+pub use crate::lmdb::EnvError;
 
 /// Why a shard could not do something.
 #[derive(Debug, thiserror::Error)]
@@ -108,15 +108,15 @@ impl ShardError {
     /// Whether the files of a shard are damaged for good, rather than of a newer format or on a disk that fails now.
     pub(super) fn is_damage(&self) -> bool {
         let other = matches!(self, Self::NewerFormat { .. } | Self::Env(EnvError::Sync { .. }));
-        self.lasts() && !other
+        self.is_permanent() && !other
     }
 
     /// Whether it stands until somebody has seen to the files: they are damaged, or not ours, or may
     /// not be what was synced. Anything else may pass by itself.
-    pub(super) fn lasts(&self) -> bool {
+    pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::BadDirectory { .. } | Self::NewerFormat { .. } => true,
-            Self::Env(error) => error.lasts(),
+            Self::Env(error) => error.is_permanent(),
             Self::Io { source, .. } => {
                 matches!(source.kind(), io::ErrorKind::NotADirectory | io::ErrorKind::IsADirectory)
             }

@@ -1,6 +1,5 @@
 //! Behaviour of the whole store, against a naive model of it.
 
-mod anew;
 #[path = "../../../tests/harness/bad_disk.rs"]
 #[allow(unreachable_pub, reason = "it is public where it comes from")]
 mod bad_disk;
@@ -10,19 +9,21 @@ mod damage;
 mod dense;
 mod drops;
 mod faults;
-mod first;
 mod images;
 mod ingest;
 mod integrity;
 mod life;
 mod many;
 mod model;
+pub(super) mod naive;
 mod race;
 mod readers;
+mod reset;
 mod reuse;
 mod room;
 mod series_cache;
 mod slices;
+mod small_merges;
 pub(super) mod support;
 mod unread;
 mod unreadable;

@@ -16,23 +16,26 @@ use self::{
     tables::{IdsCheck, IndexCheck, SeriesCheck},
 };
 use super::{
-    ShardStore, checksum, directory,
-    env::{Environment, read_through},
+    ShardStore,
     error::ShardError,
-    index::set::IdSet,
-    open::{NAMES, Tables},
-    state::{self, State},
+    format::{
+        checksum, directory,
+        index::set::IdSet,
+        state::{self, StateRecord},
+    },
+    store::handle::{NAMES, Tables},
 };
+use crate::lmdb::{Environment, read_through};
 
 pub(super) mod background;
 mod certify;
+mod precheck;
 pub(super) mod report;
 mod runs;
 mod tables;
-mod trust;
 
+pub(super) use self::precheck::check_closed;
 pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};
-pub(super) use self::trust::check_closed;
 
 /// Stored bytes looked at in one read transaction.
 const PAGE_BYTES: usize = 1 << 20;
@@ -115,7 +118,7 @@ impl Progress {
                 }
                 Phase::Checksum => {
                     if checksum::matches(txn, tables).map_err(wrap)? == Some(false) {
-                        report.problem(ProblemKind::Checksum, || trust::MISMATCH.into());
+                        report.problem(ProblemKind::Checksum, || precheck::MISMATCH.into());
                     }
                     Some(Phase::Done)
                 }
@@ -130,9 +133,9 @@ impl Progress {
 }
 
 /// The state record; `None` if it is damaged.
-fn read_state(txn: &heed::RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<State>> {
+fn read_state(txn: &heed::RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<StateRecord>> {
     if let Some(record) = states.get(txn, state::KEY)? {
-        return Ok(State::decode(record));
+        return Ok(StateRecord::decode(record));
     }
     // Before the first run there is no record. Any other key is that of the record, damaged.
     for entry in states.iter(txn)? {
@@ -140,7 +143,7 @@ fn read_state(txn: &heed::RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Opti
             return Ok(None);
         }
     }
-    Ok(Some(State::default()))
+    Ok(Some(StateRecord::default()))
 }
 
 impl Verification {
@@ -173,7 +176,7 @@ impl Verification {
         let problems = done.as_ref().map_or(&[][..], |report| &report.problems);
         if problems.iter().any(|problem| problem.kind.is_of_tables()) {
             let path = inner.open.path(self.shard);
-            inner.stop_if_damaged(&slot, trust::damaged(&path, trust::DISAGREE));
+            inner.stop_if_damaged(&slot, precheck::damaged(&path, precheck::DISAGREE));
         } else if !problems.is_empty() {
             inner.note_damaged_blocks(self.shard);
         }
@@ -187,7 +190,7 @@ impl Verification {
         };
         let read = read_through(&path, at, FILE_BYTES);
         read.map_err(|error| match store.inner.slot(self.shard) {
-            Some(slot) => store.inner.give_up(&slot, &error.into()),
+            Some(slot) => store.inner.stop_damaged(&slot, &error.into()),
             None => error.into(),
         })
     }
@@ -243,13 +246,13 @@ impl ShardStore {
 pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
     // A crash may have cut the making of it short anywhere; nothing was ever stored then.
     if !directory::check(path)? {
-        return if directory::is_unborn(path)? {
+        return if directory::is_unfinished(path)? {
             Ok(VerifyReport::default())
         } else {
-            Err(trust::damaged(path, "its format marker is missing"))
+            Err(precheck::damaged(path, "its format marker is missing"))
         };
     }
-    let Some((env, audit)) = trust::open_closed(path, false)? else {
+    let Some((env, audit)) = precheck::open_closed(path, false)? else {
         return Ok(VerifyReport::default());
     };
     read_through(path, 0, u64::MAX)?;

@@ -7,7 +7,11 @@
 use heed::RoTxn;
 use quorate_protocol::hash::Slice;
 
-use crate::shard::{filter::ScanFilter, index::set::IdSet, open::Tables, series};
+use super::filter::ScanFilter;
+use crate::shard::{
+    format::{index::set::IdSet, series},
+    store::handle::Tables,
+};
 
 /// Entries looked at in one read transaction: some milliseconds.
 const VISITS: usize = 8192;
@@ -16,7 +20,7 @@ const VISITS: usize = 8192;
 pub(super) struct Slicing {
     slice: Slice,
     /// The last entry that was looked at.
-    behind: Option<[u8; 12]>,
+    after: Option<[u8; 12]>,
     found: IdSet,
 }
 
@@ -24,7 +28,7 @@ impl Slicing {
     /// `None` if all series are wanted.
     pub(super) fn new(filter: &ScanFilter) -> Option<Self> {
         let slice = filter.slice;
-        (slice != Slice::ALL).then(|| Self { slice, behind: None, found: IdSet::default() })
+        (slice != Slice::ALL).then(|| Self { slice, after: None, found: IdSet::default() })
     }
 
     /// Looks at some entries; the ids when it is done.
@@ -37,10 +41,10 @@ impl Slicing {
             return Ok(Some(IdSet::default()));
         }
         let mut visits = 0;
-        for entry in series::of_slice(txn, tables, self.slice, self.behind)? {
+        for entry in series::of_slice(txn, tables, self.slice, self.after)? {
             let (key, id) = entry?;
             self.found.insert(id);
-            self.behind = Some(key);
+            self.after = Some(key);
             visits += 1;
             if visits == VISITS {
                 return Ok(None);

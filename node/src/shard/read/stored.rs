@@ -18,14 +18,18 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::cache::{Cache, Damaged, Packed, bytes_of};
-use crate::shard::{
-    block::{ColumnHead, RowGroup, Statistics, Sum as Total, View},
+use super::{
+    block_cache::{Cache, Damaged, Packed, bytes_of},
     filter::ScanFilter,
-    open::{OpenShard, Tables},
-    run::BlockKey,
-    series::SeriesId,
-    state::Run,
+};
+use crate::shard::{
+    format::{
+        block::{ColumnHead, RowGroup, Statistics, Sum as Total, View},
+        run::BlockKey,
+        series::SeriesId,
+        state::Run,
+    },
+    store::handle::{OpenShard, Tables},
 };
 
 /// Rows that take no more memory decoded than this many times what is stored count as stored.
@@ -35,20 +39,20 @@ const EXPANSION: usize = 8;
 const SEEK_BYTES: usize = 128;
 
 /// Decoded blocks of the series under way, of which a later page wants the rest.
-pub(super) type Kept = BTreeMap<BlockKey, Rows>;
+pub(super) type DecodedBlocks = BTreeMap<BlockKey, Rows>;
 
 /// A part of a window, later in time than the part before, or the same rows' other versions.
 pub(super) enum Part {
     /// Rows that may have to be merged with each other.
     Rows(Vec<Rows>),
     /// What is known of the rows of one block, by field, in the aggregation's window with this start.
-    Known(i64, Vec<Known>),
+    Summary(i64, Vec<FieldSummary>),
     /// A block that could not be read.
     Damaged(Arc<Damaged>),
 }
 
 /// What is known of a field.
-pub(in crate::shard) struct Known {
+pub(in crate::shard) struct FieldSummary {
     pub(in crate::shard) field: FieldId,
     pub(in crate::shard) kind: FieldType,
     pub(in crate::shard) name: Bytes,
@@ -56,13 +60,13 @@ pub(in crate::shard) struct Known {
 }
 
 /// What a scan wants of the stored rows.
-pub(super) struct Wanted<'a> {
+pub(super) struct Projection<'a> {
     pub(super) filter: &'a ScanFilter,
     /// Aggregates over these windows instead of rows, where that is less work.
     pub(super) windows: Option<Windows>,
 }
 
-impl Wanted<'_> {
+impl Projection<'_> {
     fn column(&self, head: &ColumnHead) -> bool {
         self.filter.fields.is_empty() || self.filter.fields.contains(&head.name)
     }
@@ -70,7 +74,7 @@ impl Wanted<'_> {
 
 /// What a run has of the series.
 #[expect(clippy::large_enum_variant, reason = "one per run of the shard")]
-enum Here<'txn> {
+enum RunPosition<'txn> {
     /// Not looked at.
     Unknown,
     Nothing,
@@ -90,9 +94,9 @@ struct Solo<'txn> {
     rows: Option<Rows>,
 }
 
-struct OfRun<'txn> {
+struct RunReader<'txn> {
     run: Run,
-    here: Here<'txn>,
+    position: RunPosition<'txn>,
     /// A block that is known to have one series only.
     solo: Option<BlockKey>,
 }
@@ -102,10 +106,10 @@ pub(super) struct Reader<'txn, 'a> {
     shard: &'a OpenShard,
     txn: &'txn RoTxn<'txn>,
     tables: &'a Tables,
-    wanted: Wanted<'a>,
+    wanted: Projection<'a>,
     cache: &'a mut Cache,
-    kept: &'a mut Kept,
-    runs: Vec<OfRun<'txn>>,
+    kept: &'a mut DecodedBlocks,
+    runs: Vec<RunReader<'txn>>,
     /// Bytes that were read.
     pub(super) bytes: usize,
     /// Blocks of one series that were decoded.
@@ -118,18 +122,22 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         txn: &'txn RoTxn<'txn>,
         tables: &'a Tables,
         runs: Vec<Run>,
-        wanted: Wanted<'a>,
+        wanted: Projection<'a>,
         cache: &'a mut Cache,
-        kept: &'a mut Kept,
+        kept: &'a mut DecodedBlocks,
     ) -> Self {
-        let runs = runs.into_iter().map(|run| OfRun { run, here: Here::Unknown, solo: None });
+        let runs = runs.into_iter().map(|run| RunReader {
+            run,
+            position: RunPosition::Unknown,
+            solo: None,
+        });
         let runs = runs.collect();
         Self { shard, txn, tables, wanted, cache, kept, runs, bytes: 0, decoded: 0 }
     }
 
     /// Turns to a series.
     pub(super) fn enter(&mut self, series: SeriesId) {
-        self.runs.iter_mut().for_each(|run| run.here = Here::Unknown);
+        self.runs.iter_mut().for_each(|run| run.position = RunPosition::Unknown);
         self.kept.retain(|key, _| key.series == series);
     }
 
@@ -137,7 +145,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     /// be full after each of many windows, and each would decode all blocks that reach into it.
     pub(super) fn keep(&mut self) {
         for of in &mut self.runs {
-            if let Here::Solo(solo) = &mut of.here
+            if let RunPosition::Solo(solo) = &mut of.position
                 && let Some(rows) = solo.rows.take()
             {
                 self.kept.insert(solo.key, rows);
@@ -168,7 +176,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let touched = fresh.is_some_and(|(first, last)| first < within.end && last >= within.start);
         let mut sources: Vec<(i64, i64, usize)> = Vec::new();
         for (at, of) in self.runs.iter().enumerate() {
-            let range = of.here.range();
+            let range = of.position.range();
             let range = range.filter(|(first, last)| *first < within.end && *last >= within.start);
             sources.extend(range.map(|(first, last)| (first, last, at)));
         }
@@ -205,20 +213,22 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     /// Finds what a run has of the series from `from` on, and where its next block begins.
     fn locate(&mut self, at: usize, series: SeriesId, from: i64) -> heed::Result<Option<i64>> {
         let of = &mut self.runs[at];
-        match &of.here {
-            Here::Nothing | Here::Packed(..) => return Ok(None),
-            Here::Solo(Solo { end, .. }) if end.is_none_or(|end| from < end) => return Ok(*end),
-            Here::Damaged(block, _) if block.end.is_none_or(|end| from < end) => {
+        match &of.position {
+            RunPosition::Nothing | RunPosition::Packed(..) => return Ok(None),
+            RunPosition::Solo(Solo { end, .. }) if end.is_none_or(|end| from < end) => {
+                return Ok(*end);
+            }
+            RunPosition::Damaged(block, _) if block.end.is_none_or(|end| from < end) => {
                 return Ok(block.end);
             }
-            Here::Unknown | Here::Solo(_) | Here::Damaged(..) => {}
+            RunPosition::Unknown | RunPosition::Solo(_) | RunPosition::Damaged(..) => {}
         }
         if of.run.max_time < from || of.run.min_time >= self.wanted.filter.to {
-            of.here = Here::Nothing;
+            of.position = RunPosition::Nothing;
             return Ok(None);
         }
         if let Some(packed) = self.cache.get(of.run.id, series) {
-            of.here = Here::of(packed, series);
+            of.position = RunPosition::of(packed, series);
             return Ok(None);
         }
         let found = seek(self.txn, self.tables, of.run.id, series, from)?;
@@ -227,28 +237,32 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             // A block of another series is of interest only if it may have several.
             found.key.series == series || of.solo != Some(found.key) && found.end.is_none()
         }) else {
-            of.here = Here::Nothing;
+            of.position = RunPosition::Nothing;
             return Ok(None);
         };
         self.bytes += found.bytes.len();
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
-        let Found { key, bytes, end, until } = found;
+        let LocatedBlock { key, bytes, end, until } = found;
         let damaged = || Arc::new(Damaged { key, bytes: bytes.to_vec(), end });
         let view = View::parse(bytes)
             .ok()
             .filter(|view| view.spans().first().is_some_and(|span| span.series == key.series));
-        of.here = match view {
+        of.position = match view {
             Some(view) if view.spans().len() == 1 => {
                 of.solo = Some(key);
                 if key.series == series {
-                    Here::Solo(Solo { key, end, bytes, view, rows: None })
+                    RunPosition::Solo(Solo { key, end, bytes, view, rows: None })
                 } else {
-                    Here::Nothing
+                    RunPosition::Nothing
                 }
             }
             None if end.is_some() || follows(self.txn, self.tables, key)? => {
                 of.solo = Some(key);
-                if key.series == series { Here::Damaged(damaged(), false) } else { Here::Nothing }
+                if key.series == series {
+                    RunPosition::Damaged(damaged(), false)
+                } else {
+                    RunPosition::Nothing
+                }
             }
             view => {
                 let wanted = |head: &ColumnHead| self.wanted.column(head);
@@ -262,11 +276,11 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                     None => Packed::Damaged(damaged()),
                 };
                 self.cache.insert(key, until, packed.clone());
-                Here::of(packed, series)
+                RunPosition::of(packed, series)
             }
         };
-        match &of.here {
-            Here::Solo(_) | Here::Damaged(..) => Ok(end),
+        match &of.position {
+            RunPosition::Solo(_) | RunPosition::Damaged(..) => Ok(end),
             _ => Ok(None),
         }
     }
@@ -275,11 +289,11 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     fn damaged(&mut self, series: SeriesId, within: &Range<i64>) -> Vec<Part> {
         let mut parts = Vec::new();
         for of in &mut self.runs {
-            if let Here::Damaged(block, told) = &mut of.here
-                && !*told
+            if let RunPosition::Damaged(block, reported) = &mut of.position
+                && !*reported
                 && (block.key.series != series || block.key.start < within.end)
             {
-                *told = true;
+                *reported = true;
                 parts.push(Part::Damaged(Arc::clone(block)));
             }
         }
@@ -289,7 +303,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     /// What the head of a block says, if that is enough.
     fn known(&self, at: usize, within: &Range<i64>) -> Option<Part> {
         let windows = self.wanted.windows?;
-        let Here::Solo(solo) = &self.runs[at].here else { return None };
+        let RunPosition::Solo(solo) = &self.runs[at].position else { return None };
         let (first, last) = solo.view.time_range();
         let (start, end) = windows.bounds(first);
         if solo.rows.is_some() || first < within.start || last >= within.end || last >= end {
@@ -298,21 +312,26 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let heads = solo.view.heads().iter().filter(|head| self.wanted.column(head));
         let known = heads.map(|head| {
             let partial = partial(head.statistics.as_ref()?);
-            Some(Known { field: head.field, kind: head.kind, name: head.name.clone(), partial })
+            Some(FieldSummary {
+                field: head.field,
+                kind: head.kind,
+                name: head.name.clone(),
+                partial,
+            })
         });
-        Some(Part::Known(start, known.collect::<Option<_>>()?))
+        Some(Part::Summary(start, known.collect::<Option<_>>()?))
     }
 
     /// The rows of a run within the window; a block that turns out to be damaged is remembered.
     fn rows(&mut self, at: usize, within: &Range<i64>) -> heed::Result<Result<Rows, Arc<Damaged>>> {
         let of = &mut self.runs[at];
-        let solo = match &mut of.here {
-            Here::Packed(group, range) => {
+        let solo = match &mut of.position {
+            RunPosition::Packed(group, range) => {
                 let times = group.times.get(range.clone()).unwrap_or_default();
                 let before = |time: i64| range.start + times.partition_point(|row| *row < time);
                 return Ok(Ok(group.rows_of(before(within.start)..before(within.end))));
             }
-            Here::Solo(solo) => solo,
+            RunPosition::Solo(solo) => solo,
             _ => return Ok(Ok(Rows::default())),
         };
         let rows = match solo.rows.take().or_else(|| self.kept.remove(&solo.key)) {
@@ -330,7 +349,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                 let Some(RowGroup { times, versions, columns, .. }) = group else {
                     let (key, end, bytes) = (solo.key, solo.end, solo.bytes.to_vec());
                     let damaged = Arc::new(Damaged { key, bytes, end });
-                    of.here = Here::Damaged(Arc::clone(&damaged), true);
+                    of.position = RunPosition::Damaged(Arc::clone(&damaged), true);
                     return Ok(Err(damaged));
                 };
                 let rows = Rows { times, versions, columns };
@@ -350,7 +369,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
     }
 }
 
-impl Here<'_> {
+impl RunPosition<'_> {
     fn of(packed: Packed, series: SeriesId) -> Self {
         match packed {
             Packed::Damaged(block) => Self::Damaged(block, false),
@@ -375,7 +394,7 @@ impl Here<'_> {
 }
 
 /// A block in LMDB.
-struct Found<'txn> {
+struct LocatedBlock<'txn> {
     key: BlockKey,
     bytes: &'txn [u8],
     /// The time of the first row of the run's next block that begins with the same series.
@@ -392,7 +411,7 @@ fn seek<'txn>(
     run: u32,
     series: SeriesId,
     from: i64,
-) -> heed::Result<Option<Found<'txn>>> {
+) -> heed::Result<Option<LocatedBlock<'txn>>> {
     let ours = |found: Option<(&[u8], &'txn [u8])>| {
         let (key, bytes) = found?;
         let key = BlockKey::decode(key)?;
@@ -411,7 +430,7 @@ fn seek<'txn>(
     let next = next.and_then(|(key, _)| BlockKey::decode(key)).filter(|next| next.run == run);
     let end = next.filter(|next| next.series == key.series).map(|next| next.start);
     let until = next.map_or(SeriesId::MAX, |next| next.series);
-    Ok(Some(Found { key, bytes, end, until }))
+    Ok(Some(LocatedBlock { key, bytes, end, until }))
 }
 
 /// Whether the run's block before a block is of the same series.

@@ -9,12 +9,13 @@ use std::ops::Bound;
 use bytes::Bytes;
 use heed::RoTxn;
 
-use super::slicing::Slicing;
+use super::{filter::ScanFilter, slicing::Slicing};
 use crate::shard::{
-    filter::ScanFilter,
-    index::{select::Selection, set::IdSet},
-    open::Tables,
-    series::{self, InOrder, SeriesId},
+    format::{
+        index::{select::Selection, set::IdSet},
+        series::{self, InOrder, SeriesId},
+    },
+    store::handle::Tables,
 };
 
 /// Series looked at in one read transaction, wanted or not: some milliseconds.
@@ -22,7 +23,7 @@ const VISITS: usize = 8192;
 
 /// Where the walk stands.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum At {
+pub(super) enum Position {
     /// Before the first series.
     Start,
     /// Behind this one.
@@ -51,7 +52,7 @@ enum Source {
 
 /// A walk over the stored series that a filter wants.
 pub(super) struct Walk {
-    pub(super) at: At,
+    pub(super) at: Position,
     measurement: Option<Vec<u8>>,
     source: Source,
     /// Series that are listed at most.
@@ -61,7 +62,7 @@ pub(super) struct Walk {
 }
 
 /// What to do with a series that was visited.
-pub(super) enum Next {
+pub(super) enum Visit {
     /// It is done.
     Done,
     /// The page is full; it goes on at this time, if at all.
@@ -71,7 +72,7 @@ pub(super) enum Next {
 impl Walk {
     pub(super) fn new(filter: &ScanFilter, max_list: usize) -> Self {
         Self {
-            at: filter.after.as_ref().map_or(At::Start, |key| At::After(key.to_vec())),
+            at: filter.after.as_ref().map_or(Position::Start, |key| Position::After(key.to_vec())),
             measurement: filter.escaped_measurement(),
             source: Source::Keys,
             max_list,
@@ -86,7 +87,7 @@ impl Walk {
         tables: &Tables,
         environment: u64,
         filter: &ScanFilter,
-        mut visit: impl FnMut(&[u8], SeriesId, i64) -> Result<Next, E>,
+        mut visit: impl FnMut(&[u8], SeriesId, i64) -> Result<Visit, E>,
     ) -> Result<(), E> {
         if self.environment.replace(environment) != Some(environment) {
             let selecting = Selection::new(filter).map(Source::Selecting);
@@ -96,15 +97,15 @@ impl Walk {
         if !self.select(txn, tables, filter)? {
             return Ok(());
         }
-        let at = std::mem::replace(&mut self.at, At::End);
+        let at = std::mem::replace(&mut self.at, Position::End);
         let (bound, within) = match &at {
-            At::Start => match &self.measurement {
+            Position::Start => match &self.measurement {
                 Some(measurement) => (Bound::Included(measurement.as_slice()), None),
                 None => (Bound::Unbounded, None),
             },
-            At::After(key) => (Bound::Excluded(key.as_slice()), None),
-            At::Within(key, from) => (Bound::Included(key.as_slice()), Some((key, *from))),
-            At::End => return Ok(()),
+            Position::After(key) => (Bound::Excluded(key.as_slice()), None),
+            Position::Within(key, from) => (Bound::Included(key.as_slice()), Some((key, *from))),
+            Position::End => return Ok(()),
         };
         let mut cursor = match &self.source {
             Source::List(list) => {
@@ -119,7 +120,7 @@ impl Walk {
         };
         let mut visits = 0;
         while let Some((key, id)) = cursor.next()? {
-            if self.is_past(&key) {
+            if self.is_after_measurement(&key) {
                 return Ok(());
             }
             visits += 1;
@@ -129,16 +130,16 @@ impl Walk {
                     _ => filter.from,
                 };
                 match visit(&key, id, from)? {
-                    Next::Done => {}
-                    Next::Full(None) => visits = VISITS,
-                    Next::Full(Some(from)) => {
-                        self.at = At::Within(key, from);
+                    Visit::Done => {}
+                    Visit::Full(None) => visits = VISITS,
+                    Visit::Full(Some(from)) => {
+                        self.at = Position::Within(key, from);
                         return Ok(());
                     }
                 }
             }
             if visits >= VISITS {
-                self.at = At::After(key);
+                self.at = Position::After(key);
                 return Ok(());
             }
         }
@@ -198,7 +199,7 @@ impl Walk {
     }
 
     /// Whether no key from this one on is of the wanted measurement.
-    fn is_past(&self, key: &[u8]) -> bool {
+    fn is_after_measurement(&self, key: &[u8]) -> bool {
         self.measurement.as_ref().is_some_and(|measurement| {
             let rest = key.strip_prefix(measurement.as_slice());
             rest.is_none_or(|rest| rest.first().is_some_and(|byte| *byte > b','))

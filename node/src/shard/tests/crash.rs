@@ -5,10 +5,12 @@ use std::sync::{Arc, atomic::Ordering};
 use quorate_protocol::id::Sequence;
 
 use super::support::*;
-use crate::executor::Executor;
-use crate::shard::{
-    ShardError, ShardStore,
-    fault::{Fault, Step},
+use crate::{
+    executor::Executor,
+    shard::{
+        ShardError, ShardStore,
+        fault::{Fault, Step},
+    },
 };
 
 fn some_batches() -> Vec<quorate_protocol::batch::EncodedBatch> {

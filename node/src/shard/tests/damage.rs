@@ -7,19 +7,19 @@ use std::{
 };
 
 use super::support::*;
-use crate::shard::{
-    Config, EnvError, ScanError, ScanFilter, ShardStore,
-    env::{EnvLimits, Environment},
+use crate::{
+    lmdb::{EnvLimits, Environment},
+    shard::{Config, EnvError, ScanError, ScanFilter, ShardStore},
 };
 
 /// A stored entry and where its value lies in the file: pages that were freed may have it too.
-struct Stored {
+struct StoredSize {
     key: Vec<u8>,
     at: Vec<usize>,
     len: usize,
 }
 
-impl Stored {
+impl StoredSize {
     /// Changes bytes of the value, wherever it is.
     fn change(&self, file: &mut [u8], range: Range<usize>, change: impl Fn(u8) -> u8) {
         for at in &self.at {
@@ -31,7 +31,7 @@ impl Stored {
 }
 
 /// The entries of a table of a shard that nobody has open.
-fn stored(root: &Path, table: &'static str) -> Vec<Stored> {
+fn stored(root: &Path, table: &'static str) -> Vec<StoredSize> {
     let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 16 };
     let env = Environment::open(&root.join(SHARD.to_string()), limits, [table]).unwrap();
     let entries = env.read(|txn, [table]| {
@@ -45,7 +45,7 @@ fn stored(root: &Path, table: &'static str) -> Vec<Stored> {
     let find = |(key, value): (Vec<u8>, Vec<u8>)| {
         let windows = file.windows(value.len()).enumerate();
         let at = windows.filter(|(_, window)| *window == value).map(|(at, _)| at).collect();
-        Stored { key, at, len: value.len() }
+        StoredSize { key, at, len: value.len() }
     };
     entries.into_iter().map(find).collect()
 }

@@ -12,10 +12,12 @@ use quorate_protocol::{id::Sequence, point::key::measurement_of};
 use regex::bytes::Regex;
 
 use super::support::*;
-use crate::executor::Executor;
-use crate::shard::{
-    Config, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
-    fault::{Fault, Step},
+use crate::{
+    executor::Executor,
+    shard::{
+        Config, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
+        fault::{Fault, Step},
+    },
 };
 
 /// Series that come first late, so that ids do not follow the order of keys.

@@ -106,6 +106,6 @@ fn shards_are_dropped_in_the_middle_of_folds_merges_and_scans_and_stay_away() {
     assert_eq!(store.stats().fresh_bytes, 0, "a dropped shard keeps its share of the memory");
     drop(store);
     let names: Vec<_> = std::fs::read_dir(dir.path()).unwrap().collect();
-    assert_eq!(names.len(), 2, "its folder, and that it has stored rows: {names:?}");
+    assert_eq!(names.len(), 2, "its directory, and that it has stored rows: {names:?}");
     assert_eq!(open(config, dir.path()).shards(), [KEPT]);
 }

@@ -9,10 +9,13 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::executor::Executor;
-use crate::shard::{
-    AdmitError, ScanError, ScanFilter, ShardError, ShardStore, directory,
-    fault::{Fault, Step},
+use crate::{
+    executor::Executor,
+    shard::{
+        AdmitError, ScanError, ScanFilter, ShardError, ShardStore,
+        fault::{Fault, Step},
+        format::directory,
+    },
 };
 
 fn row(value: i64) -> Vec<Cell> {

@@ -11,11 +11,13 @@ use quorate_protocol::{
 };
 
 use super::support::*;
-use crate::executor::Executor;
-use crate::shard::{
-    BucketDigest, Config, DigestFilter, MAX_INGEST_BYTES, ScanFilter, SeriesRows, ShardError,
-    ShardStore,
-    fault::{Fault, Step},
+use crate::{
+    executor::Executor,
+    shard::{
+        BucketDigest, Config, DigestFilter, MAX_INGEST_BYTES, ScanFilter, SeriesRows, ShardError,
+        ShardStore,
+        fault::{Fault, Step},
+    },
 };
 
 /// The rows of some batches, as an owner that has them would send them.

@@ -5,12 +5,14 @@ use std::{fs, path::Path};
 use quorate_protocol::id::Sequence;
 
 use super::support::*;
-use crate::shard::{
-    Config, EnvError, ScanFilter, ShardError, ShardStore, checksum,
-    env::{EnvLimits, Environment},
-    open::{NAMES, Tables},
-    run::BlockKey,
-    verify_dir,
+use crate::{
+    lmdb::{EnvLimits, Environment},
+    shard::{
+        Config, EnvError, ScanFilter, ShardError, ShardStore,
+        format::{checksum, run::BlockKey},
+        store::handle::{NAMES, Tables},
+        verify_dir,
+    },
 };
 
 const PAGE: usize = 4096;

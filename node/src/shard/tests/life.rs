@@ -5,11 +5,13 @@ use std::time::Duration;
 use quorate_protocol::id::{Sequence, ShardId};
 
 use super::support::*;
-use crate::executor::Executor;
-use crate::shard::{
-    AdmitError, Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore,
-    fault::Step,
-    retention::{LiveShards, sweep},
+use crate::{
+    executor::Executor,
+    shard::{
+        AdmitError, Config, ScanError, ScanFilter, ShardError, ShardGone, ShardStore,
+        fault::Step,
+        retention::{LiveShards, sweep},
+    },
 };
 
 #[test]

@@ -13,8 +13,9 @@ use metrics_exporter_prometheus::PrometheusBuilder;
 use quorate_protocol::id::{ShardId, Version};
 
 use super::support::*;
-use crate::shard::{
-    Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, env::Table, fault::Step,
+use crate::{
+    lmdb::Table,
+    shard::{Config, EnvError, ScanError, ScanFilter, ShardError, ShardStore, fault::Step},
 };
 
 fn rewritten(round: i64) -> Vec<Cell> {

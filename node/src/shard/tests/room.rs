@@ -9,8 +9,10 @@ use std::{
 use quorate_protocol::id::{Sequence, ShardId, Version};
 
 use super::support::*;
-use crate::shard::{Config, EnvError, ScanFilter, ShardError, ShardStore};
-use crate::small_disk::SmallDisk;
+use crate::{
+    shard::{Config, EnvError, ScanFilter, ShardError, ShardStore},
+    small_disk::SmallDisk,
+};
 
 const OTHER: ShardId = ShardId(8);
 

@@ -9,11 +9,12 @@ use quorate_protocol::{
     id::Version,
 };
 
-use super::support::*;
-use crate::shard::{
-    BucketDigest, Config, DigestFilter, ScanError, ScanFilter, ShardStore,
+use super::{
     naive::{self, cells, event, once},
-    run::BlockKey,
+    support::*,
+};
+use crate::shard::{
+    BucketDigest, Config, DigestFilter, ScanError, ScanFilter, ShardStore, format::run::BlockKey,
 };
 
 /// Slices that meet at these hashes.
@@ -22,8 +23,8 @@ fn cut(mut at: Vec<u64>) -> Vec<Slice> {
     at.dedup();
     at.retain(|first| *first > 0);
     let firsts = [&[0][..], &at].concat();
-    let lasts = at.iter().map(|first| first - 1).chain([u64::MAX]);
-    firsts.iter().zip(lasts).map(|(first, last)| Slice { first: *first, last }).collect()
+    let is_permanent = at.iter().map(|first| first - 1).chain([u64::MAX]);
+    firsts.iter().zip(is_permanent).map(|(first, last)| Slice { first: *first, last }).collect()
 }
 
 fn sum(cells: impl IntoIterator<Item = BucketDigest>) -> BTreeMap<i64, (u64, u128)> {

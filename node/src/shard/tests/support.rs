@@ -20,10 +20,12 @@ use quorate_protocol::{
 };
 use tempfile::TempDir;
 
-use crate::executor::Executor;
-use crate::shard::{
-    Config, ScanFilter, ShardError, ShardStore,
-    fault::{Fault, Probe, Step},
+use crate::{
+    executor::Executor,
+    shard::{
+        Config, ScanFilter, ShardError, ShardStore,
+        fault::{Fault, Probe, Step},
+    },
 };
 
 pub(in crate::shard) const SHARD: ShardId = ShardId(7);

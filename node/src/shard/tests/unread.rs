@@ -175,21 +175,24 @@ fn only_what_does_not_pass_by_itself_lasts() {
     let system = |code| io::Error::from_raw_os_error(code);
     // Room, descriptors of the process and of the system, memory, permission, a read-only disk.
     for code in [28, 24, 23, 12, 13, 1, 30, 5] {
-        assert!(!opening(heed::Error::Io(system(code))).lasts(), "{}", system(code));
+        assert!(!opening(heed::Error::Io(system(code))).is_permanent(), "{}", system(code));
         let file = ShardError::Io { what: "read", path: path.clone(), source: system(code) };
-        assert!(!file.lasts(), "{file}");
+        assert!(!file.is_permanent(), "{file}");
     }
     let full = EnvError::Full { path: path.clone(), cause: "the disk is full" };
-    assert!(!ShardError::from(full).lasts());
+    assert!(!ShardError::from(full).is_permanent());
     for passing in [heed::MdbError::ReadersFull, heed::MdbError::MapFull] {
-        assert!(!opening(heed::Error::Mdb(passing)).lasts(), "{passing}");
+        assert!(!opening(heed::Error::Mdb(passing)).is_permanent(), "{passing}");
     }
     use heed::MdbError::{Corrupted, Invalid, PageNotFound, VersionMismatch};
     for damage in [Corrupted, Invalid, PageNotFound, VersionMismatch] {
-        assert!(opening(heed::Error::Mdb(damage)).lasts(), "{damage}");
+        assert!(opening(heed::Error::Mdb(damage)).is_permanent(), "{damage}");
     }
-    assert!(ShardError::BadDirectory { path: path.clone(), why: "damaged" }.lasts());
+    assert!(ShardError::BadDirectory { path: path.clone(), why: "damaged" }.is_permanent());
     let sync = EnvError::Sync { path: path.clone(), source: heed::Error::Io(system(5)) };
-    assert!(ShardError::from(sync).lasts());
-    assert!(ShardError::Io { what: "read", path, source: system(20) }.lasts(), "not a directory");
+    assert!(ShardError::from(sync).is_permanent());
+    assert!(
+        ShardError::Io { what: "read", path, source: system(20) }.is_permanent(),
+        "not a directory"
+    );
 }

@@ -5,11 +5,11 @@ use std::fs;
 use quorate_protocol::id::{Sequence, Version};
 
 use crate::{
-    shard::{
+    shard::format::{
         directory,
         run::BlockKey,
         series,
-        state::{Run, State},
+        state::{Run, StateRecord},
     },
     spec::{unhex, vectors},
 };
@@ -59,12 +59,12 @@ fn state_records() {
                 max_time: numbers[7],
             }
         });
-        let state = State {
+        let state = StateRecord {
             applied: Sequence(vector.number("applied")),
             highest_version: Version(vector.number("highest_version")),
             runs: runs.collect(),
         };
         assert_eq!(state.encode(), vector.bytes);
-        assert_eq!(State::decode(&vector.bytes), Some(state));
+        assert_eq!(StateRecord::decode(&vector.bytes), Some(state));
     }
 }

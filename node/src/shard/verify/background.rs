@@ -11,14 +11,14 @@ use bytes::Buf;
 use quorate_protocol::id::ShardId;
 
 use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
-use crate::shard::{ShardStore, error::ShardError, run::BlockKey};
+use crate::shard::{ShardStore, error::ShardError, format::run::BlockKey};
 
 /// The name of the file, beside the names of the shards.
 const FILE: &str = "verification";
 
 /// How far the verification of one shard is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Place {
+pub(crate) struct Checkpoint {
     pub(crate) shard: ShardId,
     /// The bytes of the file that were read through.
     offset: u64,
@@ -26,7 +26,7 @@ pub(crate) struct Place {
     block: BlockKey,
 }
 
-impl Place {
+impl Checkpoint {
     pub(crate) const fn start_of(shard: ShardId) -> Self {
         Self { shard, offset: 0, block: BlockKey::versions(0) }
     }
@@ -40,12 +40,12 @@ pub(crate) struct Pass {
     /// When the last complete pass ended; 0 if there was none.
     pub(crate) ended_ns: u64,
     /// `None` between two passes.
-    pub(crate) place: Option<Place>,
+    pub(crate) place: Option<Checkpoint>,
 }
 
 impl Pass {
     fn encode(&self) -> Vec<u8> {
-        let place = self.place.unwrap_or(Place::start_of(ShardId(u64::MAX)));
+        let place = self.place.unwrap_or(Checkpoint::start_of(ShardId(u64::MAX)));
         let numbers = [self.began_ns, self.ended_ns, place.shard.0, place.offset];
         let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
         let body: Vec<u8> = numbers.chain(place.block.encode()).collect();
@@ -58,15 +58,15 @@ impl Pass {
         }
         let mut next = || bytes.try_get_u64_le().ok();
         let (began_ns, ended_ns, shard, offset) = (next()?, next()?, ShardId(next()?), next()?);
-        let place = Place { shard, offset, block: BlockKey::decode(bytes)? };
+        let place = Checkpoint { shard, offset, block: BlockKey::decode(bytes)? };
         Some(Self { began_ns, ended_ns, place: (shard.0 != u64::MAX).then_some(place) })
     }
 }
 
 /// The background verification of one shard.
-pub(crate) struct Walk {
+pub(crate) struct ShardCheck {
     verification: Verification,
-    pub(crate) place: Place,
+    pub(crate) place: Checkpoint,
     /// The length of the shard's file at the beginning.
     file_bytes: u64,
     was_open: bool,
@@ -77,7 +77,7 @@ pub(crate) struct Walk {
 impl ShardStore {
     /// The saved state of the pass; `None` if there is no file. A damaged file makes a pass due.
     pub(crate) async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
-        let path = self.inner.open.names().join(FILE);
+        let path = self.inner.open.marker_directory().join(FILE);
         let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
         let due = Pass { began_ns: 0, ended_ns: 0, place: None };
         Ok(bytes.map(|bytes| Pass::decode(&bytes).unwrap_or(due)))
@@ -85,7 +85,7 @@ impl ShardStore {
 
     /// Saves the state in place and without a sync: if it is lost, some data is only verified twice.
     pub(crate) async fn save_pass(&self, pass: Pass) {
-        let path = self.inner.open.names().join(FILE);
+        let path = self.inner.open.marker_directory().join(FILE);
         let save = move || {
             let file = fs::File::options().write(true).create(true).truncate(false).open(path);
             let (mut file, bytes) = (file?, pass.encode());
@@ -97,7 +97,7 @@ impl ShardStore {
     }
 
     /// Begins or continues the verification of a shard.
-    pub(crate) async fn walk_begin(&self, place: Place) -> Result<Walk, ShardError> {
+    pub(crate) async fn walk_begin(&self, place: Checkpoint) -> Result<ShardCheck, ShardError> {
         let (inner, shard) = (Arc::clone(&self.inner), place.shard);
         let look = move || {
             let file = fs::metadata(inner.open.path(shard).join("data.mdb"));
@@ -105,14 +105,15 @@ impl ShardStore {
         };
         let (file_bytes, was_open) = self.inner.executor.run(look).await?;
         let verification = Verification { unread: Some(place.offset), ..self.verify_begin(shard) };
-        let suspicion = self.losses().suspicion(shard).filter(|_| place == Place::start_of(shard));
-        Ok(Walk { verification, place, file_bytes, was_open, suspicion })
+        let suspicion =
+            self.losses().suspicion(shard).filter(|_| place == Checkpoint::start_of(shard));
+        Ok(ShardCheck { verification, place, file_bytes, was_open, suspicion })
     }
 
     /// Verifies another page, as [`Self::verify_page`] does. Returns about how many bytes that has read.
     pub(crate) async fn walk_on(
         &self,
-        walk: &mut Walk,
+        walk: &mut ShardCheck,
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
         let shard = walk.place.shard;
         let before = std::mem::replace(&mut walk.verification, self.verify_begin(shard));
@@ -132,7 +133,7 @@ impl ShardStore {
     }
 
     /// Closes the shard again, unless it was open before or is being written.
-    pub(crate) async fn walk_end(&self, walk: Walk) -> Result<(), ShardError> {
+    pub(crate) async fn walk_end(&self, walk: ShardCheck) -> Result<(), ShardError> {
         let (inner, shard) = (Arc::clone(&self.inner), walk.place.shard);
         let is_written = inner.slot(shard).is_some_and(|slot| slot.fresh().first().is_some());
         if !walk.was_open && !is_written {
@@ -142,7 +143,7 @@ impl ShardStore {
     }
 }
 
-impl Walk {
+impl ShardCheck {
     /// Notes that the file was read from `offset` on, and returns the number of bytes.
     fn note_file(&mut self, offset: u64) -> u64 {
         let unread = &mut self.verification.unread;
@@ -194,8 +195,9 @@ mod tests {
             let store = open(Config::default(), dir.path());
             let saved = now(store.load_pass()).unwrap().and_then(|pass| pass.place);
             assert_eq!(saved, places.last().copied());
-            let mut walk = now(store.walk_begin(saved.unwrap_or(Place::start_of(SHARD)))).unwrap();
-            while saved.unwrap_or(Place::start_of(SHARD)) == walk.place {
+            let mut walk =
+                now(store.walk_begin(saved.unwrap_or(Checkpoint::start_of(SHARD)))).unwrap();
+            while saved.unwrap_or(Checkpoint::start_of(SHARD)) == walk.place {
                 if let (_, Some(report)) = now(store.walk_on(&mut walk)).unwrap() {
                     break 'starts report;
                 }
@@ -222,7 +224,7 @@ mod tests {
         let store = open(tiny(), dir.path());
         for is_suspected_again in [true, false] {
             store.losses().note(Owner::Here, Some(SHARD), None);
-            let mut walk = now(store.walk_begin(Place::start_of(SHARD))).unwrap();
+            let mut walk = now(store.walk_begin(Checkpoint::start_of(SHARD))).unwrap();
             if is_suspected_again {
                 store.losses().suspect(SHARD);
             }

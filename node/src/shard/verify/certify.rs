@@ -7,7 +7,10 @@ use std::sync::Arc;
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{ShardStore, checksum, error::ShardError, fault::Step, slot::Slot, work::Work};
+use crate::shard::{
+    ShardStore, build::work::Work, error::ShardError, fault::Step, format::checksum,
+    store::slot::Slot,
+};
 
 impl ShardStore {
     /// The shards that need [`Self::certify`]. Those with known damage wait for their repair.
@@ -45,9 +48,9 @@ impl ShardStore {
         if !migrate || !report.is_good() || slot.stored().has_checksum {
             return Ok(());
         }
-        let _writer = slot.folding()?;
+        let _writer = slot.lock_writes()?;
         let Some(open) = inner.open.pin(shard)? else { return Ok(()) };
-        Work::new(inner, &slot, &open).at_once().commit(Step::Flip, checksum::create)?;
+        Work::new(inner, &slot, &open).urgently().commit(Step::Flip, checksum::create)?;
         tracing::info!(%shard, "the shard was verified, and its tables have a checksum now");
         inner.note_stored(&slot, &open)
     }

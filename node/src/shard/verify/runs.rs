@@ -9,25 +9,27 @@ use heed::RoTxn;
 
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::shard::{
-    block::{BlockError, RowGroup, Statistics, VersionTable, View},
-    open::Tables,
-    run::BlockKey,
-    series::{self, SeriesId},
-    state::{Run, State},
+    format::{
+        block::{BlockError, RowGroup, Statistics, VersionTable, View},
+        run::BlockKey,
+        series::{self, SeriesId},
+        state::{Run, StateRecord},
+    },
+    store::handle::Tables,
 };
 
 /// All live runs.
 #[derive(Default)]
 pub(super) struct RunsCheck {
     done: BTreeSet<u32>,
-    current: Option<OfRun>,
+    current: Option<RunCheck>,
     /// If set, only the blocks behind this one are checked, and only in the runs that exist at the first page.
     behind: Option<BlockKey>,
     last_run: Option<u32>,
 }
 
 /// What was seen of a run so far.
-struct OfRun {
+struct RunCheck {
     run: u32,
     /// The last block looked at.
     after: BlockKey,
@@ -55,7 +57,7 @@ impl RunsCheck {
         self.current.as_ref().filter(|run| run.report.is_good()).map(|run| run.after)
     }
 
-    fn next_run(&mut self, state: &State) -> Option<u32> {
+    fn next_run(&mut self, state: &StateRecord) -> Option<u32> {
         let newest = state.runs.last()?.id;
         let last_run = &mut self.last_run;
         let wanted =
@@ -72,7 +74,7 @@ impl RunsCheck {
         &mut self,
         txn: &RoTxn<'_>,
         tables: &Tables,
-        state: &State,
+        state: &StateRecord,
         report: &mut VerifyReport,
     ) -> heed::Result<bool> {
         if self.current.as_ref().is_some_and(|current| !state.is_live(current.run)) {
@@ -84,9 +86,9 @@ impl RunsCheck {
                 let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
-                let new = OfRun::new(txn, tables, run)?;
+                let new = RunCheck::new(txn, tables, run)?;
                 match self.behind.filter(|block| block.run == run) {
-                    Some(after) => OfRun { after, is_partial: true, ..new },
+                    Some(after) => RunCheck { after, is_partial: true, ..new },
                     None => new,
                 }
             }
@@ -103,7 +105,7 @@ impl RunsCheck {
     }
 }
 
-impl OfRun {
+impl RunCheck {
     fn new(txn: &RoTxn<'_>, [runs, ..]: &Tables, run: u32) -> heed::Result<Self> {
         let (after, mut report) = (BlockKey::versions(run), VerifyReport::default());
         let mut versions = None;
@@ -131,7 +133,12 @@ impl OfRun {
     }
 
     /// Looks at some blocks; whether these were the last.
-    fn page(&mut self, txn: &RoTxn<'_>, tables: &Tables, state: &State) -> heed::Result<bool> {
+    fn page(
+        &mut self,
+        txn: &RoTxn<'_>,
+        tables: &Tables,
+        state: &StateRecord,
+    ) -> heed::Result<bool> {
         let [runs, ..] = tables;
         let (from, mut read) = (self.after.encode(), 0);
         for entry in runs.range(txn, &(Bound::Excluded(&from[..]), Bound::Unbounded))? {
@@ -168,7 +175,7 @@ impl OfRun {
         &mut self,
         txn: &RoTxn<'_>,
         tables: &Tables,
-        state: &State,
+        state: &StateRecord,
         key: BlockKey,
         bytes: &[u8],
     ) -> heed::Result<()> {

@@ -12,9 +12,11 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{PAGE_BYTES, ProblemKind, VerifyReport};
 use crate::shard::{
-    index::{self, set::IdSet},
-    open::Tables,
-    series::{self, Lookup, SeriesId},
+    format::{
+        index::{self, set::IdSet},
+        series::{self, Lookup, SeriesId},
+    },
+    store::handle::Tables,
 };
 
 /// How many postings there are, and a sum over all of them.

@@ -5,11 +5,13 @@ use std::{collections::BTreeMap, fs, path::Path};
 use proptest::prelude::*;
 
 use super::*;
-use crate::shard::{
-    Config, ScanFilter,
-    env::{self, Table},
-    naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
-    run::BlockKey,
+use crate::{
+    lmdb::{self, Table},
+    shard::{
+        Config, ScanFilter,
+        format::run::BlockKey,
+        tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
+    },
 };
 
 /// All files of a shard's directory with their bytes.
@@ -170,13 +172,13 @@ fn statistics_that_are_not_those_of_the_values() {
 #[test]
 fn a_state_record_that_is_damaged_or_says_something_else() {
     let report = after(|txn, [.., states]| {
-        let mut state = State::decode(states.get(txn, state::KEY).unwrap().unwrap()).unwrap();
+        let mut state = StateRecord::decode(states.get(txn, state::KEY).unwrap().unwrap()).unwrap();
         state.runs[0].rows += 1;
         states.put(txn, state::KEY, &state.encode()).unwrap();
     });
     assert_eq!((kinds(&report), report.found), (vec![ProblemKind::Run], 1));
     let report = after(|txn, [.., states]| {
-        let mut state = State::decode(states.get(txn, state::KEY).unwrap().unwrap()).unwrap();
+        let mut state = StateRecord::decode(states.get(txn, state::KEY).unwrap().unwrap()).unwrap();
         state.highest_version = quorate_protocol::id::Version(1);
         states.put(txn, state::KEY, &state.encode()).unwrap();
     });

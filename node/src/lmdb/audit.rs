@@ -1,0 +1,338 @@
+//! Checks the structure of an LMDB file with `read(2)`, before LMDB trusts it.
+//!
+//! LMDB has no checksums and reads its pages through memory. A truncated file or one wrong offset ends the process,
+//! and a wrong page number or transaction id silently shows older data. Invariants: if [`Audit::run`] succeeds, every
+//! page of every table lies inside the file, is well formed, and has its keys in order; no page has two uses, counting
+//! the free list; each table has as many entries as it says; and LMDB will choose the newest commit. The audit reads
+//! the pages of the trees and no large values, and it never changes the file. The caller checks keys and values.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+use super::{
+    EnvError,
+    files::DATA,
+    page::{self, Meta, Node, Tree},
+};
+
+/// LMDB's cursors cannot go deeper.
+const MAX_DEPTH: usize = 32;
+
+/// What the leaves of a tree hold.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum LeafKind {
+    /// Lists of free pages, by the id of the transaction that freed them.
+    FreePages,
+    /// The named tables.
+    Tables,
+    /// The entries of a named table.
+    Entries,
+}
+
+/// The keys that a page may hold: from the first, and below the second.
+type Bounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+
+/// A value that has pages of its own.
+struct LargeValue {
+    key: Vec<u8>,
+    page: usize,
+    pages: usize,
+}
+
+/// A key and its value.
+pub(crate) type Record = (Vec<u8>, Vec<u8>);
+
+/// The name of a table, and its entries.
+pub(crate) type Table = (Vec<u8>, Vec<Record>);
+
+/// An audit of the commit that was the newest when the audit began.
+pub(crate) struct Audit {
+    file: File,
+    path: PathBuf,
+    meta: Meta,
+    /// The number of whole pages in the file.
+    in_file: usize,
+    /// One bit for each page of the file whose use is known.
+    used: Vec<u64>,
+    /// Free pages behind the end of the file. LMDB does not write a page that is freed before its commit.
+    unwritten: usize,
+    /// The last transaction in the free list.
+    last_freed: usize,
+    tables: Vec<(Vec<u8>, Tree)>,
+    large: Vec<LargeValue>,
+    /// The entries that the audit has passed, if they are wanted.
+    records: Option<Vec<Record>>,
+}
+
+impl Audit {
+    /// Reads the meta pages and the free list of the environment in `directory`. Nothing may be committed meanwhile.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`] or [`EnvError::Unreadable`], or the file cannot be opened.
+    pub(crate) fn begin(directory: &Path) -> Result<Self, EnvError> {
+        let path = directory.join(DATA);
+        let opening =
+            |error: io::Error| EnvError::Open { path: directory.to_owned(), source: error.into() };
+        let file = File::open(&path).map_err(opening)?;
+        let length = file.metadata().map_err(opening)?.len();
+        let [newest, older] = metas(&file, &path)?;
+        let mut audit = Self::of(file, path, newest, length);
+        // The older commit only has to show that it is older, so damage in its free list does not matter.
+        let file = audit.file.try_clone().map_err(opening)?;
+        let mut before = Self::of(file, audit.path.clone(), older, length);
+        let _ = before.tree(older.free, LeafKind::FreePages);
+        audit.tree(newest.free, LeafKind::FreePages)?;
+        if audit.last_freed > newest.transaction || before.last_freed > audit.last_freed {
+            return Err(audit.damaged("its last commit has a wrong transaction id"));
+        }
+        if newest.last_page >= audit.in_file + audit.unwritten {
+            return Err(audit.cut_short());
+        }
+        Ok(audit)
+    }
+
+    fn of(file: File, path: PathBuf, meta: Meta, length: u64) -> Self {
+        let in_file = usize::try_from(length / meta.page_bytes as u64).unwrap_or(usize::MAX);
+        let (used, tables, large) = (vec![0; in_file.div_ceil(64)], Vec::new(), Vec::new());
+        Self {
+            file,
+            path,
+            meta,
+            in_file,
+            used,
+            unwritten: 0,
+            last_freed: 0,
+            tables,
+            large,
+            records: None,
+        }
+    }
+
+    /// Checks all tables. If anything was ever committed, the tables `names` must be among them.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
+    pub(crate) fn run(mut self, names: &[&str]) -> Result<Self, EnvError> {
+        self.tree(self.meta.main, LeafKind::Tables)?;
+        let tables = std::mem::take(&mut self.tables);
+        let is_missing = |name: &&&str| tables.iter().all(|(found, _)| found != name.as_bytes());
+        if let Some(name) = names.iter().find(is_missing).filter(|_| self.meta.transaction > 0) {
+            return Err(self.damaged(format!("the table '{name}' is missing")));
+        }
+        for (_, tree) in tables {
+            self.tree(tree, LeafKind::Entries)?;
+        }
+        Ok(self)
+    }
+
+    /// Checks all tables, and returns their names and entries. This is for small files.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
+    pub(crate) fn read_all(mut self) -> Result<Vec<Table>, EnvError> {
+        self.tree(self.meta.main, LeafKind::Tables)?;
+        let mut all = Vec::new();
+        for (name, tree) in std::mem::take(&mut self.tables) {
+            self.records = Some(Vec::new());
+            self.tree(tree, LeafKind::Entries)?;
+            all.push((name, self.records.take().unwrap_or_default()));
+        }
+        Ok(all)
+    }
+
+    /// Checks the page headers of the large values whose keys `may_delete` accepts. LMDB looks at such a header only
+    /// to free the pages, and each header costs a read from the disk.
+    ///
+    /// # Errors
+    /// [`EnvError::Damaged`] or [`EnvError::Unreadable`].
+    pub(crate) fn check_large(
+        mut self,
+        may_delete: impl Fn(&[u8]) -> bool,
+    ) -> Result<(), EnvError> {
+        let mut large = std::mem::take(&mut self.large);
+        large.retain(|large| may_delete(&large.key));
+        large.sort_unstable_by_key(|large| large.page);
+        large.iter().try_for_each(|large| self.check_header(large.page, large.pages))
+    }
+
+    fn tree(&mut self, tree: Tree, kind: LeafKind) -> Result<(), EnvError> {
+        let entries = match tree.root {
+            Some(root) if (1..=MAX_DEPTH).contains(&tree.depth) => {
+                Some(self.subtree(root, tree.depth, (None, None), kind)?)
+            }
+            None if tree.depth == 0 => Some(0),
+            _ => None,
+        };
+        if entries != Some(tree.entries) || !tree.has_flags_of(kind == LeafKind::FreePages) {
+            return Err(self.damaged("a table does not match its description"));
+        }
+        Ok(())
+    }
+
+    /// Checks a page and all pages below it, and returns the number of their entries.
+    fn subtree(
+        &mut self,
+        number: usize,
+        depth: usize,
+        bounds: Bounds<'_>,
+        kind: LeafKind,
+    ) -> Result<usize, EnvError> {
+        self.claim(number, 1)?;
+        let bytes = self.read(number, self.meta.page_bytes)?;
+        let is_leaf = depth == 1;
+        let nodes = page::nodes(&bytes, number, is_leaf).ok_or_else(|| self.malformed(number))?;
+        // LMDB ignores the first key of a branch.
+        let keys = nodes.iter().skip(usize::from(!is_leaf)).map(|node| node.key);
+        if !ascend(keys, bounds, kind) {
+            return Err(self.damaged(format!("the keys of page {number} are out of order")));
+        }
+        if is_leaf {
+            nodes.iter().try_for_each(|node| self.entry(number, node, kind))?;
+            return Ok(nodes.len());
+        }
+        let mut entries = 0;
+        for (at, node) in nodes.iter().enumerate() {
+            let from = if at == 0 { bounds.0 } else { Some(node.key) };
+            let below = nodes.get(at + 1).map(|next| next.key).or(bounds.1);
+            entries += self.subtree(node.child(), depth - 1, (from, below), kind)?;
+        }
+        Ok(entries)
+    }
+
+    fn entry(&mut self, leaf: usize, node: &Node<'_>, kind: LeafKind) -> Result<(), EnvError> {
+        let pages = page::pages_for(node.size, self.meta.page_bytes);
+        match (kind, node.flags, page::word(node.data, 0)) {
+            (LeafKind::Entries, page::INLINE, _) => {
+                if let Some(records) = &mut self.records {
+                    records.push((node.key.to_vec(), node.data.to_vec()));
+                }
+                Ok(())
+            }
+            (LeafKind::Entries, page::LARGE, Some(page)) => {
+                self.large.push(LargeValue { key: node.key.to_vec(), page, pages });
+                self.claim(page, pages)?;
+                if let Some(mut records) = self.records.take() {
+                    let value = self.read(page, page::HEADER + node.size)?.split_off(page::HEADER);
+                    records.push((node.key.to_vec(), value));
+                    self.records = Some(records);
+                }
+                Ok(())
+            }
+            (LeafKind::Tables, page::TABLE, _) => {
+                let tree = Tree::parse(node.data).ok_or_else(|| self.malformed(leaf))?;
+                self.tables.push((node.key.to_vec(), tree));
+                Ok(())
+            }
+            (LeafKind::FreePages, page::INLINE, _) => self.free_list(leaf, node.key, node.data),
+            (LeafKind::FreePages, page::LARGE, Some(first)) => {
+                self.claim(first, pages)?;
+                self.check_header(first, pages)?;
+                let bytes = self.read(first, page::HEADER + node.size)?;
+                self.free_list(leaf, node.key, &bytes[page::HEADER..])
+            }
+            _ => Err(self.malformed(leaf)),
+        }
+    }
+
+    fn free_list(&mut self, leaf: usize, key: &[u8], list: &[u8]) -> Result<(), EnvError> {
+        let parsed = page::word(key, 0).zip(page::free_pages(list));
+        let (transaction, pages) = parsed.ok_or_else(|| self.malformed(leaf))?;
+        self.last_freed = transaction;
+        for page in pages {
+            if (self.in_file..=self.meta.last_page).contains(&page) {
+                self.unwritten += 1;
+            } else {
+                self.claim(page, 1)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A value that was overwritten by a shorter one keeps its pages, so the header may count more than `needed`.
+    fn check_header(&mut self, first: usize, needed: usize) -> Result<(), EnvError> {
+        let pages = page::large_pages(&self.read(first, page::HEADER)?, first);
+        let spare = pages.and_then(|pages| pages.checked_sub(needed));
+        self.claim(first + needed, spare.ok_or_else(|| self.malformed(first))?)
+    }
+
+    /// Notes the use of `count` pages, which must be in the file and have no other use.
+    fn claim(&mut self, first: usize, count: usize) -> Result<(), EnvError> {
+        let end = first.saturating_add(count);
+        if first < page::METAS || end - 1 > self.meta.last_page {
+            return Err(self.damaged(format!("it refers to page {first}, which it does not have")));
+        }
+        if end > self.in_file {
+            return Err(self.cut_short());
+        }
+        for page in first..end {
+            let (word, bit) = (page / 64, 1 << (page % 64));
+            if self.used[word] & bit != 0 {
+                return Err(self.damaged(format!("page {page} is used twice")));
+            }
+            self.used[word] |= bit;
+        }
+        Ok(())
+    }
+
+    fn read(&self, page: usize, bytes: usize) -> Result<Vec<u8>, EnvError> {
+        read(&self.file, &self.path, page as u64 * self.meta.page_bytes as u64, bytes)
+    }
+
+    fn damaged(&self, why: impl Into<String>) -> EnvError {
+        EnvError::Damaged { path: self.path.clone(), why: why.into() }
+    }
+
+    fn malformed(&self, page: usize) -> EnvError {
+        self.damaged(format!("page {page} is malformed"))
+    }
+
+    fn cut_short(&self) -> EnvError {
+        let (found, all) = (self.in_file, self.meta.last_page.saturating_add(1));
+        self.damaged(format!("it is truncated to {found} of its {all} pages"))
+    }
+}
+
+/// The two meta pages, the newer one first. Commits alternate between them.
+fn metas(file: &File, path: &Path) -> Result<[Meta; 2], EnvError> {
+    let damaged = || EnvError::Damaged {
+        path: path.to_owned(),
+        why: "its first two pages are not LMDB's meta pages".to_owned(),
+    };
+    let meta = |at: usize| {
+        Meta::parse(&read(file, path, at as u64, page::META_BYTES)?).ok_or_else(damaged)
+    };
+    let even = meta(0)?;
+    let odd = meta(even.page_bytes)?;
+    let is_new = even.transaction == 0 && odd.transaction == 0;
+    let alternate = even.transaction % 2 == 0 && even.transaction.abs_diff(odd.transaction) == 1;
+    if even.page_bytes != odd.page_bytes || !(is_new || alternate) {
+        return Err(damaged());
+    }
+    Ok(if odd.transaction > even.transaction { [odd, even] } else { [even, odd] })
+}
+
+fn read(file: &File, path: &Path, at: u64, bytes: usize) -> Result<Vec<u8>, EnvError> {
+    let mut read = vec![0; bytes];
+    match file.read_exact_at(&mut read, at) {
+        Ok(()) => Ok(read),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+            Err(EnvError::Damaged { path: path.to_owned(), why: "it is truncated".to_owned() })
+        }
+        Err(source) => Err(EnvError::Unreadable { path: path.to_owned(), at, source }),
+    }
+}
+
+/// Whether the keys ascend strictly and lie within the bounds.
+fn ascend<'a>(keys: impl Iterator<Item = &'a [u8]>, bounds: Bounds<'a>, kind: LeafKind) -> bool {
+    let is_below = |a: &[u8], b: &[u8]| match kind {
+        LeafKind::FreePages => page::word(a, 0) < page::word(b, 0),
+        LeafKind::Tables | LeafKind::Entries => a < b,
+    };
+    let mut keys = keys.peekable();
+    let begins_early = keys.peek().zip(bounds.0).is_some_and(|(key, from)| is_below(key, from));
+    !begins_early && keys.chain(bounds.1).is_sorted_by(|a, b| is_below(a, b))
+}

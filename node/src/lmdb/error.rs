@@ -1,0 +1,93 @@
+//! Errors of an LMDB environment.
+//!
+//! Invariant: a full disk and a failed sync are never confused. After a full disk the file is intact; after a
+//! failed sync its content is unknown.
+
+use std::{io, path::PathBuf};
+
+use heed::MdbError;
+
+/// Why an environment could not do something.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum EnvError {
+    /// It cannot be opened.
+    #[error("cannot open the LMDB environment {}: {source}", path.display())]
+    Open {
+        /// The directory.
+        path: PathBuf,
+        /// LMDB's or the system's word.
+        source: heed::Error,
+    },
+    /// The disk is full, or the map has reached its largest size. Nothing was written; the same
+    /// write succeeds once there is room.
+    #[error("no room for {} ({cause}); free disk space or raise max_map_bytes", path.display())]
+    Full {
+        /// The environment's directory.
+        path: PathBuf,
+        /// What is full.
+        cause: &'static str,
+    },
+    /// All reader slots are taken: reads come and go, so one is free in a moment.
+    #[error("all reader slots of {} are in use; try again in a moment", path.display())]
+    ReadersFull {
+        /// The environment's directory.
+        path: PathBuf,
+    },
+    /// A transaction could not be made durable.
+    #[error("cannot sync {}: {source}", path.display())]
+    Sync {
+        /// The environment's directory.
+        path: PathBuf,
+        /// LMDB's or the system's word.
+        source: heed::Error,
+    },
+    /// The disk has lost a part of the file.
+    #[error("{} cannot be read at byte {at}: {source}", path.display())]
+    Unreadable {
+        /// The file.
+        path: PathBuf,
+        /// Where the part begins that was being read.
+        at: u64,
+        /// The system's word.
+        source: io::Error,
+    },
+    /// The file is truncated, or its pages are not as LMDB wrote them.
+    #[error("{} is damaged: {why}", path.display())]
+    Damaged {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong with it.
+        why: String,
+    },
+    /// Anything else.
+    #[error("LMDB failed in {}: {source}", path.display())]
+    Lmdb {
+        /// The environment's directory.
+        path: PathBuf,
+        /// LMDB's or the system's word.
+        source: heed::Error,
+    },
+}
+
+impl EnvError {
+    /// Whether it stands until somebody has seen to the file: what LMDB finds in it is wrong, or it
+    /// may not be what was synced.
+    pub(crate) const fn is_permanent(&self) -> bool {
+        match self {
+            Self::Full { .. } | Self::ReadersFull { .. } => false,
+            Self::Sync { .. } | Self::Unreadable { .. } | Self::Damaged { .. } => true,
+            Self::Open { source, .. } | Self::Lmdb { source, .. } => matches!(
+                source,
+                heed::Error::Mdb(
+                    MdbError::Invalid
+                        | MdbError::Corrupted
+                        | MdbError::PageNotFound
+                        | MdbError::VersionMismatch
+                        | MdbError::Incompatible
+                        | MdbError::Panic
+                )
+            ),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! Environments that grow, fail to grow, are full, or were left half-made.
+
+use std::fs;
+
+use super::*;
+use crate::small_disk::SmallDisk;
+
+const LIMITS: EnvLimits = EnvLimits { map_bytes: 128 << 10, max_map_bytes: 4 << 20, readers: 16 };
+
+fn rows(env: &Environment<1>) -> u64 {
+    env.read(|txn, [table]| table.len(txn).map_err(|e| env.wrap(e))).unwrap()
+}
+
+fn fill(env: &Environment<1>, from: u32, count: u32) -> Result<(), EnvError> {
+    env.write(|txn, [table]| {
+        for key in from..from + count {
+            table.put(txn, &key.to_be_bytes(), &[7; 3000])?;
+        }
+        Ok(())
+    })
+}
+
+#[test]
+fn a_full_map_grows_and_the_write_succeeds() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    let before = env.map_bytes();
+    fill(&env, 0, 300).unwrap();
+    assert!(env.map_bytes() > before);
+    assert_eq!(rows(&env), 300);
+}
+
+#[test]
+fn the_cap_is_a_typed_error_and_what_was_committed_stays() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 100).unwrap();
+    let error = fill(&env, 100, 5000).unwrap_err();
+    assert!(matches!(error, EnvError::Full { .. }), "{error}");
+    fill(&env, 100, 10).unwrap();
+    assert_eq!(rows(&env), 110);
+}
+
+#[test]
+fn a_path_is_not_opened_twice_and_opens_again_after_closing() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 300).unwrap();
+    assert!(Environment::open(dir.path(), LIMITS, ["t"]).is_err());
+    drop(env);
+    // The file is larger than the configured map by now.
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 300, 300).unwrap();
+}
+
+#[test]
+fn a_map_that_cannot_be_made_larger_leaves_an_environment_that_goes_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 20).unwrap();
+    // More than there are addresses.
+    let error = env.resize(1 << 60).unwrap_err();
+    assert!(!error.is_permanent(), "{error}");
+    assert_eq!(rows(&env), 20);
+    assert!(env.resize(1 << 60).is_err());
+    fill(&env, 20, 300).unwrap();
+    assert_eq!(rows(&env), 320);
+}
+
+#[test]
+fn an_environment_that_is_opened_anew_has_what_was_committed() {
+    let dir = tempfile::tempdir().unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 300).unwrap();
+    env.reopen().unwrap();
+    assert_eq!(rows(&env), 300);
+    fill(&env, 300, 10).unwrap();
+    assert_eq!(rows(&env), 310);
+}
+
+#[test]
+fn what_is_in_reserve_can_be_written_while_the_disk_is_full() {
+    let Some(disk) = SmallDisk::mount(4 << 20) else { return };
+    let env = Environment::open(disk.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 10).unwrap();
+    env.reserve(512 << 10).unwrap();
+    let length = fs::metadata(disk.path().join("data.mdb")).unwrap().len();
+    assert!(length < 256 << 10, "LMDB sees a longer file: {length}");
+    disk.leave(0);
+    let mut count = 10;
+    let error = loop {
+        match fill(&env, count, 10) {
+            Ok(()) => count += 10,
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(error, EnvError::Full { .. }), "{error}");
+    // A page each, and some that are written anew.
+    assert!((110..140).contains(&count), "{count} rows");
+    assert!(matches!(env.reserve(512 << 10), Err(EnvError::Full { .. })));
+    assert_eq!(rows(&env), u64::from(count));
+    disk.clear();
+    env.reserve(512 << 10).unwrap();
+    fill(&env, count, 10).unwrap();
+    assert_eq!(rows(&env), u64::from(count) + 10);
+}
+
+#[test]
+fn a_file_to_which_nothing_was_committed_and_a_damaged_lock_file_are_made_anew() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("data.mdb"), [0; 4096]).unwrap();
+    fs::write(dir.path().join("lock.mdb"), [0x5a; 9000]).unwrap();
+    let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
+    fill(&env, 0, 10).unwrap();
+    assert_eq!(rows(&env), 10);
+}

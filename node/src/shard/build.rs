@@ -1,0 +1,12 @@
+//! Builds a run from sorted rows. Folds, ingests, merges and dense passes share this code.
+//!
+//! Invariant: readers do not see a run until its caller commits a state record that lists it.
+//!
+//! Rows come from a [`source`]. [`assemble`] cuts them into row groups, which [`splice`] copies together. The [`writer`]
+//! encodes these as blocks, and commits them through [`work`].
+
+pub(super) mod assemble;
+pub(super) mod source;
+pub(super) mod splice;
+pub(super) mod work;
+pub(super) mod writer;

@@ -1,0 +1,9 @@
+//! Gets damaged data out of the way, so that repair can fetch it again from the other owners.
+//!
+//! Invariant: the node keeps damaged data for the operator until the shard is dropped.
+//!
+//! [`excise`] removes damaged blocks and keeps copies in [`quarantine`]. [`reset`] replaces all files of a shard.
+
+pub(super) mod excise;
+pub(super) mod quarantine;
+pub(super) mod reset;

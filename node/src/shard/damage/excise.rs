@@ -1,0 +1,146 @@
+//! Removes damaged blocks from their runs, so that the other owners can supply the rows again.
+//!
+//! A damaged block fails every read, digest and merge that meets it, also after repair has fetched its rows. Invariants:
+//! the shard durably counts as lacking ([`super::reset`]) before a block is removed, and a copy of the block is in
+//! quarantine. Intact blocks stay. The caller knows that other owners have the shard ([`crate::repair::anew`]).
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_protocol::id::ShardId;
+
+use crate::{
+    losses::Owner,
+    shard::{
+        Inner, ShardStore,
+        build::work::Work,
+        error::ShardError,
+        fault::Step,
+        format::{
+            block::VersionTable,
+            checksum::{Sum, TableId},
+            markers,
+            run::{self, BlockKey, KEY_LEN},
+            state::{self, Run},
+        },
+        read::scan::report_damage,
+        store::slot::Slot,
+    },
+};
+
+/// A run with damage.
+struct Excision {
+    /// The keys of its damaged blocks, and of its version table if that is damaged.
+    damaged: BTreeSet<[u8; KEY_LEN]>,
+    /// The run without them.
+    rest: Run,
+}
+
+impl ShardStore {
+    /// The shards in which damaged blocks were found, and whose other data is usable.
+    pub(crate) fn with_damaged_blocks(&self) -> Vec<ShardId> {
+        let slots = self.inner.slots_snapshot();
+        let has_some = |slot: &&Arc<Slot>| slot.has_damaged_blocks() && slot.poisoned().is_none();
+        slots.iter().filter(has_some).map(|slot| slot.id).collect()
+    }
+
+    /// Removes all damaged blocks of a shard, and returns their number. It reads the whole shard.
+    ///
+    /// # Errors
+    /// The shard cannot be read or written. Runs that were not done yet are as before.
+    pub(crate) async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
+        let inner = Arc::clone(&self.inner);
+        let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
+        let work = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
+        self.repair_worker().run(work).await?
+    }
+}
+
+impl Inner {
+    fn excise(&self, slot: &Slot) -> Result<usize, ShardError> {
+        let mut removed = 0;
+        if let Some(shard) = self.open.pin(slot.id)? {
+            // A block also looks damaged if its key is, and then the tables cannot be trusted.
+            shard.check_again()?;
+            let work = Work::new(self, slot, &shard);
+            for run in shard.state()?.runs {
+                let excision = examine(work, run)?;
+                if run.damaged || !excision.damaged.is_empty() {
+                    removed += remove(work, &excision)?;
+                }
+            }
+            self.note_stored(slot, &shard)?;
+        }
+        slot.set_damaged_blocks(false);
+        slot.set_unmerged();
+        Ok(removed)
+    }
+}
+
+/// Reads all blocks of a run, puts copies of the damaged ones into quarantine, and counts the others.
+fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
+    let Work { store, slot, shard, .. } = work;
+    let env = &shard.env;
+    let mut damaged = BTreeSet::new();
+    let mut note = |key: BlockKey, bytes: &[u8]| {
+        damaged.insert(key.encode());
+        report_damage(store, slot.id, &shard.path, key, bytes)
+    };
+    let mut after = BlockKey::versions(run.id);
+    let table = env.read(|txn, [runs, ..]| {
+        let table = runs.get(txn, &after.encode());
+        table.map(|table| table.map(<[u8]>::to_vec)).map_err(|error| env.wrap(error))
+    })?;
+    let versions = table.as_deref().and_then(|table| VersionTable::decode(table).ok());
+    if let (Some(table), None) = (&table, &versions) {
+        note(after, table)?;
+    }
+    let (min_time, max_time) = (i64::MAX, i64::MIN);
+    let mut rest = Run { damaged: false, blocks: 0, rows: 0, bytes: 0, min_time, max_time, ..run };
+    while let Some((key, bytes)) =
+        env.read(|txn, [runs, ..]| run::block_after(txn, runs, after).map_err(|e| env.wrap(e)))?
+    {
+        work.check_cancelled()?;
+        after = key;
+        let Some(group) = run::decode(key, &bytes, versions.as_ref()) else {
+            note(key, &bytes)?;
+            continue;
+        };
+        rest.blocks += 1;
+        rest.rows += group.times.len() as u64;
+        rest.bytes += bytes.len() as u64;
+        rest.min_time = group.times.iter().copied().fold(rest.min_time, i64::min);
+        rest.max_time = group.times.iter().copied().fold(rest.max_time, i64::max);
+    }
+    Ok(Excision { damaged, rest })
+}
+
+/// Replaces a run by what is left of it, and returns the number of removed blocks.
+fn remove(work: Work<'_>, Excision { damaged, rest }: &Excision) -> Result<usize, ShardError> {
+    let Work { store, slot, shard, .. } = work;
+    shard.env.audit(|key| damaged.contains(key))?;
+    let _writer = slot.lock_writes()?;
+    let mut state = shard.state()?;
+    if !state.is_live(rest.id) {
+        return Ok(0);
+    }
+    state.runs.retain(|run| run.id != rest.id);
+    state.add(Some(*rest).filter(|rest| rest.blocks > 0));
+    let record = state.encode();
+    markers::note_lacking(&store.open.marker(slot.id))?;
+    store.note_lacking(slot);
+    work.urgently().commit(Step::Flip, |txn, tables @ [runs, .., states]| {
+        let mut change = Sum::default();
+        for key in damaged {
+            if let Some(block) = runs.get(txn, key)? {
+                change.remove(TableId::Runs, key, block);
+                runs.delete(txn, key)?;
+            }
+        }
+        change.record(txn, tables)?;
+        states.put(txn, state::KEY, &record)
+    })?;
+    // Reads and repairs that began during the commit have seen the shard as it was before.
+    store.note_lacking(slot);
+    store.losses.note(Owner::Here, Some(slot.id), None);
+    Ok(damaged.len())
+}

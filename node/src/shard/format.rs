@@ -1,0 +1,17 @@
+//! The files of a shard, and the entries of its LMDB tables.
+//!
+//! Invariant: `SPEC.md`, section 17, specifies these formats, and every released version of them stays readable.
+//!
+//! - Files: [`directory`], [`summary`], and the [`markers`] outside the directory.
+//! - Tables: [`state`] lists the live runs, [`run`] and [`block`] hold the rows, [`series`] and [`index`] name and find
+//!   the series, and [`checksum`] covers the entries that have no checksum of their own.
+
+pub(super) mod block;
+pub(super) mod checksum;
+pub(super) mod directory;
+pub(super) mod index;
+pub(super) mod markers;
+pub(super) mod run;
+pub(super) mod series;
+pub(super) mod state;
+pub(super) mod summary;

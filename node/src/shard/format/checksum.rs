@@ -1,0 +1,120 @@
+//! The checksum of a shard's tables: it covers everything that has no checksum of its own.
+//!
+//! The checksum is a sum of hashes, one for each entry, so a transaction updates it from what it adds and removes.
+//! Invariants: every write to a table records its change here, in the same transaction. The record names the
+//! transaction that wrote it and counts only while that is the last one. So a shard that an earlier release has
+//! written to simply has no checksum, and no format has to change. Tables get a checksum only while they are empty, or
+//! after a verification has found nothing wrong ([`crate::shard::verify`]).
+
+use bytes::Buf;
+use heed::{RoTxn, RwTxn};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::state;
+use crate::shard::store::handle::Tables;
+
+/// The key of the record in the `state` table.
+pub(crate) const KEY: &[u8] = b"checksum";
+
+/// The table of an entry. The numbers are the places in [`Tables`], and the seeds of the hashes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TableId {
+    Runs = 0,
+    Series = 1,
+    Ids = 2,
+    Keys = 3,
+    Index = 4,
+    State = 5,
+}
+
+/// The checksum of some entries, or a change of it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sum(pub(crate) u64);
+
+fn hash(table: TableId, key: &[u8], value: &[u8]) -> u64 {
+    let seed = xxh3_64_with_seed(key, table as u64);
+    match table {
+        // Blocks have their own checksums, and reading them would mean reading the whole shard.
+        TableId::Runs => xxh3_64_with_seed(&(value.len() as u64).to_le_bytes(), seed),
+        _ => xxh3_64_with_seed(value, seed),
+    }
+}
+
+impl Sum {
+    pub(crate) fn add(&mut self, table: TableId, key: &[u8], value: &[u8]) {
+        self.0 = self.0.wrapping_add(hash(table, key, value));
+    }
+
+    pub(crate) fn remove(&mut self, table: TableId, key: &[u8], value: &[u8]) {
+        self.0 = self.0.wrapping_sub(hash(table, key, value));
+    }
+
+    /// Adds this change to the stored checksum, if the shard has one.
+    pub(crate) fn record(self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+        match stored(txn, tables)? {
+            Some(before) => put(txn, tables, Self(before.0.wrapping_add(self.0))),
+            None => Ok(()),
+        }
+    }
+
+    /// The checksum of what the tables hold.
+    fn of(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Self> {
+        let mut sum = Self::default();
+        for table in [TableId::Runs, TableId::Series, TableId::Ids, TableId::Keys, TableId::Index] {
+            for entry in tables[table as usize].iter(txn)? {
+                let (key, value) = entry?;
+                sum.add(table, key, value);
+            }
+        }
+        if let Some(next) = tables[TableId::State as usize].get(txn, state::NEXT_SERIES)? {
+            sum.add(TableId::State, state::NEXT_SERIES, next);
+        }
+        Ok(sum)
+    }
+}
+
+/// The checksum in the record, if this transaction wrote it.
+fn written_by(txn: &RoTxn<'_>, [.., states]: &Tables, id: usize) -> heed::Result<Option<Sum>> {
+    let parse = |mut record: &[u8]| {
+        let (writer, sum) = (record.try_get_u64_le().ok()?, record.try_get_u64_le().ok()?);
+        (writer == id as u64).then_some(Sum(sum))
+    };
+    Ok(states.get(txn, KEY)?.and_then(parse))
+}
+
+fn put(txn: &mut RwTxn<'_>, [.., states]: &Tables, sum: Sum) -> heed::Result<()> {
+    let record = [(txn.id() as u64).to_le_bytes(), sum.0.to_le_bytes()].concat();
+    states.put(txn, KEY, &record)
+}
+
+/// The stored checksum, if the shard has one.
+pub(crate) fn stored(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<Sum>> {
+    written_by(txn, tables, txn.id())
+}
+
+/// Whether the tables match their checksum; `None` if they have none.
+pub(crate) fn matches(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<bool>> {
+    stored(txn, tables)?.map(|stored| Ok(stored == Sum::of(txn, tables)?)).transpose()
+}
+
+/// Begins a write transaction: carries the checksum of the last one over, or starts one for empty tables.
+pub(crate) fn carry_over(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+    if let Some(sum) = written_by(txn, tables, txn.id() - 1)? {
+        return put(txn, tables, sum);
+    }
+    for table in tables {
+        if !table.is_empty(txn)? {
+            return Ok(());
+        }
+    }
+    put(txn, tables, Sum::default())
+}
+
+/// Gives verified tables a checksum, unless they have one.
+pub(crate) fn create(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
+    if stored(txn, tables)?.is_some() {
+        return Ok(());
+    }
+    let sum = Sum::of(txn, tables)?;
+    put(txn, tables, sum)
+}

@@ -1,0 +1,246 @@
+//! The digests that a dense pass stores, so that finished shards compare without reading their values.
+//!
+//! Invariants: the record describes one dense run, and counts only while the state record lists exactly that run. A
+//! run changes only by losing blocks, and every dense pass writes a new file, so an outdated record never matches. A
+//! bucket counts only while no other run and no fresh batch reaches into it. A shard with known damage uses no
+//! stored digest. Format: `SPEC.md`, section 17.
+
+use std::{collections::VecDeque, ops::Range};
+
+use bytes::Buf;
+use quorate_protocol::{
+    hash::Slice,
+    id::{Sequence, ShardId, Version},
+};
+use xxhash_rust::xxh3::xxh3_128;
+
+use super::{
+    DigestFilter,
+    cells::{Cells, Hasher, Sum},
+};
+use crate::shard::{
+    Inner,
+    build::assemble::{EncodedGroup, Sink},
+    error::ShardError,
+    format::{
+        block::RowGroup,
+        series::SeriesId,
+        state::{Run, StateRecord},
+    },
+};
+
+/// The key of the record in the `state` table.
+pub(in crate::shard) const KEY: &[u8] = b"digests";
+/// The number of buckets. A late row costs a comparison the reading of its bucket.
+const BUCKETS: usize = 64;
+
+/// The digests of a run, by bucket of time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(in crate::shard) struct Buckets {
+    /// No row has a higher version.
+    highest: Version,
+    /// The first time of the first bucket, in ns.
+    origin: i64,
+    /// A bucket is two to the power of this long, in ns.
+    shift: u8,
+    sums: [Sum; BUCKETS],
+}
+
+impl Buckets {
+    /// Empty buckets that cover the times of all runs.
+    fn over(state: &StateRecord) -> Self {
+        let origin = state.runs.iter().map(|run| run.min_time).min().unwrap_or(0);
+        let last = state.runs.iter().map(|run| run.max_time).max().unwrap_or(0);
+        let bits = u64::BITS - last.abs_diff(origin).leading_zeros();
+        let shift = bits.saturating_sub(BUCKETS.ilog2()) as u8;
+        Self { highest: state.highest_version, origin, shift, sums: [Sum::default(); BUCKETS] }
+    }
+
+    const fn index(&self, time: i64) -> u64 {
+        time.wrapping_sub(self.origin).cast_unsigned() >> self.shift
+    }
+
+    fn start(&self, index: usize) -> i64 {
+        let start = i128::from(self.origin) + ((index as i128) << self.shift);
+        i64::try_from(start).unwrap_or(i64::MAX)
+    }
+
+    /// The record for the run that these digests describe.
+    pub(in crate::shard) fn encode(&self, run: &Run) -> Vec<u8> {
+        let mut out = vec![0; 4];
+        out.extend(identity(run));
+        out.extend(self.highest.0.to_le_bytes());
+        out.extend(self.origin.to_le_bytes());
+        out.push(self.shift);
+        for sum in &self.sums {
+            out.extend(sum.values.to_le_bytes());
+            out.extend(sum.digest.to_le_bytes());
+        }
+        let (head, rest) = out.split_at_mut(4);
+        head.copy_from_slice(&crc32fast::hash(rest).to_le_bytes());
+        out
+    }
+
+    /// Reads a record. Returns `None` if it is damaged or describes another run.
+    fn decode(mut record: &[u8], run: &Run) -> Option<Self> {
+        if record.try_get_u32_le().ok()? != crc32fast::hash(record) {
+            return None;
+        }
+        let mut rest = record.strip_prefix(&identity(run)[..])?;
+        let highest = Version(rest.try_get_u64_le().ok()?);
+        let (origin, shift) = (rest.try_get_i64_le().ok()?, rest.try_get_u8().ok()?);
+        let mut sums = [Sum::default(); BUCKETS];
+        for sum in &mut sums {
+            *sum =
+                Sum { values: rest.try_get_u64_le().ok()?, digest: rest.try_get_u128_le().ok()? };
+        }
+        (rest.is_empty() && shift < 64).then_some(Self { highest, origin, shift, sums })
+    }
+
+    /// Takes the buckets that lie within `wanted` and outside of `late`, where rows of other runs and batches are.
+    fn plan(&self, run: &Run, wanted: Range<i64>, late: Option<Range<i64>>) -> Plan {
+        let rows = times(run.min_time, run.max_time);
+        let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
+        let (mut plan, mut next) =
+            (Plan { known: Sum::default(), unread: Vec::new() }, wanted.start);
+        for (index, sum) in self.sums.iter().enumerate() {
+            let bucket = self.start(index).max(rows.start)..self.start(index + 1).min(rows.end);
+            let is_wanted = wanted.start <= bucket.start && bucket.end <= wanted.end;
+            if !bucket.is_empty() && is_wanted && !is_late(&bucket) {
+                plan.known = plan.known.plus(*sum);
+                plan.unread.push(next..bucket.start);
+                next = bucket.end;
+            }
+        }
+        plan.unread.push(next..wanted.end);
+        plan.unread.retain(|gap| overlap(gap, &rows) || is_late(gap));
+        plan
+    }
+}
+
+/// The bytes by which a record names its run.
+fn identity(run: &Run) -> Vec<u8> {
+    let counts = [run.blocks, run.rows, run.bytes].into_iter().flat_map(u64::to_le_bytes);
+    let times = [run.min_time, run.max_time].into_iter().flat_map(i64::to_le_bytes);
+    run.id.to_le_bytes().into_iter().chain(counts).chain(times).collect()
+}
+
+const fn times(first: i64, last: i64) -> Range<i64> {
+    first..last.saturating_add(1)
+}
+
+fn overlap(a: &Range<i64>, b: &Range<i64>) -> bool {
+    a.start.max(b.start) < a.end.min(b.end)
+}
+
+/// How a digest is put together.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The sum of the stored buckets that count.
+    pub(super) known: Sum,
+    /// The times that have to be read: three ranges at most.
+    pub(super) unread: Vec<Range<i64>>,
+}
+
+impl Inner {
+    /// Decides which part of a digest is stored, and which has to be read. Blocks.
+    pub(super) fn plan_digest(&self, shard: ShardId, filter: &DigestFilter) -> Plan {
+        let is_total =
+            filter.slice == Slice::ALL && filter.parts == 1 && filter.buckets.every() == 0;
+        let stored = if is_total { self.plan_stored(shard, filter) } else { None };
+        let all = || std::iter::once(filter.from..filter.to).collect();
+        stored.unwrap_or_else(|| Plan { known: Sum::default(), unread: all() })
+    }
+
+    /// Returns `None` on errors too: the scan that follows meets them again and reports them.
+    fn plan_stored(&self, shard: ShardId, filter: &DigestFilter) -> Option<Plan> {
+        let slot = self.slot(shard)?;
+        if slot.poisoned().is_some() || self.losses.suspicion(shard).is_some() {
+            return None;
+        }
+        // Fresh batches are read first, because folds move rows the other way.
+        let fresh = slot.fresh().within(filter.from, filter.to, Sequence(u64::MAX));
+        let open = self.open.pin(shard).ok()??;
+        let found = open.env.read(|txn, tables| {
+            let [.., states] = tables;
+            let record = states.get(txn, KEY).map_err(|error| open.env.wrap(error))?;
+            Ok::<_, ShardError>((open.state_in(txn, tables)?.runs, record.map(<[u8]>::to_vec)))
+        });
+        let (runs, record) = found.ok()?;
+        let dense = runs.iter().find(|run| run.dense)?;
+        let buckets = Buckets::decode(&record?, dense)?;
+        if runs.iter().any(|run| run.damaged) || filter.up_to < buckets.highest {
+            return None;
+        }
+        let fresh = fresh.iter().map(|entry| entry.batch.header());
+        let fresh = fresh.map(|header| times(header.min_time, header.max_time));
+        let others = runs.iter().filter(|run| run.id != dense.id);
+        let late = others.map(|run| times(run.min_time, run.max_time)).chain(fresh);
+        let late = late.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
+        Some(buckets.plan(dense, filter.from..filter.to, late))
+    }
+}
+
+/// Digests the row groups of a dense pass on their way to the writer.
+pub(in crate::shard) struct Digester<S> {
+    pub(in crate::shard) sink: S,
+    /// `None` if no digests are wanted, or if rows have passed that could not be digested.
+    pub(in crate::shard) buckets: Option<Buckets>,
+    /// The series whose rows may still come, with the hashes of their keys.
+    series: VecDeque<(SeriesId, u128)>,
+    hasher: Hasher,
+}
+
+impl<S> Digester<S> {
+    /// `of` is the state of the shard that is rewritten; without it, nothing is digested.
+    pub(in crate::shard) fn new(sink: S, of: Option<&StateRecord>) -> Self {
+        let buckets = of.map(Buckets::over);
+        Self { sink, buckets, series: VecDeque::new(), hasher: Hasher::default() }
+    }
+
+    /// Names the next series, before its rows come.
+    pub(in crate::shard) fn begin(&mut self, id: SeriesId, key: &[u8]) {
+        if self.buckets.is_some() {
+            self.series.push_back((id, xxh3_128(key)));
+        }
+    }
+
+    fn add(&mut self, group: &RowGroup) -> Option<()> {
+        let buckets = self.buckets.as_mut()?;
+        let RowGroup { spans, times, versions, columns } = group;
+        for span in spans {
+            while self.series.front()?.0 != span.series {
+                self.series.pop_front();
+            }
+            let series = self.series.front()?.1;
+            let cells = Cells { series, times, versions, columns, up_to: Version(u64::MAX) };
+            let mut rows = span.range();
+            while let Some(first) = times[rows.clone()].first() {
+                let index = buckets.index(*first);
+                let count =
+                    times[rows.clone()].partition_point(|time| buckets.index(*time) <= index);
+                let sum = buckets.sums.get_mut(usize::try_from(index).ok()?)?;
+                *sum = sum.plus(self.hasher.sum(cells, rows.start..rows.start + count));
+                rows.start += count;
+            }
+        }
+        Some(())
+    }
+}
+
+impl<S: Sink> Sink for Digester<S> {
+    fn put(&mut self, group: &RowGroup) -> Result<(), ShardError> {
+        if self.add(group).is_none() {
+            self.buckets = None;
+        }
+        self.sink.put(group)
+    }
+
+    fn put_encoded(&mut self, block: EncodedGroup) -> Result<(), ShardError> {
+        self.buckets = None;
+        self.sink.put_encoded(block)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,199 @@
+//! Begins reads for tasks, and folds fresh parts first where there are many.
+//!
+//! A scan decodes the fresh parts of its times, keeps the wanted rows in several times their size, and serves one page. A
+//! read of many pages would do that for each of them. Invariants: this changes no answer. A scan keeps at most
+//! `scan_fresh_bytes` of fresh rows, and none that came after it was asked for, so a full load does not keep it waiting.
+//! Only if a fold fails, or merges stay behind for [`PAUSES`] pauses, the parts are read as they are.
+
+use std::{sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    aggregate::Windows,
+    id::{Sequence, ShardId},
+};
+use tokio::time::sleep;
+
+use crate::{
+    executor::Worker,
+    shard::{
+        Scan, ScanFilter, ShardError, ShardStore, compact::scheduler::log_failure,
+        store::slot::Slot,
+    },
+};
+
+/// A long read takes fresh parts as they are up to this fraction of `fold_bytes`. Folding less would make runs too small.
+const UNFOLDED: u64 = 8;
+/// How soon a read looks again whether merges have caught up, and how often. Askers wait for a minute.
+const PAUSE: Duration = Duration::from_millis(20);
+const PAUSES: u32 = 1_000;
+
+/// A read that is about to begin.
+struct PendingRead {
+    store: ShardStore,
+    shard: ShardId,
+    filter: ScanFilter,
+    windows: Option<Windows>,
+    /// The last fresh part that it must see.
+    last: Sequence,
+    /// More reads of the same times are likely.
+    is_long: bool,
+}
+
+impl ShardStore {
+    /// Begins a scan. A repair brings its thread, and reads the same times again and again; so does a query that is
+    /// beyond its first page.
+    pub(in crate::shard) async fn begin_folded(
+        &self,
+        shard: ShardId,
+        filter: ScanFilter,
+        windows: Option<Windows>,
+        mut repair: Option<&mut Worker>,
+    ) -> Result<Scan, ShardError> {
+        let last = self.inner.slot(shard).map(|slot| slot.fresh().last()).unwrap_or_default();
+        let is_long = repair.is_some() || filter.after.is_some();
+        let start =
+            Arc::new(PendingRead { store: self.clone(), shard, filter, windows, last, is_long });
+        let mut pauses = 0;
+        loop {
+            let start = Arc::clone(&start);
+            let attempt = move || start.attempt(pauses);
+            let scan = match &mut repair {
+                Some(worker) => worker.run(attempt).await?,
+                None => self.inner.executor.run(attempt).await?,
+            };
+            if let Some(scan) = scan? {
+                return Ok(scan);
+            }
+            pauses += 1;
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+impl PendingRead {
+    /// None while folds have to wait for merges. Blocks.
+    fn attempt(&self, pauses: u32) -> Result<Option<Scan>, ShardError> {
+        let inner = &self.store.inner;
+        let mut scan = self.store.new_scan(self.shard, self.filter.clone(), self.windows)?;
+        if let Some(slot) = inner.slot(self.shard) {
+            let most = inner.config.scan_fresh_bytes;
+            if pauses == 0 && !self.is_worth_a_fold(&slot) && scan.add_fresh(self.last, most)? {
+                return Ok(Some(scan));
+            }
+            if !self.fold(&slot) && pauses < PAUSES {
+                return Ok(None);
+            }
+        }
+        scan.add_fresh(self.last, usize::MAX)?;
+        Ok(Some(scan))
+    }
+
+    fn is_worth_a_fold(&self, slot: &Slot) -> bool {
+        if !self.is_long {
+            return false;
+        }
+        let entries = slot.fresh().within(self.filter.from, self.filter.to, self.last);
+        let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
+        bytes as u64 > self.store.inner.config.fold_bytes / UNFOLDED
+    }
+
+    /// Folds the parts that the read must see. False if the rest has to wait for merges.
+    fn fold(&self, slot: &Slot) -> bool {
+        let (store, _waiting) = (&self.store, slot.wait());
+        let entries = slot.fresh().within(self.filter.from, self.filter.to, self.last);
+        let wanted = entries.into_iter().next_back().map(|entry| entry.sequence);
+        let is_left = || slot.fresh().first().is_some_and(|first| Some(first) <= wanted);
+        let mut has_room = true;
+        while is_left() {
+            has_room = store.has_room(self.shard);
+            if !has_room || !log_failure(self.shard, store.inner.fold(slot)) {
+                break;
+            }
+        }
+        // For merges.
+        store.inner.work_wanted.notify_one();
+        has_room
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, pin::pin};
+
+    use tokio::time::{Instant, timeout};
+
+    use super::*;
+    use crate::shard::{Config, SeriesRows, tests::support::*};
+
+    /// A store, and what writes two rows into it at a later time with each call.
+    fn store(config: Config, dir: &Path) -> (ShardStore, impl FnMut()) {
+        let (store, mut journal, mut time) = (open(config, dir), Journal::default(), 0);
+        (store.clone(), move || {
+            time += 1;
+            let cells = [cell(1, time, 0, 1), cell(2, time, 0, 1)];
+            journal.append(&store, SHARD, batch(SHARD, time as u64, &cells));
+        })
+    }
+
+    fn rows(scan: Scan) -> usize {
+        scan.map(|item| item.map(|SeriesRows { rows, .. }| rows.len()).unwrap()).sum()
+    }
+
+    #[test]
+    fn a_read_of_several_pages_folds_many_fresh_parts() {
+        for (fold_bytes, is_many) in [(8, true), (1 << 20, false)] {
+            let dir = scratch();
+            let store = open(Config { fold_bytes, ..tiny() }, dir.path());
+            let mut journal = Journal::default();
+            journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 5, 0, 1), cell(2, 5, 0, 1)]));
+            let folds = |filter| {
+                drop(now(store.scan_begin(SHARD, filter)).unwrap());
+                store.stats().fresh_bytes == 0
+            };
+            let next = || ScanFilter { after: Some("a".into()), ..ScanFilter::default() };
+            assert!(!folds(ScanFilter::default()), "a first page");
+            assert!(!folds(ScanFilter { from: 6, ..next() }), "other times");
+            assert_eq!(folds(next()), is_many);
+            assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+        }
+    }
+
+    #[test]
+    fn a_first_page_folds_what_it_may_not_keep() {
+        let dir = scratch();
+        let (store, mut write) = store(Config { scan_fresh_bytes: 1_000, ..tiny() }, dir.path());
+        (0..50).for_each(|_| write());
+        let read = |filter| rows(now(store.scan_begin(SHARD, filter)).unwrap());
+        assert_eq!(read(ScanFilter { from: 50, ..ScanFilter::default() }), 2);
+        assert_ne!(store.stats().fresh_bytes, 0, "it wants few of them");
+        assert_eq!(read(ScanFilter::default()), 100);
+        assert_eq!(store.stats().fresh_bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_waits_for_merges_for_a_while_and_not_for_later_parts() {
+        let dir = scratch();
+        let config = Config { scan_fresh_bytes: 0, max_runs: 2, ..tiny() };
+        let (store, mut write) = store(config, dir.path());
+        let mut fall_behind = || {
+            while store.has_room(SHARD) {
+                write();
+                fold(&store, SHARD).unwrap();
+            }
+            write();
+        };
+        fall_behind();
+        let begun = Instant::now();
+        assert_eq!(rows(store.scan_begin(SHARD, ScanFilter::default()).await.unwrap()), 6);
+        assert_eq!(begun.elapsed(), PAUSE * PAUSES, "no merge came");
+
+        let mut reading = pin!(store.scan_begin(SHARD, ScanFilter::default()));
+        assert!(timeout(PAUSE * 10, &mut reading).await.is_err());
+        settle(&store, SHARD).unwrap();
+        fall_behind();
+        let (begun, fresh) = (Instant::now(), store.stats().fresh_bytes);
+        // Of the last two rows it keeps nothing.
+        assert_eq!(rows(reading.await.unwrap()), 8);
+        assert!(begun.elapsed() <= PAUSE && store.stats().fresh_bytes == fresh);
+    }
+}

@@ -1,0 +1,301 @@
+//! One open shard: its environment, and what is in memory while it is open.
+//!
+//! Invariant: an open environment has a readable state record, and no blocks of unfinished runs from a crash.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU32, AtomicU64, Ordering},
+    },
+};
+
+use heed::{RoTxn, RwTxn};
+
+use super::slot::StoredSize;
+use crate::{
+    lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized},
+    shard::{
+        compact::dense,
+        config::Config,
+        error::ShardError,
+        format::{
+            block::VersionTable,
+            checksum, directory,
+            run::{self, BlockKey},
+            series,
+            state::{self, Run, StateRecord},
+            summary::{self, FileStamp, Summary},
+        },
+        write::series_cache::{CacheBudget, Caches, SeriesCache},
+    },
+};
+
+/// The tables of a shard, in the order of [`Tables`].
+pub(crate) const NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "state"];
+
+/// `runs`, `series`, `ids`, `keys`, `index`, `state`.
+pub(crate) type Tables = [Table; NAMES.len()];
+
+/// What is wrong with a shard whose file is missing or empty.
+pub(crate) const GONE: &str = "what was in its data.mdb is gone";
+
+/// An open shard.
+pub(crate) struct OpenShard {
+    pub(crate) env: Environment<{ NAMES.len() }>,
+    pub(crate) path: PathBuf,
+    pub(crate) config: Config,
+    /// The id of the next run; grows also over runs that were never finished.
+    next_run: AtomicU32,
+    /// Runs that are being written: not live yet, and no garbage.
+    building: Mutex<BTreeSet<u32>>,
+    /// The version tables of runs, once they were read.
+    versions: Mutex<BTreeMap<u32, Option<VersionTable>>>,
+    /// Ids of its series; held by a fold all along.
+    pub(crate) series: Mutex<SeriesCache>,
+    /// When it was last folded, in folds of any shard.
+    pub(crate) folded: AtomicU64,
+    /// Of the file before it was opened.
+    stamp: Option<FileStamp>,
+    /// Tells this opening from all others of this process.
+    opening: u64,
+}
+
+/// A run being written; while this is alive nobody deletes it.
+pub(crate) struct RunGuard<'a> {
+    shard: &'a OpenShard,
+    run: u32,
+}
+
+impl RunGuard<'_> {
+    pub(crate) const fn run(&self) -> u32 {
+        self.run
+    }
+}
+
+impl Drop for RunGuard<'_> {
+    fn drop(&mut self) {
+        lock(&self.shard.building).remove(&self.run);
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl OpenShard {
+    /// Opens the environment of a directory that has passed [`crate::shard::verify::check_closed`]. `is_stored`: it is known
+    /// that there are rows in it.
+    pub(crate) fn open(
+        path: PathBuf,
+        is_stored: bool,
+        config: Config,
+        opening: u64,
+        caches: &Caches,
+    ) -> Result<Self, ShardError> {
+        dense::remove_draft(&path)?;
+        let data = path.join("data.mdb");
+        let had_rows = directory::is_filled(&path) || is_stored;
+        if had_rows && (!data.exists() || is_uninitialized(&data)) {
+            return Err(ShardError::BadDirectory { path, why: GONE });
+        }
+        let stamp = FileStamp::of(&path).ok();
+        summary::remove(&path);
+        let shard = Self::open_draft(path, config, opening)?;
+        let next = shard.env.read(|txn, tables| {
+            series::next_id(txn, tables).map_err(|error| shard.env.wrap(error))
+        })?;
+        if !shard.state()?.runs.is_empty() {
+            directory::note_filled(&shard.path);
+        }
+        let series = Mutex::new(caches.cache(next == 1));
+        Ok(Self { stamp, series, ..shard })
+    }
+
+    /// Closes the environment, which nobody else has. `trusted`: it has what was synced.
+    pub(crate) fn close(self, trusted: bool) {
+        let summary = self.summary();
+        let Self { env, path, stamp, .. } = self;
+        drop(env);
+        if let (Ok(summary), true) = (summary, trusted) {
+            let _ = summary::write(&path, summary, stamp);
+        }
+    }
+
+    /// Opens the environment of a directory, for a dense pass.
+    pub(crate) fn open_draft(
+        path: PathBuf,
+        config: Config,
+        opening: u64,
+    ) -> Result<Self, ShardError> {
+        let bytes = |bytes| usize::try_from(bytes).unwrap_or(usize::MAX);
+        let limits = EnvLimits {
+            map_bytes: bytes(config.map_bytes),
+            max_map_bytes: match config.max_map_bytes {
+                0 => usize::MAX,
+                limit => bytes(limit),
+            },
+            readers: config.readers,
+        };
+        let env = Environment::open_audited(&path, limits, NAMES)?;
+        let shard = Self {
+            env,
+            path,
+            config,
+            next_run: AtomicU32::new(1),
+            building: Mutex::default(),
+            versions: Mutex::default(),
+            series: Mutex::new(SeriesCache::new(0, CacheBudget::new(0), false)),
+            folded: AtomicU64::new(0),
+            opening,
+            stamp: None,
+        };
+        let state = shard.state()?;
+        while shard.has_dead(None)? {
+            shard.delete_dead(None)?;
+        }
+        let last = state.runs.last().map_or(0, |run| run.id);
+        shard.next_run.store(last.saturating_add(1), Ordering::Relaxed);
+        Ok(shard)
+    }
+
+    /// How much is stored.
+    pub(crate) fn stored(&self) -> Result<StoredSize, ShardError> {
+        self.env.read(|txn, tables| {
+            let [_, _, ids, ..] = tables;
+            let state = self.state_in(txn, tables)?;
+            Ok(StoredSize {
+                series: ids.len(txn).map_err(|e| self.env.wrap(e))?,
+                runs: state.runs.len() as u64,
+                bytes: state.runs.iter().map(|run| run.bytes).sum(),
+                damaged: state.runs.iter().any(|run| run.damaged),
+                has_checksum: checksum::stored(txn, tables)
+                    .map_err(|e| self.env.wrap(e))?
+                    .is_some(),
+            })
+        })
+    }
+
+    /// What a start must know of the shard.
+    pub(crate) fn summary(&self) -> Result<Summary, ShardError> {
+        let state = self.state()?;
+        let stored = self.stored()?;
+        Ok(Summary { applied: state.applied, highest_version: state.highest_version, stored })
+    }
+
+    /// Which opening this is: series ids and run ids that were read in one mean nothing in another,
+    /// since a shard may be rewritten while nobody has it open.
+    pub(crate) const fn opening(&self) -> u64 {
+        self.opening
+    }
+
+    /// The ids of its series in memory, for a fold.
+    pub(crate) fn series_cache(&self) -> MutexGuard<'_, SeriesCache> {
+        lock(&self.series)
+    }
+
+    /// Begins a run.
+    pub(crate) fn begin_run(&self) -> RunGuard<'_> {
+        let run = self.next_run.fetch_add(1, Ordering::Relaxed);
+        lock(&self.building).insert(run);
+        RunGuard { shard: self, run }
+    }
+
+    pub(crate) fn is_building(&self, run: u32) -> bool {
+        lock(&self.building).contains(&run)
+    }
+
+    /// Whether any block belongs to a run, of these or of all, that is neither live nor being written.
+    pub(crate) fn has_dead(&self, among: Option<&[Run]>) -> Result<bool, ShardError> {
+        self.env.read(|txn, tables| {
+            let state = self.state_in(txn, tables)?;
+            let is_kept = |run| self.is_kept(&state, among, run);
+            Ok(run::has_dead(txn, &tables[0], &is_kept).map_err(|error| self.env.wrap(error))?)
+        })
+    }
+
+    fn is_kept(&self, state: &StateRecord, among: Option<&[Run]>, run: u32) -> bool {
+        let is_other = among.is_some_and(|among| among.iter().all(|it| it.id != run));
+        is_other || state.is_live(run) || self.is_building(run)
+    }
+
+    /// Commits a transaction, and keeps the checksum valid. `body` must record its changes in it.
+    pub(crate) fn write<T>(
+        &self,
+        mut body: impl FnMut(&mut RwTxn<'_>, &Tables) -> heed::Result<T>,
+    ) -> Result<T, EnvError> {
+        self.env.write(|txn, tables| {
+            checksum::carry_over(txn, tables)?;
+            body(txn, tables)
+        })
+    }
+
+    /// Deletes blocks of dead runs, one transaction full.
+    pub(crate) fn delete_dead(&self, among: Option<&[Run]>) -> Result<(), EnvError> {
+        let max = self.config.txn_bytes;
+        self.write(|txn, tables| {
+            let [runs, .., states] = tables;
+            // Read here: nobody can make a run live before this transaction is over.
+            let record = states.get(txn, state::KEY)?;
+            let state = match record.map(StateRecord::decode) {
+                None => StateRecord::default(),
+                Some(Some(state)) => state,
+                // Nothing is known to be dead.
+                Some(None) => return Ok(()),
+            };
+            let is_kept = |run| self.is_kept(&state, among, run);
+            run::delete_dead(txn, runs, &is_kept, max)?.record(txn, tables)
+        })
+    }
+
+    /// The version table of a live run, if it has one that can be read. Kept in memory once it was
+    /// read, at most 512 KiB each.
+    pub(crate) fn versions_in(
+        &self,
+        txn: &RoTxn<'_>,
+        [runs, ..]: &Tables,
+        run: u32,
+    ) -> heed::Result<Option<VersionTable>> {
+        if let Some(known) = lock(&self.versions).get(&run) {
+            return Ok(known.clone());
+        }
+        let value = runs.get(txn, &BlockKey::versions(run).encode())?;
+        // Blocks that need a table that is damaged count as damaged themselves.
+        let table = value.and_then(|value| VersionTable::decode(value).ok());
+        lock(&self.versions).insert(run, table.clone());
+        Ok(table)
+    }
+
+    /// [`Self::versions_in`] in a transaction of its own.
+    pub(crate) fn versions(&self, run: u32) -> Result<Option<VersionTable>, EnvError> {
+        self.env.read(|txn, tables| {
+            self.versions_in(txn, tables, run).map_err(|error| self.env.wrap(error))
+        })
+    }
+
+    /// Forgets the version tables of runs that are live no more.
+    pub(crate) fn forget_versions(&self, state: &StateRecord) {
+        lock(&self.versions).retain(|run, _| state.is_live(*run));
+    }
+
+    /// The state record.
+    pub(crate) fn state(&self) -> Result<StateRecord, ShardError> {
+        self.env.read(|txn, tables| self.state_in(txn, tables))
+    }
+
+    /// The state record as a transaction sees it.
+    pub(crate) fn state_in(
+        &self,
+        txn: &RoTxn<'_>,
+        [.., table]: &Tables,
+    ) -> Result<StateRecord, ShardError> {
+        match table.get(txn, state::KEY).map_err(|e| self.env.wrap(e))? {
+            None => Ok(StateRecord::default()),
+            Some(record) => StateRecord::decode(record).ok_or_else(|| {
+                let why = "its state record is damaged";
+                ShardError::BadDirectory { path: self.path.clone(), why }
+            }),
+        }
+    }
+}

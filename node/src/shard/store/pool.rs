@@ -1,0 +1,353 @@
+//! The open shards: a limited number of environments, each opened once.
+//!
+//! Invariant: a shard is pinned while it is used, and closed only when nobody has it pinned. A thread that has
+//! pinned a shard must not wait for another one, because with few environments it might wait for itself; only
+//! [`OpenShards::pin_without_waiting`] is safe. A shard's files are checked before this process opens them for the first time.
+//! Other shards do not wait for that check.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Deref,
+    path::{Path, PathBuf},
+    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    time::Duration,
+};
+
+use quorate_protocol::id::ShardId;
+
+use super::handle::OpenShard;
+use crate::shard::{
+    config::Config,
+    error::ShardError,
+    format::{directory, markers, summary},
+    verify,
+    write::series_cache::Caches,
+};
+
+/// How long, and how often, somebody waits who wants a shard that others use to be closed. Reads use
+/// it for milliseconds; only a stream of them makes this end.
+const WAIT: Duration = Duration::from_millis(100);
+const WAITS: u32 = 100;
+
+#[derive(Default)]
+struct Registry {
+    shards: BTreeMap<ShardId, (Arc<OpenShard>, u64)>,
+    /// Grows with every use; the least recently used shard is closed first.
+    clock: u64,
+    closed: bool,
+    /// Poisoned shards. Without a summary, the next start must open and recover them.
+    distrusted: BTreeSet<ShardId>,
+    /// Shards that are opened no more, and why: to read them may end the process.
+    blocked: BTreeMap<ShardId, Arc<str>>,
+    /// Shards whose files have passed their check.
+    checked: BTreeSet<ShardId>,
+    /// Shards whose files a thread is checking.
+    checking: BTreeSet<ShardId>,
+}
+
+impl Registry {
+    /// Whether a thread reads or writes the files of the shard.
+    fn is_in_use(&self, id: ShardId) -> bool {
+        let is_pinned = self.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) > 1);
+        is_pinned || self.checking.contains(&id)
+    }
+
+    /// Closes a shard that nobody has pinned.
+    fn close(&mut self, id: ShardId) {
+        if let Some((shard, _)) = self.shards.remove(&id)
+            && let Some(shard) = Arc::into_inner(shard)
+        {
+            shard.close(!self.distrusted.contains(&id));
+        }
+    }
+}
+
+/// All open shards below one directory.
+pub(crate) struct OpenShards {
+    root: PathBuf,
+    /// Where [`outside`] has its names.
+    marker_directory: PathBuf,
+    config: Config,
+    caches: Caches,
+    opened: Mutex<Registry>,
+    unpinned: Condvar,
+}
+
+impl OpenShards {
+    pub(crate) fn new(
+        root: &Path,
+        marker_directory: &Path,
+        config: Config,
+        cache_key: u64,
+    ) -> Self {
+        let caches = Caches::new(cache_key, config.series_cache_bytes);
+        let (opened, unpinned) = (Mutex::default(), Condvar::new());
+        let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
+        Self { root, marker_directory, config, caches, opened, unpinned }
+    }
+
+    /// Where a shard is.
+    pub(crate) fn path(&self, id: ShardId) -> PathBuf {
+        directory::path(&self.root, id)
+    }
+
+    /// What a shard is called outside its directory.
+    pub(crate) fn marker(&self, id: ShardId) -> PathBuf {
+        directory::path(&self.marker_directory, id)
+    }
+
+    /// The directory of these names.
+    pub(crate) fn marker_directory(&self) -> &Path {
+        &self.marker_directory
+    }
+
+    /// Makes these names durable.
+    pub(crate) fn sync_markers(&self) -> Result<(), ShardError> {
+        directory::sync(&self.marker_directory)
+    }
+
+    /// A fold of the shard begins.
+    pub(crate) fn note_fold(&self, shard: &OpenShard) {
+        shard.folded.store(self.caches.next_fold(), Ordering::Relaxed);
+    }
+
+    /// Forgets the series of the shard that was not folded for longest; whether there was one.
+    pub(crate) fn evict_series_cache(&self) -> bool {
+        let opened = self.lock();
+        let mut idle = Vec::new();
+        for (shard, _) in opened.shards.values() {
+            // Whoever folds has it locked.
+            if let Ok(series) = shard.series.try_lock() {
+                idle.push((shard.folded.load(Ordering::Relaxed), series));
+            }
+        }
+        self.caches.evict_oldest(idle)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Registry> {
+        self.opened.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the lock, after checking the files of the shard if that is still to be done.
+    fn lock_checked(&self, id: ShardId) -> Result<MutexGuard<'_, Registry>, ShardError> {
+        let mut opened = self.lock();
+        while opened.checking.contains(&id) {
+            opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+        }
+        if opened.checked.contains(&id) || opened.closed || opened.blocked.contains_key(&id) {
+            return Ok(opened);
+        }
+        opened.checking.insert(id);
+        drop(opened);
+        let is_stored = markers::is_stored(&self.marker(id));
+        let checked =
+            verify::check_closed(&self.path(id), is_stored, self.config.merge_limit_bytes);
+        let mut opened = self.lock();
+        opened.checking.remove(&id);
+        self.unpinned.notify_all();
+        checked?;
+        opened.checked.insert(id);
+        Ok(opened)
+    }
+
+    /// The shard, created if it does not exist.
+    pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
+        match self.pin(id)? {
+            Some(pin) => Ok(pin),
+            None => {
+                directory::create(&self.root, &directory::path(&self.root, id))?;
+                // Only [`Self::remove`] makes a marker go away, and then the shard is gone.
+                self.pin(id)?.ok_or(ShardError::Gone(id))
+            }
+        }
+    }
+
+    /// The shard, or `None` if nothing of it is stored. Waits while too many are in use.
+    pub(crate) fn pin(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
+        let mut opened = self.lock_checked(id)?;
+        loop {
+            match self.try_pin(&mut opened, id)? {
+                PinAttempt::Done(pin) => return Ok(pin),
+                PinAttempt::InUse => {
+                    opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+                }
+            }
+        }
+    }
+
+    /// The shard, or `None` if nothing of it is stored or too many are in use.
+    pub(crate) fn pin_without_waiting(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
+        match self.try_pin(&mut *self.lock_checked(id)?, id)? {
+            PinAttempt::Done(pin) => Ok(pin),
+            PinAttempt::InUse => Ok(None),
+        }
+    }
+
+    fn try_pin(&self, opened: &mut Registry, id: ShardId) -> Result<PinAttempt<'_>, ShardError> {
+        loop {
+            if opened.closed {
+                return Err(ShardError::Closed);
+            }
+            if let Some(cause) = opened.blocked.get(&id) {
+                return Err(ShardError::Poisoned { shard: id, cause: Arc::clone(cause) });
+            }
+            opened.clock += 1;
+            let clock = opened.clock;
+            if let Some((shard, used)) = opened.shards.get_mut(&id) {
+                *used = clock;
+                return Ok(PinAttempt::Done(Some(Pin {
+                    shard: Some(Arc::clone(shard)),
+                    of: self,
+                })));
+            }
+            if opened.shards.len() < self.config.max_open_shards.max(1) {
+                let path = directory::path(&self.root, id);
+                if !directory::check(&path)? {
+                    return Ok(PinAttempt::Done(None));
+                }
+                let is_stored = markers::is_stored(&self.marker(id));
+                let shard = OpenShard::open(path, is_stored, self.config, clock, &self.caches)?;
+                let shard = Arc::new(shard);
+                opened.shards.insert(id, (Arc::clone(&shard), clock));
+                return Ok(PinAttempt::Done(Some(Pin { shard: Some(shard), of: self })));
+            }
+            let idle = opened.shards.iter().filter(|(_, (shard, _))| Arc::strong_count(shard) == 1);
+            match idle.min_by_key(|(_, (_, used))| *used).map(|(id, _)| *id) {
+                // Nobody else has it, and nobody can get it while the lock is held: this closes it.
+                Some(idle) => opened.close(idle),
+                None => return Ok(PinAttempt::InUse),
+            }
+        }
+    }
+
+    /// Closes a shard as soon as nobody has it pinned, and removes its directory.
+    pub(crate) fn remove(&self, id: ShardId) -> Result<(), ShardError> {
+        let mut opened = self.lock();
+        while opened.is_in_use(id) {
+            opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+        }
+        drop(opened.shards.remove(&id));
+        opened.checked.remove(&id);
+        markers::forget(&self.marker(id))?;
+        let renamed = directory::rename_dropped(&self.root, &self.path(id))?;
+        // Nobody finds it any more; deleting it may take its time.
+        drop(opened);
+        renamed.map_or(Ok(()), |path| {
+            directory::delete_gradually(&path, &self.config, std::thread::sleep)
+        })
+    }
+
+    /// Closes a shard whose files are damaged, and puts them aside; where they are now.
+    pub(crate) fn move_away(&self, id: ShardId) -> Result<PathBuf, ShardError> {
+        let mut opened = self.lock();
+        while opened.is_in_use(id) {
+            opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+        }
+        drop(opened.shards.remove(&id));
+        let aside = markers::move_away(&self.path(id))?;
+        opened.distrusted.remove(&id);
+        opened.blocked.remove(&id);
+        Ok(aside)
+    }
+
+    /// Closes a shard, and calls `replace` while nobody can open it. `false`: it is used too much, and
+    /// nothing was done.
+    pub(crate) fn replace(
+        &self,
+        id: ShardId,
+        replace: impl FnOnce() -> Result<(), ShardError>,
+    ) -> Result<bool, ShardError> {
+        let mut opened = self.lock();
+        let mut waits = 0;
+        while opened.is_in_use(id) {
+            waits += 1;
+            if waits > WAITS {
+                return Ok(false);
+            }
+            let waited = self.unpinned.wait_timeout(opened, WAIT);
+            opened = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        drop(opened.shards.remove(&id));
+        replace().map(|()| true)
+    }
+
+    /// Closes everything; nothing can be pinned any more.
+    pub(crate) fn close(&self) {
+        let mut opened = self.lock();
+        opened.closed = true;
+        while opened.shards.keys().chain(&opened.checking).any(|id| opened.is_in_use(*id)) {
+            opened = self.unpinned.wait(opened).unwrap_or_else(PoisonError::into_inner);
+        }
+        while let Some(id) = opened.shards.first_key_value().map(|(id, _)| *id) {
+            opened.close(id);
+        }
+    }
+
+    /// The shard is poisoned: whatever closes it from now on leaves no summary.
+    pub(crate) fn distrust(&self, id: ShardId) {
+        let mut opened = self.lock();
+        opened.distrusted.insert(id);
+        // One that could not be removed when the shard was opened would still be believed.
+        summary::remove(&directory::path(&self.root, id));
+    }
+
+    /// The shard's file is damaged or cannot be read: nobody gets it any more.
+    pub(crate) fn block(&self, id: ShardId, cause: &str) {
+        self.lock().blocked.insert(id, cause.into());
+    }
+
+    /// The shards whose files cannot be read.
+    pub(crate) fn unreadable(&self) -> Vec<ShardId> {
+        self.lock().blocked.keys().copied().collect()
+    }
+
+    pub(crate) fn is_open(&self, id: ShardId) -> bool {
+        self.lock().shards.contains_key(&id)
+    }
+
+    /// Closes a shard, unless it is pinned.
+    pub(crate) fn close_idle(&self, id: ShardId) {
+        let mut opened = self.lock();
+        if opened.shards.get(&id).is_some_and(|(shard, _)| Arc::strong_count(shard) == 1) {
+            opened.close(id);
+        }
+    }
+
+    /// How many environments are open.
+    pub(crate) fn len(&self) -> usize {
+        self.lock().shards.len()
+    }
+}
+
+/// What came of trying to pin a shard.
+enum PinAttempt<'a> {
+    /// `None`: nothing of it is stored.
+    Done(Option<Pin<'a>>),
+    /// All environments that may be open are.
+    InUse,
+}
+
+/// A shard that stays open while this is alive.
+pub(crate) struct Pin<'a> {
+    /// `Some` until dropped.
+    shard: Option<Arc<OpenShard>>,
+    of: &'a OpenShards,
+}
+
+impl Deref for Pin<'_> {
+    type Target = OpenShard;
+
+    #[expect(clippy::expect_used, reason = "only `drop` takes it")]
+    fn deref(&self) -> &OpenShard {
+        self.shard.as_ref().expect("a pin has its shard until it is dropped")
+    }
+}
+
+impl Drop for Pin<'_> {
+    fn drop(&mut self) {
+        drop(self.shard.take());
+        // With the lock, so that nobody misses this between counting and waiting.
+        drop(self.of.lock());
+        self.of.unpinned.notify_all();
+    }
+}

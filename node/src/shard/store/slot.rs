@@ -1,0 +1,378 @@
+//! A shard as the store knows it, open or not.
+//!
+//! Invariants: `folding` is held by whoever changes the state record or drops the shard, one at a time: by a
+//! fold or an ingest during all of its work, by a merge or a dense pass only when it is ready. `merging` is held
+//! by whoever removes runs. The lock of `fresh` is held only to push or copy references, never during I/O. A
+//! caller that waits for `merging` holds no pin and no lock, so its holder always finishes. A poisoned shard
+//! stays poisoned until the next start, unless it starts again empty ([`crate::shard::damage::reset`]).
+
+use std::sync::{
+    Arc, Condvar, Mutex, MutexGuard, PoisonError,
+    atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+};
+
+use quorate_protocol::id::ShardId;
+
+use crate::shard::{
+    error::ShardError,
+    write::{
+        cardinality::FreshHashes,
+        fresh::{Budget, Fresh},
+    },
+};
+
+/// How much is stored of a shard, without a look at the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct StoredSize {
+    /// Series in its tables.
+    pub(crate) series: u64,
+    /// Live runs.
+    pub(crate) runs: u64,
+    /// Bytes of their blocks.
+    pub(crate) bytes: u64,
+    /// A block was found damaged.
+    pub(crate) damaged: bool,
+    /// Its tables have a checksum.
+    pub(crate) has_checksum: bool,
+}
+
+/// A shard's state in memory.
+#[derive(Debug)]
+pub(crate) struct Slot {
+    pub(crate) id: ShardId,
+    fresh: Mutex<Fresh>,
+    folding: Mutex<()>,
+    /// Held by whoever gets `folding` next. Without it, folds that follow each other would take that again before a
+    /// waiting ingest or merge, whose priority is low, has woken up.
+    next: Mutex<()>,
+    /// Threads that wait for `folding`, or for a fold.
+    waiting: AtomicUsize,
+    poison: Mutex<Option<Arc<str>>>,
+    /// It is poisoned because its files are damaged.
+    damaged: AtomicBool,
+    /// Damaged blocks were found, and are still in their runs.
+    damaged_blocks: AtomicBool,
+    /// Its file has changed while the node was stopped, and was not verified since.
+    suspect: AtomicBool,
+    /// How often it has lost data since the start.
+    losses: AtomicU64,
+    /// It lacks what it had.
+    lacking: AtomicBool,
+    /// What is stored could not be looked at yet, see [`super::recovery`].
+    unread: AtomicBool,
+    /// Somebody rewrites runs.
+    merging: Mutex<bool>,
+    /// Nobody does any more.
+    merged: Condvar,
+    /// The shard's group is over: rows come late or not at all.
+    over: AtomicBool,
+    /// Ticks since the last fold.
+    quiet: AtomicU32,
+    /// A run has come since the last look for something to merge.
+    unmerged: AtomicBool,
+    /// Live runs that may be merged, when the environment was last written to.
+    mergeable: AtomicUsize,
+    /// What was stored then.
+    stored: Mutex<StoredSize>,
+    /// Looked at only while a limit on series is reached.
+    pub(crate) unfolded: Mutex<FreshHashes>,
+}
+
+/// The right to rewrite the runs of a shard.
+pub(crate) struct MergeGuard<'a>(&'a Slot);
+
+impl Drop for MergeGuard<'_> {
+    fn drop(&mut self) {
+        *self.0.lock_merging() = false;
+        self.0.merged.notify_all();
+    }
+}
+
+/// A thread waits until this is dropped.
+pub(crate) struct WaitGuard<'a>(&'a AtomicUsize);
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+impl Slot {
+    pub(crate) fn new(id: ShardId, budget: Arc<Budget>) -> Self {
+        Self {
+            id,
+            fresh: Mutex::new(Fresh::new(budget)),
+            waiting: AtomicUsize::new(0),
+            folding: Mutex::default(),
+            next: Mutex::default(),
+            poison: Mutex::default(),
+            damaged: AtomicBool::new(false),
+            damaged_blocks: AtomicBool::new(false),
+            suspect: AtomicBool::new(false),
+            losses: AtomicU64::new(0),
+            lacking: AtomicBool::new(false),
+            unread: AtomicBool::new(false),
+            merging: Mutex::default(),
+            merged: Condvar::new(),
+            over: AtomicBool::new(false),
+            quiet: AtomicU32::new(0),
+            unmerged: AtomicBool::new(true),
+            mergeable: AtomicUsize::new(0),
+            stored: Mutex::default(),
+            unfolded: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn fresh(&self) -> MutexGuard<'_, Fresh> {
+        self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The right to write to the environment.
+    ///
+    /// # Errors
+    /// The shard was dropped or is poisoned.
+    pub(crate) fn lock_writes(&self) -> Result<MutexGuard<'_, ()>, ShardError> {
+        let _waiting = self.wait();
+        let _next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let guard = self.folding.lock().unwrap_or_else(PoisonError::into_inner);
+        self.usable().map(|()| guard)
+    }
+
+    /// Says that this thread waits for work on the shard, which then does not step aside for others.
+    pub(crate) fn wait(&self) -> WaitGuard<'_> {
+        self.waiting.fetch_add(1, Ordering::Relaxed);
+        WaitGuard(&self.waiting)
+    }
+
+    pub(crate) fn is_waited_for(&self) -> bool {
+        self.waiting.load(Ordering::Relaxed) > 0
+    }
+
+    fn usable(&self) -> Result<(), ShardError> {
+        if self.fresh().is_gone() {
+            return Err(ShardError::Gone(self.id));
+        }
+        self.poisoned().map_or(Ok(()), Err)
+    }
+
+    fn lock_merging(&self) -> MutexGuard<'_, bool> {
+        self.merging.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The right to rewrite runs, beside folds that only add some; `None` if somebody has it.
+    ///
+    /// # Errors
+    /// The shard was dropped or is poisoned.
+    pub(crate) fn try_begin_merge(&self) -> Result<Option<MergeGuard<'_>>, ShardError> {
+        self.usable()?;
+        let taken = std::mem::replace(&mut *self.lock_merging(), true);
+        // A right that is made and thrown away would give back the one that somebody has.
+        Ok(if taken { None } else { Some(MergeGuard(self)) })
+    }
+
+    /// The same right, as soon as nobody has it.
+    ///
+    /// # Errors
+    /// The shard was dropped or is poisoned, perhaps meanwhile.
+    pub(crate) fn begin_merge(&self) -> Result<MergeGuard<'_>, ShardError> {
+        let mut taken = self.lock_merging();
+        while *taken {
+            taken = self.merged.wait(taken).unwrap_or_else(PoisonError::into_inner);
+        }
+        *taken = true;
+        drop(taken);
+        let right = MergeGuard(self);
+        self.usable().map(|()| right)
+    }
+
+    /// Whether somebody rewrites runs.
+    pub(crate) fn is_merging(&self) -> bool {
+        *self.lock_merging()
+    }
+
+    /// The right to remove the directory, when the shard is gone already.
+    pub(crate) fn lock_writes_unchecked(&self) -> MutexGuard<'_, ()> {
+        self.folding.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// No write to the environment is believed any more; see [`crate::shard::Inner::poison`].
+    pub(crate) fn set_poison(&self, cause: &str) -> ShardError {
+        let cause = Arc::clone(self.lock_poison().get_or_insert_with(|| cause.into()));
+        tracing::error!(shard = %self.id, %cause, "the shard takes no writes and is folded no more");
+        metrics::counter!("quorate_shard_poisoned_total").increment(1);
+        ShardError::Poisoned { shard: self.id, cause }
+    }
+
+    pub(crate) fn poisoned(&self) -> Option<ShardError> {
+        let cause = self.lock_poison().clone()?;
+        Some(ShardError::Poisoned { shard: self.id, cause })
+    }
+
+    fn lock_poison(&self) -> MutexGuard<'_, Option<Arc<str>>> {
+        self.poison.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Its files are damaged. It counts as lacking from now on, so that nobody who asks before it
+    /// begins anew reads the empty shard.
+    pub(crate) fn set_damaged(&self) {
+        self.set_lacking(true);
+        self.damaged.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damaged.load(Ordering::Acquire)
+    }
+
+    /// Its damaged files are out of the way.
+    pub(crate) fn reset(&self) {
+        self.set_stored(StoredSize::default());
+        self.set_mergeable(0);
+        self.set_damaged_blocks(false);
+        self.damaged.store(false, Ordering::Release);
+        *self.lock_poison() = None;
+    }
+
+    pub(crate) fn set_damaged_blocks(&self, found: bool) {
+        self.damaged_blocks.store(found, Ordering::Release);
+    }
+
+    pub(crate) fn has_damaged_blocks(&self) -> bool {
+        self.damaged_blocks.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn set_suspect(&self, suspect: bool) {
+        self.suspect.store(suspect, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.suspect.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_lacking(&self, lacking: bool) {
+        self.lacking.store(lacking, Ordering::Release);
+        self.losses.fetch_add(lacking.into(), Ordering::AcqRel);
+    }
+
+    /// How often it has lost data. Work that sees this number change has seen an incomplete shard.
+    pub(crate) fn losses(&self) -> u64 {
+        self.losses.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn is_lacking(&self) -> bool {
+        self.lacking.load(Ordering::Acquire)
+    }
+
+    /// What is stored could not be looked at.
+    pub(crate) fn set_unread(&self) {
+        self.unread.store(true, Ordering::Release);
+    }
+
+    /// It could now, and everything that follows from it is done.
+    pub(crate) fn set_read(&self) {
+        self.unread.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn is_unread(&self) -> bool {
+        self.unread.load(Ordering::Acquire)
+    }
+
+    /// A fold has made a run.
+    pub(crate) fn set_folded(&self) {
+        self.quiet.store(0, Ordering::Relaxed);
+        self.set_unmerged();
+    }
+
+    pub(crate) fn set_unmerged(&self) {
+        self.unmerged.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_over(&self) {
+        self.over.store(true, Ordering::Relaxed);
+    }
+
+    /// A dense pass was worth it and did not come to its end.
+    pub(crate) fn restart_idle_count(&self) {
+        self.quiet.store(0, Ordering::Relaxed);
+    }
+
+    /// Counts a tick. Whether the shard is over and has seen exactly so many without a fold and
+    /// without anything fresh; only then is it worth a look.
+    pub(crate) fn is_quiet(&self, ticks: u32) -> bool {
+        if !self.over.load(Ordering::Relaxed) || self.fresh().first().is_some() {
+            return false;
+        }
+        self.quiet.fetch_add(1, Ordering::Relaxed) == ticks
+    }
+
+    /// Whether nothing has come since [`Self::is_quiet`] said so of as many ticks.
+    pub(crate) fn stays_quiet(&self, ticks: u32) -> bool {
+        self.quiet.load(Ordering::Relaxed) > ticks && self.fresh().first().is_none()
+    }
+
+    /// Whether a look for something to merge is due.
+    pub(crate) fn is_unmerged(&self) -> bool {
+        self.unmerged.load(Ordering::Relaxed)
+    }
+
+    /// As [`Self::is_unmerged`]; it is taken as done.
+    pub(crate) fn take_unmerged(&self) -> bool {
+        self.unmerged.swap(false, Ordering::Relaxed)
+    }
+
+    /// What is stored of the shard.
+    pub(crate) fn stored(&self) -> StoredSize {
+        *self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Live runs that may be merged.
+    pub(crate) fn mergeable(&self) -> usize {
+        self.mergeable.load(Ordering::Relaxed)
+    }
+
+    /// Takes note of how many runs may be merged now.
+    pub(crate) fn set_mergeable(&self, runs: usize) {
+        self.mergeable.store(runs, Ordering::Relaxed);
+    }
+
+    /// Takes note of what is stored now.
+    pub(crate) fn set_stored(&self, stored: StoredSize) {
+        *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_waits_for_the_right_to_write_gets_it_before_its_holder_does_again() {
+        let slot = Slot::new(ShardId(1), Budget::new(1));
+        for _ in 0..50 {
+            let (fold, has_ingested) = (slot.lock_writes().unwrap(), AtomicBool::new(false));
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    let _ingest = slot.lock_writes().unwrap();
+                    has_ingested.store(true, Ordering::Relaxed);
+                });
+                while slot.next.try_lock().is_ok() {
+                    std::thread::sleep(std::time::Duration::from_millis(1));
+                }
+                drop(fold);
+                let _fold = slot.lock_writes().unwrap();
+                assert!(has_ingested.load(Ordering::Relaxed));
+            });
+        }
+    }
+
+    #[test]
+    fn who_asks_in_vain_for_the_right_to_merge_takes_it_from_nobody() {
+        let slot = Slot::new(ShardId(1), Budget::new(1));
+        let right = slot.try_begin_merge().unwrap();
+        assert!(right.is_some());
+        for _ in 0..2 {
+            assert!(slot.try_begin_merge().unwrap().is_none());
+        }
+        drop(right);
+        assert!(slot.try_begin_merge().unwrap().is_some());
+    }
+}

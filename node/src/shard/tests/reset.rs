@@ -1,0 +1,185 @@
+//! Shards whose directories are damaged or gone: known, begun anew, and whole again once somebody says so.
+
+use std::{fs, path::Path, sync::Arc};
+
+use quorate_protocol::id::{Sequence, ShardId};
+
+use super::support::*;
+use crate::{
+    executor::Executor,
+    shard::{AdmitError, ShardStore, fault::Step},
+};
+
+const OTHER: ShardId = ShardId(8);
+
+/// Two shards with a run each, and the journal they came from.
+fn filled(root: &Path) -> Journal {
+    let (store, mut journal) = (open(tiny(), root), Journal::default());
+    for shard in [SHARD, OTHER] {
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1), cell(2, 2, 0, 2)]));
+        fold(&store, shard).unwrap();
+    }
+    now(store.close());
+    journal
+}
+
+fn names(root: &Path) -> Vec<String> {
+    let names = fs::read_dir(root).unwrap().map(|entry| entry.unwrap().file_name());
+    let mut names: Vec<String> = names.map(|name| name.into_string().unwrap()).collect();
+    names.sort_unstable();
+    names
+}
+
+fn strings(names: &[&str]) -> Vec<String> {
+    names.iter().map(|name| (*name).to_owned()).collect()
+}
+
+#[test]
+fn a_shard_is_named_before_its_first_run_is_live_and_until_it_is_dropped() {
+    let dir = scratch();
+    let root = Arc::new(dir.path().to_owned());
+    let (store, visitor) = Visitor::open(tiny(), dir.path(), move |_, step| {
+        if step == Step::Flip {
+            assert!(names(&root).contains(&"7.stored".to_owned()), "{:?}", names(&root));
+        }
+    });
+    let mut journal = Journal::default();
+    journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+    assert!(names(dir.path()).is_empty(), "nothing is stored yet");
+    fold(&store, SHARD).unwrap();
+    assert!(visitor.visits.lock().unwrap().contains(&Step::Flip));
+    visitor.detach();
+    now(store.drop_shard(SHARD)).unwrap();
+    assert!(names(dir.path()).is_empty());
+}
+
+#[test]
+fn shards_of_an_earlier_version_are_named_at_the_first_start() {
+    let dir = scratch();
+    filled(dir.path());
+    fs::remove_file(dir.path().join("7.stored")).unwrap();
+    drop(open(tiny(), dir.path()));
+    assert_eq!(names(dir.path()), ["7", "7.stored", "8", "8.stored"]);
+}
+
+#[test]
+fn a_shard_whose_folder_is_gone_or_empty_lacks_everything_until_it_is_whole_again() {
+    type Harm = fn(&Path);
+    let harms: [Harm; 2] = [
+        |directory| fs::remove_dir_all(directory).unwrap(),
+        |directory| {
+            fs::remove_dir_all(directory).unwrap();
+            fs::create_dir(directory).unwrap();
+        },
+    ];
+    for harm in harms {
+        let dir = scratch();
+        let mut journal = filled(dir.path());
+        harm(&dir.path().join("7"));
+        let store = open(tiny(), dir.path());
+        assert_eq!((store.lacks(SHARD), store.lacks(OTHER)), (true, false));
+        assert!(scan(&store, SHARD).is_empty());
+        // It takes writes, and stays what it is over restarts.
+        assert!(store.admit(SHARD, 1).is_ok());
+        journal.append(&store, SHARD, batch(SHARD, 2, &[cell(3, 3, 0, 3)]));
+        fold(&store, SHARD).unwrap();
+        drop(store);
+        let store = open(tiny(), dir.path());
+        assert!(store.lacks(SHARD));
+        assert_eq!(scan(&store, SHARD).len(), 1);
+        now(store.made_whole(SHARD)).unwrap();
+        assert!(!store.lacks(SHARD));
+        drop(store);
+        let store = open(tiny(), dir.path());
+        assert!(!store.lacks(SHARD));
+        assert_eq!(names(dir.path()), ["7", "7.stored", "8", "8.stored"]);
+        assert_eq!(scan(&store, OTHER), journal.content(OTHER));
+    }
+}
+
+#[test]
+fn what_is_known_of_shards_outlives_the_folder_of_all() {
+    let dir = scratch();
+    let (root, known) = (dir.path().join("shards"), dir.path().join("stored"));
+    let open = || {
+        let folders = [&root, &known].map(|directory| directory.as_path());
+        ShardStore::open_named(tiny(), folders, Executor::Inline, 0, false).unwrap()
+    };
+    let (store, mut journal) = (open(), Journal::default());
+    for shard in [SHARD, OTHER] {
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
+        fold(&store, shard).unwrap();
+    }
+    now(store.close());
+    assert_eq!(
+        (names(&root), names(&known)),
+        (strings(&["7", "8"]), strings(&["7.stored", "8.stored"]))
+    );
+    for _ in 0..2 {
+        fs::remove_dir_all(&root).unwrap();
+        let store = open();
+        assert!(store.lacks(SHARD) && store.lacks(OTHER));
+        now(store.close());
+    }
+    let store = open();
+    now(store.made_whole(SHARD)).unwrap();
+    now(store.drop_shard(OTHER)).unwrap();
+    assert!(names(&known).is_empty(), "one has nothing, the other is gone: {:?}", names(&known));
+}
+
+#[test]
+fn an_empty_shard_that_is_whole_again_is_not_taken_for_a_lost_one() {
+    let dir = scratch();
+    filled(dir.path());
+    fs::remove_dir_all(dir.path().join("7")).unwrap();
+    let store = open(tiny(), dir.path());
+    now(store.made_whole(SHARD)).unwrap();
+    drop(store);
+    assert!(!open(tiny(), dir.path()).lacks(SHARD));
+}
+
+#[test]
+fn damaged_files_are_put_aside_when_asked_and_the_journal_goes_into_new_ones() {
+    let dir = scratch();
+    let root = dir.path();
+    let journal = filled(root);
+    for aside in ["7.damaged", "7.damaged-2"] {
+        fs::write(root.join("7/data.mdb"), vec![0xa5; 64 << 10]).unwrap();
+        let store = open(tiny(), root);
+        assert_eq!(store.damaged(), [SHARD]);
+        assert!(store.lacks(SHARD), "somebody could read the new shard as if it were whole");
+        assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Poisoned(SHARD))));
+        journal.replay(&store, Sequence(0));
+        assert!(now(store.begin_anew(OTHER)).is_err(), "nothing is wrong with it");
+        assert_eq!(now(store.begin_anew(SHARD)).unwrap(), root.join(aside));
+        assert_eq!(fs::read(root.join(aside).join("data.mdb")).unwrap(), vec![0xa5; 64 << 10]);
+        assert!(store.damaged().is_empty() && store.lacks(SHARD));
+        assert!(store.admit(SHARD, 1).is_ok());
+        fold(&store, SHARD).unwrap();
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+        assert_whole(&store);
+        now(store.close());
+    }
+    let store = open(tiny(), root);
+    assert!(store.lacks(SHARD) && store.damaged().is_empty());
+    assert_eq!(store.aside().len(), 2);
+    fs::remove_dir_all(root.join("7.damaged")).unwrap();
+    now(store.look_aside());
+    assert_eq!(store.aside(), [(SHARD, root.join("7.damaged-2"))]);
+    now(store.drop_shard(SHARD)).unwrap();
+    assert_eq!(names(root), ["8", "8.stored"]);
+}
+
+#[test]
+fn damaged_files_that_nobody_puts_aside_stay_where_they_are() {
+    let dir = scratch();
+    filled(dir.path());
+    fs::remove_file(dir.path().join("7/data.mdb")).unwrap();
+    for _ in 0..2 {
+        let store: ShardStore = open(tiny(), dir.path());
+        assert_eq!(store.damaged(), [SHARD]);
+        assert!(scan_with(&store, SHARD, Default::default()).is_err());
+        now(store.close());
+    }
+    assert_eq!(names(dir.path()), ["7", "7.stored", "8", "8.stored"]);
+}

@@ -1,0 +1,126 @@
+//! The checks that a shard's file must pass before the node relies on it.
+//!
+//! Invariants: LMDB maps a file only after an audit of its pages. The node reads or writes a shard only after its
+//! tables have matched their checksum or, without one, each other. These checks read no blocks, because each read of a
+//! block checks it. Tables get a new checksum, by a migration or in a dense pass, only from data that has passed.
+
+use std::{collections::BTreeMap, path::Path};
+
+use heed::RoTxn;
+
+use super::{Env, Phase, Progress, read_state, tables::IdsCheck};
+use crate::{
+    lmdb::{Audit, EnvError, ReadOnly, is_uninitialized},
+    shard::{
+        compact::merge::may_merge,
+        error::ShardError,
+        format::{checksum, directory, run::BlockKey, state::StateRecord},
+        store::handle::{GONE, NAMES, OpenShard, Tables},
+    },
+};
+
+pub(super) const MISMATCH: &str = "its tables do not match their checksum";
+pub(super) const DISAGREE: &str = "its tables contradict each other";
+
+pub(super) fn damaged(path: &Path, why: &'static str) -> ShardError {
+    ShardError::BadDirectory { path: path.to_owned(), why }
+}
+
+/// Audits the file of a shard that is not open, and opens it for reading; `None` if nothing was ever committed to it.
+/// `is_stored`: the shard is known to have rows.
+pub(super) fn open_closed(
+    path: &Path,
+    is_stored: bool,
+) -> Result<Option<(Env, Audit)>, ShardError> {
+    let data = path.join("data.mdb");
+    if data.exists() && !is_uninitialized(&data) {
+        let audit = Audit::begin(path)?.run(&[])?;
+        match Env::open_read_only(path, NAMES)? {
+            ReadOnly::Whole(env) => return Ok(Some((env, audit))),
+            ReadOnly::Incomplete => return Err(damaged(path, "a table is missing")),
+            ReadOnly::Unwritten => {}
+        }
+    }
+    if is_stored || directory::is_filled(path) { Err(damaged(path, GONE)) } else { Ok(None) }
+}
+
+/// Checks the directory of a shard before the node opens it, and changes nothing. Runs of more than `merge_limit`
+/// bytes are never merged.
+pub(in crate::shard) fn check_closed(
+    path: &Path,
+    is_stored: bool,
+    merge_limit: u64,
+) -> Result<(), ShardError> {
+    if !directory::check(path)? {
+        return Ok(());
+    }
+    let Some((env, audit)) = open_closed(path, is_stored)? else { return Ok(()) };
+    let state = read_tables(&env, read_state)?;
+    let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
+    audit.check_large(may_delete(&state, merge_limit))?;
+    // Series and blocks of an interrupted fold are checked too, because the next fold builds on them.
+    check_tables(&env, path, Phase::Ids(IdsCheck::default()))?;
+    if !read_tables(&env, |txn, tables| has_all_blocks(txn, tables, &state))? {
+        return Err(damaged(path, DISAGREE));
+    }
+    Ok(())
+}
+
+impl OpenShard {
+    /// Audits the pages of the open file.
+    pub(super) fn audit(&self) -> Result<(), ShardError> {
+        let state = read_tables(&self.env, read_state)?.unwrap_or_default();
+        Ok(self.env.audit(may_delete(&state, self.config.merge_limit_bytes))?)
+    }
+
+    /// Checks the tables again before they are rewritten, because the rewrite would give their damage a checksum.
+    pub(in crate::shard) fn check_again(&self) -> Result<(), ShardError> {
+        self.env.audit(|_| false)?;
+        check_tables(&self.env, &self.path, Phase::default())
+    }
+}
+
+/// Compares the tables with their checksum. Without one, it verifies them from the phase `from` on.
+fn check_tables(env: &Env, path: &Path, from: Phase) -> Result<(), ShardError> {
+    if let Some(matches) = read_tables(env, checksum::matches)? {
+        return if matches { Ok(()) } else { Err(damaged(path, MISMATCH)) };
+    }
+    let mut progress = Progress { phase: from, ..Progress::default() };
+    while !progress.step(env, &|_| false)? {}
+    match progress.report.problems.iter().find(|problem| problem.kind.is_of_tables()) {
+        Some(problem) => {
+            tracing::error!(shard = %path.display(), %problem, "{DISAGREE}");
+            Err(damaged(path, DISAGREE))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether each live run has as many blocks and bytes as the state record says.
+fn has_all_blocks(txn: &RoTxn<'_>, [runs, ..]: &Tables, state: &StateRecord) -> heed::Result<bool> {
+    let mut found: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
+    for entry in runs.iter(txn)? {
+        let (key, block) = entry?;
+        let Some(key) = BlockKey::decode(key) else { return Ok(false) };
+        if key != BlockKey::versions(key.run) {
+            let (blocks, bytes) = found.entry(key.run).or_default();
+            (*blocks, *bytes) = (*blocks + 1, *bytes + block.len() as u64);
+        }
+    }
+    Ok(state.runs.iter().all(|run| found.get(&run.id) == Some(&(run.blocks, run.bytes))))
+}
+
+/// Whether the value of a key may be deleted or replaced. Only the blocks of runs that are never merged stay.
+fn may_delete(state: &StateRecord, merge_limit: u64) -> impl Fn(&[u8]) -> bool {
+    move |key| {
+        let run = BlockKey::decode(key).and_then(|key| state.run(key.run));
+        run.is_none_or(|run| may_merge(run, merge_limit))
+    }
+}
+
+fn read_tables<T>(
+    env: &Env,
+    read: impl FnOnce(&RoTxn<'_>, &Tables) -> heed::Result<T>,
+) -> Result<T, EnvError> {
+    env.read(|txn, tables| read(txn, tables).map_err(|error| env.wrap(error)))
+}

@@ -1,0 +1,173 @@
+//! Shards whose folds fail: the node reports them, and refuses writes that would wait for a fold in vain.
+//!
+//! Invariants: a shard counts as stalled from a failed fold until the next one succeeds, whatever the cause. It takes
+//! writes while fresh data stays below `slow_fresh_percent`, so a brief failure costs no write. The memory above that
+//! is left to the other shards. The journal keeps every acknowledged batch meanwhile.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_protocol::id::ShardId;
+
+use super::fresh::share;
+use crate::{
+    disk::is_full,
+    shard::{
+        Inner, ShardStore,
+        error::{AdmitError, EnvError, ShardError},
+    },
+};
+
+/// Why the last fold of a shard failed.
+#[derive(Clone, Debug)]
+pub(crate) struct Stall {
+    pub(crate) shard: ShardId,
+    pub(crate) cause: Arc<str>,
+    /// The disk is full, or the shard has reached `max_map_bytes`.
+    is_full: bool,
+}
+
+impl Stall {
+    const fn refusal(&self) -> AdmitError {
+        AdmitError::Stalled { shard: self.shard, is_full: self.is_full }
+    }
+}
+
+/// The stalls of a store.
+#[derive(Debug, Default)]
+pub(crate) struct Stalls(Mutex<BTreeMap<ShardId, Stall>>);
+
+impl Stalls {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Stall>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs a fold, and notes whether it failed. A panic counts as a failure.
+    pub(crate) fn watch<T>(
+        &self,
+        shard: ShardId,
+        fold: impl FnOnce() -> Result<T, ShardError>,
+    ) -> Result<T, ShardError> {
+        let _panic = OnPanic(self, shard);
+        let done = fold();
+        match &done {
+            Ok(_) | Err(ShardError::Gone(_) | ShardError::Poisoned { .. }) => {
+                drop(self.lock().remove(&shard))
+            }
+            Err(ShardError::Closed) => {}
+            Err(error) => {
+                let is_full = matches!(error, ShardError::Env(EnvError::Full { .. }))
+                    || matches!(error, ShardError::Io { source, .. } if is_full(source));
+                self.lock()
+                    .insert(shard, Stall { shard, cause: error.to_string().into(), is_full });
+            }
+        }
+        done
+    }
+}
+
+struct OnPanic<'a>(&'a Stalls, ShardId);
+
+impl Drop for OnPanic<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let (shard, cause) = (self.1, "a fold panicked; restart the node".into());
+            self.0.lock().insert(shard, Stall { shard, cause, is_full: false });
+        }
+    }
+}
+
+impl Inner {
+    /// The stalled shards, ascending, with their fresh bytes. Poisoned shards have a notice and an error of their own.
+    fn stalled(&self) -> Vec<(Stall, u64)> {
+        let stalls: Vec<Stall> = self.stalls.lock().values().cloned().collect();
+        let with_bytes = |stall: Stall| {
+            let slot = self.slot(stall.shard).filter(|slot| slot.poisoned().is_none())?;
+            let bytes = slot.fresh().bytes();
+            Some((stall, bytes))
+        };
+        stalls.into_iter().filter_map(with_bytes).collect()
+    }
+
+    /// Whether a write of this size would have to wait for folds. With `slow_fresh_percent` at 100, the operator has
+    /// asked that writes wait for a whole fold, however long it takes.
+    fn is_memory_short(&self, bytes: u64) -> bool {
+        let (percent, budget) = (self.config.slow_fresh_percent, &self.budget);
+        percent < 100 && budget.used().saturating_add(bytes) > share(budget.limit(), percent)
+    }
+
+    /// Refuses a write to a stalled shard once memory is tight.
+    pub(crate) fn check_stall(&self, shard: ShardId, bytes: u64) -> Result<(), AdmitError> {
+        if !self.is_memory_short(bytes) {
+            return Ok(());
+        }
+        self.stalls.lock().get(&shard).map_or(Ok(()), |stall| Err(stall.refusal()))
+    }
+
+    /// The error for a write that has found no room. Waiting does not help if stalled shards hold most of the memory.
+    pub(crate) fn no_room(&self, bytes: u64) -> AdmitError {
+        let stalled = self.stalled();
+        let held: u64 = stalled.iter().map(|(_, bytes)| bytes).sum();
+        match stalled.first() {
+            Some((stall, _)) if self.is_memory_short(bytes) && held > self.budget.limit() / 2 => {
+                stall.refusal()
+            }
+            _ => AdmitError::Busy { retry_after_ms: self.config.busy_retry_ms },
+        }
+    }
+}
+
+impl ShardStore {
+    /// Whether a write of this size is refused because the folds of its shard fail.
+    pub(crate) fn refuses(&self, shard: ShardId, bytes: u64) -> bool {
+        self.inner.check_stall(shard, bytes).is_err()
+    }
+
+    /// The shards whose last fold failed, ascending.
+    pub(crate) fn stalled(&self) -> Vec<Stall> {
+        self.inner.stalled().into_iter().map(|(stall, _)| stall).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::shard::{Config, tests::support::*};
+
+    const OTHER: ShardId = ShardId(8);
+
+    #[test]
+    fn a_shard_that_cannot_be_folded_is_reported_and_refuses_writes_before_memory_is_full() {
+        let dir = scratch();
+        let store = open(Config { fresh_bytes: 8_000, ..tiny() }, dir.path());
+        let mut journal = Journal::default();
+        let mut write =
+            |time| journal.append(&store, SHARD, batch(SHARD, 1, &[cell(2, time, 0, 1)]));
+        write(0);
+        // A directory in the place of the marker's draft makes the first fold fail.
+        let obstacle = dir.path().join(SHARD.to_string()).join("format.new");
+        fs::create_dir_all(&obstacle).unwrap();
+        fold(&store, SHARD).unwrap_err();
+        assert!(store.stalled()[0].cause.contains("format.new"), "{:?}", store.stalled());
+
+        let mut time = 0;
+        while store.admit(SHARD, 200).is_ok() {
+            time += 1;
+            write(time);
+        }
+        assert!((5_800..6_200).contains(&store.stats().fresh_bytes));
+        let stalled = AdmitError::Stalled { shard: SHARD, is_full: false };
+        assert_eq!(store.admit(SHARD, 200).unwrap_err(), stalled);
+        assert!(store.admit(OTHER, 200).is_ok(), "other shards have the rest of the memory");
+        assert_eq!(store.admit(OTHER, 3_000).unwrap_err(), stalled, "waiting would not help");
+
+        fs::remove_dir(obstacle).unwrap();
+        fold(&store, SHARD).unwrap();
+        assert!(store.stalled().is_empty() && store.admit(SHARD, 200).is_ok());
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+    }
+}
