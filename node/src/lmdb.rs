@@ -94,7 +94,13 @@ impl<const N: usize> Opened<N> {
         let mut map = round_up(limits.map_bytes);
         loop {
             let env = open(path, map, dbs, limits.readers).map_err(wrap)?;
-            match create_tables(&env, names) {
+            // A table that is missing from a used file has a damaged name. Creating it would hide its entries.
+            let tables = match env.info().last_txn_id {
+                0 => create_tables(&env, names),
+                _ => open_tables(&env, names)
+                    .and_then(|tables| Ok(tables.ok_or(MdbError::Corrupted)?)),
+            };
+            match tables {
                 Ok(tables) => {
                     if new {
                         files::sync_directory(path).map_err(|error| wrap(error.into()))?;

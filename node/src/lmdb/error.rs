@@ -86,6 +86,7 @@ impl EnvError {
                         | MdbError::VersionMismatch
                         | MdbError::Incompatible
                         | MdbError::Panic
+                        | MdbError::BadDbi
                 )
             ),
         }

@@ -40,7 +40,8 @@ pub enum ShardError {
         supported: u32,
     },
     /// Not a shard's directory, or a damaged one.
-    #[error("{} is not a usable shard directory ({why}); move it away and restart", path.display())]
+    #[error("{} is not a usable shard directory ({why}); a running node restores a damaged shard from its other owners, \
+         and 'quorate status' shows how far it is", path.display())]
     BadDirectory {
         /// The directory.
         path: PathBuf,

@@ -4,7 +4,7 @@
 //! process. No file changes, neither in an open store nor in a directory. Read transactions live for a page, except
 //! for the audit and the checksum, which need one snapshot of all keys and read no blocks.
 //! Folds and merges may go on: a run that is merged away does not count, and the verification begins again if
-//! the shard is rewritten. Reading order: [`report`], [`runs`], [`tables`]; then [`trust`] for the checks before a
+//! the shard is rewritten. Reading order: [`report`], [`runs`], [`tables`]; then [`precheck`] for the checks before a
 //! shard is used, and [`certify`] for shards without a checksum.
 
 use std::path::Path;
@@ -18,12 +18,8 @@ use self::{
 use super::{
     ShardStore,
     error::ShardError,
-    format::{
-        checksum, directory,
-        index::set::IdSet,
-        state::{self, StateRecord},
-    },
-    store::handle::{NAMES, Tables},
+    format::{checksum, directory, index::set::IdSet, state},
+    store::handle::NAMES,
 };
 use crate::lmdb::{Environment, read_through};
 
@@ -83,7 +79,7 @@ impl Progress {
         let next = env.read(|txn, tables| -> Result<_, ShardError> {
             let wrap = |error| env.wrap(error);
             Ok(match phase {
-                Phase::Runs(check) => match read_state(txn, tables).map_err(wrap)? {
+                Phase::Runs(check) => match state::read(txn, tables).map_err(wrap)? {
                     Some(state) => {
                         let done = check.page(txn, tables, &state, report).map_err(wrap)?;
                         done.then(|| Phase::Garbage(GarbageCheck::default()))
@@ -94,7 +90,7 @@ impl Progress {
                     }
                 },
                 Phase::Garbage(check) => {
-                    let state = read_state(txn, tables).map_err(wrap)?.unwrap_or_default();
+                    let state = state::read(txn, tables).map_err(wrap)?.unwrap_or_default();
                     let is_kept = |run| state.is_live(run) || is_building(run);
                     let done = check.page(txn, tables, &is_kept, report).map_err(wrap)?;
                     done.then(|| Phase::Ids(IdsCheck::default()))
@@ -130,20 +126,6 @@ impl Progress {
         }
         Ok(matches!(self.phase, Phase::Done))
     }
-}
-
-/// The state record; `None` if it is damaged.
-fn read_state(txn: &heed::RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<StateRecord>> {
-    if let Some(record) = states.get(txn, state::KEY)? {
-        return Ok(StateRecord::decode(record));
-    }
-    // Before the first run there is no record. Any other key is that of the record, damaged.
-    for entry in states.iter(txn)? {
-        if ![state::NEXT_SERIES, checksum::KEY].contains(&entry?.0) {
-            return Ok(None);
-        }
-    }
-    Ok(Some(StateRecord::default()))
 }
 
 impl Verification {

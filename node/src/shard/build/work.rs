@@ -106,6 +106,7 @@ impl<'a> Work<'a> {
     /// giving up the rest of the turn; nor in a dense pass, which might never end on a busy machine; nor
     /// when others wait for this work, as they do while the store closes.
     pub(crate) fn yield_cpu(&self) {
+        self.slot.note_progress();
         if self.may_yield() {
             thread::yield_now();
         }
@@ -163,6 +164,7 @@ impl<'a> Work<'a> {
 
     /// A transaction is over.
     fn end(&self, began: Instant) {
+        self.slot.note_progress();
         self.rest(began);
         if let Some(busy) = self.long {
             self.store.merge_small_runs_first(self, busy);

@@ -87,6 +87,8 @@ pub(crate) struct Cursor<'a> {
     after: BlockKey,
     /// Nothing is ahead: the run is at its end, or does not have what was sought.
     ended: bool,
+    /// The number of blocks that [`Self::series`] has read.
+    pub(super) blocks_read: u64,
 }
 
 impl<'a> Cursor<'a> {
@@ -107,6 +109,7 @@ impl<'a> Cursor<'a> {
             ahead: None,
             after: BlockKey::versions(run),
             ended: false,
+            blocks_read: 0,
         })
     }
 
@@ -129,6 +132,7 @@ impl<'a> Cursor<'a> {
                 Some((key, bytes)) => {
                     let block = self.open(sources, key, bytes)?;
                     self.enter(sources, block, 0);
+                    self.blocks_read += 1;
                 }
                 None => self.ended = true,
             }

@@ -224,6 +224,7 @@ fn densify(
     if replaced {
         metrics::counter!("quorate_shard_dense_passes_total").increment(1);
         directory::delete_gradually(&draft, &store.config, |pause| {
+            slot.note_progress();
             if !store.cancel.is_cancelled() {
                 thread::sleep(pause);
             }

@@ -203,6 +203,11 @@ fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorEr
         assembler.begin(&mut sources, series)?;
         interleave(series, &mut cursors, &mut sources, &mut assembler)?;
     }
+    // A damaged key would end a run early, and the merge would drop the remaining blocks.
+    if cursors.iter().zip(picked).any(|(cursor, run)| cursor.blocks_read != run.blocks) {
+        let (path, why) = (work.shard.path.clone(), "a run lacks some of its blocks");
+        return Err(ShardError::BadDirectory { path, why }.into());
+    }
     Ok(assembler.finish(&mut sources)?.finish())
 }
 

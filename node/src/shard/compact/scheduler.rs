@@ -12,8 +12,9 @@ use std::{
 };
 
 use quorate_protocol::id::{Sequence, ShardId};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
+use super::watchdog::{self, Watchdog};
 use crate::{
     executor::{Executor, Worker},
     shard::{Inner, config::Config, error::ShardError, store::slot::Slot},
@@ -71,6 +72,10 @@ pub(crate) fn start(store: &Arc<Inner>) {
     for _ in 0..threads {
         store.tasks.spawn(work(Arc::clone(&pool)));
     }
+    // An inline job that hangs would block the watchdog too.
+    if store.executor == Executor::Thread {
+        store.tasks.spawn(watch(Arc::clone(&pool)));
+    }
     store.tasks.spawn(tick(pool));
 }
 
@@ -119,6 +124,17 @@ async fn tick(pool: Arc<Pool>) {
         }
         pool.tick();
         store.work_wanted.notify_one();
+    }
+}
+
+async fn watch(pool: Arc<Pool>) {
+    let mut watchdog = Watchdog::default();
+    while pool.store.cancel.run_until_cancelled(sleep(watchdog::INTERVAL)).await.is_some() {
+        let running = {
+            let plan = pool.plan();
+            &plan.folding | &plan.merging
+        };
+        watchdog.check(&pool.store, &running);
     }
 }
 

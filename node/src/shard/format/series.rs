@@ -9,7 +9,7 @@
 use std::{collections::VecDeque, ops::Bound};
 
 use bytes::Bytes;
-use heed::{PutFlags, RoRange, RoTxn, RwTxn, types};
+use heed::{MdbError, PutFlags, RoRange, RoTxn, RwTxn, types};
 use quorate_protocol::hash::Slice;
 
 use super::{
@@ -110,16 +110,25 @@ pub(crate) fn key_of<'txn>(
     ids.get(txn, &id.to_be_bytes())
 }
 
-/// Fails unless both tables that store the key of a series give it this id.
-pub(crate) fn confirm(
+/// Confirms an entry of `keys`: fails unless `ids` has the same key for the id.
+pub(crate) fn confirm_by_id(
     txn: &RoTxn<'_>,
-    tables @ [_, _, _, keys, ..]: &Tables,
+    tables: &Tables,
+    key: &[u8],
+    id: SeriesId,
+) -> heed::Result<()> {
+    if key_of(txn, tables, id)? == Some(key) { Ok(()) } else { Err(MdbError::Corrupted.into()) }
+}
+
+/// Confirms an entry of `ids`: fails unless `keys` has the same id for the key.
+pub(crate) fn confirm_by_key(
+    txn: &RoTxn<'_>,
+    [_, _, _, keys, ..]: &Tables,
     key: &[u8],
     id: SeriesId,
 ) -> heed::Result<()> {
     let (ordered, value) = ordered_entry(key, id);
-    let agree = key_of(txn, tables, id)? == Some(key) && keys.get(txn, &ordered)? == Some(value);
-    if agree { Ok(()) } else { Err(heed::MdbError::Corrupted.into()) }
+    if keys.get(txn, &ordered)? == Some(value) { Ok(()) } else { Err(MdbError::Corrupted.into()) }
 }
 
 /// The id the next new series gets.
@@ -269,14 +278,9 @@ impl<'txn> InOrder<'txn> {
         if let Some(entry) = self.behind.take() {
             return Ok(Some(entry));
         }
-        for found in self.entries.by_ref() {
-            let (key, value) = found?;
-            if let Some((ordered, id)) = key.split_last_chunk() {
-                let id = SeriesId::from_be_bytes(*id);
-                return Ok(Some(Entry { ordered, value, id }));
-            }
-        }
-        Ok(None)
+        let Some((key, value)) = self.entries.next().transpose()? else { return Ok(None) };
+        let (ordered, id) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
+        Ok(Some(Entry { ordered, value, id: SeriesId::from_be_bytes(*id) }))
     }
 
     /// The next key with its id.
@@ -303,9 +307,8 @@ impl<'txn> InOrder<'txn> {
                     self.behind = Some(entry);
                     break;
                 }
-                if let Some(key) = restore(entry.ordered, entry.value) {
-                    self.ready.push_back((key, entry.id));
-                }
+                let key = restore(entry.ordered, entry.value).ok_or(MdbError::Corrupted)?;
+                self.ready.push_back((key, entry.id));
                 next = self.entry()?;
             }
             self.ready.make_contiguous().sort();

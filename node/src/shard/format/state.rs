@@ -4,7 +4,11 @@
 //! blocks or not at all. All journal records up to `applied` are in the live runs, or in quarantine.
 
 use bytes::Buf;
+use heed::RoTxn;
 use quorate_protocol::id::{Sequence, Version};
+
+use super::checksum;
+use crate::shard::store::handle::Tables;
 
 /// Its key in the `state` table.
 pub(crate) const KEY: &[u8] = b"state";
@@ -114,6 +118,20 @@ impl StateRecord {
     pub(crate) fn is_live(&self, run: u32) -> bool {
         self.run(run).is_some()
     }
+}
+
+/// Reads the state record. Returns `None` if it is damaged.
+pub(crate) fn read(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<Option<StateRecord>> {
+    if let Some(record) = states.get(txn, KEY)? {
+        return Ok(StateRecord::decode(record));
+    }
+    // A shard has no record before its first run. If the table has an unknown key, that is the record's key, damaged.
+    for entry in states.iter(txn)? {
+        if ![NEXT_SERIES, checksum::KEY].contains(&entry?.0) {
+            return Ok(None);
+        }
+    }
+    Ok(Some(StateRecord::default()))
 }
 
 #[cfg(test)]

@@ -31,8 +31,8 @@ impl ShardStore {
         filter: ScanFilter,
     ) -> Result<RepairScan, ShardError> {
         let mut worker = self.repair_worker();
-        let mut scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
-        scan.confirm_keys();
+        let scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
+
         Ok(RepairScan { scan, worker })
     }
 }

@@ -34,10 +34,7 @@ use crate::shard::{
     damage::quarantine,
     error::{ScanError, ShardError},
     fault::Step,
-    format::{
-        run::{BlockKey, cuts},
-        series,
-    },
+    format::run::{BlockKey, cuts},
     store::{handle::OpenShard, slot::Slot},
 };
 
@@ -104,8 +101,6 @@ pub struct Scan {
     awaited: Option<Weak<()>>,
     /// How often the shard had lost data when the scan began.
     losses: u64,
-    /// Each series key is looked up in both tables that have it.
-    confirms_keys: bool,
 }
 
 impl Scan {
@@ -122,7 +117,7 @@ impl Scan {
             cache: Cache::new(config.scan_cache_bytes),
             kept: DecodedBlocks::new(),
             losses: slot.as_ref().map_or(0, |slot| slot.losses()),
-            confirms_keys: false,
+
             store,
             slot,
             filter,
@@ -137,11 +132,6 @@ impl Scan {
             read_bytes: config.scan_bytes,
             awaited: None,
         }
-    }
-
-    /// Makes the scan fail rather than yield a series key that the shard's tables disagree about.
-    pub(in crate::shard) const fn confirm_keys(&mut self) {
-        self.confirms_keys = true;
     }
 
     /// Copies the wanted fresh rows, so that the scan sees all records up to `last`. If they take more than `most` bytes,
@@ -226,7 +216,12 @@ impl Scan {
         let store = Arc::clone(&self.store);
         let stop = |error| store.stop_if_damaged(&slot, error);
         match store.open.pin(slot.id).map_err(stop)? {
-            Some(shard) => self.page(&shard).map_err(stop)?,
+            Some(shard) => {
+                if self.environment.is_none() {
+                    shard.check_for_scan(&slot).map_err(stop)?;
+                }
+                self.page(&shard).map_err(stop)?;
+            }
             // Nothing was ever folded, so all there was when the scan began is in `fresh`.
             None => self.walk.at = Position::End,
         }
@@ -246,18 +241,13 @@ impl Scan {
             self.cache.clear();
             self.kept.clear();
         }
-        let Self {
-            filter, windows, walk, cache, kept, fresh, pieces, found, confirms_keys, ..
-        } = self;
+        let Self { filter, windows, walk, cache, kept, fresh, pieces, found, .. } = self;
         let decoded = shard.env.read(|txn, tables| {
             let mut runs = shard.state_in(txn, tables)?.runs;
             runs.retain(|run| run.min_time < filter.to && run.max_time >= filter.from);
             let wanted = Projection { filter, windows: *windows };
             let mut reader = Reader::new(shard, txn, tables, runs, wanted, cache, kept);
             let page = walk.page(txn, tables, environment, filter, |key, id, mut from| {
-                if *confirms_keys {
-                    series::confirm(txn, tables, key, id)?;
-                }
                 reader.enter(id);
                 let touched = match windows {
                     Some(_) => fresh.get(key).and_then(|(series, _)| pieces.time_range(series)),

@@ -120,6 +120,9 @@ impl Walk {
         };
         let mut visits = 0;
         while let Some((key, id)) = cursor.next()? {
+            if self.needs_confirmation(id) {
+                series::confirm_by_id(txn, tables, &key, id)?;
+            }
             if self.is_after_measurement(&key) {
                 return Ok(());
             }
@@ -144,6 +147,15 @@ impl Walk {
             }
         }
         Ok(())
+    }
+
+    /// Whether the key of this series decides anything, and has not been confirmed yet.
+    fn needs_confirmation(&self, id: SeriesId) -> bool {
+        match &self.source {
+            Source::List(_) => false,
+            Source::Set(ids) => ids.contains(id),
+            _ => true,
+        }
     }
 
     fn wants(&self, filter: &ScanFilter, key: &[u8], id: SeriesId) -> bool {
@@ -183,9 +195,10 @@ impl Walk {
         let some = ids.get(*done..).unwrap_or_default();
         for id in some.iter().take(VISITS) {
             *done += 1;
-            if let Some(key) = series::key_of(txn, tables, *id)?
-                && filter.key_matches(self.measurement.as_deref(), key)
-            {
+            // An interrupted fold may have reserved an id that no series has.
+            let Some(key) = series::key_of(txn, tables, *id)? else { continue };
+            series::confirm_by_key(txn, tables, key, *id)?;
+            if filter.key_matches(self.measurement.as_deref(), key) {
                 list.push((Bytes::copy_from_slice(key), *id));
             }
         }

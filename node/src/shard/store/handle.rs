@@ -235,15 +235,10 @@ impl OpenShard {
     pub(crate) fn delete_dead(&self, among: Option<&[Run]>) -> Result<(), EnvError> {
         let max = self.config.txn_bytes;
         self.write(|txn, tables| {
-            let [runs, .., states] = tables;
+            let [runs, ..] = tables;
             // Read here: nobody can make a run live before this transaction is over.
-            let record = states.get(txn, state::KEY)?;
-            let state = match record.map(StateRecord::decode) {
-                None => StateRecord::default(),
-                Some(Some(state)) => state,
-                // Nothing is known to be dead.
-                Some(None) => return Ok(()),
-            };
+            // If the record is damaged, no run is known to be dead.
+            let Some(state) = state::read(txn, tables)? else { return Ok(()) };
             let is_kept = |run| self.is_kept(&state, among, run);
             run::delete_dead(txn, runs, &is_kept, max)?.record(txn, tables)
         })
@@ -288,14 +283,11 @@ impl OpenShard {
     pub(crate) fn state_in(
         &self,
         txn: &RoTxn<'_>,
-        [.., table]: &Tables,
+        tables: &Tables,
     ) -> Result<StateRecord, ShardError> {
-        match table.get(txn, state::KEY).map_err(|e| self.env.wrap(e))? {
-            None => Ok(StateRecord::default()),
-            Some(record) => StateRecord::decode(record).ok_or_else(|| {
-                let why = "its state record is damaged";
-                ShardError::BadDirectory { path: self.path.clone(), why }
-            }),
-        }
+        state::read(txn, tables).map_err(|error| self.env.wrap(error))?.ok_or_else(|| {
+            let why = "its state record is damaged";
+            ShardError::BadDirectory { path: self.path.clone(), why }
+        })
     }
 }

@@ -9,7 +9,10 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     ops::Deref,
     path::{Path, PathBuf},
-    sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, atomic::Ordering},
+    sync::{
+        Arc, Condvar, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -71,6 +74,7 @@ pub(crate) struct OpenShards {
     caches: Caches,
     opened: Mutex<Registry>,
     unpinned: Condvar,
+    last_len: AtomicUsize,
 }
 
 impl OpenShards {
@@ -83,7 +87,15 @@ impl OpenShards {
         let caches = Caches::new(cache_key, config.series_cache_bytes);
         let (opened, unpinned) = (Mutex::default(), Condvar::new());
         let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
-        Self { root, marker_directory, config, caches, opened, unpinned }
+        Self {
+            root,
+            marker_directory,
+            config,
+            caches,
+            opened,
+            unpinned,
+            last_len: AtomicUsize::new(0),
+        }
     }
 
     /// Where a shard is.
@@ -313,9 +325,13 @@ impl OpenShards {
         }
     }
 
-    /// How many environments are open.
+    /// The number of open shards. It never waits for the lock, which is held while files are opened, so that status and
+    /// metrics keep working when the disk hangs. It may therefore return the number of an earlier call.
     pub(crate) fn len(&self) -> usize {
-        self.lock().shards.len()
+        if let Ok(opened) = self.opened.try_lock() {
+            self.last_len.store(opened.shards.len(), Ordering::Relaxed);
+        }
+        self.last_len.load(Ordering::Relaxed)
     }
 }
 

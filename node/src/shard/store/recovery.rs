@@ -220,8 +220,8 @@ fn damage_advice(error: &ShardError, path: &Path) -> String {
         other => other.to_string(),
     };
     format!(
-        "its files are damaged ({why}); stop the node, move {} away and start it again: what the other \
-         owners have comes back by itself",
+        "its files are damaged ({why}); the node restores the shard by itself once all of its other owners are up. If \
+         the shard has no other owner, stop the node, move {} away, start it, and load a backup with 'quorate write'",
         path.display()
     )
 }

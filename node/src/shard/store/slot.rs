@@ -76,6 +76,10 @@ pub(crate) struct Slot {
     stored: Mutex<StoredSize>,
     /// Looked at only while a limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
+    /// Grows with each batch, block and transaction that a fold or a compaction finishes.
+    progress: AtomicU64,
+    /// Table entries that scans have paid for since the tables were last compared with their checksum.
+    check_credit: AtomicU64,
 }
 
 /// The right to rewrite the runs of a shard.
@@ -120,6 +124,8 @@ impl Slot {
             mergeable: AtomicUsize::new(0),
             stored: Mutex::default(),
             unfolded: Mutex::default(),
+            progress: AtomicU64::new(0),
+            check_credit: AtomicU64::new(0),
         }
     }
 
@@ -142,6 +148,21 @@ impl Slot {
     pub(crate) fn wait(&self) -> WaitGuard<'_> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         WaitGuard(&self.waiting)
+    }
+
+    /// Tells the watchdog that work on the shard is advancing.
+    pub(crate) fn note_progress(&self) {
+        self.progress.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn progress(&self) -> u64 {
+        self.progress.load(Ordering::Relaxed)
+    }
+
+    /// Adds `credit`, and spends all of it if it covers `cost`. Returns true to only one of several concurrent callers.
+    pub(crate) fn pay_for_check(&self, credit: u64, cost: u64) -> bool {
+        let total = self.check_credit.fetch_add(credit, Ordering::Relaxed) + credit;
+        total >= cost && self.check_credit.swap(0, Ordering::Relaxed) >= cost
     }
 
     pub(crate) fn is_waited_for(&self) -> bool {

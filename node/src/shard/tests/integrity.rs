@@ -8,7 +8,7 @@ use super::support::*;
 use crate::{
     lmdb::{EnvLimits, Environment},
     shard::{
-        Config, EnvError, ScanFilter, ShardError, ShardStore,
+        Config, EnvError, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
         format::{checksum, run::BlockKey},
         store::handle::{NAMES, Tables},
         verify_dir,
@@ -253,6 +253,134 @@ fn a_series_key_that_changes_in_an_open_shard_is_neither_copied_nor_rewritten() 
         replace(dir.path(), b"cpu,host=2\0\x01", 9, b'3');
         assert!(is_refused(&store));
     }
+}
+
+/// Copies a shard, and opens the copy. All checks at the start have passed when this returns.
+fn open_copy(root: &Path) -> (tempfile::TempDir, ShardStore) {
+    let dir = scratch();
+    fs::create_dir(dir.path().join("7")).unwrap();
+    for name in ["7/format", "7/data.mdb"] {
+        fs::copy(root.join(name), dir.path().join(name)).unwrap();
+    }
+    let store = open(config(), dir.path());
+    assert!(store.damaged().is_empty() && store.stats().open == 1);
+    (dir, store)
+}
+
+/// The entries of a table as the file has them: each key, followed by its value unless that is a block.
+fn entries(store: &ShardStore, table: &str) -> Vec<Vec<u8>> {
+    let at = NAMES.iter().position(|name| *name == table).unwrap();
+    let stored = |(key, value): (&[u8], &[u8])| [key, if at == 0 { &[] } else { value }].concat();
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let read = |txn: &heed::RoTxn<'_>, tables: &Tables| {
+        let all = tables[at].iter(txn).unwrap().map(|entry| stored(entry.unwrap()));
+        Ok::<_, EnvError>(all.collect())
+    };
+    shard.env.read(read).unwrap()
+}
+
+/// Selects one host through the index.
+fn host(name: &'static str) -> ScanFilter {
+    let tag = TagFilter { key: "host".into(), test: TagTest::In(vec![name.into()]) };
+    ScanFilter { measurement: Some("cpu".into()), tags: vec![tag], ..ScanFilter::default() }
+}
+
+#[track_caller]
+fn assert_scan_finds_damage(store: &ShardStore, filter: ScanFilter, what: &str) {
+    let found = scan_with(store, SHARD, filter).map(|content| content.len());
+    assert!(found.is_err() && store.damaged() == [SHARD], "{what}: {found:?}");
+}
+
+#[test]
+fn a_bit_that_flips_in_any_entry_of_an_open_shard_fails_the_next_scan() {
+    let original = scratch();
+    filled(original.path());
+    for table in &NAMES[..5] {
+        let entries = entries(&open_copy(original.path()).1, table);
+        assert!(entries.len() >= 4, "{table}");
+        for entry in entries.iter().step_by(if soak() { 1 } else { 3 }) {
+            let luck = xxhash_rust::xxh3::xxh3_64(entry) as usize;
+            let (at, bit) = (luck % entry.len(), luck >> 32 & 7);
+            let (dir, store) = open_copy(original.path());
+            replace(dir.path(), entry, at, entry[at] ^ 1 << bit);
+            assert_scan_finds_damage(
+                &store,
+                host("2"),
+                &format!("{table}, byte {at} of {entry:?}"),
+            );
+        }
+    }
+}
+
+#[test]
+fn a_name_that_flips_while_the_store_runs_fails_the_next_scan() {
+    let original = scratch();
+    filled(original.path());
+    for (name, is_closed) in NAMES.iter().flat_map(|name| [(name, false), (name, true)]) {
+        let (dir, store) = open_copy(original.path());
+        if is_closed {
+            // The store checks a file only when it opens it for the first time.
+            store.inner.open.close_idle(SHARD);
+        }
+        let last = name.len() - 1;
+        replace(dir.path(), name.as_bytes(), last, name.as_bytes()[last] ^ 1);
+        assert_scan_finds_damage(&store, ScanFilter::default(), name);
+    }
+}
+
+#[test]
+fn scans_confirm_keys_and_state_without_the_help_of_the_checksum() {
+    let original = scratch();
+    filled(original.path());
+    without_checksum(original.path());
+    let (_dir, intact) = open_copy(original.path());
+    let entry = |table, text: &[u8]| {
+        let at = |entry: &[u8]| entry.windows(text.len()).position(|window| window == text);
+        let mut all = entries(&intact, table).into_iter();
+        all.find_map(|entry| Some((at(&entry)?, entry))).unwrap()
+    };
+    let cases = [
+        ("an invented series", entry("keys", b"2\0\x01"), ScanFilter::default()),
+        ("a hidden series", entry("ids", b"host=2"), host("2")),
+        ("a hidden state record", entry("state", b"state"), ScanFilter::default()),
+    ];
+    for (what, (at, entry), filter) in cases {
+        let (dir, store) = open_copy(original.path());
+        replace(dir.path(), &entry, at, entry[at] ^ 1);
+        assert_scan_finds_damage(&store, filter, what);
+    }
+}
+
+#[test]
+fn scans_of_a_large_shard_share_the_cost_of_its_checksum() {
+    let dir = scratch();
+    let store = open(config(), dir.path());
+    let cells: Vec<Cell> = (0..700).map(|series| cell(2 + 10 * series, 1, 0, 1)).collect();
+    Journal::default().append(&store, SHARD, batch(SHARD, 1, &cells));
+    fold(&store, SHARD).unwrap();
+    // About 2,800 entries take three scans. This flip hides a series from the index, which no lookup can notice.
+    replace(dir.path(), b"host\0\x012\0\x01", 6, b'3');
+    for _ in 0..2 {
+        assert_eq!(scan_with(&store, SHARD, host("12")).unwrap().len(), 1);
+    }
+    assert_scan_finds_damage(&store, host("12"), "the third scan");
+}
+
+#[test]
+fn a_merge_does_not_drop_blocks_that_a_flipped_key_hides() {
+    let dir = scratch();
+    let (store, mut journal) =
+        (open(Config { merge_runs: 2, ..config() }, dir.path()), Journal::default());
+    for version in 1..=2 {
+        journal.append(&store, SHARD, batch(SHARD, version, &[cell(2, version as i64, 0, 1)]));
+        fold(&store, SHARD).unwrap();
+    }
+    // The last block of the second run now seems to belong to a run that is being written.
+    let shard = store.inner.open.pin(SHARD).unwrap().unwrap();
+    let third = shard.begin_run();
+    replace(dir.path(), &BlockKey { run: 2, series: 1, start: 2 }.encode(), 3, third.run() as u8);
+    assert!(matches!(settle(&store, SHARD), Err(ShardError::BadDirectory { .. })));
+    assert_eq!(runs(&store, SHARD), 2);
 }
 
 #[test]

@@ -215,6 +215,25 @@ mod tests {
     }
 
     #[test]
+    fn any_cut_or_flip_of_the_progress_file_makes_a_whole_pass_due() {
+        let dir = scratch();
+        let (store, path) = (open(tiny(), dir.path()), dir.path().join(FILE));
+        let saved = Pass { began_ns: 5, ended_ns: 3, place: Some(Checkpoint::start_of(SHARD)) };
+        now(store.save_pass(saved));
+        assert_eq!(now(store.load_pass()).unwrap(), Some(saved));
+        let intact = fs::read(&path).unwrap();
+        for at in 0..intact.len() {
+            let mut flipped = intact.clone();
+            flipped[at] ^= 1 << (at % 8);
+            for damaged in [&flipped, &intact[..at]] {
+                fs::write(&path, damaged).unwrap();
+                let due = Pass { began_ns: 0, ended_ns: 0, place: None };
+                assert_eq!(now(store.load_pass()).unwrap(), Some(due), "{damaged:?}");
+            }
+        }
+    }
+
+    #[test]
     fn a_good_shard_is_cleared_of_suspicion_and_closed_again() {
         let dir = scratch();
         let store = open(tiny(), dir.path());

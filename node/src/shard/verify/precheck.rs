@@ -8,16 +8,26 @@ use std::{collections::BTreeMap, path::Path};
 
 use heed::RoTxn;
 
-use super::{Env, Phase, Progress, read_state, tables::IdsCheck};
+use super::{Env, Phase, Progress, tables::IdsCheck};
 use crate::{
     lmdb::{Audit, EnvError, ReadOnly, is_uninitialized},
     shard::{
         compact::merge::may_merge,
         error::ShardError,
-        format::{checksum, directory, run::BlockKey, state::StateRecord},
-        store::handle::{GONE, NAMES, OpenShard, Tables},
+        format::{
+            checksum, directory,
+            run::BlockKey,
+            state::{self, StateRecord},
+        },
+        store::{
+            handle::{GONE, NAMES, OpenShard, Tables},
+            slot::Slot,
+        },
     },
 };
+
+/// The number of table entries whose check each scan pays for. Hashing them takes some tens of microseconds.
+const ENTRIES_PER_SCAN: u64 = 1024;
 
 pub(super) const MISMATCH: &str = "its tables do not match their checksum";
 pub(super) const DISAGREE: &str = "its tables contradict each other";
@@ -55,7 +65,7 @@ pub(in crate::shard) fn check_closed(
         return Ok(());
     }
     let Some((env, audit)) = open_closed(path, is_stored)? else { return Ok(()) };
-    let state = read_tables(&env, read_state)?;
+    let state = read_tables(&env, state::read)?;
     let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
     audit.check_large(may_delete(&state, merge_limit))?;
     // Series and blocks of an interrupted fold are checked too, because the next fold builds on them.
@@ -69,8 +79,25 @@ pub(in crate::shard) fn check_closed(
 impl OpenShard {
     /// Audits the pages of the open file.
     pub(super) fn audit(&self) -> Result<(), ShardError> {
-        let state = read_tables(&self.env, read_state)?.unwrap_or_default();
+        let state = read_tables(&self.env, state::read)?.unwrap_or_default();
         Ok(self.env.audit(may_delete(&state, self.config.merge_limit_bytes))?)
+    }
+
+    /// Compares the tables with their checksum at the start of a scan, as often as [`ENTRIES_PER_SCAN`] pays for.
+    ///
+    /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit hides from its lookups. Only
+    /// the checksum shows that. A shard of some hundred series is checked before every scan. A larger shard is checked less
+    /// often, in proportion to its size, so the average cost of a scan stays the same.
+    pub(in crate::shard) fn check_for_scan(&self, slot: &Slot) -> Result<(), ShardError> {
+        let matches = read_tables(&self.env, |txn, tables| {
+            let entries = tables.iter().map(|table| table.len(txn)).sum::<heed::Result<u64>>()?;
+            if slot.pay_for_check(ENTRIES_PER_SCAN, entries) {
+                checksum::matches(txn, tables)
+            } else {
+                Ok(None)
+            }
+        })?;
+        if matches == Some(false) { Err(damaged(&self.path, MISMATCH)) } else { Ok(()) }
     }
 
     /// Checks the tables again before they are rewritten, because the rewrite would give their damage a checksum.

@@ -27,6 +27,8 @@ pub(crate) struct Stall {
     pub(crate) cause: Arc<str>,
     /// The disk is full, or the shard has reached `max_map_bytes`.
     is_full: bool,
+    /// The watchdog has reported the stall, and will end it.
+    is_hung: bool,
 }
 
 impl Stall {
@@ -42,6 +44,16 @@ pub(crate) struct Stalls(Mutex<BTreeMap<ShardId, Stall>>);
 impl Stalls {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Stall>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Replaces the set of shards that are stalled by a job that hangs. A shard whose last fold failed keeps that cause.
+    pub(crate) fn set_hung(&self, shards: &[ShardId], cause: &str) {
+        let (mut stalls, cause) = (self.lock(), Arc::<str>::from(cause));
+        stalls.retain(|_, stall| !stall.is_hung);
+        for &shard in shards {
+            let cause = Arc::clone(&cause);
+            stalls.entry(shard).or_insert(Stall { shard, cause, is_full: false, is_hung: true });
+        }
     }
 
     /// Runs a fold, and notes whether it failed. A panic counts as a failure.
@@ -60,8 +72,10 @@ impl Stalls {
             Err(error) => {
                 let is_full = matches!(error, ShardError::Env(EnvError::Full { .. }))
                     || matches!(error, ShardError::Io { source, .. } if is_full(source));
-                self.lock()
-                    .insert(shard, Stall { shard, cause: error.to_string().into(), is_full });
+                self.lock().insert(
+                    shard,
+                    Stall { shard, cause: error.to_string().into(), is_full, is_hung: false },
+                );
             }
         }
         done
@@ -74,7 +88,7 @@ impl Drop for OnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let (shard, cause) = (self.1, "a fold panicked; restart the node".into());
-            self.0.lock().insert(shard, Stall { shard, cause, is_full: false });
+            self.0.lock().insert(shard, Stall { shard, cause, is_full: false, is_hung: false });
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::ops::Bound;
 
-use heed::RoTxn;
+use heed::{MdbError, RoTxn};
 
 use super::{chunk, is_exact, set::IdSet, tag_prefix, take_name, value_prefix};
 use crate::{
@@ -123,7 +123,7 @@ impl Selection {
                 }
                 visits -= 1;
                 self.after = key.to_vec();
-                let Some((form, id)) = rest.split_last_chunk() else { continue };
+                let (form, id) = rest.split_last_chunk().ok_or(MdbError::Corrupted)?;
                 if whole && passes.0 != form {
                     passes = (form.to_vec(), self.passes(form));
                 }
@@ -131,8 +131,8 @@ impl Selection {
                     continue;
                 }
                 let first = SeriesId::from_be_bytes(*id);
-                let ids = chunk::decode(first, value);
-                ids.unwrap_or_default().into_iter().for_each(|id| self.found.insert(id));
+                let ids = chunk::decode(first, value).ok_or(MdbError::Corrupted)?;
+                ids.into_iter().for_each(|id| self.found.insert(id));
             }
             self.after.clear();
             if let Some(condition) = self.conditions.last_mut() {

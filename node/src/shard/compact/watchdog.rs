@@ -1,0 +1,147 @@
+//! Detects folds and compactions that hang, as they do when a disk stops answering.
+//!
+//! Invariants: a job counts as hung once its shard has made no progress for [`TIMEOUT`]. While a job hangs, the other
+//! shards whose fresh data has waited that long are stalled too, because they may need its thread. The watchdog touches
+//! no file and takes no lock that is held during I/O. It counts its own checks instead of reading a clock, so a process
+//! that was suspended reports nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use quorate_protocol::id::ShardId;
+
+use crate::shard::Inner;
+
+/// The time between two checks.
+pub(super) const INTERVAL: Duration = Duration::from_secs(5);
+/// A healthy job makes progress many times a second, so this leaves room for a busy disk and a starved thread.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Follows the progress of the shards that have work to do.
+#[derive(Default)]
+pub(super) struct Watchdog {
+    /// The progress counter of each such shard, and for how long it has had that value.
+    seen: BTreeMap<ShardId, (u64, Duration)>,
+}
+
+impl Watchdog {
+    /// Updates the stalls of the store. `running` has the shards for which a job is running.
+    pub(super) fn check(&mut self, store: &Inner, running: &BTreeSet<ShardId>) {
+        let before = std::mem::take(&mut self.seen);
+        if !running.is_empty() {
+            for slot in store.slots_snapshot().iter() {
+                if running.contains(&slot.id) || slot.fresh().first().is_some() {
+                    let progress = slot.progress();
+                    let unchanged = before.get(&slot.id).filter(|(seen, _)| *seen == progress);
+                    let waited = unchanged.map_or(Duration::ZERO, |(_, waited)| *waited + INTERVAL);
+                    self.seen.insert(slot.id, (progress, waited));
+                }
+            }
+        }
+        let overdue = self.seen.iter().filter(|(_, (_, waited))| *waited >= TIMEOUT);
+        let overdue: Vec<ShardId> = overdue.map(|(shard, _)| *shard).collect();
+        let Some(hung) = overdue.iter().find(|shard| running.contains(shard)) else {
+            return store.stalls.set_hung(&[], "");
+        };
+        let cause = format!(
+            "writing {} has made no progress for over {} s; check whether its disk answers",
+            store.open.path(*hung).display(),
+            TIMEOUT.as_secs()
+        );
+        store.stalls.set_hung(&overdue, &cause);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex, mpsc};
+
+    use tokio::time::sleep;
+
+    use super::*;
+    use crate::{
+        executor::Executor,
+        shard::{
+            AdmitError, Config, ShardStore,
+            fault::{Fault, Probe, Step},
+            tests::support::*,
+        },
+    };
+
+    const OTHER: ShardId = ShardId(8);
+
+    /// A disk on which every commit blocks until the sender of the channel is dropped.
+    struct SilentDisk(Mutex<mpsc::Receiver<()>>);
+
+    impl Probe for SilentDisk {
+        fn at(&self, step: Step) -> Result<(), Fault> {
+            if step == Step::Flip {
+                self.0.lock().unwrap().recv().unwrap_err();
+            }
+            Ok(())
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fold_that_hangs_is_reported_and_refuses_writes_until_the_disk_answers() {
+        let (dir, (silence, receiver)) = (scratch(), mpsc::channel());
+        let config = Config { fresh_bytes: 8_000, compaction_threads: 1, ..tiny() };
+        let disk = Arc::new(SilentDisk(Mutex::new(receiver)));
+        let store = ShardStore::open_probed(config, dir.path(), Executor::Thread, disk).unwrap();
+        let mut journal = Journal::default();
+        for shard in [SHARD, OTHER] {
+            journal.append(&store, shard, batch(shard, 1, &[cell(2, 1, 0, 1)]));
+        }
+        store.start();
+        sleep(TIMEOUT - INTERVAL).await;
+        assert!(store.stalled().is_empty(), "a slow fold is no stall");
+
+        // The fold runs on a real thread, which the paused clock does not wait for.
+        let wait_for_stalls = async |count: usize| {
+            for _ in 0..30_000 {
+                if store.stalled().len() == count {
+                    return;
+                }
+                std::thread::sleep(Duration::from_millis(1));
+                sleep(INTERVAL).await;
+            }
+            panic!("expected {count} stalls: {:?}", store.stalled());
+        };
+        // The second shard waits for the only thread.
+        wait_for_stalls(2).await;
+        assert!(store.stalled()[0].cause.contains("no progress"), "{:?}", store.stalled());
+        assert!(store.admit(SHARD, 200).is_ok(), "writes go on while memory lasts");
+        for shard in [SHARD, OTHER] {
+            let refusal = AdmitError::Stalled { shard, is_full: false };
+            assert_eq!(store.admit(shard, 7_000).unwrap_err(), refusal);
+        }
+
+        drop(silence);
+        store.flush(SHARD).await.unwrap();
+        store.flush(OTHER).await.unwrap();
+        wait_for_stalls(0).await;
+        assert_eq!(store.stats().fresh_bytes, 0);
+        assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+        store.close().await;
+    }
+
+    #[test]
+    fn a_long_job_that_makes_progress_does_not_count_as_hung() {
+        let dir = scratch();
+        let store = open(tiny(), dir.path());
+        Journal::default().append(&store, SHARD, batch(SHARD, 1, &[cell(2, 1, 0, 1)]));
+        let (mut watchdog, running) = (Watchdog::default(), BTreeSet::from([SHARD]));
+        let checks = TIMEOUT.as_secs() / INTERVAL.as_secs();
+        for _ in 0..3 {
+            (0..checks).for_each(|_| watchdog.check(&store.inner, &running));
+            assert!(store.stalled().is_empty());
+            store.inner.slot(SHARD).unwrap().note_progress();
+        }
+        (0..=checks).for_each(|_| watchdog.check(&store.inner, &running));
+        assert_eq!(store.stalled().len(), 1);
+        watchdog.check(&store.inner, &BTreeSet::new());
+        assert!(store.stalled().is_empty(), "the job has ended");
+    }
+}
