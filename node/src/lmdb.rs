@@ -1,10 +1,10 @@
-//! Opens, grows and closes LMDB environments. This is the only unsafe code of the repository.
+//! Opens, grows and closes the LMDB environments of shards and metadata. This is the only unsafe code of the
+//! repository.
 //!
-//! Invariants: only default flags, so that every commit is synced (no writable map, no `NO_SYNC`). heed refuses
-//! to open a path twice in one process. The map changes only while this process has no transaction: every
-//! transaction holds a shared lock in [`Environment`]. If the map of an environment could not grow, the
-//! environment is closed, and the next transaction opens it again. LMDB maps only files that have passed an
-//! [`Audit`]. Used by the shard store and the metadata store.
+//! Invariants: environments use only default flags, so that every commit is synced (no writable map, no `NO_SYNC`).
+//! heed refuses to open a path twice in one process. The map is resized only while this process has no transaction,
+//! because every transaction holds a shared lock in [`Environment`]. If a map cannot grow, the environment is closed,
+//! and the next transaction opens it again. LMDB maps only files that have passed an [`Audit`].
 #![allow(unsafe_code)]
 
 mod audit;
@@ -32,24 +32,24 @@ pub(crate) use self::{
 };
 use crate::disk::is_full;
 
-/// A database of raw keys and values; named databases live as long as their environment.
+/// A named LMDB database of raw keys and values. It lives as long as its environment.
 pub(crate) type Table = Database<'static, Bytes, Bytes>;
 
-/// Free bytes of a file system below which a failed write counts as one without room.
+/// With fewer free bytes than this on the file system, a failed write is attributed to a full disk.
 const LITTLE_ROOM: u64 = 1 << 20;
 
-/// Sizes of an environment.
+/// The size limits of an environment.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EnvLimits {
-    /// Map size at first, in bytes; only address space until it is used.
+    /// The initial map size, in bytes. It takes only address space until it is used.
     pub(crate) map_bytes: usize,
-    /// Map size at most, in bytes.
+    /// The maximum map size, in bytes.
     pub(crate) max_map_bytes: usize,
-    /// Read transactions alive at once, at most.
+    /// The maximum number of concurrent read transactions.
     pub(crate) readers: u32,
 }
 
-/// An environment that was opened to be read.
+/// The result of opening an environment for reading only.
 pub(crate) enum ReadOnly<const N: usize> {
     /// It has all tables.
     Whole(Environment<N>),
@@ -59,7 +59,7 @@ pub(crate) enum ReadOnly<const N: usize> {
     Incomplete,
 }
 
-/// What happened inside a write transaction.
+/// Why a write transaction failed.
 enum WriteFailure {
     /// The map is full: grow and try again.
     Map,
@@ -67,21 +67,21 @@ enum WriteFailure {
     Commit(heed::Error),
 }
 
-/// What LMDB has open.
+/// An open LMDB environment and its tables.
 struct Opened<const N: usize> {
     env: Env<WithoutTls>,
     tables: [Table; N],
 }
 
-/// An open environment with `N` databases that can grow.
+/// An open environment with `N` tables, whose map grows on demand.
 pub(crate) struct Environment<const N: usize> {
-    /// Held shared by every transaction, alone by whoever changes the map. `None` after that has failed:
-    /// LMDB's pointers would lead nowhere.
+    /// Every transaction holds this lock shared, and a resize holds it exclusively. It is `None` after a failed resize,
+    /// because LMDB's pointers are then invalid.
     opened: RwLock<Option<Opened<N>>>,
     path: PathBuf,
     limits: EnvLimits,
     names: [&'static str; N],
-    /// Up to where the file has blocks in reserve.
+    /// The offset up to which disk space is allocated for the file.
     reserved: AtomicU64,
 }
 
@@ -126,14 +126,14 @@ impl<const N: usize> Opened<N> {
         Ok(())
     }
 
-    /// Where the pages end that were ever used.
+    /// The end of the last page that was ever used, in bytes.
     fn used_bytes(&self) -> u64 {
         let pages = self.env.info().last_page_number as u64 + 1;
         pages * rustix::param::page_size() as u64
     }
 }
 
-/// Has LMDB open or create its files in the directory `path`.
+/// Opens or creates the LMDB files in the directory `path`.
 pub(crate) fn open(
     path: &Path,
     map: usize,
@@ -148,7 +148,7 @@ pub(crate) fn open(
     unsafe { options.open(path) }
 }
 
-/// What a failure to open the environment at `path` means.
+/// Classifies a failure to open the environment at `path`.
 fn open_error(path: &Path, source: heed::Error) -> EnvError {
     let path = path.to_owned();
     if disk_full(&source) || matches!(source, heed::Error::Io(_)) && no_room(&path) {
@@ -187,13 +187,13 @@ impl<const N: usize> Environment<N> {
         Self { opened, path: path.to_owned(), limits, names, reserved }
     }
 
-    /// The largest number of bytes the map can hold now.
+    /// The current size of the map, in bytes.
     #[cfg(test)]
     pub(crate) fn map_bytes(&self) -> usize {
         self.with(|opened| Ok::<_, EnvError>(opened.env.info().map_size)).unwrap()
     }
 
-    /// Runs `work` while the map stays as it is, and opens the environment first if it is closed.
+    /// Runs `work` while the map cannot be resized. It opens the environment first if that is closed.
     fn with<T, E: From<EnvError>>(
         &self,
         work: impl FnOnce(&Opened<N>) -> Result<T, E>,
@@ -215,22 +215,22 @@ impl<const N: usize> Environment<N> {
         self.opened.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes the environment and opens it anew, with what was committed: after [`EnvError::Sync`] LMDB takes
-    /// no more writes. If that fails, the next transaction tries again.
+    /// Closes the environment and opens it again at its last commit, because LMDB takes no more writes after
+    /// [`EnvError::Sync`]. If opening fails, the next transaction tries again.
     pub(crate) fn reopen(&self) -> Result<(), EnvError> {
         let mut exclusive = self.exclusive();
-        // First: a path cannot be open twice.
+        // Close it first, because a path cannot be open twice.
         *exclusive = None;
         let opened = Opened::open(&self.path, self.limits, self.names)?;
-        // A record of the last commit that LMDB took back may have reached the disk all the same. Its pages
-        // are about to be written over.
+        // The meta page of a commit that LMDB has rolled back may have reached the disk. The sync replaces it before
+        // the pages of that commit are overwritten.
         opened.env.force_sync().map_err(|error| self.wrap(error))?;
         *exclusive = Some(opened);
         Ok(())
     }
 
-    /// Takes `bytes` of the disk for the file, behind its last page, if less than half of that is in reserve
-    /// there. LMDB grows into them, also while the disk is full.
+    /// Allocates `bytes` of disk space after the last page of the file, unless half of that is still allocated. LMDB
+    /// can grow into this space even while the disk is full.
     ///
     /// # Errors
     /// [`EnvError::Full`]: the disk has no room for them.
@@ -242,7 +242,8 @@ impl<const N: usize> Environment<N> {
                 return Ok(());
             }
             let file = opened.env.try_clone_inner_file().map_err(|error| self.wrap(error))?;
-            // Not what is there already: file systems may give all of it back where a part has no room.
+            // Request only the missing part, because a file system may release the whole range if a part of it has no
+            // room.
             match files::allocate(&file, from, to - from) {
                 Ok(()) => {
                     self.reserved.store(to, Ordering::Relaxed);
@@ -254,8 +255,8 @@ impl<const N: usize> Environment<N> {
         })
     }
 
-    /// Runs `body` on a snapshot. It must be quick (pages freed meanwhile cannot be reused) and
-    /// must not start another transaction of this environment: growth waits for it.
+    /// Runs `body` on a snapshot. It must be quick, because pages that are freed meanwhile cannot be reused. It must
+    /// not start another transaction of this environment, which would deadlock with a waiting resize.
     pub(crate) fn read<T, E: From<EnvError>>(
         &self,
         body: impl FnOnce(&RoTxn<'_>, &[Table; N]) -> Result<T, E>,
@@ -284,8 +285,8 @@ impl<const N: usize> Environment<N> {
         })
     }
 
-    /// Runs `body` in a write transaction and commits it, synced. `body` runs again, from nothing,
-    /// when the map had to grow.
+    /// Runs `body` in a write transaction, then commits and syncs it. If the map has to grow, the transaction is
+    /// aborted and `body` runs again.
     pub(crate) fn write<T>(
         &self,
         mut body: impl FnMut(&mut RwTxn<'_>, &[Table; N]) -> heed::Result<T>,
@@ -297,11 +298,11 @@ impl<const N: usize> Environment<N> {
                 Err(WriteFailure::Body(source)) if disk_full(&source) => {
                     return Err(self.full("the disk is full"));
                 }
-                // LMDB calls a write that was cut short for want of room an I/O error.
+                // LMDB reports a short write on a full disk as a general I/O error.
                 Err(WriteFailure::Commit(source)) if disk_full(&source) || no_room(&self.path) => {
                     return Err(self.full("the disk is full"));
                 }
-                // LMDB panics (in its own sense) after a half-written meta page.
+                // LMDB returns `MDB_PANIC` after a meta page was only partly written.
                 Err(WriteFailure::Body(source @ heed::Error::Mdb(MdbError::Panic)))
                 | Err(WriteFailure::Commit(source)) => {
                     return Err(EnvError::Sync { path: self.path.clone(), source });
@@ -323,11 +324,11 @@ impl<const N: usize> Environment<N> {
     fn resize(&self, bytes: usize) -> Result<(), EnvError> {
         let mut exclusive = self.exclusive();
         let Some(opened) = &*exclusive else { return Ok(()) };
-        // SAFETY: resizing is sound while this process has no transaction alive in the environment: all
-        // of them hold `opened` shared, and it is held alone here.
+        // SAFETY: resizing is sound while this process has no transaction in the environment. All transactions hold
+        // `opened` shared, and it is held exclusively here.
         let resized = unsafe { opened.env.resize(bytes) };
         resized.map_err(|error| {
-            // LMDB has given the old map back and has no new one.
+            // LMDB has unmapped the old map and has no new one.
             *exclusive = None;
             self.wrap(error)
         })
@@ -337,7 +338,7 @@ impl<const N: usize> Environment<N> {
         EnvError::Full { path: self.path.clone(), cause }
     }
 
-    /// An error of a read, with the environment's name.
+    /// Adds the path of the environment to an error of LMDB.
     pub(crate) fn wrap(&self, source: heed::Error) -> EnvError {
         let path = self.path.clone();
         match source {
@@ -346,8 +347,8 @@ impl<const N: usize> Environment<N> {
         }
     }
 
-    /// Opens an audited environment that nobody else has open, to read it; nothing in the directory is
-    /// changed, not even the lock file.
+    /// Opens an audited environment for reading only. No other process may have it open. This changes no file in the
+    /// directory, not even the lock file.
     pub(crate) fn open_read_only(
         path: &Path,
         names: [&'static str; N],
@@ -435,8 +436,8 @@ fn create_tables<const N: usize>(
     }
 }
 
-/// Whether the file system has next to no room. The failed transaction is done over from what was
-/// committed, writing all of its pages again, so this may even be wrong.
+/// Whether the file system is almost full. A wrong answer is harmless, because the failed transaction is repeated from
+/// the last commit and writes all of its pages again.
 fn no_room(path: &Path) -> bool {
     let room = |stat: rustix::fs::StatVfs| stat.f_bavail.saturating_mul(stat.f_frsize);
     rustix::fs::statvfs(path).is_ok_and(|stat| room(stat) < LITTLE_ROOM)
@@ -446,8 +447,8 @@ fn disk_full(error: &heed::Error) -> bool {
     matches!(error, heed::Error::Io(error) if is_full(error))
 }
 
-/// The next size of a full map. The step is limited so that the open shards, and only those have maps, take little
-/// more address space than their files take disk.
+/// The next size of a full map. The step is limited so that the maps of the open shards take little more address space
+/// than their files take disk space.
 fn grown(bytes: usize) -> usize {
     let step = usize::try_from(16_u64 << 30).unwrap_or(usize::MAX);
     bytes.saturating_add(bytes.min(step))

@@ -1,26 +1,39 @@
-//! The shard store: fresh batches in memory, folded into runs in LMDB, and merged when they are read.
+//! The shard store keeps the rows of this node's shards. It is a log-structured store on top of LMDB.
 //!
-//! Reading order:
+//! These words are used throughout the store, and also in settings and metrics:
 //!
-//! - a shard in memory: `fresh`, `slot`;
-//! - a shard on disk: `directory`, `env`, `open`, `state`, `series`, `run`, `block`, `checksum`;
-//! - writing: `fold` (with `gather` and `enrol`), `ingest` for rows of another owner, `merge` and `dense` (with `cursor` and `interleave`),
-//!   all through `assemble` and `writer`; `background` decides when;
-//! - the start: `recovery`; `anew` for shards whose files are damaged or gone, and `excise` for damaged blocks;
-//! - reading: `read` and `filter` for scans, `aggregate` and `digest` for summaries, `verify` for checks; `retention` deletes.
+//! - A batch is *fresh* while it is synced in the journal but only in memory here, as in a memtable.
+//! - A *fold* is the flush of that memtable: it writes the fresh batches of a shard to its file as a sorted *run*.
+//! - A *merge* is a size-tiered compaction: it makes one run out of several.
+//! - A *dense pass* is the final, full compaction of a shard whose time range is over. It writes a new, smaller file.
+//! - An *ingest* writes rows of another owner as a run, without the journal.
+//! - A shard is *poisoned* if it takes no writes after a failed sync or because its files are damaged. It is *lacking*
+//!   from a loss of data until repair has fetched everything again.
+//!
+//! | module | job |
+//! |---|---|
+//! | `store` | the state of each shard in memory, the open files, and recovery at the start |
+//! | `format` | files and tables |
+//! | `write` | admission of batches, folds and ingests |
+//! | `compact` | merges, dense passes, and the threads that run them |
+//! | `build` | builds a run, for `write` and `compact` |
+//! | `read` | scans, aggregates and digests |
+//! | `verify`, `damage` | find damage, and remove it so that repair can follow |
+//! | [`retention`] | deletes dropped shards |
 //!
 //! Formats: `SPEC.md`, section 17.
 //!
-//! Each read has a blocking form and one for tasks (`_begin` and `_page`):
+//! Each read has a blocking form, and an asynchronous form with the suffixes `_begin` and `_page`:
 //!
 //! - `scan(shard, ScanFilter) -> Scan`, an iterator of [`ScanItem`];
 //! - `aggregate(shard, AggregateFilter) -> Aggregation`, an iterator of [`AggregateItem`];
 //! - `digest(shard, DigestFilter) -> Vec<BucketDigest>`;
-//! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that nobody has open.
+//! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has open.
 //!
 //! Invariants: every scan that begins after a batch was accepted sees the batch, until its shard is dropped.
-//! [`ShardStore::applied_through`] never passes a record that is not in a committed run (or in quarantine), so
-//! the journal may forget everything below it. An acknowledgement waits for nothing here except one push.
+//! [`ShardStore::applied_through`] never passes a record that is not in a committed run (or in quarantine), so the
+//! journal may forget everything below it. An acknowledgement only waits for the batch to be pushed onto a queue in
+//! memory.
 
 use std::{
     collections::BTreeSet,
@@ -82,28 +95,28 @@ pub(crate) use self::{
 };
 use crate::{executor::Executor, losses::Losses};
 
-/// The shards of a node. Clones are the same store.
+/// The shards of a node. Clones share the same store.
 #[derive(Clone)]
 pub struct ShardStore {
     inner: Arc<Inner>,
 }
 
-/// What all parts of the store share.
+/// The state that all parts of the store share.
 struct Inner {
     config: Config,
     executor: Executor,
     probe: Arc<dyn Probe>,
     open: OpenShards,
     slots: Slots,
-    /// The live ones in order, once somebody has needed them: looking for work must not cost a sort of all
-    /// shards each time. None after each change of `slots`.
+    /// The live slots, sorted by id. The list is cached so that the scheduler does not sort all shards each time it
+    /// looks for work. Each change of `slots` clears it.
     in_order: Mutex<Option<Arc<[Arc<Slot>]>>>,
     budget: Arc<Budget>,
     stalls: Stalls,
     counters: Counters,
-    /// What could not be read, or is in quarantine.
+    /// Data that could not be read or was put into quarantine, until it has a repair mark.
     losses: Losses,
-    /// Counts the times that a shard has lost data since the store was opened.
+    /// Counts how often a shard has lost data since the store was opened.
     lost: watch::Sender<u64>,
     /// Notified when damaged files or blocks were found.
     damage_found: Notify,
@@ -111,10 +124,10 @@ struct Inner {
     aside: Mutex<Vec<(ShardId, PathBuf)>>,
     /// Shards whose dense pass has ended, until [`ShardStore::take_finished`] takes them.
     finished: Mutex<BTreeSet<ShardId>>,
-    /// The last record of the journal that was offered to a shard.
+    /// The last journal record that was offered to a shard.
     accepted: AtomicU64,
     highest_version: AtomicU64,
-    /// The last record any shard had folded when the store was opened.
+    /// The last journal record that any shard had folded when the store was opened.
     found_applied: Sequence,
     released: watch::Sender<Sequence>,
     work_wanted: Notify,
@@ -122,19 +135,19 @@ struct Inner {
     tasks: TaskTracker,
 }
 
-/// What the store knows of a shard.
+/// The entry of a shard in [`Slots`].
 enum SlotEntry {
-    /// It takes batches.
+    /// The shard takes batches.
     Live(Arc<Slot>),
-    /// Dropped since the store was opened: late records for it are refused.
+    /// The shard was dropped since the store was opened, so late records for it are refused.
     Dropped,
 }
 
-/// Shards by id. The hasher is fixed: nothing may depend on a random order.
+/// Shards by id. The hasher is fixed, so that simulations with the same seed behave the same.
 type Slots = DashMap<ShardId, SlotEntry, BuildHasherDefault<DefaultHasher>>;
 
 impl ShardStore {
-    /// How many shards take no writes until somebody has seen to them, and why the first does.
+    /// The number of poisoned shards, and the error of the one with the lowest id.
     pub(crate) fn stopped(&self) -> Option<(usize, ShardError)> {
         let slots = self.inner.slots_snapshot();
         let mut stopped: Vec<&Arc<Slot>> =
@@ -143,40 +156,39 @@ impl ShardStore {
         Some((stopped.len(), stopped.first()?.poisoned()?))
     }
 
-    /// What was found damaged or gone here, and since it was opened: for repair marks.
+    /// The damaged or missing data that the store has found. The node turns these losses into repair marks.
     pub(crate) fn losses(&self) -> &Losses {
         &self.inner.losses
     }
 
-    /// Starts folding and merging on the current runtime, until [`Self::close`].
+    /// Starts the background tasks for folds and compaction on the current runtime. They run until [`Self::close`].
     pub fn start(&self) {
         let inner = &self.inner;
         scheduler::start(inner);
     }
 
-    /// Stops the tasks and closes all environments. What is fresh stays in the journal. Scans that
-    /// are still alive fail with [`ShardError::Closed`].
+    /// Stops the background tasks and closes all shards. Fresh batches are not folded, because the journal has them.
+    /// Scans that are still open fail with [`ShardError::Closed`].
     pub async fn close(&self) {
         self.inner.cancel.cancel();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
         let inner = Arc::clone(&self.inner);
-        // Closing waits for reads that are running, each of which takes some milliseconds.
+        // Closing waits for running reads, each of which takes some milliseconds.
         if self.inner.executor.run(move || inner.open.close()).await.is_err() {
             tracing::warn!("the runtime ended before all shards were closed");
         }
     }
 
-    /// Room for a batch of `bytes` before it is journaled; keep it until the batch is accepted.
+    /// Reserves memory for a batch of `bytes` before it is journaled. Keep the result until the batch is accepted.
     ///
     /// # Errors
-    /// There is no room now, or the shard takes no writes any more.
+    /// There is no memory now, or the shard takes no writes.
     pub fn admit(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         self.admit_up_to(shard, bytes, 100)
     }
 
-    /// As [`Self::admit`] for a hint, which must leave room for live writes:
-    /// [`Config::hint_fresh_percent`].
+    /// Like [`Self::admit`], for a hint. Hints leave memory for live writes; see [`Config::hint_fresh_percent`].
     ///
     /// # Errors
     /// As [`Self::admit`].
@@ -213,9 +225,9 @@ impl ShardStore {
         self.inner.check_stall(shard, bytes)
     }
 
-    /// Takes in a batch that is durable in the journal: the sink of the journal calls this in order
-    /// of sequence, after the sync and before the acknowledgement; so does recovery, for every
-    /// record there is. Records that are folded already are skipped.
+    /// Accepts a batch that is durable in the journal. The journal's sink calls this in the order of sequences, after
+    /// the sync and before the acknowledgement. Recovery calls it for every record in the journal. Records that are
+    /// already folded are skipped.
     ///
     /// # Errors
     /// The shard was dropped; the record may be forgotten.
@@ -232,7 +244,7 @@ impl ShardStore {
             let mut fresh = slot.fresh();
             fresh.push(sequence, batch).then(|| fresh.bytes())
         });
-        // Only now: `applied_through` takes everything up to here for pushed.
+        // This must follow the push, because `applied_through` assumes that all records up to `accepted` were pushed.
         inner.accepted.fetch_max(sequence.0, Ordering::Release);
         let Some(bytes) = pushed else {
             return Err(ShardGone(shard));
@@ -244,35 +256,35 @@ impl ShardStore {
         Ok(())
     }
 
-    /// The highest sequence such that every accepted record up to it is folded, quarantined, or of
-    /// a dropped shard: the journal may release what is not above it.
+    /// The highest sequence such that every accepted record up to it is folded, is in quarantine, or belongs to a
+    /// dropped shard. The journal may release these records.
     #[must_use]
     pub fn applied_through(&self) -> Sequence {
         self.inner.applied_through()
     }
 
-    /// Follows [`Self::applied_through`].
+    /// A channel that follows [`Self::applied_through`].
     #[must_use]
     pub fn released(&self) -> watch::Receiver<Sequence> {
         self.inner.released.subscribe()
     }
 
-    /// The last record any shard had folded when the store was opened: a journal that lost its
-    /// files must not give such a sequence again, since the shard would skip it. A shard that could
-    /// not be read then is not counted, and sees to that itself before it takes anything in.
+    /// The last record that any shard had folded when the store was opened. A journal that has lost its files must not
+    /// reuse such a sequence, because the shard would skip the record. A shard that could not be read at the start is
+    /// not counted; it lowers its own position before it takes a write.
     #[must_use]
     pub fn found_applied(&self) -> Sequence {
         self.inner.found_applied
     }
 
-    /// The highest version of any row that was ever accepted here, restarts included (once the
-    /// journal was replayed and every shard was read).
+    /// The highest version of any row that this store has ever accepted. It covers earlier runs of the node once the
+    /// journal has been replayed and every shard has been read.
     #[must_use]
     pub fn highest_version(&self) -> Version {
         Version(self.inner.highest_version.load(Ordering::Relaxed))
     }
 
-    /// Folds everything the shard has fresh.
+    /// Folds all fresh batches of the shard.
     ///
     /// # Errors
     /// A batch could not be made durable in a run; it stays fresh.
@@ -280,7 +292,7 @@ impl ShardStore {
         self.repeat(shard, Inner::fold).await
     }
 
-    /// Merges runs of the shard as long as a tier has enough of them, after whoever rewrites it now.
+    /// Merges runs of the shard until no size tier has enough of them. It first waits for a running compaction.
     ///
     /// # Errors
     /// A merge failed; the old runs are still live.
@@ -288,7 +300,7 @@ impl ShardStore {
         self.repeat(shard, Inner::merge_now).await
     }
 
-    /// Repeats a step on a shard until it says that nothing is left to do.
+    /// Repeats a step on a shard until the step returns false.
     async fn repeat(
         &self,
         shard: ShardId,
@@ -306,14 +318,14 @@ impl ShardStore {
     /// Forgets a shard and deletes its directory. Records and reads that come later are refused.
     ///
     /// # Errors
-    /// The directory could not be removed; it is tried again when the store is opened.
+    /// The directory could not be removed. The store tries again when it is next opened.
     pub async fn drop_shard(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.drop_shard(shard)).await?
     }
 
-    /// Begins a scan that sees everything accepted until now, and perhaps some of what comes later.
-    /// A shard without data has no rows. Blocks, while it iterates too.
+    /// Begins a scan that sees all batches accepted so far, and perhaps some later ones. A shard without data has no
+    /// rows. Both this call and the iteration block.
     ///
     /// # Errors
     /// The shard was dropped.
@@ -321,7 +333,7 @@ impl ShardStore {
         self.scan_known(shard, filter, None)
     }
 
-    /// A scan that may say what is known of rows instead of yielding them.
+    /// Begins a scan. With `windows`, it may return the statistics of a block instead of its rows.
     fn scan_known(
         &self,
         shard: ShardId,
@@ -333,7 +345,7 @@ impl ShardStore {
         Ok(scan)
     }
 
-    /// The same without its fresh rows.
+    /// Creates a scan that does not have its fresh rows yet.
     fn new_scan(
         &self,
         shard: ShardId,
@@ -346,7 +358,8 @@ impl ShardStore {
         Ok(Scan::new(Arc::clone(&self.inner), self.inner.slot(shard), filter, windows))
     }
 
-    /// [`Self::scan`] for tasks. It folds first if the wanted fresh rows exceed [`Config::scan_fresh_bytes`].
+    /// The asynchronous form of [`Self::scan`]. It folds first if the wanted fresh rows exceed
+    /// [`Config::scan_fresh_bytes`].
     ///
     /// # Errors
     /// As [`Self::scan`].
@@ -354,7 +367,7 @@ impl ShardStore {
         self.begin_folded(shard, filter, None, None).await
     }
 
-    /// The next items of a scan, about a page of them, for tasks. None: the scan is over.
+    /// Reads about one page of items. An empty page means that the scan is over.
     ///
     /// # Errors
     /// The runtime is stopping.
@@ -373,13 +386,13 @@ impl ShardStore {
         self.inner.slots_snapshot().iter().map(|slot| slot.id).collect()
     }
 
-    /// The shards whose files are damaged or unreadable: nothing of them is read or written here.
+    /// The shards whose files are damaged or unreadable. This node neither reads nor writes them.
     #[must_use]
     pub fn unreadable(&self) -> Vec<ShardId> {
         self.inner.open.unreadable()
     }
 
-    /// How much the store has of each shard, ascending.
+    /// The size of each shard, ascending by id.
     #[must_use]
     pub fn sizes(&self) -> Vec<ShardSize> {
         let slots = self.inner.slots_snapshot();
@@ -398,14 +411,13 @@ impl ShardStore {
         slots.iter().map(size).collect()
     }
 
-    /// The batches of a shard that are as they came, ascending, and the record up to which there are
-    /// none: all that stand behind it are here.
+    /// Returns a sequence, and all batches of the shard after that sequence in order. These are its fresh batches.
     #[must_use]
     pub fn unfolded(&self, shard: ShardId) -> (Sequence, Vec<(Sequence, EncodedBatch)>) {
         let Some(slot) = self.inner.slot(shard) else {
             return (Sequence(0), Vec::new());
         };
-        // Of a shard that could not be read nobody knows what is folded.
+        // If the shard could not be read, it is unknown which records it has folded.
         if slot.is_unread() {
             return (self.inner.accepted(), Vec::new());
         }
@@ -417,7 +429,7 @@ impl ShardStore {
         (applied, kept.collect())
     }
 
-    /// How the store is.
+    /// The counters of the store.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let slots = self.inner.slots_snapshot();
@@ -461,7 +473,7 @@ impl Inner {
         slot
     }
 
-    /// Behind each change of `slots`, so that an order which was made meanwhile does not stay.
+    /// Must follow each change of `slots`, so that a list that was sorted during the change is discarded too.
     fn reorder(&self) {
         *self.in_order.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -486,7 +498,7 @@ impl Inner {
     }
 
     fn applied_through(&self) -> Sequence {
-        // First this, then the shards: a record accepted in between must not count as folded.
+        // Read `accepted` before the shards, so that a record that is accepted in between does not count as folded.
         let accepted = self.accepted();
         let slots = self.slots_snapshot();
         let waiting = slots.iter().filter_map(|slot| slot.fresh().first()).min();
@@ -527,8 +539,8 @@ impl Inner {
         self.reorder();
         if let Some(SlotEntry::Live(slot)) = known {
             slot.fresh().drop_all();
-            // Only to let a fold end that has begun: whoever comes now finds the shard gone, and a
-            // merge that has it pinned may wait for this right itself.
+            // Wait for a running fold, and release the lock at once. Later folds find the shard gone, and a merge that
+            // has the shard pinned may need the lock before it can end.
             drop(slot.lock_writes_unchecked());
         }
         self.open.remove(shard)?;

@@ -19,10 +19,10 @@ use super::{
     page::{self, Meta, Node, Tree},
 };
 
-/// LMDB's cursors cannot go deeper.
+/// The maximum depth of a tree that LMDB's cursors support.
 const MAX_DEPTH: usize = 32;
 
-/// What the leaves of a tree hold.
+/// The kind of entries in the leaves of a tree.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LeafKind {
     /// Lists of free pages, by the id of the transaction that freed them.
@@ -33,10 +33,10 @@ enum LeafKind {
     Entries,
 }
 
-/// The keys that a page may hold: from the first, and below the second.
+/// The range of keys that a page may hold: an inclusive lower and an exclusive upper bound.
 type Bounds<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
-/// A value that has pages of its own.
+/// A value that is stored in overflow pages.
 struct LargeValue {
     key: Vec<u8>,
     page: usize,
@@ -58,13 +58,13 @@ pub(crate) struct Audit {
     in_file: usize,
     /// One bit for each page of the file whose use is known.
     used: Vec<u64>,
-    /// Free pages behind the end of the file. LMDB does not write a page that is freed before its commit.
+    /// The number of free pages after the end of the file. LMDB does not write a page that is freed before its commit.
     unwritten: usize,
     /// The last transaction in the free list.
     last_freed: usize,
     tables: Vec<(Vec<u8>, Tree)>,
     large: Vec<LargeValue>,
-    /// The entries that the audit has passed, if they are wanted.
+    /// Collects the entries that the audit reads, if the caller wants them.
     records: Option<Vec<Record>>,
 }
 
@@ -81,7 +81,7 @@ impl Audit {
         let length = file.metadata().map_err(opening)?.len();
         let [newest, older] = metas(&file, &path)?;
         let mut audit = Self::of(file, path, newest, length);
-        // The older commit only has to show that it is older, so damage in its free list does not matter.
+        // The older commit is read only to confirm that it is older, so damage in its free list does not matter.
         let file = audit.file.try_clone().map_err(opening)?;
         let mut before = Self::of(file, audit.path.clone(), older, length);
         let _ = before.tree(older.free, LeafKind::FreePages);
@@ -259,7 +259,7 @@ impl Audit {
         self.claim(first + needed, spare.ok_or_else(|| self.malformed(first))?)
     }
 
-    /// Notes the use of `count` pages, which must be in the file and have no other use.
+    /// Marks `count` pages as used. They must lie within the file and have no other use.
     fn claim(&mut self, first: usize, count: usize) -> Result<(), EnvError> {
         let end = first.saturating_add(count);
         if first < page::METAS || end - 1 > self.meta.last_page {

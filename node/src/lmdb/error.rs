@@ -7,16 +7,16 @@ use std::{io, path::PathBuf};
 
 use heed::MdbError;
 
-/// Why an environment could not do something.
+/// Why an operation on an LMDB environment failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EnvError {
-    /// It cannot be opened.
+    /// The environment cannot be opened.
     #[error("cannot open the LMDB environment {}: {source}", path.display())]
     Open {
         /// The directory.
         path: PathBuf,
-        /// LMDB's or the system's word.
+        /// The error of LMDB or the operating system.
         source: heed::Error,
     },
     /// The disk is full, or the map has reached its largest size. Nothing was written; the same
@@ -28,7 +28,7 @@ pub enum EnvError {
         /// What is full.
         cause: &'static str,
     },
-    /// All reader slots are taken: reads come and go, so one is free in a moment.
+    /// All reader slots are in use. Reads are short, so a slot will be free soon.
     #[error("all reader slots of {} are in use; try again in a moment", path.display())]
     ReadersFull {
         /// The environment's directory.
@@ -39,17 +39,17 @@ pub enum EnvError {
     Sync {
         /// The environment's directory.
         path: PathBuf,
-        /// LMDB's or the system's word.
+        /// The error of LMDB or the operating system.
         source: heed::Error,
     },
-    /// The disk has lost a part of the file.
+    /// The disk cannot read a part of the file.
     #[error("{} cannot be read at byte {at}: {source}", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Where the part begins that was being read.
+        /// The offset of the failed read.
         at: u64,
-        /// The system's word.
+        /// The error of the operating system.
         source: io::Error,
     },
     /// The file is truncated, or its pages are not as LMDB wrote them.
@@ -60,19 +60,18 @@ pub enum EnvError {
         /// What is wrong with it.
         why: String,
     },
-    /// Anything else.
+    /// Any other error.
     #[error("LMDB failed in {}: {source}", path.display())]
     Lmdb {
         /// The environment's directory.
         path: PathBuf,
-        /// LMDB's or the system's word.
+        /// The error of LMDB or the operating system.
         source: heed::Error,
     },
 }
 
 impl EnvError {
-    /// Whether it stands until somebody has seen to the file: what LMDB finds in it is wrong, or it
-    /// may not be what was synced.
+    /// Whether the error lasts until the file is replaced or recovered, because the file is damaged or a sync failed.
     pub(crate) const fn is_permanent(&self) -> bool {
         match self {
             Self::Full { .. } | Self::ReadersFull { .. } => false,

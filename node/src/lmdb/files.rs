@@ -1,8 +1,8 @@
-//! The files of an LMDB environment, as far as LMDB leaves them to us.
+//! Handles the files of an LMDB environment in the cases that LMDB does not.
 //!
-//! Invariants: `lock.mdb` has its blocks before LMDB maps it, and is a new file at each opening. LMDB writes it
-//! through memory, where a full disk or a bad sector would end the process. A `data.mdb` without any commit is
-//! removed, because LMDB would refuse it for ever.
+//! Invariants: `lock.mdb` is a new file at each opening, and has its disk space before LMDB maps it. LMDB writes that
+//! file through memory, where a full disk or a bad sector would kill the process. A `data.mdb` that was never
+//! initialised is removed, because LMDB would refuse it for ever.
 
 use std::{
     fs::{self, File},
@@ -16,21 +16,21 @@ use rustix::{fs::FallocateFlags, io::Errno};
 use super::EnvError;
 use crate::disk::is_full;
 
-/// The file with everything that was committed.
+/// The file that has all committed data.
 pub(super) const DATA: &str = "data.mdb";
 const LOCK: &str = "lock.mdb";
 const LOCK_DRAFT: &str = "lock.new";
 
-/// LMDB's two pages of meta data, at their smallest.
+/// The minimum size of LMDB's two meta pages.
 const META_BYTES: u64 = 2 * 4096;
 
-/// Whether a `data.mdb` is shorter than LMDB's first write to it, which a full disk or the end of the process
-/// may have cut: nothing was ever committed to it.
+/// Whether a `data.mdb` is shorter than LMDB's first write to it. A full disk or a crash can leave such a file, and
+/// nothing was ever committed to it.
 pub(crate) fn is_uninitialized(data: &Path) -> bool {
     fs::metadata(data).is_ok_and(|meta| meta.len() < META_BYTES)
 }
 
-/// Removes a stillborn `data.mdb`. Returns whether LMDB will make a new one.
+/// Removes a `data.mdb` that was never initialised. Returns whether LMDB will create a new one.
 pub(super) fn remove_uninitialized(path: &Path) -> io::Result<bool> {
     let data = path.join(DATA);
     if is_uninitialized(&data) {
@@ -39,26 +39,26 @@ pub(super) fn remove_uninitialized(path: &Path) -> io::Result<bool> {
     Ok(!data.exists())
 }
 
-/// Makes names created in a directory durable.
+/// Syncs a directory, which makes its new entries durable.
 pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Replaces the file in which readers register. Without room for another one the old file will do, if it has
-/// its blocks: LMDB begins it anew, since nobody else has it.
+/// Replaces the lock file, in which readers register. If the disk is full, the old file is used if it has its disk
+/// space. LMDB then initialises it again, because no other process has it open.
 pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
-    // A slot takes 64 bytes; some more for what comes before them, in whole pages.
+    // Each reader slot takes 64 bytes. Add room for the header, and round up to whole pages.
     let bytes = (u64::from(readers) * 64 + 1024).next_multiple_of(4096);
     let (lock, draft) = (path.join(LOCK), path.join(LOCK_DRAFT));
     let renewed = (|| {
         let file = File::create(&draft)?;
-        // Its length, which tells LMDB the number of slots, stays 0.
+        // The file's length stays 0, because LMDB derives the number of slots from it.
         allocate(&file, 0, bytes)?;
         fs::rename(&draft, &lock)
     })();
     match renewed {
         Err(error) if is_full(&error) => {
-            // A draft without blocks takes none.
+            // A failed removal is harmless, because the new file has no disk space.
             let _ = fs::remove_file(&draft);
             let has_room = fs::metadata(&lock).is_ok_and(|meta| meta.blocks() * 512 >= bytes);
             if has_room { Ok(()) } else { Err(error) }
@@ -67,8 +67,8 @@ pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
     }
 }
 
-/// Gives a part of a file its blocks, also behind its end, and changes neither its length nor its content.
-/// File systems that cannot do this are left as they are.
+/// Allocates disk space for a range of a file, also after its end, without changing its length or content. It does
+/// nothing on file systems that do not support this.
 pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
@@ -76,11 +76,11 @@ pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Bytes that are read at once.
+/// The size of one read, in bytes.
 const PIECE: usize = 1 << 20;
 
-/// Reads up to `most` bytes of the environment's file from `at` on, and returns where to go on; `None` at the end
-/// of the file. Where LMDB's memory would end the process, `read(2)` says what is wrong.
+/// Reads about `most` bytes of the environment's file from offset `at`. Returns the next offset, or `None` at the end
+/// of the file. `read(2)` returns an error for a bad sector, while an access through LMDB's map would kill the process.
 ///
 /// # Errors
 /// [`EnvError::Unreadable`].

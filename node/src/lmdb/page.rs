@@ -73,7 +73,7 @@ impl Tree {
         (bytes.len() == TREE).then_some(tree)
     }
 
-    /// Whether it has the flags of the tree of free pages, or else those of a plain table.
+    /// Whether the tree has the flags of the free list or, if `free_pages` is false, those of a plain table.
     pub(super) const fn has_flags_of(&self, free_pages: bool) -> bool {
         if free_pages { self.flags & !NO_SUBDIRECTORY == INTEGER_KEYS } else { self.flags == 0 }
     }
@@ -155,12 +155,12 @@ pub(super) fn nodes(page: &[u8], number: usize, is_leaf: bool) -> Option<Vec<Nod
     (end == Some(page.len())).then_some(nodes)
 }
 
-/// The pages that a large value of `size` bytes needs.
+/// The number of pages that a large value of `size` bytes needs.
 pub(super) const fn pages_for(size: usize, page_bytes: usize) -> usize {
     size.saturating_add(HEADER).div_ceil(page_bytes)
 }
 
-/// The pages that a large value has, according to the header of its first page.
+/// The number of pages that a large value has, according to the header of its first page.
 pub(super) fn large_pages(header: &[u8], number: usize) -> Option<usize> {
     let pages = long(header, WORD + 4)? as usize;
     is_page(header, number, OVERFLOW).then_some(pages)

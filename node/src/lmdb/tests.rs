@@ -1,4 +1,4 @@
-//! Environments that grow, fail to grow, are full, or were left half-made.
+//! Environments grow, and survive a failed resize, a full disk and an interrupted creation.
 
 use std::fs;
 
@@ -58,7 +58,7 @@ fn a_map_that_cannot_be_made_larger_leaves_an_environment_that_goes_on() {
     let dir = tempfile::tempdir().unwrap();
     let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
     fill(&env, 0, 20).unwrap();
-    // More than there are addresses.
+    // This size exceeds the address space.
     let error = env.resize(1 << 60).unwrap_err();
     assert!(!error.is_permanent(), "{error}");
     assert_eq!(rows(&env), 20);
@@ -95,7 +95,7 @@ fn what_is_in_reserve_can_be_written_while_the_disk_is_full() {
         }
     };
     assert!(matches!(error, EnvError::Full { .. }), "{error}");
-    // A page each, and some that are written anew.
+    // Each row takes a page, and some more pages are rewritten.
     assert!((110..140).contains(&count), "{count} rows");
     assert!(matches!(env.reserve(512 << 10), Err(EnvError::Full { .. })));
     assert_eq!(rows(&env), u64::from(count));

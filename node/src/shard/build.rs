@@ -2,8 +2,8 @@
 //!
 //! Invariant: readers do not see a run until its caller commits a state record that lists it.
 //!
-//! Rows come from a [`source`]. [`assemble`] cuts them into row groups, which [`splice`] copies together. The [`writer`]
-//! encodes these as blocks, and commits them through [`work`].
+//! Rows come from a [`source`]. [`assemble`] cuts them into row groups, which [`splice`] copies together. The
+//! [`writer`] encodes these as blocks, and commits them through [`work`].
 
 pub(super) mod assemble;
 pub(super) mod source;

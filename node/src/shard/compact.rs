@@ -2,8 +2,9 @@
 //!
 //! Invariant: compaction never changes the answer to a read.
 //!
-//! The [`scheduler`] decides when a shard is folded, merged ([`merge`]) or rewritten by a [`dense`] pass. Merges and dense
-//! passes read each run through a [`cursor`], and [`interleave`] the rows by time. The [`watchdog`] reports jobs that hang.
+//! The [`scheduler`] decides when a shard is folded, merged ([`merge`]) or rewritten by a [`dense`] pass. Merges and
+//! dense passes read each run through a [`cursor`], and [`interleave`] the rows by time. The [`watchdog`] reports jobs
+//! that hang.
 
 pub(super) mod cursor;
 pub(super) mod dense;

@@ -36,13 +36,13 @@ impl Counters {
 pub struct Stats {
     /// Shards that have data here, fresh or stored.
     pub shards: usize,
-    /// Environments open now.
+    /// Shards that are open now.
     pub open: usize,
-    /// Shards whose folding was stopped by a failed sync.
+    /// Shards that take no writes, because a sync failed or their files are damaged.
     pub poisoned: usize,
     /// Shards that could not be opened since the start and take no writes until they can.
     pub unread: usize,
-    /// Bytes of fresh batches, those on their way through the journal included.
+    /// Bytes of fresh batches, including those that are still being journaled.
     pub fresh_bytes: u64,
     /// Batches put into quarantine.
     pub quarantined_batches: u64,
@@ -50,7 +50,7 @@ pub struct Stats {
     pub bad_blocks: u64,
 }
 
-/// How much there is of one shard.
+/// The size and condition of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardSize {
@@ -66,6 +66,6 @@ pub struct ShardSize {
     pub fresh_bytes: u64,
     /// Whether a stored block was found damaged.
     pub damaged: bool,
-    /// Whether its folding was stopped by a failed sync.
+    /// Whether it takes no writes, because a sync failed or its files are damaged.
     pub poisoned: bool,
 }

@@ -1,7 +1,7 @@
 //! Errors of the shard store.
 //!
-//! Invariant: the type of an error says whether to wait, to give up, or to ask another owner; the text is for
-//! people only.
+//! Invariant: the variant of an error tells the caller whether to wait, to give up, or to ask another owner. The text
+//! is only for people.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -9,24 +9,24 @@ use quorate_protocol::id::ShardId;
 
 pub use crate::lmdb::EnvError;
 
-/// Why a shard could not do something.
+/// Why an operation on a shard failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ShardError {
-    /// A file or directory.
+    /// An operation on a file or directory failed.
     #[error("cannot {what} {}: {source}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation, as a verb.
         what: &'static str,
-        /// With which file.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's word.
+        /// The error of the operating system.
         source: io::Error,
     },
-    /// An LMDB environment.
+    /// LMDB failed.
     #[error(transparent)]
     Env(#[from] EnvError),
-    /// A newer release wrote this directory; nothing in it was touched.
+    /// A newer release wrote this directory. It was left unchanged.
     #[error(
         "{} has shard format {found}, this release knows up to {supported}; start a newer release",
         path.display()
@@ -39,7 +39,7 @@ pub enum ShardError {
         /// The newest format this release knows.
         supported: u32,
     },
-    /// Not a shard's directory, or a damaged one.
+    /// The directory is damaged, or does not belong to a shard.
     #[error("{} is not a usable shard directory ({why}); a running node restores a damaged shard from its other owners, \
          and 'quorate status' shows how far it is", path.display())]
     BadDirectory {
@@ -56,7 +56,7 @@ pub enum ShardError {
     Poisoned {
         /// The shard.
         shard: ShardId,
-        /// The first failure, and what helps.
+        /// The first failure, with advice for the operator.
         cause: Arc<str>,
     },
     /// Damaged data was removed from the shard during a read, which may therefore be incomplete.
@@ -64,24 +64,24 @@ pub enum ShardError {
         "damaged data was removed from shard {0} during the read; read from another owner, or try again"
     )]
     LostRows(ShardId),
-    /// More rows than one ingest takes.
+    /// An ingest was given too many rows.
     #[error("rows of {bytes} bytes are too many for one ingest; give it {limit} bytes at a time")]
     TooManyRows {
-        /// What they take in memory.
+        /// The size of the rows in memory.
         bytes: usize,
-        /// What they may take.
+        /// The maximum size.
         limit: usize,
     },
     /// Merges are behind; ingests have to wait for them.
     #[error("shard {0} has too many runs that are not merged yet; it takes in rows again later")]
     TooManyRuns(ShardId),
-    /// A digest was asked for in too small buckets.
+    /// The requested digest has too many buckets.
     #[error("the digest has more than {limit} buckets; ask for larger ones or a shorter time")]
     TooManyBuckets {
-        /// How many there may be.
+        /// The maximum number of buckets.
         limit: usize,
     },
-    /// The store was closed, or a task of it died.
+    /// The store was closed, or one of its tasks panicked.
     #[error("the shard store is closed")]
     Closed,
     /// A test asked for the operation to stop here.
@@ -90,7 +90,7 @@ pub enum ShardError {
 }
 
 impl ShardError {
-    /// Whether the same call may succeed later without anybody's help.
+    /// Whether the same call may succeed later without an operator's help.
     #[must_use]
     pub const fn retryable(&self) -> bool {
         matches!(
@@ -101,19 +101,19 @@ impl ShardError {
         )
     }
 
-    /// Whether the disk has lost a part of the shard's file.
+    /// Whether the disk cannot read a part of the shard's file.
     pub(super) const fn is_unreadable(&self) -> bool {
         matches!(self, Self::Env(EnvError::Unreadable { .. }))
     }
 
-    /// Whether the files of a shard are damaged for good, rather than of a newer format or on a disk that fails now.
+    /// Whether the files of a shard are permanently damaged. A newer format and a failed sync do not count as damage.
     pub(super) fn is_damage(&self) -> bool {
         let other = matches!(self, Self::NewerFormat { .. } | Self::Env(EnvError::Sync { .. }));
         self.is_permanent() && !other
     }
 
-    /// Whether it stands until somebody has seen to the files: they are damaged, or not ours, or may
-    /// not be what was synced. Anything else may pass by itself.
+    /// Whether the error lasts until the files are replaced or recovered: they are damaged, have a newer format, or
+    /// could not be synced. Any other error may go away by itself.
     pub(super) fn is_permanent(&self) -> bool {
         match self {
             Self::BadDirectory { .. } | Self::NewerFormat { .. } => true,
@@ -126,28 +126,28 @@ impl ShardError {
     }
 }
 
-/// Why a batch is not taken in right now.
+/// Why the store does not admit a batch now.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AdmitError {
     /// Too much fresh data is waiting to be folded.
     #[error("too much unfolded data; retry in {retry_after_ms} ms")]
     Busy {
-        /// When to come back, in milliseconds.
+        /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u32,
     },
-    /// What is stored of the shard could not be looked at since the start.
+    /// The shard's files could not be opened since the node started.
     #[error("shard {shard} cannot be opened yet; retry in {retry_after_ms} ms")]
     Unread {
         /// The shard.
         shard: ShardId,
-        /// When to come back, in milliseconds.
+        /// How long to wait before a retry, in milliseconds.
         retry_after_ms: u32,
     },
-    /// Folds of a shard fail, so its fresh data cannot leave memory.
+    /// Folds of a shard fail or hang, so its fresh data cannot leave memory.
     #[error("shard {shard} cannot be written to its file; 'quorate status' says why")]
     Stalled {
-        /// The shard whose folds fail.
+        /// The shard that cannot be folded.
         shard: ShardId,
         /// Whether the cause is a full disk, or `max_map_bytes`.
         is_full: bool,
@@ -160,7 +160,7 @@ pub enum AdmitError {
     Gone(ShardId),
 }
 
-/// A late record for a dropped shard; it may be forgotten.
+/// A record arrived for a shard that was dropped. The journal may forget it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("shard {0} was dropped")]
 pub struct ShardGone(pub ShardId);
@@ -169,8 +169,8 @@ pub struct ShardGone(pub ShardId);
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScanError {
-    /// A stored block is damaged: its rows are missing here and must be read elsewhere. The scan
-    /// can go on and yields what is intact.
+    /// A stored block is damaged, so its rows must be read from another owner. The scan can continue with the intact
+    /// blocks.
     #[error(
         "shard {shard} lost rows of {} from {from} to {to} to a damaged block; 'quorate shard verify {shard}' says \
          what helps",
@@ -181,12 +181,12 @@ pub enum ScanError {
         shard: ShardId,
         /// The series.
         key: bytes::Bytes,
-        /// First time that may be missing, in ns.
+        /// The start of the time range that may be missing, in ns.
         from: i64,
-        /// The time behind the last that may be missing, in ns.
+        /// The end of that time range, exclusive, in ns.
         to: i64,
     },
-    /// The scan cannot go on.
+    /// The scan cannot continue.
     #[error(transparent)]
     Shard(#[from] ShardError),
 }

@@ -1,38 +1,37 @@
-//! Places where a test can stop, fail or watch the shard store.
+//! Fault injection: the steps at which a test can stop, fail or observe the shard store.
 //!
-//! Invariant: with [`NoProbe`], which every real node uses, nothing here does anything. Between two neighbouring
-//! steps the store makes at most one transaction durable. So stopping at each step in turn covers every state
-//! that a crash can leave.
+//! Invariant: real nodes use [`NoProbe`], which does nothing. The store commits at most one transaction between two
+//! consecutive steps. So stopping at each step in turn covers every state that a crash can leave.
 
 use super::error::ShardError;
 
-/// A place in a fold, an ingest, a merge, a dense pass or a scan.
+/// A step of a fold, an ingest, a merge, a dense pass or a scan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum Step {
-    /// A fold has taken its batches and nothing is written.
+    /// A fold has taken its batches and has written nothing yet.
     FoldBegins,
-    /// An ingest has the right to write and has written nothing.
+    /// An ingest holds the write lock and has written nothing yet.
     IngestBegins,
     /// A transaction with series or blocks of an unfinished run, or of a draft, is about to be
     /// committed.
     Commit,
-    /// It is committed.
+    /// That transaction is committed.
     Committed,
     /// The transaction that makes a run live is about to be committed.
     Flip,
-    /// The run is live; the fresh batches in it are still in memory, or the runs it replaces still
-    /// have their blocks.
+    /// The run is live. The fresh batches in it are still in memory, or the runs that it replaces still have their
+    /// blocks.
     Flipped,
     /// Some blocks of dead runs are deleted.
     Deleted,
-    /// A dense pass has begun and nothing is written.
+    /// A dense pass has begun and has written nothing yet.
     DenseBegins,
     /// Its draft is complete and synced.
     DenseWritten,
-    /// The draft is about to take the place of the shard's file.
+    /// The draft is about to replace the shard's file.
     Replace,
-    /// It has; the name is not synced yet.
+    /// The draft has replaced the file, and the directory is not synced yet.
     Replaced,
     /// A scan has taken its fresh batches and has not read anything stored yet.
     ScanBegins,
@@ -40,7 +39,7 @@ pub enum Step {
     ScanPage,
 }
 
-/// What a test wants to happen at a step.
+/// The fault that a test injects at a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Fault {
@@ -56,16 +55,16 @@ impl From<Fault> for ShardError {
     }
 }
 
-/// Watches the steps.
+/// Observes the steps, and injects faults.
 pub trait Probe: Send + Sync + 'static {
-    /// Called at every step; may call the store.
+    /// The store calls this at every step. It may call the store in turn.
     ///
     /// # Errors
-    /// What shall go wrong there.
+    /// The fault to inject at this step.
     fn at(&self, step: Step) -> Result<(), Fault>;
 }
 
-/// Nothing ever goes wrong.
+/// A probe that injects no faults.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NoProbe;
 

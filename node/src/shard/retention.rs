@@ -1,8 +1,8 @@
 //! Deletes the directories of shards that metadata has dropped.
 //!
-//! Invariant: a shard is deleted only if the map has known it and no longer lists it. A map that is behind lists
-//! too few shards, but its next id tells which ones it has not heard of yet. A map that was recovered without a
-//! majority lacks the shards that only the lost nodes knew; these stay.
+//! Invariant: a shard is deleted only if the map has known it and no longer lists it. An outdated map lists too few
+//! shards, but its next id tells which shards it has not heard of yet. A map that was recovered without a majority
+//! lacks the shards that only the lost nodes knew, and these are kept too.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -10,26 +10,26 @@ use quorate_protocol::{id::ShardId, map::ClusterMap};
 
 use super::{ShardStore, error::ShardError};
 
-/// What metadata knows about shards at some index.
+/// The shards that one version of the cluster map has.
 #[derive(Clone, Debug, Default)]
 pub struct LiveShards {
     /// Every live shard.
     pub live: BTreeSet<ShardId>,
-    /// The id the next shard will get; the map says nothing about this one and later ones.
+    /// The id of the next new shard. The map says nothing about this id and higher ones.
     pub next: ShardId,
-    /// Ids that nodes may have given whose metadata was lost.
+    /// The ids that nodes may have assigned before their metadata was lost.
     pub lost: Vec<Range<u64>>,
 }
 
 impl LiveShards {
-    /// What a map says.
+    /// Reads the shards of a map.
     #[must_use]
     pub fn of(map: &ClusterMap) -> Self {
         let live = map.shards().map(|place| place.shard.id).collect();
         Self { live, next: ShardId(map.next.shard), lost: Vec::new() }
     }
 
-    /// Whether the shard existed and does not any more.
+    /// Whether the shard has existed and was dropped.
     #[must_use]
     pub fn has_dropped(&self, shard: ShardId) -> bool {
         let known = shard < self.next && !self.lost.iter().any(|lost| lost.contains(&shard.0));
@@ -37,8 +37,8 @@ impl LiveShards {
     }
 }
 
-/// Drops every shard that metadata has dropped, and says which. One that cannot be removed does not
-/// keep the others; it is tried again by the next sweep or the next start.
+/// Drops every shard that metadata has dropped, and returns the result for each. A shard that cannot be removed does
+/// not hold up the others. The next sweep or the next start tries it again.
 pub async fn sweep(store: &ShardStore, map: &LiveShards) -> Vec<(ShardId, Result<(), ShardError>)> {
     let mut dropped = Vec::new();
     for shard in store.shards().into_iter().filter(|shard| map.has_dropped(*shard)) {

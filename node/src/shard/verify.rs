@@ -1,11 +1,12 @@
 //! Verification: checks every checksum and every invariant of a shard's stored data.
 //!
-//! Invariants: the file is read through before its pages are read in memory, where a bad sector would end the
-//! process. No file changes, neither in an open store nor in a directory. Read transactions live for a page, except
-//! for the audit and the checksum, which need one snapshot of all keys and read no blocks.
-//! Folds and merges may go on: a run that is merged away does not count, and the verification begins again if
-//! the shard is rewritten. Reading order: [`report`], [`runs`], [`tables`]; then [`precheck`] for the checks before a
-//! shard is used, and [`certify`] for shards without a checksum.
+//! Invariants: the file is read with `read(2)` before its pages are read through the map, where a bad sector would kill
+//! the process. Verification changes no file. Read transactions last for one page, except for the audit and the
+//! checksum, which need one snapshot of all keys and read no blocks. Folds and compactions may continue: a run that is
+//! merged away is not counted, and the verification begins again if a dense pass rewrites the shard.
+//!
+//! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the cheap checks before a
+//! shard is used, [`certify`] handles shards without a checksum, and [`background`] verifies all shards regularly.
 
 use std::path::Path;
 
@@ -33,23 +34,23 @@ mod tables;
 pub(super) use self::precheck::check_closed;
 pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};
 
-/// Stored bytes looked at in one read transaction.
+/// The number of stored bytes that one read transaction checks.
 const PAGE_BYTES: usize = 1 << 20;
-/// Bytes of the file that are read at once.
+/// The number of bytes of the file that one step reads.
 const FILE_BYTES: u64 = 16 << 20;
 
 type Env = Environment<{ NAMES.len() }>;
 
-/// A verification that is going on; see [`ShardStore::verify_begin`].
+/// A verification in progress; see [`ShardStore::verify_begin`].
 pub struct Verification {
     shard: ShardId,
-    /// How much of the file was read; `None` once it was read to its end.
+    /// The offset at which reading the file continues, or `None` once it was read to its end.
     unread: Option<u64>,
     environment: Option<u64>,
     progress: Progress,
 }
 
-/// How far a verification is.
+/// The current phase of a verification, and its findings so far.
 #[derive(Default)]
 struct Progress {
     report: VerifyReport,
@@ -73,7 +74,8 @@ impl Default for Phase {
 }
 
 impl Progress {
-    /// Looks at another page; whether it is over. `is_building`: runs that are being written.
+    /// Checks one more page, and returns whether the verification is over. `is_building` recognises runs that are being
+    /// written.
     fn step(&mut self, env: &Env, is_building: &dyn Fn(u32) -> bool) -> Result<bool, ShardError> {
         let Self { report, phase } = self;
         let next = env.read(|txn, tables| -> Result<_, ShardError> {
@@ -129,7 +131,7 @@ impl Progress {
 }
 
 impl Verification {
-    /// Looks at another page; the report when it is over.
+    /// Checks one more page. Returns the report after the last page.
     fn step(&mut self, store: &ShardStore) -> Result<Option<VerifyReport>, ShardError> {
         if store.inner.is_dropped(self.shard) {
             return Err(ShardError::Gone(self.shard));
@@ -165,7 +167,7 @@ impl Verification {
         Ok(done)
     }
 
-    /// Reads another part of the file, before its pages are looked at in memory.
+    /// Reads the next part of the file with `read(2)`, before its pages are read through the map.
     fn read_file(&self, store: &ShardStore, at: u64) -> Result<Option<u64>, ShardError> {
         let Some(path) = store.inner.open.pin(self.shard)?.map(|shard| shard.path.clone()) else {
             return Ok(None);
@@ -179,7 +181,7 @@ impl Verification {
 }
 
 impl ShardStore {
-    /// Verifies what is stored of a shard. Blocks.
+    /// Verifies the stored data of a shard. This call blocks.
     ///
     /// # Errors
     /// The shard was dropped, or cannot be opened or read at all.
@@ -196,14 +198,14 @@ impl ShardStore {
         Verification { shard, unread: Some(0), environment: None, progress: Progress::default() }
     }
 
-    /// Begins [`Self::verify`] for tasks.
+    /// Begins the asynchronous form of [`Self::verify`].
     #[must_use]
     pub fn verify_begin(&self, shard: ShardId) -> Verification {
         self.verifying(shard)
     }
 
-    /// Goes on for about a page, for tasks; the report comes with the last call. Damage gets a repair mark, and a
-    /// shard whose tables are damaged is stopped.
+    /// Verifies about one page. The last call returns the report. Damage gets a repair mark, and a shard whose tables
+    /// are damaged is stopped.
     ///
     /// # Errors
     /// As [`Self::verify`], or the runtime is stopping.
@@ -221,12 +223,12 @@ impl ShardStore {
     }
 }
 
-/// Verifies the directory of a shard that nobody has open, and changes nothing in it. Blocks.
+/// Verifies the directory of a shard that no process has open, and changes nothing in it. This call blocks.
 ///
 /// # Errors
-/// It is not the directory of a shard, of a newer format, or cannot be read at all.
+/// The directory does not belong to a shard, has a newer format, or cannot be read at all.
 pub fn verify_dir(path: &Path) -> Result<VerifyReport, ShardError> {
-    // A crash may have cut the making of it short anywhere; nothing was ever stored then.
+    // A crash may have interrupted the creation of the directory. It has no data then.
     if !directory::check(path)? {
         return if directory::is_unfinished(path)? {
             Ok(VerifyReport::default())

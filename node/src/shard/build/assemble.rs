@@ -1,9 +1,9 @@
-//! Builds row groups: spans of sources go in, row groups come out, copied column by column.
+//! Builds row groups by copying ranges of rows from sources, column by column.
 //!
-//! Invariants: series ascend, and the spans of a series ascend strictly in time, so nothing is compared here.
-//! Rows of one time are never split over two row groups. A series is either within one packed row group or has
-//! row groups of its own. At most one packed group, and two groups of the present series, wait in memory. Fed by
-//! [`crate::shard::write::gather`] and [`crate::shard::compact::interleave`].
+//! Invariants: the caller passes series in ascending order, and the rows of a series in ascending order of time, so
+//! this module compares nothing. Rows with the same time are never split over two row groups. A series either lies
+//! within one *packed* group, which it shares with others, or has *solo* groups of its own. At most one packed group
+//! and two solo groups wait in memory.
 
 use std::ops::Range;
 
@@ -22,24 +22,24 @@ use crate::shard::{
     },
 };
 
-/// Rows of a packed row group, at most.
+/// The maximum number of rows in a packed row group.
 const PACKED_ROWS: usize = 4096;
-/// A series with so many rows gets row groups of its own, which merges move as they are. Fewer would
-/// spend more on heads and statistics than on values.
+/// A series with at least this many rows gets row groups of its own, which merges copy without decoding. With fewer
+/// rows, headers and statistics would take more space than the values.
 pub(crate) const SOLO_ROWS: usize = 512;
-/// Columns of a packed row group, at most, unless one series has more.
+/// The maximum number of columns in a packed row group, unless a single series has more.
 const PACKED_COLUMNS: usize = 256;
 
-/// Where row groups go.
+/// Receives the row groups of an [`Assembler`].
 pub(crate) trait Sink {
-    /// Takes a row group; they come in order.
+    /// Takes the next row group.
     fn put(&mut self, group: &RowGroup) -> Result<(), ShardError>;
 
-    /// Takes an encoded row group of one series as it is.
+    /// Takes the next row group in encoded form.
     fn put_encoded(&mut self, block: EncodedGroup) -> Result<(), ShardError>;
 }
 
-/// An encoded row group of one series, with versions of its own.
+/// An encoded row group of one series that has its own version table.
 #[derive(Debug)]
 pub(crate) struct EncodedGroup {
     pub(crate) series: SeriesId,
@@ -49,12 +49,12 @@ pub(crate) struct EncodedGroup {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// How large row groups become.
+/// The maximum size of a row group.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Limits {
-    /// Of groups of one series.
+    /// The rows in a group of one series.
     pub(crate) rows: usize,
-    /// Decoded, roughly.
+    /// The approximate size when decoded, in bytes.
     pub(crate) bytes: usize,
 }
 
@@ -75,24 +75,24 @@ struct Piece {
     rows: Range<u32>,
 }
 
-/// Makes row groups of spans.
+/// Cuts the rows of successive series into row groups.
 pub(crate) struct Assembler<S> {
     pub(crate) sink: S,
     limits: Limits,
-    /// Small series that are complete.
+    /// The complete small series that wait for the next packed group.
     packed: Vec<Piece>,
     packed_rows: usize,
     packed_bytes: usize,
     /// The columns of `packed`, ascending.
     heads: Vec<Head>,
-    /// Counts packed groups, from 1.
+    /// The number of the current packed group, counted from 1.
     number: u64,
-    /// The series under way; 0 before the first.
+    /// The current series, or 0 before the first.
     series: SeriesId,
     current: Vec<Piece>,
     current_rows: usize,
     current_bytes: usize,
-    /// The series under way has row groups of its own.
+    /// Whether the current series has row groups of its own.
     solo: bool,
 }
 
@@ -125,7 +125,7 @@ impl<S: Sink> Assembler<S> {
         Ok(())
     }
 
-    /// Adds rows of the series under way, behind those it has.
+    /// Appends rows to the current series.
     pub(crate) fn add(
         &mut self,
         sources: &mut Sources,
@@ -150,12 +150,12 @@ impl<S: Sink> Assembler<S> {
         Ok(())
     }
 
-    /// Whether an encoded row group may be added as it is without leaving crumbs before it.
+    /// Whether an encoded row group can be added without forcing the waiting rows into a very small group.
     pub(crate) const fn takes_encoded(&self) -> bool {
         self.current_rows == 0 || self.current_rows >= SOLO_ROWS / 2
     }
 
-    /// Adds an encoded row group of the series under way, behind the rows it has.
+    /// Appends an encoded row group to the current series.
     pub(crate) fn add_encoded(
         &mut self,
         sources: &mut Sources,
@@ -169,14 +169,14 @@ impl<S: Sink> Assembler<S> {
         self.sink.put_encoded(block)
     }
 
-    /// Puts everything out that waits.
+    /// Passes all waiting rows to the sink.
     pub(crate) fn finish(mut self, sources: &mut Sources) -> Result<S, ShardError> {
         self.end(sources)?;
         self.flush(sources)?;
         Ok(self.sink)
     }
 
-    /// Rows of a group of the series under way.
+    /// The number of rows in a full group of the current series.
     fn step(&self) -> usize {
         let per_row = self.current_bytes.div_ceil(self.current_rows.max(1)).max(1);
         (self.limits.bytes / per_row).clamp(1, self.limits.rows)
@@ -184,15 +184,15 @@ impl<S: Sink> Assembler<S> {
 
     fn put_rest(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
         while self.current_rows > 0 {
-            // Two halves rather than a whole and a crumb.
+            // Two groups of half the size are better than a full group and a tiny one.
             let parts = self.current_rows.div_ceil(self.step()).max(1);
             self.put_solo(sources, self.current_rows.div_ceil(parts))?;
         }
         Ok(())
     }
 
-    /// Puts out a group of the first `rows` rows of the series under way, or a few more where
-    /// rows of one time go on.
+    /// Passes the first `rows` rows of the current series to the sink as one group. It takes a few more if the next
+    /// rows have the same time.
     fn put_solo(&mut self, sources: &mut Sources, rows: usize) -> Result<(), ShardError> {
         let (mut left, mut whole, mut cut) = (rows, 0, None);
         let (mut heads, mut last) = (Vec::new(), None);
@@ -201,7 +201,7 @@ impl<S: Sink> Assembler<S> {
             if last.replace(source.layout) != Some(source.layout) {
                 let columns = heads.len() + missing(&heads, source);
                 let cells = columns * (rows - left + piece.rows.len().min(left));
-                // Sources with different columns: the group would be mostly empty.
+                // If the sources have different columns, a larger group would be mostly empty.
                 if whole > 0 && 8 * cells > self.limits.bytes {
                     break;
                 }
@@ -215,7 +215,7 @@ impl<S: Sink> Assembler<S> {
                 {
                     end += 1;
                 }
-                // Below the end of the piece, which fits.
+                // `end` is below the end of the piece, so it fits into u32.
                 cut = (left > 0 && end < piece.rows.end as usize).then_some(end as u32);
                 whole += usize::from(left > 0 && cut.is_none());
                 break;
@@ -238,7 +238,7 @@ impl<S: Sink> Assembler<S> {
         self.put(sources, &pieces, &heads)
     }
 
-    /// Ends the series under way.
+    /// Ends the current series.
     fn end(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
         if self.solo {
             self.put_rest(sources)?;
@@ -274,7 +274,7 @@ impl<S: Sink> Assembler<S> {
         Ok(())
     }
 
-    /// Puts the packed group out.
+    /// Passes the packed group to the sink.
     fn flush(&mut self, sources: &mut Sources) -> Result<(), ShardError> {
         if self.packed.is_empty() {
             return Ok(());
@@ -300,15 +300,15 @@ impl<S: Sink> Assembler<S> {
     }
 }
 
-/// Copies the pieces together.
+/// Copies the pieces into one row group.
 fn build(sources: &Sources, pieces: &[Piece], heads: &[Head]) -> RowGroup {
-    // Each source once, and which one a piece is of.
+    // List each source once, and refer to it by its position in that list.
     let mut order: Vec<u32> = pieces.iter().map(|piece| piece.source).collect();
     order.sort_unstable();
     order.dedup();
     let used: Vec<&Source> = order.iter().map(|number| sources.get(*number)).collect();
     let parts = pieces.iter().map(|piece| {
-        // Found, since `order` was made from the same pieces.
+        // The search always succeeds, because `order` was made from the same pieces.
         let at = order.partition_point(|number| *number < piece.source);
         (at as u32, piece.rows.start as usize..piece.rows.end as usize)
     });

@@ -1,7 +1,6 @@
-//! Rows that row groups copy from, and how long they are needed.
+//! Sources hold the decoded rows from which row groups are copied.
 //!
-//! Invariant: a source stays while pieces of it wait for their row group, or until it is retired, whichever is
-//! later.
+//! Invariant: a source is freed only when it is retired and none of its pieces waits for a row group.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -27,15 +26,15 @@ pub(crate) enum Versions {
 pub(crate) struct Source {
     pub(crate) times: Vec<i64>,
     pub(crate) versions: Versions,
-    /// Ascending by (field, type).
+    /// The columns, ascending by (field, type).
     pub(crate) columns: Vec<Column>,
-    /// What a row takes in memory on average, in bytes; at least 1.
+    /// The average memory of a row, in bytes. It is at least 1.
     pub(crate) row_bytes: usize,
-    /// The last row group its columns were counted for.
+    /// The number of the last packed group to which its columns were added.
     pub(crate) counted_for: u64,
-    /// Sources of the same number, which is not 0, have the same columns.
+    /// Sources with the same nonzero layout have the same columns, so they can share one lookup of each column.
     pub(crate) layout: u32,
-    /// Pieces that wait.
+    /// The number of its pieces that wait for a row group.
     uses: u32,
     retired: bool,
 }
@@ -76,7 +75,7 @@ impl Source {
         Self::new(rows.times, Versions::Each(rows.versions), rows.columns)
     }
 
-    /// Some of the rows, in this order, one range behind the other.
+    /// Copies some ranges of rows into a new source, in the given order.
     pub(crate) fn select(&self, ranges: &[Range<u32>]) -> Self {
         let parts = ranges.iter().map(|rows| (0, rows.start as usize..rows.end as usize));
         let splice = Splice::new(parts.collect(), 1);
@@ -98,7 +97,7 @@ impl Source {
         }
     }
 
-    /// Some rows, which are of one series, on their own.
+    /// Copies a range of rows of one series.
     pub(crate) fn rows(&self, range: Range<u32>) -> Rows {
         let range = range.start as usize..range.end as usize;
         Rows {
@@ -118,7 +117,7 @@ impl Source {
         }
     }
 
-    /// How many of some rows of one series are before `time`.
+    /// The number of rows before `time` in a range of one series.
     pub(crate) fn before(&self, range: Range<u32>, time: i64) -> u32 {
         let times = self.times.get(range.start as usize..range.end as usize).unwrap_or_default();
         // Rows are counted in u32 throughout, so the position fits.
@@ -132,7 +131,7 @@ impl Source {
     }
 }
 
-/// Where ranges stand in what [`Source::select`] makes of them.
+/// Changes ranges to the positions that their rows have in the result of [`Source::select`].
 pub(crate) fn make_contiguous<'a>(ranges: impl Iterator<Item = &'a mut Range<u32>>) {
     let mut start = 0;
     for range in ranges {
@@ -142,7 +141,8 @@ pub(crate) fn make_contiguous<'a>(ranges: impl Iterator<Item = &'a mut Range<u32
     }
 }
 
-/// Layouts a new source is compared with: batches of a few measurements take turns.
+/// The number of recent layouts with which a new source is compared. Batches usually alternate between a few
+/// measurements.
 const RECENT_LAYOUTS: usize = 8;
 
 /// Sources by number.
@@ -150,7 +150,7 @@ const RECENT_LAYOUTS: usize = 8;
 pub(crate) struct Sources {
     slots: Vec<Option<Source>>,
     free: Vec<u32>,
-    /// The columns of the latest layouts, the latest one last.
+    /// The columns of the most recent layouts, with the newest last.
     recent: VecDeque<(u32, Vec<Head>)>,
     layouts: u32,
 }
@@ -166,7 +166,7 @@ impl Sources {
         u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// A source that is there: its number came from [`Self::add`] and it is still in use.
+    /// The source with a number from [`Self::add`]. It must still be in use.
     #[expect(clippy::expect_used, reason = "the invariant of the file")]
     pub(crate) fn get(&self, number: u32) -> &Source {
         self.slots[number as usize].as_ref().expect("a source stays while it is used")
@@ -177,12 +177,12 @@ impl Sources {
         self.slots[number as usize].as_mut().expect("a source stays while it is used")
     }
 
-    /// A piece of the source waits from now on.
+    /// Records that a piece of the source waits for a row group.
     pub(crate) fn hold(&mut self, number: u32) {
         self.get_mut(number).uses += 1;
     }
 
-    /// A piece waits no more.
+    /// Records that a piece of the source was copied.
     pub(crate) fn release(&mut self, number: u32) {
         let source = self.get_mut(number);
         source.uses -= 1;
@@ -191,7 +191,7 @@ impl Sources {
         }
     }
 
-    /// No new pieces come out of the source.
+    /// Records that no more pieces will be taken from the source.
     pub(crate) fn retire(&mut self, number: u32) {
         let source = self.get_mut(number);
         source.retired = true;
@@ -200,7 +200,7 @@ impl Sources {
         }
     }
 
-    /// The number of the source's columns, a new one if nothing like it came lately.
+    /// The layout number for the source's columns. It is a new number unless a recent source had the same columns.
     fn layout(&mut self, source: &Source) -> u32 {
         let known = self.recent.iter().rev().find(|(_, heads)| is_layout(heads, source));
         if let Some((layout, _)) = known {

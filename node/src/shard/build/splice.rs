@@ -1,7 +1,7 @@
-//! Copies rows of several sources one after the other, column by column.
+//! Concatenates ranges of rows from several sources, column by column.
 //!
-//! Invariant: each resulting column has one slot for each row, whatever its sources have. Slots of absent rows
-//! have no meaning.
+//! Invariant: each resulting column has one slot for each row, also where a source lacks the column. The slot of a row
+//! without a value has no meaning.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use quorate_protocol::{
 
 use super::source::{Source, Versions};
 
-/// What a column of sources is called.
+/// The field, type and name of a column.
 #[derive(Clone, Debug)]
 pub(crate) struct Head {
     field: FieldId,
@@ -41,16 +41,16 @@ pub(crate) fn is_layout(heads: &[Head], source: &Source) -> bool {
     heads.len() == source.columns.len() && heads.iter().zip(&source.columns).all(same)
 }
 
-/// How many columns of a source are not there yet.
+/// The number of a source's columns that `heads` lacks.
 pub(crate) fn missing(heads: &[Head], source: &Source) -> usize {
     source.columns.iter().filter(|column| find(heads, column).is_err()).count()
 }
 
-/// Adds the columns of a source.
+/// Adds the columns of a source to `heads`.
 pub(crate) fn count(heads: &mut Vec<Head>, source: &Source) {
     for column in &source.columns {
         match find(heads, column) {
-            // One field has one name; this only keeps the result independent of the order.
+            // A field has only one name. Taking the smallest just keeps the result independent of the order of sources.
             Ok(at) if heads[at].name > column.name => heads[at].name = column.name.clone(),
             Ok(_) => {}
             Err(at) => {
@@ -61,8 +61,8 @@ pub(crate) fn count(heads: &mut Vec<Head>, source: &Source) {
     }
 }
 
-/// Rows of some sources, each part one behind the other; a source by its position. `heads` are all
-/// columns of them, as [`count`] makes them; those without values are left out.
+/// Concatenates parts of some sources. Each part names its source by its index in `sources`. `heads` must have all
+/// their columns, as [`count`] collects them. Columns without values are left out.
 pub(crate) fn rows<'a>(
     sources: &[&'a Source],
     parts: Vec<(u32, Range<usize>)>,
@@ -84,7 +84,7 @@ pub(crate) fn rows<'a>(
         }
     }
     for head in heads {
-        // Where it is in the source before, which is often of the same layout.
+        // Remember the column's index in the previous source, which often has the same layout.
         let (mut layout, mut at) = (0, None);
         let find = |source: &&'a Source| {
             if layout == 0 || source.layout != layout {
@@ -105,20 +105,20 @@ pub(crate) fn rows<'a>(
     rows
 }
 
-/// Sources from which on it is worth staging what is copied.
+/// Staging is worthwhile only with more sources than this.
 const MIN_STAGED_SOURCES: usize = 8;
 
-/// Which rows of which sources follow each other.
+/// A plan for concatenating ranges of rows from several sources.
 pub(crate) struct Splice {
-    /// Sources by their position in what [`Self::slots`] and the others are given.
+    /// The ranges. Each names its source by its index in the argument of [`Self::slots`] and similar methods.
     parts: Vec<(u32, Range<usize>)>,
     len: usize,
-    /// The rows that are wanted of each source, if staging them is worth it.
+    /// The range of each source to stage, if staging is worthwhile.
     windows: Option<Vec<Range<usize>>>,
 }
 
 impl Splice {
-    /// Of rows of so many sources.
+    /// Plans a copy of `parts` from `sources` inputs.
     pub(crate) fn new(parts: Vec<(u32, Range<usize>)>, sources: usize) -> Self {
         let len = parts.iter().map(|(_, rows)| rows.len()).sum();
         let windows = if sources > MIN_STAGED_SOURCES && len < 4 * parts.len() {
@@ -133,7 +133,7 @@ impl Splice {
         self.parts.iter().map(|(at, rows)| (*at as usize, rows.clone()))
     }
 
-    /// Which rows have a value; `from`: the column in each source that has it.
+    /// Concatenates the presence bits of a column. `from` has the column of each source, if the source has it.
     pub(crate) fn presence(&self, from: &[Option<&Column>]) -> Presence {
         if from.iter().all(|column| column.is_some_and(|column| column.present.is_all())) {
             return Presence::all(self.len);
@@ -148,7 +148,7 @@ impl Splice {
         present
     }
 
-    /// The slots of a column of this type; `from` as for [`Self::presence`].
+    /// Concatenates the values of a column of this type. `from` is as for [`Self::presence`].
     pub(crate) fn values(&self, kind: FieldType, from: &[Option<&Column>]) -> Values {
         macro_rules! slots {
             ($variant:ident) => {
@@ -169,14 +169,14 @@ impl Splice {
         }
     }
 
-    /// The slots of all rows. If single rows come from many sources in turn, nearly each would wait
-    /// for memory; so what is wanted of each source is copied to one place first, where it is near.
+    /// Concatenates slots. If single rows come from many sources in turn, nearly each would be a cache miss. So the
+    /// wanted range of each source is first staged in one contiguous buffer.
     pub(crate) fn slots<T: Copy + Default>(&self, from: &[Option<&[T]>]) -> Vec<T> {
         let Some(windows) = &self.windows else {
             return self.copied(from);
         };
         let mut staged: Vec<T> = Vec::with_capacity(2 * self.len);
-        // What to add to a row of a source to have its place; it may wrap around and back.
+        // The offset from a row of each source to its position in the buffer. The arithmetic may wrap around and back.
         let mut offsets = Vec::with_capacity(from.len());
         for (slots, window) in from.iter().zip(windows) {
             offsets.push(staged.len().wrapping_sub(window.start));
@@ -205,7 +205,8 @@ impl Splice {
     }
 }
 
-/// From the first to the last wanted row of each source, unless that is far more than is wanted.
+/// The range from the first to the last wanted row of each source. Returns `None` if these ranges have more than twice
+/// the wanted rows.
 fn windows(
     parts: &[(u32, Range<usize>)],
     sources: usize,
@@ -223,7 +224,7 @@ fn windows(
     (spanned <= 2 * wanted).then_some(windows)
 }
 
-/// `extend_from_slice`, and fast for the single rows that many series come in.
+/// Like `extend_from_slice`, with a fast path for single rows, which are common when there are many series.
 #[inline]
 fn push_all<T: Clone>(to: &mut Vec<T>, from: &[T], range: Range<usize>) {
     match &from[range] {

@@ -1,7 +1,7 @@
-//! Commits to an environment in a way that tests can stop, and deletes leftovers.
+//! The context of a fold or a compaction: it commits transactions, pauses between them, and deletes garbage.
 //!
-//! Invariant: a failed sync of a shard's environment poisons the shard. A failed sync of a draft, which nobody
-//! reads, only fails the work.
+//! Invariant: a failed sync of a shard's file poisons the shard. A failed sync of a draft only fails the dense pass,
+//! because no reader sees a draft.
 
 use std::{fmt::Display, thread, time::Duration};
 
@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// For how long at once work rests: as long may the store have to wait when it closes.
+/// A pause sleeps in steps of this length, so that closing the store waits no longer than that.
 const SLEEP_STEP: Duration = Duration::from_millis(5);
 
 impl Inner {
@@ -35,19 +35,19 @@ impl Inner {
         slot.set_poison(&format!("a sync failed ({cause}); {advice}"))
     }
 
-    /// A run has come: the shard is not idle, and merges have to look.
+    /// Records that a run was added, so the shard is not idle and may need a merge.
     pub(crate) fn note_run(&self, slot: &Slot) -> Result<(), ShardError> {
         slot.set_folded();
         self.note_changed(slot)
     }
 
-    /// [`Self::note_stored`] of a shard that nobody has pinned, which is open anyhow.
+    /// Like [`Self::note_stored`] for a caller that has no pin.
     pub(crate) fn note_changed(&self, slot: &Slot) -> Result<(), ShardError> {
         let shard = self.open.pin(slot.id)?;
         shard.map_or(Ok(()), |shard| self.note_stored(slot, &shard))
     }
 
-    /// For those who ask how much there is.
+    /// Updates the shard's size and its number of mergeable runs in memory.
     pub(crate) fn note_stored(&self, slot: &Slot, shard: &OpenShard) -> Result<(), ShardError> {
         slot.set_stored(shard.stored()?);
         let limit = self.config.merge_limit_bytes;
@@ -57,20 +57,21 @@ impl Inner {
     }
 }
 
-/// Work on a shard.
+/// One fold, ingest or compaction of a shard.
 #[derive(Clone, Copy)]
 pub(crate) struct Work<'a> {
     pub(crate) store: &'a Inner,
     pub(crate) slot: &'a Slot,
-    /// The shard's environment, or the draft of its next one.
+    /// The open shard, or the draft of a dense pass.
     pub(crate) shard: &'a OpenShard,
     pub(crate) draft: bool,
-    /// How long it rests after a transaction, in percent of the time that took.
+    /// The pause after each transaction, in percent of the time that the transaction took. It leaves the disk to
+    /// acknowledgements.
     pub(crate) pause: u32,
-    /// Of long work, the runs that it rewrites: between its transactions, small merges of others that
-    /// folds would soon wait for go first ([`Inner::merge_small_runs_first`]).
+    /// For a long compaction, the runs that it rewrites. Between its transactions, it runs urgent merges of other,
+    /// small runs ([`Inner::merge_small_runs_first`]).
     pub(crate) long: Option<&'a [Run]>,
-    /// Others wait for it.
+    /// Whether other threads wait for this work.
     pub(crate) urgent: bool,
 }
 
@@ -79,17 +80,17 @@ impl<'a> Work<'a> {
         Self { store, slot, shard, draft: false, pause: 0, long: None, urgent: false }
     }
 
-    /// The same work, when others wait for it: nothing goes first, and it does not rest or step aside.
+    /// The same work while other threads wait for it: it does not pause, yield, or run other merges.
     pub(crate) const fn urgently(self) -> Self {
         Self { pause: 0, long: None, urgent: true, ..self }
     }
 
-    /// Its pause, unless folds will have to wait for merges soon.
+    /// The pause in percent, which is 0 while merges of the shard are behind.
     pub(crate) fn pause(&self) -> u32 {
         if merges_are_behind(&self.store.config, self.slot) { 0 } else { self.pause }
     }
 
-    /// Leaves the disk to others for a while, unless the store closes.
+    /// Pauses after a transaction, so that other writers get the disk. The pause ends early when the store closes.
     fn rest(&self, began: Instant) {
         let pause = self.pause();
         let mut left = began.elapsed().saturating_mul(pause) / 100;
@@ -100,11 +101,12 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Lets threads that wait for this processor go first. Work says so after each batch or block, about
-    /// every 100 µs: in spite of its lower priority, whoever wakes up may have to wait for the end of
-    /// its turn, some milliseconds. Not while folds or merges are behind, since kernels may take it for
-    /// giving up the rest of the turn; nor in a dense pass, which might never end on a busy machine; nor
-    /// when others wait for this work, as they do while the store closes.
+    /// Yields the processor. Work calls this after each batch or block, about every 100 µs. Despite its low priority, a
+    /// thread that wakes up might otherwise wait some milliseconds for the end of this thread's time slice.
+    ///
+    /// It does not yield while folds or merges are behind, because the kernel may then take away the rest of the time
+    /// slice. It does not yield in a dense pass, which might never end on a busy machine, or while other threads wait
+    /// for this work, as they do when the store closes.
     pub(crate) fn yield_cpu(&self) {
         self.slot.note_progress();
         if self.may_yield() {
@@ -119,12 +121,12 @@ impl<'a> Work<'a> {
         !waited_for && !behind && !self.draft && !merges_are_behind(config, self.slot)
     }
 
-    /// Passes a step.
+    /// Reports a step to the probe.
     pub(crate) fn at(&self, step: Step) -> Result<(), ShardError> {
         Ok(self.store.probe.at(step)?)
     }
 
-    /// Whether the work still makes sense.
+    /// Fails if the shard was dropped or the store is closing.
     pub(crate) fn check_cancelled(&self) -> Result<(), ShardError> {
         if self.slot.fresh().is_gone() {
             return Err(ShardError::Gone(self.slot.id));
@@ -135,7 +137,7 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    /// What a failed write means for the shard.
+    /// Converts the error of a write, and poisons the shard if its sync failed.
     fn classify(&self, error: EnvError) -> ShardError {
         match error {
             EnvError::Sync { .. } if !self.draft => self.store.poison(self.slot, &error),
@@ -162,7 +164,7 @@ impl<'a> Work<'a> {
         Ok(done)
     }
 
-    /// A transaction is over.
+    /// Ends a transaction with a pause, and with the small merges that must not wait.
     fn end(&self, began: Instant) {
         self.slot.note_progress();
         self.rest(began);
@@ -171,8 +173,8 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Deletes what earlier work has left behind, of these runs or of all. What is left when the store is
-    /// closed is deleted by later work.
+    /// Deletes the blocks of dead runs. `among` limits this to some runs. If the store closes first, later work deletes
+    /// the rest.
     pub(crate) fn clean(&self, among: Option<&[Run]>) -> Result<(), ShardError> {
         self.shard.forget_versions(&self.shard.state()?);
         while self.shard.has_dead(among)? {

@@ -1,8 +1,8 @@
-//! Writes a run: row groups go in, transactions of blocks come out.
+//! Encodes row groups as blocks, and commits them as a new run.
 //!
 //! Invariants: blocks come in the order of their keys, after the version table. A transaction stays below the
-//! configured size. Until [`FinishedRun`] is dropped, nobody takes the unfinished run for garbage. The last blocks
-//! are not committed here: they go into the transaction that makes the run live.
+//! configured size unless it has a single block. The unfinished run is protected from garbage collection until
+//! [`FinishedRun`] is dropped. The last blocks are not committed here, but in the transaction that makes the run live.
 
 use heed::{PutFlags, RwTxn};
 use quorate_protocol::id::Version;
@@ -24,10 +24,10 @@ use crate::shard::{
     store::handle::{RunGuard, Tables},
 };
 
-/// A block on its way into a transaction.
+/// The key and the bytes of a block that is not committed yet.
 pub(crate) type NewBlock = ([u8; KEY_LEN], Vec<u8>);
 
-/// A run being written.
+/// Writes one run.
 pub(crate) struct Writer<'a> {
     work: Work<'a>,
     building: RunGuard<'a>,
@@ -39,17 +39,17 @@ pub(crate) struct Writer<'a> {
     scratch: Scratch,
 }
 
-/// What is left to be committed of a run.
+/// The part of a run that is not committed yet.
 pub(crate) struct FinishedRun<'a> {
     pub(crate) blocks: Vec<NewBlock>,
-    /// Its entry in the state record; `None` if it never had a block.
+    /// The run's entry in the state record, or `None` if it has no blocks.
     pub(crate) run: Option<Run>,
     _building: RunGuard<'a>,
 }
 
 impl<'a> Writer<'a> {
-    /// Starts a run. `versions` are all that its rows may have, in any order, or `None` if they are
-    /// too many.
+    /// Starts a run. `versions` has all versions that its rows may have, in any order, or is `None` if they are
+    /// unknown.
     pub(crate) fn new(work: Work<'a>, density: Density, versions: Option<Vec<Version>>) -> Self {
         let building = work.shard.begin_run();
         let run = Run {
@@ -117,7 +117,7 @@ impl<'a> Writer<'a> {
         self.work.at(Step::Committed)
     }
 
-    /// The last blocks, less than a transaction full.
+    /// Ends the run, and returns its last blocks, which fit into one transaction.
     pub(crate) fn finish(self) -> FinishedRun<'a> {
         let live = self.run.blocks > 0;
         FinishedRun {
@@ -133,7 +133,7 @@ impl Sink for Writer<'_> {
         let (Some(first), Some(start)) = (group.spans.first(), group.times.first()) else {
             return Ok(());
         };
-        // With versions of its own, a block of one series can move to another run as it is.
+        // A block of one series gets its own version table, so that merges can copy it without decoding.
         let moves = self.density == Density::Cheap
             && group.spans.len() == 1
             && group.times.len() >= SOLO_ROWS;
@@ -160,7 +160,7 @@ pub(crate) fn store(
     let Some((first, _)) = blocks.first() else {
         return Ok(());
     };
-    // Later runs may stand behind this one already: folds go on during a merge.
+    // Appending is faster, but a fold may have added a later run during a merge.
     let last = runs.last(txn)?.is_none_or(|(last, _)| last < &first[..]);
     let flags = if last { PutFlags::APPEND } else { PutFlags::empty() };
     let mut change = Sum::default();

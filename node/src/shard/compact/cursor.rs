@@ -1,8 +1,8 @@
-//! Reads a run block by block, for merging.
+//! Reads a run block by block, for a merge or a dense pass.
 //!
-//! Invariants: each block is read in a read transaction of its own, which ends before anything is decoded. A
-//! block is decoded at most once. A block that may move to another run unchanged stays encoded until its rows
-//! are needed. A damaged or misplaced block ends the reading. Used by [`super::interleave`].
+//! Invariants: each block is read in its own read transaction, which ends before the block is decoded. A block is
+//! decoded at most once while the cursor keeps it. A block that can be copied to another run unchanged stays encoded
+//! until its rows are needed. A damaged or misplaced block ends the reading with an error.
 
 use std::ops::Range;
 
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-/// Why a run cannot be read on.
+/// Why a cursor cannot continue.
 #[derive(Debug)]
 pub(crate) enum CursorError {
     /// A block is damaged.
@@ -51,7 +51,7 @@ struct Block {
 }
 
 enum Content {
-    /// Of one series, all of it still ahead.
+    /// A block of one series, none of whose rows were consumed.
     Encoded {
         bytes: Vec<u8>,
         times: (i64, i64),
@@ -71,29 +71,29 @@ impl Block {
     }
 }
 
-/// A place in a run.
+/// A position in a run.
 pub(crate) struct Cursor<'a> {
     shard: &'a OpenShard,
     versions: Option<VersionTable>,
-    /// Blocks may move as they are.
+    /// Whether blocks may be copied to the new run without decoding.
     moving: bool,
-    /// The latest blocks, the current one last.
+    /// The most recent blocks, with the current block last.
     blocks: Vec<Block>,
-    /// How many of them are kept.
+    /// The maximum length of `blocks`.
     keep: usize,
-    /// In the current block: the span, and its rows that are still ahead.
+    /// The index of the current span in the current block, and its remaining rows.
     ahead: Option<(usize, Range<u32>)>,
-    /// Where the block was that came last.
+    /// The key of the block that was read last.
     after: BlockKey,
-    /// Nothing is ahead: the run is at its end, or does not have what was sought.
+    /// No rows remain, because the run has ended or does not have the series that was sought.
     ended: bool,
     /// The number of blocks that [`Self::series`] has read.
     pub(super) blocks_read: u64,
 }
 
 impl<'a> Cursor<'a> {
-    /// Before the first series of a run. `keep` blocks of several series stay in memory, for series
-    /// that are sought out of order.
+    /// Creates a cursor before the first series of a run. It keeps `keep` packed blocks in memory, for callers that
+    /// seek series out of order.
     pub(crate) fn new(
         shard: &'a OpenShard,
         run: u32,
@@ -113,12 +113,12 @@ impl<'a> Cursor<'a> {
         })
     }
 
-    /// The versions its rows may have; `None` if nobody knows.
+    /// The version table of the run, if it has one.
     pub(crate) const fn versions(&self) -> Option<&VersionTable> {
         self.versions.as_ref()
     }
 
-    /// The series ahead.
+    /// The series of the next row.
     pub(crate) fn series(
         &mut self,
         sources: &mut Sources,
@@ -141,7 +141,7 @@ impl<'a> Cursor<'a> {
         Ok(span.map(|span| span.series))
     }
 
-    /// Goes to the first row of a series, if the run has it.
+    /// Moves to the first row of a series, if the run has it.
     pub(crate) fn seek(
         &mut self,
         sources: &mut Sources,
@@ -217,7 +217,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// The first and the last time of the rows of a series that are ahead in the current block.
+    /// The first and the last time of the series' remaining rows in the current block.
     pub(crate) fn times(
         &mut self,
         sources: &mut Sources,
@@ -235,7 +235,7 @@ impl<'a> Cursor<'a> {
         }))
     }
 
-    /// The rows of a series that are ahead in the current block.
+    /// The remaining rows of the current series in the current block, as a source and a range.
     pub(crate) fn rows(&mut self, sources: &mut Sources) -> Result<(u32, Range<u32>), CursorError> {
         let encoded = match self.blocks.last_mut() {
             Some(Block { key, content: Content::Encoded { bytes, .. }, .. }) => {
@@ -257,7 +257,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Leaves the first `count` of [`Self::rows`] behind.
+    /// Advances past the first `count` of [`Self::rows`].
     pub(crate) fn consume(&mut self, sources: &mut Sources, count: u32) {
         let (Some((span, rows)), Some(block)) = (&mut self.ahead, self.blocks.last()) else {
             return;
@@ -275,7 +275,7 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Takes the current block as it is, if it may move; it is behind then.
+    /// Takes the current block and advances past it, if it can be copied without decoding.
     pub(crate) fn take_encoded(&mut self) -> Option<EncodedGroup> {
         let Some(Block { content: Content::Encoded { .. }, .. }) = self.blocks.last() else {
             return None;

@@ -1,11 +1,12 @@
-//! The dense pass: rewrites a shard that is over and idle as one run, in a new file.
+//! The dense pass, a full compaction: it rewrites an idle shard whose time range is over as one run in a new file.
 //!
-//! A crash may interrupt it anywhere. First it writes the draft, a whole environment in a directory inside the
-//! shard's, with series numbered in the order of their keys and blocks as small as possible. Then it syncs the
-//! draft. If there was no fold meanwhile, the new file replaces the old one in a single rename. So a shard has
-//! its old file or its new one, and all space of the old one is free. Leftovers are removed when the shard is
-//! opened. The ids of series change, so nobody may keep an id from one pin to the next. The new file also has
-//! the digests of its rows ([`crate::shard::read::digest::stored`]).
+//! LMDB never shrinks a file, so only a new file gives space back. The pass first writes a *draft*: a complete
+//! environment in a subdirectory of the shard, with series numbered in the order of their keys, the smallest encodings,
+//! and stored digests. It then syncs the draft. If there was no fold meanwhile, one rename replaces the old file.
+//!
+//! Invariants: after a crash at any point, the shard has either its old file or its new one. A leftover draft is
+//! removed when the shard is opened. The pass changes the ids of series, so no caller may keep an id from one pin to
+//! the next.
 
 use std::{
     fs::{self, File},
@@ -48,36 +49,36 @@ use crate::shard::{
     write::assign_ids::KEY_BYTES,
 };
 
-/// The directory of the draft, below the shard's.
+/// The subdirectory of the shard that holds the draft.
 const DRAFT: &str = "dense.new";
-/// The name of the old file in there, once the draft has taken its place.
+/// The name of the old file in that subdirectory, after the draft has replaced it.
 const OLD: &str = "old.mdb";
-/// How many times [`Config::txn_bytes`] a draft's transactions have: each waits for a sync, and nobody for
-/// them, but the small merges that go first in between.
+/// The size of a draft's transactions, as a multiple of [`Config::txn_bytes`]. They can be larger because each costs a
+/// sync, and only the small merges that run in between wait for them.
 pub(crate) const DRAFT_TXN: usize = 4;
-/// Series that take so many transactions are entered in the index of tags together; with their tags
-/// they take about twice that in memory.
+/// The series of this many transactions are added to the tag index together. With their tags, they take about twice
+/// that size in memory.
 const INDEXED_TXNS: usize = 64;
-/// Keys read in one read transaction.
+/// The number of keys that one read transaction reads.
 const KEYS: usize = 4096;
-/// Decoded blocks of several series that are kept for reading out of order, of all runs together;
-/// half a mebibyte each.
+/// The number of decoded packed blocks that the cursors of all runs together keep, for reading series out of order.
+/// Each takes about half a mebibyte.
 const KEPT_BLOCKS: usize = 64;
 
 impl ShardStore {
-    /// Says that a shard's group is over: what comes now comes late. Once it is idle the shard is
-    /// rewritten densely, see [`crate::shard::Config::dense_idle_ms`].
+    /// Records that the time range of a shard is over, so that only late rows can arrive. The shard gets a dense pass
+    /// once it is idle; see [`Config::dense_idle_ms`].
     pub fn set_over(&self, shard: ShardId) {
         if let Some(slot) = self.inner.slot(shard) {
             slot.set_over();
         }
     }
 
-    /// Rewrites the shard densely, with what it has fresh, if it has anything that is not. Waits for
-    /// a merge or a pass that is under way. If rows come in meanwhile, the shard is left as it was.
+    /// Folds the shard and runs a dense pass, unless all of its data is dense already. It first waits for a running
+    /// compaction. If rows arrive meanwhile, the shard keeps its old file.
     ///
     /// # Errors
-    /// The pass failed; the shard is as it was.
+    /// The pass failed. The shard is unchanged.
     pub async fn densify(&self, shard: ShardId) -> Result<(), ShardError> {
         self.densify_now(shard, true).await
     }
@@ -110,13 +111,13 @@ impl ShardStore {
 /// The options of one pass.
 #[derive(Clone, Copy)]
 struct PassOptions {
-    /// The gain below which the shard stays as it is; see [`is_worth`].
+    /// The minimum amount of new data for a pass; see [`is_worth`].
     percent: u64,
     digests: bool,
 }
 
 impl Inner {
-    /// Does nothing while somebody else rewrites the shard.
+    /// Runs a dense pass, unless another compaction of the shard is running.
     pub(crate) fn densify(&self, slot: &Slot, percent: u64) -> Result<bool, ShardError> {
         let (right, pass) = (slot.try_begin_merge()?, PassOptions { percent, digests: true });
         right.map_or(Ok(false), |right| self.densify_by(slot, pass, right))
@@ -137,8 +138,7 @@ impl Inner {
     }
 }
 
-/// Whether a pass would gain enough to be worth the writing; `percent` is
-/// [`crate::shard::Config::dense_ratio_percent`].
+/// Whether a pass would gain enough to justify rewriting the shard. `percent` is [`Config::dense_ratio_percent`].
 pub(crate) fn is_worth(state: &StateRecord, percent: u64) -> bool {
     let bytes = |dense: bool| {
         let runs = state.runs.iter().filter(|run| run.dense == dense);
@@ -146,18 +146,18 @@ pub(crate) fn is_worth(state: &StateRecord, percent: u64) -> bool {
     };
     let (old, new) = (bytes(true), bytes(false));
     let dense = state.runs.iter().filter(|run| run.dense).count();
-    // A damaged run must stay as it is, and so must its ids.
+    // A damaged run cannot be rewritten, and its series must keep their ids.
     state.runs.iter().all(|run| !run.damaged)
         && (dense > 1 || new > 0 && new.saturating_mul(100) >= old.saturating_mul(percent))
 }
 
-/// Removes what an interrupted pass has left in a shard's directory.
+/// Removes the draft that an interrupted pass has left in a shard's directory.
 pub(crate) fn remove_draft(shard: &Path) -> Result<(), ShardError> {
     let draft = shard.join(DRAFT);
     if draft.exists() { directory::delete(&draft) } else { Ok(()) }
 }
 
-/// Rewrites the shard if that is worth it; whether it did.
+/// Rewrites the shard if that is worthwhile, and returns whether it did.
 fn densify(
     store: &Inner,
     slot: &Slot,
@@ -189,8 +189,8 @@ fn densify(
             return Ok(false);
         }
         Err(CursorError::Shard(error)) => {
-            // What a crash leaves behind is removed when the shard is opened; so is this, if the
-            // disk is in no state for it.
+            // A test that simulates a crash leaves the draft behind. If the removal fails, the draft is removed when
+            // the shard is next opened.
             if !matches!(error, ShardError::Interrupted) {
                 let _ = remove_draft(&path);
             }
@@ -206,7 +206,7 @@ fn densify(
 
     let writer = slot.lock_writes()?;
     if shard.state()? != state {
-        // A fold came in between. The shard is not idle; the pass is done over when it is.
+        // A fold has happened meanwhile. The pass is repeated when the shard is idle again.
         remove_draft(&path)?;
         return Ok(false);
     }
@@ -214,7 +214,7 @@ fn densify(
     let replaced = store.open.replace(slot.id, || {
         store.probe.at(Step::Replace)?;
         let target = path.join("data.mdb");
-        // Without a second name all of it would be freed now, while nobody can open any shard.
+        // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
         let _ = fs::hard_link(&target, draft.join(OLD));
         fs::rename(&file, &target).map_err(directory::io_error("rename", &file))?;
         store.probe.at(Step::Replaced)?;
@@ -236,7 +236,7 @@ fn densify(
     Ok(replaced)
 }
 
-/// Writes all of a shard into a draft. `false`: a fold came in between, so that it would be for nothing.
+/// Writes all rows of a shard into a draft. Returns false if a fold has made the draft outdated.
 fn write(
     store: &Inner,
     slot: &Slot,
@@ -312,7 +312,7 @@ fn write(
     Ok(true)
 }
 
-/// The next keys in order, and their ids; none at the end.
+/// Reads the next keys in order, with their ids. The result is empty at the end.
 fn page(shard: &OpenShard, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, SeriesId)>, ShardError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     shard.env.read(|txn, [_, _, _, keys, ..]| {
@@ -328,21 +328,21 @@ fn page(shard: &OpenShard, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, SeriesI
     })
 }
 
-/// The series of the draft.
+/// Numbers the series of the draft and writes their tables.
 struct DraftSeries<'a> {
     work: Work<'a>,
-    /// Not committed yet.
+    /// The series that are not committed yet.
     new: Vec<NewSeries>,
     bytes: usize,
-    /// Not in the index yet.
+    /// The series that are not in the tag index yet.
     unindexed: Vec<NewSeries>,
     unindexed_bytes: usize,
-    /// Hash and id of all series.
+    /// The hash and the id of every series.
     hashes: Vec<(u64, SeriesId)>,
 }
 
 impl DraftSeries<'_> {
-    /// The id the next series gets.
+    /// The id of the next series.
     fn next(&self) -> SeriesId {
         self.hashes.len() as u64 + 1
     }
@@ -370,7 +370,7 @@ impl DraftSeries<'_> {
         Ok(())
     }
 
-    /// Enters many series in the index at once, so that each page of it is written a few times only.
+    /// Adds many series to the index at once, so that each page of the index is written only a few times.
     fn index(&mut self) -> Result<(), ShardError> {
         let new = std::mem::take(&mut self.unindexed);
         self.unindexed_bytes = 0;

@@ -1,8 +1,7 @@
-//! Weaves runs together: the rows of one series, from all runs that have it, in the order of time.
+//! Interleaves the rows of one series from several runs in the order of time, for merges and dense passes.
 //!
-//! Invariant: a block that nothing overlaps is passed on as it is, encoded if possible. Only rows that share a
-//! time with other runs are merged, so that exactly the winners remain. Used by [`super::merge`] and
-//! [`super::dense`].
+//! Invariant: a block that overlaps no other is passed on unchanged, and without decoding if possible. Rows are merged
+//! only where runs have the same time, and exactly the winning values remain.
 
 use quorate_protocol::rows::Rows;
 
@@ -16,7 +15,7 @@ use crate::shard::{
     write::gather::add_merged,
 };
 
-/// Passes on all rows of a series; the cursors that have it stand before its first row.
+/// Passes all rows of a series to the assembler. Each cursor whose run has the series must be at its first row.
 pub(crate) fn interleave<S: Sink>(
     series: SeriesId,
     cursors: &mut [Cursor<'_>],
@@ -24,9 +23,9 @@ pub(crate) fn interleave<S: Sink>(
     assembler: &mut Assembler<S>,
 ) -> Result<(), CursorError> {
     loop {
-        // Who comes first, and from when on others may have rows.
+        // Find the cursor with the earliest row, and the earliest time of all other cursors.
         let (mut first, mut others): (Option<(i64, i64, usize)>, _) = (None, i64::MAX);
-        // Up to here, no run has rows that are not in its current block.
+        // Up to this time, every run has all of its rows in its current block.
         let mut known = i64::MAX;
         for (at, cursor) in cursors.iter_mut().enumerate() {
             let Some((start, end)) = cursor.times(sources, series)? else {

@@ -1,12 +1,12 @@
-//! Merges runs: when there are enough runs of similar size, they become one.
+//! Merges, which are size-tiered compactions: when a shard has enough runs of similar size, they become one run.
 //!
-//! First the blocks of the new run are written. Then one transaction makes it live in place of the old runs.
-//! Then the old blocks are deleted, and their pages can be reused. Only the one transaction delays folds of the
-//! shard. A merge keeps exactly the winners, so no answer shows which runs were merged, or when. A run with a
-//! damaged block stays as it is.
+//! A merge first writes the blocks of the new run. Then one transaction makes that run live in place of the old runs;
+//! only this transaction delays the shard's folds. Finally the merge deletes the old blocks, so that their pages can be
+//! reused.
 //!
-//! A merge of large runs, or a dense pass, must not delay folds until it is done. Between its transactions it
-//! lets merges of small runs go first, also those of the same shard.
+//! Invariants: a merge keeps exactly the winning values, so it changes no answer. A run with a damaged block is never
+//! merged. A merge of large runs, or a dense pass, runs merges of small runs between its transactions, also for its own
+//! shard. Otherwise folds would reach `max_runs`, and writes would stall until the long compaction ends.
 
 use quorate_protocol::id::{ShardId, Version};
 
@@ -38,20 +38,21 @@ use crate::{
     },
 };
 
-/// The smallest tier, in bytes; each further one is four times as large.
+/// The upper size of the smallest tier, in bytes. Each further tier is four times as large.
 const TIER_BYTES: u64 = 256 << 10;
-/// Runs up to this part of [`Config::merge_limit_bytes`] are small: merges of them wait for no other.
+/// A run is small up to [`Config::merge_limit_bytes`] divided by this. Merges of small runs wait for no other
+/// compaction.
 const SMALL: u64 = 16;
 
 impl Inner {
-    /// Does nothing while somebody else rewrites the shard.
+    /// Runs one merge, unless another compaction of the shard is running.
     pub(crate) fn merge(&self, slot: &Slot) -> Result<bool, ShardError> {
         let pause = pause(&self.config, self.executor);
         let right = slot.try_begin_merge()?;
         right.map_or(Ok(false), |right| self.merge_by(slot, right, pause))
     }
 
-    /// [`Self::merge`], once nobody else rewrites the shard.
+    /// Like [`Self::merge`], but waits for a running compaction, and does not pause.
     pub(crate) fn merge_now(&self, slot: &Slot) -> Result<bool, ShardError> {
         self.merge_by(slot, slot.begin_merge()?, 0)
     }
@@ -69,16 +70,17 @@ impl Inner {
         Ok(merged)
     }
 
-    /// Merges small runs that folds would soon wait for, of any shard, in the midst of long work that
-    /// rewrites `busy`. What goes wrong is tried again after the next fold of that shard.
+    /// Merges small runs of all shards whose folds would soon have to wait. A long compaction calls this between its
+    /// transactions, and `busy` are the runs that it is rewriting. A failed merge is tried again after the next fold of
+    /// its shard.
     pub(crate) fn merge_small_runs_first(&self, long: &Work<'_>, busy: &[Run]) {
         for slot in self.slots_snapshot().iter() {
             let is_own = slot.id == long.slot.id;
-            // A dense pass of a shard that is folded has failed already.
+            // If the shard of a dense pass has new runs, the pass will be abandoned anyway.
             if !merges_are_behind(&self.config, slot) || is_own && long.draft {
                 continue;
             }
-            // The long work has the right to its own shard.
+            // The long compaction already holds the guard of its own shard.
             let right = if is_own { Ok(None) } else { slot.try_begin_merge() };
             if !is_own && !matches!(right, Ok(Some(_))) {
                 continue;
@@ -95,7 +97,8 @@ impl Inner {
         }
     }
 
-    /// Does nothing while other shards take all places of open ones: one of them is the caller's.
+    /// Merges small runs of one shard. It does nothing if no more shards can be opened, because the caller has one
+    /// pinned and might wait for itself.
     fn merge_small(&self, slot: &Slot, busy: &[Run]) -> Result<bool, ShardError> {
         let Some(shard) = self.open.pin_without_waiting(slot.id)? else {
             return Ok(false);
@@ -106,12 +109,12 @@ impl Inner {
     }
 }
 
-/// [`Config::merge_pause_percent`], unless work must not leave its thread.
+/// The pause of background merges, in percent. It is 0 with the inline executor, whose thread must not sleep.
 pub(crate) fn pause(config: &Config, executor: Executor) -> u32 {
     if executor == Executor::Inline { 0 } else { config.merge_pause_percent }
 }
 
-/// Whether folds of a shard will have to wait for its merges soon.
+/// Whether the shard has so many unmerged runs that its folds will soon have to wait.
 pub(crate) fn merges_are_behind(config: &Config, slot: &Slot) -> bool {
     slot.mergeable() > config.max_runs / 2
 }
@@ -120,18 +123,18 @@ pub(crate) fn merges_are_behind(config: &Config, slot: &Slot) -> bool {
 #[derive(Clone, Copy)]
 enum Scope<'a> {
     All,
-    /// Small ones, but for those that somebody rewrites already.
+    /// Only small runs, except those that another compaction is rewriting.
     Small {
         busy: &'a [Run],
     },
 }
 
-/// Merges the runs of the smallest tier that has enough of them; whether there was one. Folds of the
-/// shard go on meanwhile. The caller has the right to merge.
+/// Merges the runs of the smallest tier that has enough of them, and returns whether there was such a tier. Folds of
+/// the shard continue meanwhile. The caller holds the [`MergeGuard`].
 fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
     let Work { store, slot, shard, .. } = work;
     if let Scope::All = scope {
-        // What failed work has left.
+        // Delete the garbage of failed work.
         Work { long: Some(&[]), ..work }.clean(None)?;
     }
     let (limit, small) = limits(&store.config);
@@ -154,14 +157,14 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
         Ok(finished) => finished,
         Err(CursorError::DamagedBlock(block)) => {
             mark_run_damaged(work, &block)?;
-            // The next fold or merge deletes what was written of the new run.
+            // The next fold or merge deletes the unfinished run.
             return Ok(true);
         }
         Err(CursorError::Shard(error)) => return Err(error),
     };
     {
         let _writer = slot.lock_writes()?;
-        // Folds have added runs since, and merges that went first have replaced others.
+        // Read the state again: folds have added runs meanwhile, and small merges have replaced others.
         let mut state = shard.state()?;
         state.runs.retain(|run| picked.iter().all(|old| old.id != run.id));
         state.add(finished.run);
@@ -175,7 +178,7 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
     drop(finished);
     work.at(Step::Flipped)?;
     metrics::counter!("quorate_shard_merges_total").increment(1);
-    // What goes first leaves to the long work what that has replaced: there may be much.
+    // A small merge deletes only its own old runs. The long compaction deletes the rest, which may be large.
     work.clean(match scope {
         Scope::All => None,
         Scope::Small { .. } => Some(&picked),
@@ -183,7 +186,7 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
     Ok(true)
 }
 
-/// Writes all rows of some runs as one, which is not live yet.
+/// Writes all rows of some runs as one new run, which is not live yet.
 fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorError> {
     let mut cursors = Vec::with_capacity(picked.len());
     for run in picked {
@@ -198,7 +201,7 @@ fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorEr
             next = next.into_iter().chain(cursor.series(&mut sources)?).min();
         }
         let Some(series) = next else { break };
-        // Between two transactions a thread of low priority may need long.
+        // Check often, because a thread of low priority may take long from one transaction to the next.
         work.check_cancelled()?;
         assembler.begin(&mut sources, series)?;
         interleave(series, &mut cursors, &mut sources, &mut assembler)?;
@@ -211,7 +214,7 @@ fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorEr
     Ok(assembler.finish(&mut sources)?.finish())
 }
 
-/// All versions that rows of some runs may have; `None` if one of them cannot tell.
+/// All versions that the rows of these runs may have. Returns `None` if a run has no version table.
 pub(crate) fn all_versions(cursors: &[Cursor<'_>]) -> Option<Vec<Version>> {
     let mut all = Vec::new();
     for cursor in cursors {
@@ -220,17 +223,17 @@ pub(crate) fn all_versions(cursors: &[Cursor<'_>]) -> Option<Vec<Version>> {
     Some(all)
 }
 
-/// The bytes of the largest run that is ever merged, and of the largest small one.
+/// The size of the largest run that is ever merged, and of the largest small run, in bytes.
 const fn limits(config: &Config) -> (u64, u64) {
     (config.merge_limit_bytes, config.merge_limit_bytes / SMALL)
 }
 
-/// Whether a run is ever merged.
+/// Whether a run can ever be merged.
 pub(crate) const fn may_merge(run: &Run, limit: u64) -> bool {
     !run.damaged && run.bytes <= limit
 }
 
-/// The runs to merge: all of the smallest tier that has at least `enough`.
+/// Picks the runs to merge, from the smallest tier that has at least `enough` runs.
 fn pick(runs: &[Run], enough: usize, limit: u64) -> Vec<Run> {
     let tier = |run: &Run| (run.bytes / TIER_BYTES).checked_ilog(4).map_or(0, |tier| tier + 1);
     let candidates = || runs.iter().filter(|run| may_merge(run, limit));
@@ -240,11 +243,11 @@ fn pick(runs: &[Run], enough: usize, limit: u64) -> Vec<Run> {
     let Some(full) = full.and_then(|chunk| chunk.first()) else {
         return Vec::new();
     };
-    // A window holds a block of each; twice the usual number is plenty at once.
+    // A merge holds a block of each run in memory, so it takes at most twice the usual number.
     candidates().filter(|run| tier(run) == *full).take(2 * enough.max(2)).copied().collect()
 }
 
-/// Marks the run of a damaged block, so that its good blocks stay and nobody tries again.
+/// Marks the run of a damaged block, so that compaction keeps its intact blocks and does not try it again.
 pub(crate) fn mark_run_damaged(work: Work<'_>, block: &StoredBlock) -> Result<(), ShardError> {
     let Work { store, slot, shard, .. } = work;
     let id: ShardId = slot.id;

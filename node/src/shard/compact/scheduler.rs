@@ -1,9 +1,12 @@
-//! The threads that fold, merge and rewrite shards: one pool for all shards of a node.
+//! Schedules folds, merges and dense passes on one pool of threads for all shards of a node.
 //!
-//! Invariants: folds go before merges, and merges before dense passes; but a shard with too many unmerged runs
-//! is merged first. With two or more threads, one is always free for folds. Shards take turns at being merged. A
-//! shard has at most one fold, and one merge or dense pass, at a time. If work on a shard fails, the shard waits
-//! for the next tick. All threads end when the store is closed.
+//! Invariants: folds go before merges, and merges before dense passes, but a shard with too many unmerged runs is
+//! merged before it is folded again. With two or more threads, one is always free for folds. Shards are merged in
+//! round-robin order. A shard has at most one fold, and one merge or dense pass, at a time. After a failed job, a shard
+//! waits for the next tick. All threads end when the store is closed.
+//!
+//! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
+//! folds free memory for writes while merges only make reads cheaper.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,43 +23,43 @@ use crate::{
     shard::{Inner, config::Config, error::ShardError, store::slot::Slot},
 };
 
-/// Something to do for a shard.
+/// A job for one shard.
 enum Job {
     Fold(Arc<Slot>),
     Merge(Arc<Slot>),
     Dense(Arc<Slot>),
 }
 
-/// What is being done, and what is due.
+/// The jobs that are running, and those that are due.
 #[derive(Default)]
 struct Plan {
     folding: BTreeSet<ShardId>,
-    /// Merges and dense passes.
+    /// The shards with a running merge or dense pass.
     merging: BTreeSet<ShardId>,
     failed: BTreeSet<ShardId>,
-    /// Shards whose last merge failed: nobody waits for the next one.
+    /// The shards whose last merge failed. Their folds do not wait for the next merge.
     unmergeable: BTreeSet<ShardId>,
-    /// What was accepted up to here is old.
+    /// Batches up to this record are old enough to be folded.
     old: Sequence,
-    /// What was accepted up to here is old at the next tick.
+    /// The value that `old` takes at the next tick.
     seen: Sequence,
     /// The shard that was merged last.
     turn: ShardId,
-    /// Shards that may be worth a dense pass and have not had their turn.
+    /// The idle shards that wait for a dense pass.
     quiet: BTreeMap<ShardId, Arc<Slot>>,
 }
 
-/// The pool.
+/// The state that the threads share.
 struct Pool {
     store: Arc<Inner>,
-    /// Merges and dense passes at once, at most.
+    /// The maximum number of concurrent merges and dense passes.
     merges: usize,
-    /// Ticks without a fold that make a shard quiet.
+    /// The number of ticks without a fold after which a shard is idle.
     idle: u32,
     plan: Mutex<Plan>,
 }
 
-/// Starts the tasks.
+/// Starts the background tasks.
 pub(crate) fn start(store: &Arc<Inner>) {
     let threads = match store.executor {
         Executor::Inline => 1,
@@ -79,7 +82,7 @@ pub(crate) fn start(store: &Arc<Inner>) {
     store.tasks.spawn(tick(pool));
 }
 
-/// Does one job at a time, each kind in its own thread: a thread may only step back further.
+/// Runs one job at a time. Folds and merges have separate threads, because a thread cannot raise its priority again.
 async fn work(pool: Arc<Pool>) {
     let Inner { executor, config, .. } = &*pool.store;
     let mut folds = executor.worker("fold", config.fold_nice);
@@ -97,14 +100,14 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
             () = store.work_wanted.notified() => {}
         }
         while let Some(job) = pool.next() {
-            // There may be more, for somebody else.
+            // Wake another worker, because there may be more jobs.
             store.work_wanted.notify_one();
             if store.cancel.is_cancelled() {
                 return;
             }
             let (inner, pool_of) = (Arc::clone(store), Arc::clone(pool));
             let worker = if matches!(job, Job::Fold(_)) { &mut *folds } else { &mut *merges };
-            // The job is over when the closure is, even if this task goes away.
+            // The closure updates the plan itself, so the job ends properly even if this task is dropped.
             if worker.run(move || pool_of.run(&inner, job)).await.is_err() {
                 return;
             }
@@ -150,7 +153,7 @@ impl Pool {
         let mut plan = self.plan();
         plan.old = std::mem::replace(&mut plan.seen, self.store.accepted());
         plan.failed.clear();
-        // Each says so once: those that passes have not come to must not be forgotten.
+        // A shard reports only once that it is idle, so the plan remembers it until its dense pass runs.
         plan.quiet.extend(quiet.into_iter().map(|slot| (slot.id, slot)));
     }
 
@@ -158,7 +161,7 @@ impl Pool {
         self.plan.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is most worth doing now, if anything is.
+    /// Takes the most urgent job, if there is one.
     fn next(&self) -> Option<Job> {
         let plan = &mut *self.plan();
         let slots = self.store.slots_snapshot();
@@ -181,17 +184,17 @@ impl Pool {
             plan.merging.insert(slot.id);
             return Some(Job::Merge(Arc::clone(slot)));
         }
-        // A fold since then makes it wait to be quiet again.
+        // A shard that was folded meanwhile has to become idle again.
         plan.quiet.retain(|_, slot| slot.stays_quiet(self.idle));
         let (_, slot) = plan.quiet.pop_first()?;
         plan.merging.insert(slot.id);
         Some(Job::Dense(slot))
     }
 
-    /// The shard that is most worth folding, if any is.
+    /// The shard that most needs a fold, if any does.
     fn next_fold(&self, slots: &[Arc<Slot>], plan: &Plan) -> Option<Arc<Slot>> {
-        // Under pressure, whatever holds an average share: folding crumbs would make more runs than
-        // room, if a shard that cannot be folded holds the rest.
+        // When memory is short, fold each shard that holds at least an average share. If a shard that cannot be folded
+        // holds most of the memory, folding smaller ones would create many runs and free little.
         let (store, count) = (&self.store, slots.len() as u64);
         let used = store.budget.used();
         let share = if used > store.budget.limit() / 2 { used / count.max(1) } else { u64::MAX };
@@ -205,7 +208,7 @@ impl Pool {
             if slot.is_unread() {
                 return Some(Arc::clone(slot));
             }
-            // Else merges could fall behind for ever, and so would reads.
+            // Folds wait at `max_runs`. Otherwise merges could fall behind for ever, and reads would get ever slower.
             let merges = plan.merging.contains(&slot.id) || slot.is_unmerged();
             let waits = merges && !plan.unmergeable.contains(&slot.id);
             if waits && slot.mergeable() >= store.config.max_runs {
@@ -224,7 +227,7 @@ impl Pool {
         best.map(|(_, slot)| Arc::clone(slot))
     }
 
-    /// Does a job, and says what it has led to.
+    /// Runs a job and records its outcome in the plan.
     fn run(&self, store: &Inner, job: Job) {
         let (slot, done) = match &job {
             Job::Fold(slot) => (slot, store.fold(slot)),
@@ -255,7 +258,7 @@ impl Pool {
     }
 }
 
-/// Logs a failure; whether something was done.
+/// Logs the error of a job. Returns whether the job did any work.
 pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> bool {
     match done {
         Ok(done) => done,
@@ -299,7 +302,7 @@ mod tests {
         write(3);
         let job = pool.next().unwrap();
         assert!(matches!(job, Job::Merge(_)));
-        // Neither while it is merged.
+        // The shard is not folded during the merge either.
         assert!(pool.next().is_none());
         pool.run(inner, job);
         let job = pool.next().unwrap();
@@ -325,7 +328,7 @@ mod tests {
             store.set_over(shard);
             store.inner.slot(shard).unwrap().take_unmerged();
         }
-        // Each is quiet at the second; the others go by while the first pass takes its time.
+        // Each shard is idle at the second tick. The other ticks stand for the time that the first pass takes.
         for _ in 0..5 {
             pool.tick();
         }

@@ -1,8 +1,8 @@
 //! Removes damaged blocks from their runs, so that the other owners can supply the rows again.
 //!
-//! A damaged block fails every read, digest and merge that meets it, also after repair has fetched its rows. Invariants:
-//! the shard durably counts as lacking ([`super::reset`]) before a block is removed, and a copy of the block is in
-//! quarantine. Intact blocks stay. The caller knows that other owners have the shard ([`crate::repair::anew`]).
+//! A damaged block fails every read, digest and merge that meets it, even after repair has fetched its rows.
+//! Invariants: before a block is removed, the shard durably counts as lacking ([`super::reset`]), and a copy of the
+//! block is in quarantine. Intact blocks stay. The caller must know that other owners have the shard.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// A run with damage.
+/// The damaged parts of a run, and what remains without them.
 struct Excision {
     /// The keys of its damaged blocks, and of its version table if that is damaged.
     damaged: BTreeSet<[u8; KEY_LEN]>,
@@ -46,7 +46,7 @@ impl ShardStore {
     /// Removes all damaged blocks of a shard, and returns their number. It reads the whole shard.
     ///
     /// # Errors
-    /// The shard cannot be read or written. Runs that were not done yet are as before.
+    /// The shard cannot be read or written. The runs that were not processed yet are unchanged.
     pub(crate) async fn excise(&self, shard: ShardId) -> Result<usize, ShardError> {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
@@ -114,7 +114,7 @@ fn examine(work: Work<'_>, run: Run) -> Result<Excision, ShardError> {
     Ok(Excision { damaged, rest })
 }
 
-/// Replaces a run by what is left of it, and returns the number of removed blocks.
+/// Removes the damaged blocks from a run, and returns their number.
 fn remove(work: Work<'_>, Excision { damaged, rest }: &Excision) -> Result<usize, ShardError> {
     let Work { store, slot, shard, .. } = work;
     shard.env.audit(|key| damaged.contains(key))?;
@@ -139,7 +139,7 @@ fn remove(work: Work<'_>, Excision { damaged, rest }: &Excision) -> Result<usize
         change.record(txn, tables)?;
         states.put(txn, state::KEY, &record)
     })?;
-    // Reads and repairs that began during the commit have seen the shard as it was before.
+    // Count the loss again, because reads and repairs that began during the commit have seen the old state.
     store.note_lacking(slot);
     store.losses.note(Owner::Here, Some(slot.id), None);
     Ok(damaged.len())

@@ -1,7 +1,6 @@
-//! Damaged data that the node cannot serve. The node keeps it for people and never deletes it.
+//! Keeps copies of invalid batches and damaged blocks for the operator, until their shard is dropped.
 //!
-//! Invariant: an item is durable here before whatever referred to it is forgotten. Written by [`crate::shard::write::fold`]
-//! (batches that break the rules) and [`crate::shard::read::scan`] (damaged blocks).
+//! Invariant: a copy is durable before the store forgets the original.
 
 use std::{
     fs::{self, File},
@@ -11,10 +10,11 @@ use std::{
 
 use crate::shard::{error::ShardError, format::directory};
 
-/// The directory below a shard's.
+/// The name of the subdirectory in the shard's directory.
 const NAME: &str = "quarantine";
 
-/// Keeps `bytes` as `quarantine/NAME`, and why as `quarantine/NAME.why`. Whether it is new there.
+/// Writes `bytes` to `quarantine/NAME`, and the reason to `quarantine/NAME.why`. Returns false if the copy already
+/// exists.
 pub(crate) fn keep(shard: &Path, name: &str, bytes: &[u8], why: &str) -> Result<bool, ShardError> {
     let dir = shard.join(NAME);
     let path = dir.join(name);

@@ -1,9 +1,8 @@
-//! Shards that start again with an empty file, because their old one is damaged or gone.
+//! Resets a shard to an empty file when its old file is damaged or gone.
 //!
-//! Invariants: such a shard says that it lacks data ([`ShardStore::lacks`]), from before anybody can read it
-//! until everything is back, also after restarts. It takes writes meanwhile. Damaged files are moved away only
-//! if the caller knows that other owners have the shard ([`crate::repair::anew`]). The journal's records that were
-//! not folded go into the new file.
+//! Invariants: a shard that was reset reports that it lacks data ([`ShardStore::lacks`]), from before the first read
+//! until repair has fetched everything, also across restarts. It takes writes meanwhile. The caller moves damaged files
+//! away only if it knows that other owners have the shard. Journal records that were not folded go into the new file.
 
 use std::{
     path::PathBuf,
@@ -24,18 +23,18 @@ use crate::{
 };
 
 impl ShardStore {
-    /// Whether the shard lacks what it had.
+    /// Whether the shard has lost data that repair has not fetched again.
     pub(crate) fn lacks(&self, shard: ShardId) -> bool {
         self.inner.slot(shard).is_some_and(|slot| slot.is_lacking())
     }
 
-    /// All shards that do.
+    /// All shards that lack data.
     pub(crate) fn lacking(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         slots.iter().filter(|slot| slot.is_lacking()).map(|slot| slot.id).collect()
     }
 
-    /// Counts the times that a shard has begun to lack data since the store was opened.
+    /// Counts how often a shard has begun to lack data since the store was opened.
     pub(crate) fn lost(&self) -> watch::Receiver<u64> {
         self.inner.lost.subscribe()
     }
@@ -45,25 +44,26 @@ impl ShardStore {
         self.inner.damage_found.notified().await;
     }
 
-    /// Shards whose files were found damaged, and which are stopped for it.
+    /// The shards that are stopped because their files are damaged.
     pub(crate) fn damaged(&self) -> Vec<ShardId> {
         let slots = self.inner.slots_snapshot();
         slots.iter().filter(|slot| slot.is_damaged()).map(|slot| slot.id).collect()
     }
 
-    /// Puts the files of such a shard aside and goes on with an empty one; where they are now.
+    /// Moves the files of a damaged shard away and continues with an empty shard. Returns the new path of the old
+    /// files.
     ///
     /// # Errors
-    /// It is none of those, or its directory cannot be renamed: it stays stopped then.
+    /// The shard is not damaged, or its directory cannot be renamed. A damaged shard then stays stopped.
     pub(crate) async fn begin_anew(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let inner = self.inner.clone();
         self.inner.executor.run(move || inner.begin_anew(shard)).await?
     }
 
-    /// The shard has everything back that it had.
+    /// Records that repair has fetched everything that the shard had lost.
     ///
     /// # Errors
-    /// That could not be written down: it goes on as one that lacks something.
+    /// The marker could not be written. The shard still counts as lacking.
     pub(crate) async fn made_whole(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
         let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
@@ -73,12 +73,12 @@ impl ShardStore {
         self.inner.executor.run(move || inner.made_whole(&slot, losses)).await?
     }
 
-    /// The directories that were moved away, as far as was known when somebody last looked.
+    /// The damaged directories that were moved away, as of the last refresh.
     pub(crate) fn aside(&self) -> Vec<(ShardId, PathBuf)> {
         self.inner.aside().clone()
     }
 
-    /// Looks which of them are still there.
+    /// Forgets the moved directories that the operator has deleted.
     pub(crate) async fn look_aside(&self) {
         let inner = self.inner.clone();
         let look = move || {
@@ -96,13 +96,13 @@ impl Inner {
         self.aside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The shard lacks data from now on.
+    /// Marks the shard as lacking, in memory.
     pub(crate) fn note_lacking(&self, slot: &Slot) {
         slot.set_lacking(true);
         self.lost.send_modify(|count| *count += 1);
     }
 
-    /// Marks a shard in which a damaged block was found, and asks for the removal of such blocks ([`super::excise`]).
+    /// Records that a damaged block was found in a shard, and requests its removal ([`super::excise`]).
     pub(crate) fn note_damaged_blocks(&self, shard: ShardId) {
         self.losses.note(Owner::Here, Some(shard), None);
         if let Some(slot) = self.slot(shard) {
@@ -111,8 +111,8 @@ impl Inner {
         }
     }
 
-    /// Names shards that have stored rows and are not named yet, as those of an earlier version. If that cannot be,
-    /// the next start does it.
+    /// Creates the missing markers of shards that have stored rows, as shards of the first release do. If that fails,
+    /// the next start tries again.
     pub(crate) fn create_stored_markers(&self, shards: &[ShardId]) {
         let name = |shard: &ShardId| markers::create_stored(&self.open.marker(*shard));
         let named: Result<bool, ShardError> =
@@ -123,7 +123,7 @@ impl Inner {
         }
     }
 
-    /// Deletes the directories of a dropped shard that were moved away.
+    /// Deletes the damaged directories of a dropped shard.
     pub(crate) fn delete_aside(&self, shard: ShardId) -> Result<(), ShardError> {
         let mut of_it = self.aside().clone();
         of_it.retain(|(of, _)| *of == shard);
@@ -137,9 +137,9 @@ impl Inner {
     fn begin_anew(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let slot = self.slot(shard).filter(|slot| slot.is_damaged());
         let slot = slot.ok_or(ShardError::Gone(shard))?;
-        // A merge that has the shard pinned may need the right to write before it ends. No other merge can begin.
+        // Wait for a running merge first, because it may need the write lock before it ends. No new merge can begin.
         drop(slot.begin_merge());
-        // Whoever drops the shard waits.
+        // The lock makes a concurrent drop of the shard wait.
         let _writer = slot.lock_writes_unchecked();
         if slot.fresh().is_gone() {
             return Err(ShardError::Gone(shard));
@@ -153,10 +153,10 @@ impl Inner {
         Ok(aside)
     }
 
-    /// Does nothing if the shard has lost more since it had counted `losses`.
+    /// Does nothing if the shard has lost more data since its counter was `losses`.
     fn made_whole(&self, slot: &Slot, losses: u64) -> Result<(), ShardError> {
         let shard = slot.id;
-        // No run becomes live meanwhile.
+        // The lock keeps new runs from becoming live.
         let _writer = slot.lock_writes()?;
         if !slot.is_lacking() || slot.losses() != losses {
             return Ok(());

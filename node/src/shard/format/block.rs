@@ -1,8 +1,8 @@
 //! The blocks of a run: rows of one or more series, column by column.
 //!
-//! Invariants: a block is self-contained, except for the version table of its run. Its checksum covers
-//! everything. What [`View`] returns follows all rules of `SPEC.md`, section 17. Its memory is in proportion to
-//! the rows that the head claims, which are limited. Nothing here knows LMDB, clocks or files.
+//! Invariants: a block is self-contained, except for the version table of its run. Its checksum covers all of its
+//! bytes. The data that a [`View`] returns follows all rules of `SPEC.md`, section 17. Decoding takes memory in
+//! proportion to the number of rows in the header, which is limited. This module uses no LMDB, clock or file.
 
 mod bits;
 mod clock;
@@ -28,29 +28,29 @@ pub(crate) use self::{
 
 /// The version of the format.
 const FORMAT: u8 = 1;
-/// The most rows of a block.
+/// The maximum number of rows in a block.
 pub(crate) const MAX_ROWS: usize = 1 << 17;
-/// The most cells (rows times columns) of a block: what bounds the memory that decoding all of it
-/// takes, 8 bytes each, 32 for strings. Whoever fills a group keeps it below.
+/// The maximum number of cells (rows times columns) in a block. It bounds the memory for decoding: 8 bytes for each
+/// cell, or 32 for a string. The code that fills a row group must stay below it.
 pub(crate) const MAX_CELLS: usize = quorate_protocol::batch::MAX_CELLS;
 
-/// How much work a block is worth.
+/// How much processor time the encoder spends on a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Density {
-    /// Encodings that take nanoseconds per value: for what will be merged again.
+    /// Fast encodings that take nanoseconds per value, for blocks that will be merged again.
     Cheap,
-    /// The smallest encoding there is, for what stays.
+    /// The smallest encodings, for the blocks of a dense pass.
     Dense,
 }
 
-/// Why bytes are not a valid block. Nothing of them may be used.
+/// Why some bytes are not a valid block. No part of such a block may be used.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum BlockError {
-    /// The bytes are not what was written.
+    /// The bytes have changed since they were written.
     #[error("the block's checksum does not match")]
     BadChecksum,
-    /// A format this build does not know.
+    /// The block has a format that this release does not know.
     #[error("block format {0} is not known here; upgrade this node")]
     UnknownFormat(u8),
     /// The bytes end too early.
@@ -59,10 +59,10 @@ pub(crate) enum BlockError {
     /// A rule of the format is broken.
     #[error("the block breaks a rule of its format: {0}")]
     Invalid(&'static str),
-    /// Counts beyond the limits.
+    /// A count exceeds its limit.
     #[error("the block is too large: {0}")]
     TooLarge(&'static str),
-    /// The block names versions by their place in its run's table, and none was given.
+    /// The block refers to the version table of its run, and the caller passed none.
     #[error("the run's version table is missing")]
     NoVersionTable,
 }

@@ -1,4 +1,4 @@
-//! The checksum of a shard's tables: it covers everything that has no checksum of its own.
+//! The checksum of a shard's tables. It covers all entries that have no checksum of their own.
 //!
 //! The checksum is a sum of hashes, one for each entry, so a transaction updates it from what it adds and removes.
 //! Invariants: every write to a table records its change here, in the same transaction. The record names the
@@ -16,7 +16,7 @@ use crate::shard::store::handle::Tables;
 /// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"checksum";
 
-/// The table of an entry. The numbers are the places in [`Tables`], and the seeds of the hashes.
+/// The table of an entry. Its number is its index in [`Tables`], and the seed of its hashes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TableId {
     Runs = 0,
@@ -27,7 +27,7 @@ pub(crate) enum TableId {
     State = 5,
 }
 
-/// The checksum of some entries, or a change of it.
+/// The checksum of some entries, or the change that a transaction makes to a checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sum(pub(crate) u64);
 
@@ -57,7 +57,7 @@ impl Sum {
         }
     }
 
-    /// The checksum of what the tables hold.
+    /// Computes the checksum from all entries of the tables.
     fn of(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Self> {
         let mut sum = Self::default();
         for table in [TableId::Runs, TableId::Series, TableId::Ids, TableId::Keys, TableId::Index] {
@@ -73,7 +73,7 @@ impl Sum {
     }
 }
 
-/// The checksum in the record, if this transaction wrote it.
+/// The stored checksum, if the transaction with this id wrote it.
 fn written_by(txn: &RoTxn<'_>, [.., states]: &Tables, id: usize) -> heed::Result<Option<Sum>> {
     let parse = |mut record: &[u8]| {
         let (writer, sum) = (record.try_get_u64_le().ok()?, record.try_get_u64_le().ok()?);
@@ -92,12 +92,13 @@ pub(crate) fn stored(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<Su
     written_by(txn, tables, txn.id())
 }
 
-/// Whether the tables match their checksum; `None` if they have none.
+/// Whether the tables match their checksum. Returns `None` if they have none.
 pub(crate) fn matches(txn: &RoTxn<'_>, tables: &Tables) -> heed::Result<Option<bool>> {
     stored(txn, tables)?.map(|stored| Ok(stored == Sum::of(txn, tables)?)).transpose()
 }
 
-/// Begins a write transaction: carries the checksum of the last one over, or starts one for empty tables.
+/// Begins a write transaction by copying the checksum of the previous transaction. Empty tables get their first
+/// checksum.
 pub(crate) fn carry_over(txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
     if let Some(sum) = written_by(txn, tables, txn.id() - 1)? {
         return put(txn, tables, sum);

@@ -1,8 +1,7 @@
-//! The directory of a shard: its name, its format marker, its removal.
+//! Creates, checks and removes the directory of a shard, with its format marker.
 //!
-//! Invariants: a directory whose marker names a newer format is not touched. A marker is durable before anything
-//! else is in its directory. A directory has another name while it is being removed, so that a half-removed
-//! shard is never opened.
+//! Invariants: a directory whose marker names a newer format is never changed. The marker is durable before any other
+//! file is in the directory. A directory is renamed before it is removed, so that a half-removed shard is never opened.
 
 use std::{
     fs::{self, File},
@@ -23,12 +22,12 @@ const MARKER_DRAFT: &str = "format.new";
 const MAGIC: &[u8; 8] = b"QSHARD\r\n";
 const DROPPED: &str = "dropped";
 
-/// Where a shard is.
+/// The directory of a shard.
 pub(crate) fn path(root: &Path, shard: ShardId) -> PathBuf {
     root.join(shard.to_string())
 }
 
-/// An I/O error with what was tried.
+/// Adds the operation and the path to an I/O error.
 pub(crate) fn io_error(
     what: &'static str,
     path: &Path,
@@ -37,12 +36,12 @@ pub(crate) fn io_error(
     move |source| ShardError::Io { what, path, source }
 }
 
-/// Makes names created or removed in a directory durable.
+/// Syncs a directory, which makes the creation and removal of its entries durable.
 pub(crate) fn sync(path: &Path) -> Result<(), ShardError> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error("sync", path))
 }
 
-/// The shards that have a directory, ascending. Finishes removals that a crash has cut short.
+/// The shards that have a directory, ascending. It also finishes removals that a crash has interrupted.
 pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
     fs::create_dir_all(root).map_err(io_error("create", root))?;
     let mut shards = Vec::new();
@@ -59,7 +58,7 @@ pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
     Ok(shards)
 }
 
-/// Verifies the marker. `false`: there is no shard here yet.
+/// Checks the format marker. Returns false if the directory has no shard yet.
 pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
     let marker = path.join(MARKER);
     let bytes = match fs::read(&marker) {
@@ -79,7 +78,7 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
         .map(|format| u32::from_le_bytes(*format));
     match format {
         Some(1..=FORMAT) => Ok(true),
-        // With the checksum of this format's marker behind it, another number is a flipped bit.
+        // If the checksum of our own format follows, the different number is a flipped bit and not a newer format.
         Some(found) if found > FORMAT && !bytes[MAGIC.len() + 4..].starts_with(&filled_note()) => {
             Err(ShardError::NewerFormat { path: path.to_owned(), found, supported: FORMAT })
         }
@@ -90,17 +89,17 @@ pub(crate) fn check(path: &Path) -> Result<bool, ShardError> {
     }
 }
 
-/// Behind the marker: something was stored in `data.mdb`.
+/// This byte follows the format number once `data.mdb` has rows.
 const FILLED: u8 = b'+';
 
-/// What stands behind the format once something is stored: [`FILLED`], and the checksum of the marker before it.
+/// The end of the marker once the shard has rows: [`FILLED`], and the checksum of the bytes before it.
 fn filled_note() -> Vec<u8> {
     let checksum = crc32fast::hash(&[&MAGIC[..], &FORMAT.to_le_bytes()].concat());
     [&[FILLED][..], &checksum.to_le_bytes()].concat()
 }
 
-/// Notes in the marker that something is stored: from then on a `data.mdb` that is missing was lost.
-/// Without the note, which a full disk may prevent, a loss only goes unnoticed.
+/// Records in the marker that the shard has rows, so that a missing `data.mdb` counts as a loss from then on. Errors
+/// such as a full disk are ignored, because they only make that loss harder to notice.
 pub(crate) fn note_filled(path: &Path) {
     let (marker, note, at) = (path.join(MARKER), filled_note(), MAGIC.len() + 4);
     if fs::read(&marker).is_ok_and(|bytes| bytes.get(at..).is_some_and(|found| found != note)) {
@@ -109,12 +108,12 @@ pub(crate) fn note_filled(path: &Path) {
     }
 }
 
-/// Whether something was ever stored, as far as the marker says.
+/// Whether the marker says that the shard has ever had rows.
 pub(crate) fn is_filled(path: &Path) -> bool {
     fs::read(path.join(MARKER)).is_ok_and(|marker| marker.get(MAGIC.len() + 4) == Some(&FILLED))
 }
 
-/// Makes a directory with its marker, durably.
+/// Creates a directory with its marker, durably.
 pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     fs::create_dir_all(path).map_err(io_error("create", path))?;
     let (draft, marker) = (path.join(MARKER_DRAFT), path.join(MARKER));
@@ -128,7 +127,7 @@ pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     sync(root)
 }
 
-/// Whether a directory without a marker has nothing in it but what [`create`] begins with.
+/// Whether a directory without a marker has only the file that an interrupted [`create`] leaves.
 pub(crate) fn is_unfinished(path: &Path) -> Result<bool, ShardError> {
     for entry in fs::read_dir(path).map_err(io_error("list", path))? {
         if entry.map_err(io_error("list", path))?.file_name() != MARKER_DRAFT {
@@ -138,7 +137,7 @@ pub(crate) fn is_unfinished(path: &Path) -> Result<bool, ShardError> {
     Ok(true)
 }
 
-/// Gives the directory of a shard, which nobody has open, its last name; `None` if there is none.
+/// Renames the directory of a closed shard for removal, and returns the new path. Returns `None` if it does not exist.
 pub(crate) fn rename_dropped(root: &Path, path: &Path) -> Result<Option<PathBuf>, ShardError> {
     if !path.exists() {
         return Ok(None);
@@ -149,7 +148,7 @@ pub(crate) fn rename_dropped(root: &Path, path: &Path) -> Result<Option<PathBuf>
     Ok(Some(dropped))
 }
 
-/// Deletes a directory, unless somebody else has.
+/// Deletes a directory. A missing directory is no error.
 pub(crate) fn delete(path: &Path) -> Result<(), ShardError> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -157,16 +156,15 @@ pub(crate) fn delete(path: &Path) -> Result<(), ShardError> {
     }
 }
 
-/// Deletes a directory whose files may be large, [`Config::delete_piece_bytes`] at a time: a file
-/// system that frees all of a large file at once keeps every sync waiting meanwhile. `rest` is called
-/// after each piece.
+/// Deletes a directory whose files may be large, [`Config::delete_piece_bytes`] at a time. A file system that frees a
+/// large file at once delays every sync meanwhile. `rest` is called after each piece.
 pub(crate) fn delete_gradually(
     path: &Path,
     config: &Config,
     mut rest: impl FnMut(Duration),
 ) -> Result<(), ShardError> {
     for entry in fs::read_dir(path).into_iter().flatten().filter_map(Result::ok) {
-        // Deleting it whole will do where this fails.
+        // If shrinking fails, the file is deleted at once below.
         let _ = shrink(&entry.path(), config, &mut rest);
     }
     delete(path)
@@ -175,7 +173,7 @@ pub(crate) fn delete_gradually(
 fn shrink(path: &Path, config: &Config, rest: &mut impl FnMut(Duration)) -> io::Result<()> {
     let file = File::options().write(true).open(path)?;
     let metadata = file.metadata()?;
-    // Under another name it is in use.
+    // The file is still in use under another name.
     if metadata.nlink() > 1 {
         return Ok(());
     }

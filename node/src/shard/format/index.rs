@@ -1,9 +1,9 @@
-//! The index of tags: which series of a measurement have which value of a tag.
+//! The tag index, an inverted index: for each measurement, tag and value, it lists the series that have it.
 //!
-//! Invariants: `SPEC.md`, section 17, has the format. A series is in the index no later than its id is in the
-//! table of ids, so the index never misses a series. It may have ids that an unfinished fold reserved and that
-//! no series ever gets. Names that are too long for a key are cut and hashed, so the index may select too many
-//! series: the key of a series decides.
+//! Invariants: a series is in the index no later than its id is in the table `ids`, so the index never misses a series.
+//! The index may have ids that an interrupted fold reserved and that no series ever gets. Names that are too long for a
+//! key are truncated and hashed, so the index may select too many series; the reader then checks their keys. `SPEC.md`,
+//! section 17, has the format.
 
 use std::borrow::Cow;
 
@@ -17,17 +17,17 @@ pub(crate) mod set;
 pub(crate) use self::postings::Postings;
 use super::series::SeriesId;
 
-/// The longest ordered form of a name that stands in full.
+/// The maximum length of the encoding of a name that is stored in full.
 const NAME_MAX: usize = 150;
-/// What is left of the ordered form of a longer name, before its hash.
+/// The length to which the encoding of a longer name is truncated. Its hash follows.
 const NAME_CUT: usize = 132;
-/// Ends a name that stands in full, as in the table of keys.
+/// Ends a name that is stored in full, as in the table `keys`.
 const END: [u8; 2] = [0, 1];
-/// Ends a name that was cut; its hash follows.
+/// Ends a truncated name. Its hash follows.
 const CUT: [u8; 2] = [0, 2];
 const ZERO: u8 = 0xff;
 
-/// Appends a name in the form that orders as the name does, as long as it is not cut.
+/// Appends a name in an encoding that preserves its sort order, unless the name is truncated.
 fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     let start = out.len();
     for &byte in name {
@@ -37,7 +37,7 @@ fn put_name(out: &mut Vec<u8>, name: &[u8]) {
         }
         if out.len() - start > NAME_MAX - END.len() {
             out.truncate(start + NAME_CUT);
-            // A zero byte and its companion stay together, else the end would not be found.
+            // A zero byte keeps its escape, because otherwise the end of the name could not be found.
             if out.last() == Some(&0) {
                 out.push(ZERO);
             }
@@ -49,7 +49,7 @@ fn put_name(out: &mut Vec<u8>, name: &[u8]) {
     out.extend(END);
 }
 
-/// Takes a name off the front: the name, unless it was cut, and the rest.
+/// Decodes the first name. Returns the name, or `None` for a truncated one, and the remaining bytes.
 fn take_name(form: &[u8]) -> Option<(Option<Vec<u8>>, &[u8])> {
     let mut name = Vec::new();
     let mut rest = form;
@@ -71,14 +71,14 @@ fn take_name(form: &[u8]) -> Option<(Option<Vec<u8>>, &[u8])> {
     }
 }
 
-/// Whether a name stands in full in the index, so that what is said of it is exact.
+/// Whether a name is stored in full, so that the index is exact for it.
 fn is_exact(name: &[u8]) -> bool {
     let zeros = name.iter().filter(|byte| **byte == 0).count();
     name.len() + zeros <= NAME_MAX - END.len()
 }
 
-/// What the keys of all chunks of a tag begin with; `measurement` is escaped, `tag` is not. The
-/// empty tag stands for all series of the measurement, with the empty value.
+/// The common prefix of the keys of all chunks of a tag. `measurement` is escaped, and `tag` is not. The empty tag with
+/// the empty value lists all series of the measurement.
 fn tag_prefix(measurement: &[u8], tag: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(measurement.len() + tag.len() + 16);
     put_name(&mut out, measurement);
@@ -86,7 +86,7 @@ fn tag_prefix(measurement: &[u8], tag: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What the keys of all chunks of a value of a tag, unescaped, begin with.
+/// The common prefix of the keys of all chunks of one unescaped tag value.
 fn value_prefix(tag: &[u8], value: &[u8]) -> Vec<u8> {
     let mut out = tag.to_vec();
     put_name(&mut out, value);
@@ -98,7 +98,7 @@ fn chunk_key(prefix: &[u8], first: SeriesId) -> Vec<u8> {
     [prefix, &first.to_be_bytes()].concat()
 }
 
-/// The lists that a series is in, as the beginnings of their chunks' keys.
+/// Calls `each` with the key prefix of every posting list that has the series.
 pub(crate) fn lists_of(key: &[u8], mut each: impl FnMut(&[u8])) {
     let measurement = measurement_of(key);
     let all = value_prefix(&tag_prefix(measurement, b""), b"");
@@ -109,7 +109,7 @@ pub(crate) fn lists_of(key: &[u8], mut each: impl FnMut(&[u8])) {
     }
 }
 
-/// The list that a chunk belongs to and its ids; `None` if it is damaged.
+/// Returns the key prefix of a chunk's list, and its ids. Returns `None` if the chunk is damaged.
 pub(crate) fn read_chunk<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], Vec<SeriesId>)> {
     let (list, first) = key.split_last_chunk()?;
     let (_, tag) = take_name(list)?;

@@ -1,11 +1,12 @@
-//! What a node knows of a shard outside the shard's directory, and keeps if the directory is lost.
+//! Marker files outside a shard's directory, by which the node notices that the directory was lost.
 //!
-//! Invariants: `N.stored` is durable before the first run of shard N is live, and is removed only with the
-//! shard. So if the directory is missing or empty while this file exists, data was lost. The file is called
-//! `N.lacking` from before the shard starts again until everything is back. A node keeps these names in a directory of
-//! their own, so that they also outlive the directory of all shards. `N.damaged`, beside the shards, is a directory that the
-//! node has moved away and never opens. Earlier versions ignore all of these. Callers pass the path of a name without
-//! its ending.
+//! Invariants: the marker `N.stored` is durable before the first run of shard N is live, and is removed only with the
+//! shard. So if the directory is missing or empty while the marker exists, data was lost. The marker is renamed to
+//! `N.lacking` before the shard is reset, and keeps that name until repair has fetched everything.
+//!
+//! Markers have their own directory, so that they also outlive the directory of all shards. `N.damaged`, next to the
+//! shards, is a damaged directory that the node has moved away and never opens. The first release ignores all of these
+//! files. Callers pass the path of a marker without its extension.
 
 use std::{
     collections::BTreeMap,
@@ -23,19 +24,19 @@ const STORED: &str = "stored";
 const LACKING: &str = "lacking";
 const DAMAGED: &str = "damaged";
 
-/// What is known of all shards of a store.
+/// The markers of all shards of a store.
 #[derive(Debug, Default)]
 pub(crate) struct Markers {
-    /// The shards that have stored rows, and whether they lack what they had.
+    /// The shards that have a marker, and whether each is lacking.
     pub(crate) named: BTreeMap<ShardId, bool>,
     /// Damaged directories that were moved away.
     pub(crate) aside: Vec<(ShardId, PathBuf)>,
 }
 
-/// Reads the names, and which damaged directories stand beside those of the shards in `root`.
+/// Reads the markers in `names`, and lists the damaged directories in `root`.
 pub(crate) fn list(names: &Path, root: &Path) -> Result<Markers, ShardError> {
     if !names.exists() {
-        // A full disk may have no room for it: the node starts all the same.
+        // The node starts even if a full disk has no room for the directory.
         let made = fs::create_dir_all(names).map_err(io_error("create", names));
         if let Err(error) = made.and_then(|()| sync_beside(names)) {
             tracing::warn!(%error, "the loss of a shard's directory may go unnoticed");
@@ -60,7 +61,7 @@ pub(crate) fn list(names: &Path, root: &Path) -> Result<Markers, ShardError> {
     Ok(outside)
 }
 
-/// What is called like a shard with an ending: the shard, the ending, the path.
+/// Lists the entries whose name is a shard id with an extension. Returns the shard, the extension and the path of each.
 fn entries(directory: &Path) -> Result<Vec<(ShardId, String, PathBuf)>, ShardError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory).map_err(io_error("list", directory))? {
@@ -76,24 +77,25 @@ fn entries(directory: &Path) -> Result<Vec<(ShardId, String, PathBuf)>, ShardErr
     Ok(found)
 }
 
-/// Whether the shard of this name has stored rows, and lacks none that it had.
+/// Whether the shard has stored rows and is not lacking.
 pub(crate) fn is_stored(name: &Path) -> bool {
     name.with_extension(STORED).exists()
 }
 
-/// Notes that the shard of this name stores rows, durably.
+/// Records durably that the shard has stored rows.
 pub(crate) fn note_stored(name: &Path) -> Result<(), ShardError> {
     if create_stored(name)? { sync_beside(name) } else { Ok(()) }
 }
 
-/// The same for many, whose names are synced together; whether it is new.
+/// Like [`note_stored`] without the sync, so that a caller can sync many markers at once. Returns whether the marker is
+/// new.
 pub(crate) fn create_stored(name: &Path) -> Result<bool, ShardError> {
     let stored = name.with_extension(STORED);
     if stored.exists() || name.with_extension(LACKING).exists() {
         return Ok(false);
     }
     let created = File::create(&stored).or_else(|error| match stored.parent() {
-        // Somebody has deleted the directory of all names. It is no more than a precaution, and holds up nobody.
+        // The directory of the markers was deleted. Markers are only a precaution, so that must not stop a fold.
         Some(names) if error.kind() == io::ErrorKind::NotFound => {
             fs::create_dir_all(names)?;
             File::create(&stored)
@@ -103,7 +105,7 @@ pub(crate) fn create_stored(name: &Path) -> Result<bool, ShardError> {
     created.map(|_| true).map_err(io_error("create", &stored))
 }
 
-/// Notes that the shard of this name lacks what it had, durably.
+/// Records durably that the shard has lost data.
 pub(crate) fn note_lacking(name: &Path) -> Result<(), ShardError> {
     let (stored, lacking) = (name.with_extension(STORED), name.with_extension(LACKING));
     // A rename needs no room on a full disk.
@@ -119,7 +121,7 @@ pub(crate) fn note_lacking(name: &Path) -> Result<(), ShardError> {
     sync_beside(name)
 }
 
-/// Notes that it has everything back; `stores`: which is more than nothing.
+/// Records durably that repair has fetched everything. `stores` says whether the shard has rows.
 pub(crate) fn note_whole(name: &Path, stores: bool) -> Result<(), ShardError> {
     let lacking = name.with_extension(LACKING);
     if stores {
@@ -131,13 +133,14 @@ pub(crate) fn note_whole(name: &Path, stores: bool) -> Result<(), ShardError> {
     sync_beside(name)
 }
 
-/// Forgets a shard that is dropped. If a crash brings the name back without the directory, the shard is dropped again.
+/// Removes the markers of a dropped shard. If a crash brings a marker back without its directory, the shard is dropped
+/// again.
 pub(crate) fn forget(name: &Path) -> Result<(), ShardError> {
     remove(&name.with_extension(STORED))?;
     remove(&name.with_extension(LACKING))
 }
 
-/// Gives a damaged directory, which nobody has open, a name by which it is kept.
+/// Renames the damaged directory of a closed shard to an unused name, and returns the new path.
 pub(crate) fn move_away(directory: &Path) -> Result<PathBuf, ShardError> {
     let mut aside = directory.with_extension(DAMAGED);
     let mut number = 1;
@@ -157,7 +160,7 @@ fn remove(path: &Path) -> Result<(), ShardError> {
     }
 }
 
-/// Makes a name durable.
+/// Syncs the parent directory of a path.
 fn sync_beside(path: &Path) -> Result<(), ShardError> {
     path.parent().map_or(Ok(()), sync)
 }

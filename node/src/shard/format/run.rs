@@ -18,10 +18,10 @@ use super::{
 use crate::lmdb::Table;
 
 pub(crate) const KEY_LEN: usize = 20;
-/// Turns two's complement into an unsigned order.
+/// Flipping this bit makes signed times sort correctly as unsigned bytes.
 const SIGN: u64 = 1 << 63;
 
-/// Where a block stands.
+/// The key of a block in the table `runs`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockKey {
     pub(crate) run: u32,
@@ -31,7 +31,7 @@ pub(crate) struct BlockKey {
 }
 
 impl BlockKey {
-    /// Where the version table of a run stands, before its blocks.
+    /// The key of a run's version table, which sorts before its blocks.
     pub(crate) const fn versions(run: u32) -> Self {
         Self { run, series: 0, start: i64::MIN }
     }
@@ -44,7 +44,7 @@ impl BlockKey {
         out
     }
 
-    /// `None` for bytes that are no block's key.
+    /// Returns `None` if the bytes are not the key of a block.
     pub(crate) fn decode(key: &[u8]) -> Option<Self> {
         let (run, rest) = key.split_first_chunk()?;
         let (series, rest) = rest.split_first_chunk()?;
@@ -64,7 +64,7 @@ pub(crate) struct StoredBlock {
     pub(crate) bytes: Vec<u8>,
 }
 
-/// All rows of a block; `None` if it is damaged or does not belong where it stands.
+/// Decodes all rows of a block. Returns `None` if the block is damaged or does not match its key.
 pub(crate) fn decode(
     key: BlockKey,
     bytes: &[u8],
@@ -75,8 +75,8 @@ pub(crate) fn decode(
     (first == key.series && group.times.first() == Some(&key.start)).then_some(group)
 }
 
-/// The first block of a run that may have rows of a series: its own first one, else one that began
-/// with a series before it and may turn out not to have it.
+/// The first block of a run that may have rows of a series. That is the first block that begins with the series, or
+/// else the previous block, which may be a packed one that includes it.
 pub(crate) fn block_of(
     txn: &RoTxn<'_>,
     runs: &Table,
@@ -89,14 +89,14 @@ pub(crate) fn block_of(
         (key.run == run && key.series > 0 && key.series <= series).then(|| (key, bytes.to_vec()))
     };
     let at = BlockKey { run, series, start: i64::MIN }.encode();
-    // No row has this time, so all blocks of the series are behind it.
+    // No row has this time, so all blocks of the series sort after this key.
     match ours(runs.get_greater_than(txn, &at)?) {
         Some(found) => Ok(Some(found)),
         None => Ok(ours(runs.get_lower_than_or_equal_to(txn, &at)?)),
     }
 }
 
-/// The first block of a run behind a key.
+/// The first block of the same run after a key.
 pub(crate) fn block_after(
     txn: &RoTxn<'_>,
     runs: &Table,
@@ -109,7 +109,7 @@ pub(crate) fn block_after(
     }))
 }
 
-/// Where to cut rows so that no part is much larger than the limits and no time is in two parts.
+/// Splits rows into ranges that are not much larger than the limits. Rows with the same time stay together.
 pub(crate) fn cuts(rows: &Rows, max_rows: usize, max_bytes: usize) -> Vec<Range<usize>> {
     let per_row = rows.approximate_bytes().div_ceil(rows.len().max(1)).max(1);
     let step = (max_bytes / per_row).clamp(1, max_rows.max(1));

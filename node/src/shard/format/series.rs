@@ -1,10 +1,12 @@
-//! The series of a shard: from key to id and back, and all keys in order.
+//! The tables that map a series key to its id and back, and that list all keys in order.
 //!
-//! Invariants: a key keeps its id until its environment is rewritten. `series` has the key (hash, ordinal) and
-//! gives a possible id for a hash. `ids` has the full key of an id, and only comparing it makes a match. An
-//! entry of `series` without its id in `ids` is left from an interrupted fold and matches nothing. `keys` is
-//! sorted by series key, cut where it would be too long for LMDB, followed by the id. It changes together with
-//! `ids` and the next id. Every table is written in its own order.
+//! - `series` maps (hash, ordinal) to the id of a series that may have this hash.
+//! - `ids` maps an id to the full key. Only comparing that key confirms a match, so an entry that an interrupted fold
+//!   has left in `series` matches nothing.
+//! - `keys` is sorted by series key, followed by the id. Keys that are too long for LMDB are truncated there.
+//!
+//! Invariants: a key keeps its id until a dense pass rewrites the shard. `ids`, `keys` and the next id change in one
+//! transaction. Each table is written in its own order.
 
 use std::{collections::VecDeque, ops::Bound};
 
@@ -18,15 +20,15 @@ use super::{
 };
 use crate::{lmdb::Table, shard::store::handle::Tables};
 
-/// An id of a series, given in order of arrival, from 1.
+/// The id of a series within a shard. Ids are assigned in the order of arrival, from 1.
 pub(crate) type SeriesId = u64;
 
-/// The longest order-preserving form of a key; with an id behind it, it stays below 511 bytes.
+/// The maximum length of the order-preserving encoding of a key. With the id, it stays below LMDB's limit of 511 bytes.
 const ORDERED_MAX: usize = 480;
-/// What the hash of a series costs in a transaction, in bytes.
+/// The bytes that the hash of a series adds to a transaction.
 pub(crate) const HASH_BYTES: usize = 64;
-/// Ends an order-preserving form that was not cut. Smaller than anything that can follow a byte of
-/// a longer key, since a zero byte within a key is followed by [`ZERO`].
+/// Ends an encoded key that was not truncated. It sorts before any continuation of a longer key, because a zero byte
+/// within a key is followed by [`ZERO`].
 const END: [u8; 2] = [0, 1];
 const ZERO: u8 = 0xff;
 
@@ -42,7 +44,7 @@ fn series_key(hash: u64, ordinal: u32) -> [u8; 12] {
 pub(crate) struct Lookup<'a> {
     pub(crate) hash: u64,
     pub(crate) key: &'a [u8],
-    /// 0 until it is found.
+    /// The result, which is 0 until the series is found.
     pub(crate) id: SeriesId,
 }
 
@@ -54,13 +56,14 @@ pub(crate) struct NewSeries {
     pub(crate) id: SeriesId,
 }
 
-/// Finds ids. Fastest if the lookups ascend by hash.
+/// Finds the ids of series. This is fastest if the lookups ascend by hash.
 pub(crate) fn find(
     txn: &RoTxn<'_>,
     [_, series, ids, ..]: &Tables,
     lookups: &mut [Lookup<'_>],
 ) -> heed::Result<()> {
-    // Ids that have the right hash, and of which lookup; then their keys, in order of the ids.
+    // First collect the ids with a matching hash. Then compare their keys in the order of ids, which reads the table in
+    // order.
     let mut candidates: Vec<(SeriesId, usize)> = Vec::with_capacity(lookups.len());
     for (at, lookup) in lookups.iter().enumerate() {
         let mut ordinal = 0;
@@ -81,8 +84,8 @@ pub(crate) fn find(
     Ok(())
 }
 
-/// The entries of a slice of the hashes, which are in their order, behind one that was seen already: each with
-/// the id that a key of this hash may have.
+/// Iterates over the entries of the table of hashes within a slice, optionally after an entry that was already seen.
+/// Each entry has the id of a series that may have this hash.
 pub(crate) fn of_slice<'txn>(
     txn: &'txn RoTxn<'_>,
     [_, series, ..]: &Tables,
@@ -131,14 +134,13 @@ pub(crate) fn confirm_by_key(
     if keys.get(txn, &ordered)? == Some(value) { Ok(()) } else { Err(MdbError::Corrupted.into()) }
 }
 
-/// The id the next new series gets.
+/// The id of the next new series.
 pub(crate) fn next_id(txn: &RoTxn<'_>, [.., states]: &Tables) -> heed::Result<SeriesId> {
     let stored = states.get(txn, state::NEXT_SERIES)?;
     Ok(stored.and_then(|id| id.try_into().ok()).map_or(1, SeriesId::from_le_bytes))
 }
 
-/// Makes new series findable by their hashes, by which they ascend. To be committed before, or
-/// together with, their keys.
+/// Adds the hashes of new series, which must ascend by hash. They must be committed no later than their keys.
 pub(crate) fn insert_hashes(
     txn: &mut RwTxn<'_>,
     tables @ [_, series, ..]: &Tables,
@@ -157,8 +159,8 @@ pub(crate) fn insert_hashes(
     change.record(txn, tables)
 }
 
-/// Gives new series their ids, by which and by their keys they ascend, and which follow the last
-/// one given.
+/// Adds the ids and keys of new series. They must ascend by both id and key, and their ids must be above all stored
+/// ids.
 pub(crate) fn insert_keys(
     txn: &mut RwTxn<'_>,
     tables: &Tables,
@@ -179,7 +181,7 @@ pub(crate) fn insert_keys(
     new.last().map_or(Ok(()), |last| take_ids(txn, tables, last.id))
 }
 
-/// Takes all ids up to one: no series that comes later gets them.
+/// Reserves all ids up to `last`, so that no later series gets them.
 pub(crate) fn take_ids(txn: &mut RwTxn<'_>, tables: &Tables, last: SeriesId) -> heed::Result<()> {
     let next = next_id(txn, tables)?.max(last.saturating_add(1));
     let [.., states] = tables;
@@ -192,14 +194,14 @@ pub(crate) fn take_ids(txn: &mut RwTxn<'_>, tables: &Tables, last: SeriesId) -> 
     change.record(txn, tables)
 }
 
-/// What the `keys` table has of a series: its key and its value there.
+/// The key and the value of a series' entry in the table `keys`.
 pub(crate) fn ordered_entry(key: &[u8], id: SeriesId) -> (Vec<u8>, &[u8]) {
     let (mut ordered, cut) = ordered(key);
     ordered.extend(id.to_be_bytes());
     (ordered, if cut { key } else { &[] })
 }
 
-/// The order-preserving form of a key, and whether it was cut.
+/// The order-preserving encoding of a key, and whether it was truncated.
 fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
     let mut out = Vec::with_capacity(key.len() + END.len() + 8);
     for &byte in key {
@@ -216,7 +218,7 @@ fn ordered(key: &[u8]) -> (Vec<u8>, bool) {
     (out, false)
 }
 
-/// A key back from its order-preserving form and its value.
+/// Restores a key from its order-preserving encoding, or from the value if the encoding was truncated.
 fn restore(ordered: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     if !value.is_empty() {
         return Some(value.to_vec());
@@ -233,12 +235,12 @@ fn restore(ordered: &[u8], value: &[u8]) -> Option<Vec<u8>> {
     Some(key)
 }
 
-/// Series in order of their keys.
+/// Iterates over series in the order of their keys.
 pub(crate) struct InOrder<'txn> {
     entries: RoRange<'txn, types::Bytes, types::Bytes>,
-    /// Read ahead from `entries`: the rest of a group of keys with one cut form, in order.
+    /// The rest of the current group of keys, sorted. The keys of a group have the same truncated encoding.
     ready: VecDeque<(Vec<u8>, SeriesId)>,
-    /// The first entry behind the group.
+    /// The first entry after that group.
     behind: Option<Entry<'txn>>,
     from: Bound<&'txn [u8]>,
 }
@@ -264,10 +266,10 @@ impl<'txn> InOrder<'txn> {
                 }
                 form
             }
-            // LMDB has no empty keys, and no form begins with this one.
+            // LMDB has no empty keys, and no encoded key sorts before this one.
             Bound::Unbounded => vec![0],
         };
-        // An empty form would be an empty LMDB key.
+        // LMDB does not accept an empty key.
         let first = if first.is_empty() { vec![0] } else { first };
         let range = (Bound::Included(first.as_slice()), Bound::Unbounded);
         let entries = keys.range(txn, &range)?;
@@ -346,9 +348,9 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 8 };
             let env = Environment::open(dir.path(), limits, NAMES).unwrap();
-            // Few hashes, so that keys collide.
+            // There are few hashes, so that keys collide.
             let hash = |key: &[u8]| key.len() as u64 % hashes;
-            // Every other one first, so that ids do not follow the order of keys.
+            // Every second key is added first, so that ids do not follow the order of keys.
             let (first, second): (Vec<_>, Vec<_>) =
                 keys.into_iter().enumerate().partition(|(at, _)| at % 2 == 0);
             let ids: Vec<(Vec<u8>, u64)> =
@@ -366,7 +368,7 @@ mod tests {
                     insert_keys(txn, tables, part)
                 }).unwrap();
             }
-            // What a crash between the two leaves behind.
+            // A crash between the two steps leaves a hash without a key.
             env.write(|txn, tables| {
                 insert_hashes(txn, tables, [(0, ids.len() as u64 + 1)].into_iter())
             }).unwrap();

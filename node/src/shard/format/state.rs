@@ -1,6 +1,6 @@
-//! The state record of a shard: what has been folded, and which runs are live.
+//! The state record of a shard, which says which journal records are folded and which runs are live.
 //!
-//! Invariant: it is written in one transaction with the last block of a run, so a run is live with all of its
+//! Invariant: the record is written in one transaction with the last block of a run, so a run is live with all of its
 //! blocks or not at all. All journal records up to `applied` are in the live runs, or in quarantine.
 
 use bytes::Buf;
@@ -10,23 +10,24 @@ use quorate_protocol::id::{Sequence, Version};
 use super::checksum;
 use crate::shard::store::handle::Tables;
 
-/// Its key in the `state` table.
+/// The key of the record in the `state` table.
 pub(crate) const KEY: &[u8] = b"state";
-/// The key of the next series id in the `state` table: a little-endian u64, absent at first.
+/// The key of the next series id in the `state` table. Its value is a little-endian u64, which a new shard does not
+/// have yet.
 pub(crate) const NEXT_SERIES: &[u8] = b"next_series";
 
 /// A live run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Run {
-    /// Ids grow; a larger id is a later run, though not always of later batches.
+    /// A run with a larger id was begun later, though it may hold older batches.
     pub(crate) id: u32,
-    /// A block of it was found damaged: the run is kept as it is and never merged away.
+    /// The run has a damaged block, so it is never merged.
     pub(crate) damaged: bool,
-    /// It was written by a dense pass.
+    /// A dense pass has written the run.
     pub(crate) dense: bool,
     pub(crate) blocks: u64,
     pub(crate) rows: u64,
-    /// Of all blocks.
+    /// The total size of its blocks.
     pub(crate) bytes: u64,
     /// The earliest and the latest time.
     pub(crate) min_time: i64,
@@ -49,7 +50,7 @@ const DAMAGED: u8 = 1;
 const DENSE: u8 = 2;
 
 impl StateRecord {
-    /// The record: a crc32 of what follows it, the counters, the runs; all little-endian.
+    /// Encodes the record: a CRC-32 of the rest, the counters, and the runs. All numbers are little-endian.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = vec![0; 4];
         out.extend(self.applied.0.to_le_bytes());
@@ -70,7 +71,7 @@ impl StateRecord {
         out
     }
 
-    /// The record read back, or `None` if it is damaged.
+    /// Decodes a record. Returns `None` if it is damaged.
     pub(crate) fn decode(mut record: &[u8]) -> Option<Self> {
         let crc = record.try_get_u32_le().ok()?;
         if crc32fast::hash(record) != crc {

@@ -1,10 +1,10 @@
-//! What a start must know about a shard, in a file beside its environment, so that a start need not open
-//! thousands of shards.
+//! The summary file of a closed shard. It has the facts that a start needs, so that a start need not open thousands of
+//! shards.
 //!
-//! Invariant: it is valid only while `data.mdb` has the length and the time of change that it names. It is
-//! removed when the environment is opened, and written after it was closed and the time of change was made
-//! durable, unless the shard is poisoned. So it is missing or outdated for shards that were open when the
-//! process died, or whose sync failed. The start opens those.
+//! Invariant: a summary is valid only while `data.mdb` has the length and the modification time that it records. It is
+//! removed when the shard is opened. It is written after the shard was closed and the modification time is durable,
+//! unless the shard is poisoned. So it is missing or outdated for shards that were open during a crash or whose sync
+//! failed, and the start opens those.
 
 use std::{
     fs::{self, File},
@@ -20,7 +20,7 @@ use crate::shard::store::slot::StoredSize;
 
 const NAME: &str = "summary";
 
-/// What the state record says without its runs, and how much there is.
+/// The counters of the state record, and the size of the stored data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     pub(crate) applied: Sequence,
@@ -28,7 +28,7 @@ pub(crate) struct Summary {
     pub(crate) stored: StoredSize,
 }
 
-/// Length and time of change of a file, ns.
+/// The length of a file, and its modification time in ns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileStamp {
     len: u64,
@@ -36,7 +36,7 @@ pub(crate) struct FileStamp {
 }
 
 impl FileStamp {
-    /// Of a shard's `data.mdb`.
+    /// The stamp of a shard's `data.mdb`.
     pub(crate) fn of(shard: &Path) -> io::Result<Self> {
         let found = fs::metadata(shard.join("data.mdb"))?;
         let changed = found.modified()?.duration_since(UNIX_EPOCH).map_err(io::Error::other)?;
@@ -45,30 +45,30 @@ impl FileStamp {
     }
 }
 
-/// The summary of a shard that is not open, if there is one to be believed.
+/// Reads the summary of a closed shard, if it has a valid one.
 pub(crate) fn read(shard: &Path) -> Option<Summary> {
     let bytes = fs::read(shard.join(NAME)).ok()?;
     let (summary, stamp) = decode(&bytes)?;
     (FileStamp::of(shard).ok()? == stamp).then_some(summary)
 }
 
-/// Whether the file of a shard that is not open has changed since it was closed.
+/// Whether the file of a closed shard has changed since it was closed.
 pub(crate) fn is_outdated(shard: &Path) -> bool {
     shard.join(NAME).exists() && read(shard).is_none()
 }
 
-/// The shard is being opened.
+/// Removes the summary of a shard that is being opened.
 pub(crate) fn remove(shard: &Path) {
-    // If it stays, the time of change tells sooner or later.
+    // If the removal fails, the next write changes the modification time, which invalidates the summary.
     let _ = fs::remove_file(shard.join(NAME));
 }
 
-/// The shard was closed; `opened` is its stamp from before. Without a summary it is opened at the
-/// next start, so errors do not matter.
+/// Writes the summary of a shard that was closed. `opened` is the stamp from before it was opened. Errors are harmless,
+/// because the next start opens a shard without a summary.
 pub(crate) fn write(shard: &Path, summary: Summary, opened: Option<FileStamp>) -> io::Result<()> {
     let stamp = FileStamp::of(shard)?;
     if opened != Some(stamp) {
-        // LMDB syncs the data of the file, and not the time.
+        // LMDB syncs the data of the file, but not its modification time.
         File::open(shard.join("data.mdb"))?.sync_all()?;
     }
     let draft = shard.join(format!("{NAME}.new"));

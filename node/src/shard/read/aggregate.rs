@@ -1,4 +1,4 @@
-//! Aggregates of a shard: windows of every wanted field of every wanted series.
+//! Aggregates a shard: computes windows for every wanted field of every wanted series.
 //!
 //! Invariants: the result is the summary, as [`Partial`]s, of exactly what a scan with the same filter would
 //! return. Items come in the order of (series key, field). A series with more windows than fit into memory comes
@@ -28,25 +28,25 @@ use crate::shard::{
     error::{ScanError, ShardError},
 };
 
-/// What to aggregate, and over which windows.
+/// The values to aggregate, and the windows.
 #[derive(Clone, Debug, Default)]
 pub struct AggregateFilter {
-    /// The values.
+    /// Selects the values.
     pub scan: ScanFilter,
-    /// The windows. One that reaches beyond the filter's times has only what is within both.
+    /// The windows. A window that reaches beyond the filter's time range has only the values within that range.
     pub windows: Windows,
 }
 
-/// What an aggregation yields. After [`ScanError::Damaged`] it goes on, without the values that
-/// were lost; after anything else it is over.
+/// An item of an aggregation. After [`ScanError::Damaged`] the aggregation continues without the lost values. Any other
+/// error ends it.
 pub type AggregateItem = Result<FieldWindows, ScanError>;
 
-/// Aggregates of one shard; see [`ShardStore::aggregate`]. It blocks: see
-/// [`ShardStore::aggregate_page`] for tasks.
+/// The aggregates of one shard; see [`ShardStore::aggregate`]. Iterating blocks, so asynchronous callers use
+/// [`ShardStore::aggregate_page`].
 pub struct Aggregation {
     scan: Scan,
     windows: Windows,
-    /// Partials kept before a round is given out.
+    /// The number of partial results at which a round is returned.
     limit: usize,
     open: OpenSeries,
     ready: VecDeque<AggregateItem>,
@@ -64,8 +64,7 @@ struct OpenSeries {
 }
 
 impl OpenSeries {
-    /// Adds what is known of a field in the window that starts at `start`; windows of a field do
-    /// not go back.
+    /// Adds a partial result to the field's window that starts at `start`. The windows of a field must come in order.
     fn add(&mut self, field: (FieldId, FieldType), name: &Bytes, start: i64, partial: Partial) {
         let (_, windows) =
             self.fields.entry(field).or_insert_with(|| (name.clone(), Vec::with_capacity(1)));
@@ -78,7 +77,7 @@ impl OpenSeries {
         }
     }
 
-    /// Takes all windows that begin before `from`, field by field.
+    /// Moves all windows that begin before `from` to `out`, field by field.
     fn take(&mut self, from: Option<i64>, out: &mut VecDeque<AggregateItem>) {
         for ((field, kind), (name, all)) in &mut self.fields {
             let end = from.map_or(all.len(), |from| all.partition_point(|(at, _)| *at < from));
@@ -95,7 +94,7 @@ impl OpenSeries {
     }
 }
 
-/// The rows of each window: its start and where they stand.
+/// Splits rows by window, and returns the start and the range of rows of each window.
 fn cut(times: &[i64], windows: Windows) -> impl Iterator<Item = (i64, Range<usize>)> {
     let mut row = 0;
     std::iter::from_fn(move || {
@@ -126,7 +125,7 @@ impl Aggregation {
         }
     }
 
-    /// Gives out the series before, if this is another one.
+    /// Finishes the previous series if `key` begins a new one.
     fn enter(&mut self, key: &Bytes) {
         if self.open.key != *key {
             self.open.take(None, &mut self.ready);
@@ -146,15 +145,15 @@ impl Aggregation {
         }
     }
 
-    /// Gives out what is complete if there is much of it; the window that starts at `start` may go
-    /// on in the next rows.
+    /// Returns the complete windows early if too many are in memory. The window at `start` stays, because the next rows
+    /// may belong to it.
     fn bound(&mut self, start: i64) {
         if self.open.partials >= self.limit {
             self.open.take(Some(start), &mut self.ready);
         }
     }
 
-    /// The next items, about a page of them in memory; none at the end.
+    /// Reads about one page of items. The page is empty at the end.
     fn next_page(&mut self) -> Vec<AggregateItem> {
         let (mut page, mut bytes, most) = (Vec::new(), 0, self.scan.begin_page());
         while bytes < most
@@ -182,7 +181,7 @@ impl Iterator for Aggregation {
                 Some(Ok((key, content))) => self.push(&key, content),
                 Some(Err(error)) => {
                     if matches!(error, ScanError::Shard(_)) {
-                        // The scan is over; half a series is no answer.
+                        // The scan has ended, and the windows of a partly read series would be wrong.
                         self.open = OpenSeries::default();
                     }
                     return Some(Err(error));
@@ -197,8 +196,8 @@ impl Iterator for Aggregation {
 }
 
 impl ShardStore {
-    /// Begins to aggregate what a scan begun now would yield. A shard without data has no windows.
-    /// Blocks, while it iterates too.
+    /// Begins to aggregate the rows that a scan would return now. A shard without data has no windows. Both this call
+    /// and the iteration block.
     ///
     /// # Errors
     /// The shard was dropped.
@@ -211,7 +210,7 @@ impl ShardStore {
         Ok(Aggregation::begin(scan, filter.windows, self.inner.config.aggregate_partials))
     }
 
-    /// [`Self::aggregate`] for tasks.
+    /// The asynchronous form of [`Self::aggregate`].
     ///
     /// # Errors
     /// As [`Self::aggregate`].
@@ -224,7 +223,7 @@ impl ShardStore {
         Ok(Aggregation::begin(scan, filter.windows, self.inner.config.aggregate_partials))
     }
 
-    /// The next items of an aggregation, about a page of them, for tasks. None: it is over.
+    /// Reads about one page of items. An empty page means that the aggregation is over.
     ///
     /// # Errors
     /// The runtime is stopping.

@@ -1,8 +1,9 @@
-//! Packed blocks that a scan has decoded.
+//! Caches the packed blocks that a scan has decoded.
 //!
-//! A packed block has many series. A scan wants series in the order of their keys, which may differ from the
-//! order of their ids. Invariants: an entry says for a whole range of series of a run what is there. The groups
-//! take at most the configured bytes, except for the last one. Each scan has its own cache.
+//! A packed block has many series, in the order of their ids. A scan reads series in the order of their keys, so it may
+//! come back to a block many times. Invariants: an entry answers for a whole range of series ids in one run, including
+//! the ids that have no rows. The entries take at most the configured memory, unless there is only one. Each scan has
+//! its own cache.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
@@ -10,10 +11,10 @@ use quorate_protocol::rows::Values;
 
 use crate::shard::format::{block::RowGroup, run::BlockKey, series::SeriesId};
 
-/// What a run has of the series from an entry's key up to `until`.
+/// The content of a run for the series from an entry's key up to `until`.
 #[derive(Clone)]
 pub(super) enum Packed {
-    /// Decoded rows, perhaps not of every series.
+    /// The decoded rows. Some series of the range may have none.
     Group(Arc<RowGroup>),
     /// A block that could not be read.
     Damaged(Arc<Damaged>),
@@ -29,7 +30,7 @@ pub(in crate::shard) struct Damaged {
 }
 
 struct Entry {
-    /// The first series behind.
+    /// The first series after the entry's range.
     until: SeriesId,
     packed: Packed,
     bytes: usize,
@@ -49,7 +50,7 @@ impl Cache {
         Self { entries: BTreeMap::new(), bytes: 0, max_bytes, clock: 0 }
     }
 
-    /// What is known of a series of a run.
+    /// The cached block that covers a series in a run.
     pub(super) fn get(&mut self, run: u32, series: SeriesId) -> Option<Packed> {
         let range = (Bound::Included((run, 0)), Bound::Included((run, series)));
         let (_, entry) = self.entries.range_mut(range).next_back()?;
@@ -73,7 +74,7 @@ impl Cache {
         }
         self.bytes += bytes;
         while self.bytes > self.max_bytes && self.entries.len() > 1 {
-            // Few, since each takes some hundred kilobytes.
+            // A linear search is fine: there are few entries, because each takes some hundred kilobytes.
             let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.used);
             let Some(oldest) = oldest.map(|(key, _)| *key) else { break };
             if let Some(old) = self.entries.remove(&oldest) {
@@ -82,14 +83,14 @@ impl Cache {
         }
     }
 
-    /// Forgets everything: ids and runs mean something else now.
+    /// Removes all entries. Series ids and run ids may have changed when a shard is opened again.
     pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.bytes = 0;
     }
 }
 
-/// Roughly how much memory a group takes.
+/// The approximate memory that a group takes, in bytes.
 pub(super) fn bytes_of(group: &RowGroup) -> usize {
     let rows = group.times.len();
     let values = group.columns.iter().map(|column| match &column.values {

@@ -1,10 +1,10 @@
-//! Digests of a shard, by bucket of time and slice of series, to find out whether two replicas differ, and
-//! where.
+//! Computes digests of a shard, by time bucket and slice of series. Anti-entropy compares them to find out whether and
+//! where two replicas differ.
 //!
-//! Invariants: a digest depends only on the winning values (see [`Rows`]), not on batches, runs, blocks or the
-//! order of arrival. It is a sum modulo 2^128 of a hash of each value, so the digests of parts add up.
-//! `SPEC.md`, section 17, says what is hashed. Acknowledgements never wait for it. [`cells`] hashes values, and
-//! [`stored`] spares the reading of finished shards.
+//! Invariants: a digest depends only on the winning values (see [`Rows`]), not on batches, runs, blocks or the order of
+//! arrival. It is the sum modulo 2^128 of a hash of each value, so the digests of parts add up. `SPEC.md`, section 17,
+//! defines the hash. Acknowledgements never wait for a digest. [`cells`] hashes the values, and [`stored`] avoids
+//! reading finished shards.
 
 mod cells;
 pub(crate) mod stored;
@@ -29,25 +29,26 @@ use crate::{
     },
 };
 
-/// What to digest.
+/// Selects the values of a digest, and its buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DigestFilter {
     /// The first time, in ns.
     pub from: i64,
-    /// The time behind the last, in ns.
+    /// The end of the time range, exclusive, in ns.
     pub to: i64,
-    /// The buckets, aligned as windows are.
+    /// The time buckets, which are aligned like the windows of an aggregation.
     pub buckets: Windows,
-    /// Values that win with a higher version are left out.
+    /// Winning values with a higher version are left out.
     pub up_to: Version,
     /// Only series with these hashes.
     pub slice: Slice,
-    /// Into how many equal parts the slice is cut, each with buckets of its own; nothing is in none.
+    /// The number of equal parts into which the slice is cut. Each part has its own buckets. With 0, the digest is
+    /// empty.
     pub parts: u32,
 }
 
 impl Default for DigestFilter {
-    /// Everything in one bucket.
+    /// Selects all values, in one bucket.
     fn default() -> Self {
         Self {
             from: i64::MIN,
@@ -61,22 +62,22 @@ impl Default for DigestFilter {
 }
 
 impl DigestFilter {
-    /// The rows that have to be read for a range of time.
+    /// The filter that scans one time range for this digest.
     fn rows(&self, times: Range<i64>) -> ScanFilter {
         ScanFilter { from: times.start, to: times.end, slice: self.slice, ..ScanFilter::default() }
     }
 }
 
-/// The content of a bucket that has some.
+/// The digest of a bucket that has at least one value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketDigest {
-    /// Which part of the slice it is of, from 0.
+    /// The part of the slice, counted from 0.
     pub part: u32,
-    /// The bucket's first time, in ns; may lie before the first time asked for.
+    /// The start of the bucket, in ns. It may lie before the requested time range.
     pub start: i64,
-    /// How many values there are.
+    /// The number of values.
     pub cells: u64,
-    /// Of all of them together.
+    /// The sum of their hashes.
     pub digest: u128,
 }
 
@@ -90,27 +91,27 @@ pub struct Digesting {
     filter: DigestFilter,
     limit: usize,
     page_bytes: usize,
-    /// The last series.
+    /// The series of the last rows.
     series: Series,
-    /// The thread that reads its pages, between two of them.
+    /// The thread that reads the pages. It is kept here between two pages.
     worker: Option<Worker>,
-    /// By part and start.
+    /// The sums so far, by part and start time.
     buckets: BTreeMap<(u32, i64), Sum>,
 }
 
-/// What the values of a series have in common.
+/// The part of a digest's input that is the same for all values of a series.
 struct Series {
     key: bytes::Bytes,
-    /// Of the key, in digests.
+    /// The hash of the key, as digests use it.
     hash: u128,
-    /// Of the slice.
+    /// The part of the slice that has the series.
     part: Option<u32>,
 }
 
 impl Series {
     fn new(key: &bytes::Bytes, filter: &DigestFilter) -> Self {
         let part = match filter.parts {
-            // Nobody has to know where in the slice it is.
+            // With one part, the series hash need not be computed.
             1 => Some(0),
             parts => filter.slice.part_of(series_hash(key), parts),
         };
@@ -143,7 +144,7 @@ impl Digesting {
         }
     }
 
-    /// Goes on for about a page of rows; the buckets when it is done.
+    /// Digests about one page of rows. Returns the buckets after the last page.
     fn step(&mut self) -> Result<Option<Vec<BucketDigest>>, ScanError> {
         let mut bytes = 0;
         while bytes < self.page_bytes {
@@ -178,14 +179,13 @@ impl Digesting {
 }
 
 impl ShardStore {
-    /// The digests of all buckets that have content, ascending by part and start. Blocks.
+    /// The digests of all buckets that have values, ascending by part and start. This call blocks.
     ///
     /// A digest of all series in one bucket uses the digests that the dense pass has stored, and so does not notice
     /// damage in the blocks that they cover. Every other digest reads all values.
     ///
     /// # Errors
-    /// The shard was dropped, a block of it is damaged, or there are more buckets than
-    /// `digest_buckets`.
+    /// The shard was dropped, one of its blocks is damaged, or there are more buckets than `digest_buckets`.
     pub fn digest(
         &self,
         shard: ShardId,
@@ -216,7 +216,7 @@ impl ShardStore {
         }
     }
 
-    /// Begins [`Self::digest`] for tasks, on a thread of low priority.
+    /// Begins the asynchronous form of [`Self::digest`], which runs on a thread of low priority.
     ///
     /// # Errors
     /// The shard was dropped.
@@ -235,7 +235,7 @@ impl ShardStore {
         Ok(Digesting { worker: Some(worker), ..self.digesting(scans, plan.known, filter) })
     }
 
-    /// Goes on for about a page of rows, for tasks; the buckets come with the last call.
+    /// Digests about one page of rows. The last call returns the buckets.
     ///
     /// # Errors
     /// As [`Self::digest`], or the runtime is stopping.

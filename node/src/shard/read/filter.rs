@@ -1,4 +1,4 @@
-//! The rows that a scan wants.
+//! The filter that selects the rows of a scan.
 //!
 //! Invariant: a filter sees only the canonical key of a series, so it decides the same for a fresh batch and for
 //! a run.
@@ -13,12 +13,12 @@ use quorate_protocol::{
 };
 use regex::bytes::Regex;
 
-/// What a tag's unescaped value must be. A series without the tag has the empty value.
+/// A test of a tag's unescaped value. A series without the tag has the empty value.
 #[derive(Clone, Debug)]
 pub enum TagTest {
-    /// One of these.
+    /// The value is one of these.
     In(Vec<Bytes>),
-    /// Something the expression matches, anywhere in the value.
+    /// The expression matches somewhere in the value.
     Matches(Regex),
 }
 
@@ -27,7 +27,7 @@ pub enum TagTest {
 pub struct TagFilter {
     /// The tag's unescaped key.
     pub key: Bytes,
-    /// What its value must be.
+    /// The test that its value must pass.
     pub test: TagTest,
 }
 
@@ -53,30 +53,29 @@ fn unescaped(name: &[u8]) -> Cow<'_, [u8]> {
     if name.contains(&b'\\') { unescape_tag(name).into() } else { name.into() }
 }
 
-/// Which rows a scan wants; all conditions hold together.
+/// Selects the rows of a scan. A row must meet all conditions.
 #[derive(Clone, Debug)]
 pub struct ScanFilter {
-    /// Unescaped name of one measurement, or all of them.
+    /// The unescaped name of one measurement, or `None` for all.
     pub measurement: Option<Bytes>,
     /// Conditions on tags.
     pub tags: Vec<TagFilter>,
-    /// Unescaped names of fields; empty for all of them.
+    /// The unescaped names of fields. An empty list selects all fields.
     pub fields: Vec<Bytes>,
     /// The first time, in ns.
     pub from: i64,
-    /// The time behind the last, in ns.
+    /// The end of the time range, exclusive, in ns.
     pub to: i64,
-    /// Only series whose key is behind this one.
+    /// Selects only series whose key sorts after this one.
     pub after: Option<Bytes>,
     /// Only series with these hashes.
     pub slice: Slice,
-    /// Bytes that are read and given at a time, if the store's settings allow so many: whoever wants little has it
-    /// at once.
+    /// The size of a page, in bytes; the store's `scan_bytes` is the upper limit. A small page returns sooner.
     pub page_bytes: usize,
 }
 
 impl Default for ScanFilter {
-    /// Everything.
+    /// Selects all rows.
     fn default() -> Self {
         Self {
             measurement: None,
@@ -92,7 +91,7 @@ impl Default for ScanFilter {
 }
 
 impl ScanFilter {
-    /// The measurement as it stands in keys.
+    /// The measurement, escaped as in series keys.
     pub(in crate::shard) fn escaped_measurement(&self) -> Option<Vec<u8>> {
         self.measurement.as_ref().map(|name| {
             let mut out = Vec::with_capacity(name.len() + 8);
@@ -101,7 +100,7 @@ impl ScanFilter {
         })
     }
 
-    /// Whether a series of the right measurement is wanted.
+    /// Whether a series passes the slice and the tag conditions. The caller checks the measurement.
     pub(in crate::shard) fn wants(&self, hash: u64, key: &[u8]) -> bool {
         self.slice.contains(hash) && self.tags.iter().all(|tag| tag.matches(key))
     }
@@ -112,7 +111,7 @@ impl ScanFilter {
         measurement.is_none_or(|wanted| measurement_of(key) == wanted) && self.wants(hash(), key)
     }
 
-    /// The wanted times and fields of rows.
+    /// Reduces rows to the wanted times and fields.
     pub(in crate::shard) fn apply(&self, mut rows: Rows) -> Rows {
         if let Some((first, last)) = rows.time_range()
             && (first < self.from || last >= self.to)

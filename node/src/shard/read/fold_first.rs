@@ -1,9 +1,11 @@
-//! Begins reads for tasks, and folds fresh parts first where there are many.
+//! Begins asynchronous reads, and folds first if the shard has many fresh batches.
 //!
-//! A scan decodes the fresh parts of its times, keeps the wanted rows in several times their size, and serves one page. A
-//! read of many pages would do that for each of them. Invariants: this changes no answer. A scan keeps at most
-//! `scan_fresh_bytes` of fresh rows, and none that came after it was asked for, so a full load does not keep it waiting.
-//! Only if a fold fails, or merges stay behind for [`PAUSES`] pauses, the parts are read as they are.
+//! A scan decodes all fresh batches in its time range, and the wanted rows take several times their encoded size. Each
+//! page of a long read is a new scan, and would repeat that work.
+//!
+//! Invariants: folding changes no answer. A scan keeps at most `scan_fresh_bytes` of fresh rows. It ignores batches
+//! that arrive after the request, so a full write load cannot keep it waiting. Only if a fold fails, or merges stay
+//! behind for [`PAUSES`] pauses, does the scan read all fresh batches regardless of their size.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,9 +23,11 @@ use crate::{
     },
 };
 
-/// A long read takes fresh parts as they are up to this fraction of `fold_bytes`. Folding less would make runs too small.
+/// A long read folds first if its fresh batches exceed `fold_bytes` divided by this. Folding less would make runs too
+/// small.
 const UNFOLDED: u64 = 8;
-/// How soon a read looks again whether merges have caught up, and how often. Askers wait for a minute.
+/// How long a read pauses while merges are behind, and how many times. The total stays well below the minute that
+/// callers wait.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSES: u32 = 1_000;
 
@@ -33,15 +37,15 @@ struct PendingRead {
     shard: ShardId,
     filter: ScanFilter,
     windows: Option<Windows>,
-    /// The last fresh part that it must see.
+    /// The last journal record that the read must see.
     last: Sequence,
-    /// More reads of the same times are likely.
+    /// Whether more reads of the same time range are likely to follow.
     is_long: bool,
 }
 
 impl ShardStore {
-    /// Begins a scan. A repair brings its thread, and reads the same times again and again; so does a query that is
-    /// beyond its first page.
+    /// Begins a scan. A repair passes its own thread. Repairs, and queries after their first page, count as long reads,
+    /// because they read the same time range many times.
     pub(in crate::shard) async fn begin_folded(
         &self,
         shard: ShardId,
@@ -71,7 +75,7 @@ impl ShardStore {
 }
 
 impl PendingRead {
-    /// None while folds have to wait for merges. Blocks.
+    /// Tries to begin the scan, and returns `None` while folds have to wait for merges. This call blocks.
     fn attempt(&self, pauses: u32) -> Result<Option<Scan>, ShardError> {
         let inner = &self.store.inner;
         let mut scan = self.store.new_scan(self.shard, self.filter.clone(), self.windows)?;
@@ -97,7 +101,7 @@ impl PendingRead {
         bytes as u64 > self.store.inner.config.fold_bytes / UNFOLDED
     }
 
-    /// Folds the parts that the read must see. False if the rest has to wait for merges.
+    /// Folds the batches that the read must see. Returns false if some of them have to wait for merges.
     fn fold(&self, slot: &Slot) -> bool {
         let (store, _waiting) = (&self.store, slot.wait());
         let entries = slot.fresh().within(self.filter.from, self.filter.to, self.last);
@@ -110,7 +114,7 @@ impl PendingRead {
                 break;
             }
         }
-        // For merges.
+        // Wake the scheduler, because the new runs may need a merge.
         store.inner.work_wanted.notify_one();
         has_room
     }
@@ -125,7 +129,7 @@ mod tests {
     use super::*;
     use crate::shard::{Config, SeriesRows, tests::support::*};
 
-    /// A store, and what writes two rows into it at a later time with each call.
+    /// Returns a store, and a function that writes two rows with a later time at each call.
     fn store(config: Config, dir: &Path) -> (ShardStore, impl FnMut()) {
         let (store, mut journal, mut time) = (open(config, dir), Journal::default(), 0);
         (store.clone(), move || {
@@ -192,7 +196,7 @@ mod tests {
         settle(&store, SHARD).unwrap();
         fall_behind();
         let (begun, fresh) = (Instant::now(), store.stats().fresh_bytes);
-        // Of the last two rows it keeps nothing.
+        // The scan ignores the last two rows, which came after the request.
         assert_eq!(rows(reading.await.unwrap()), 8);
         assert!(begun.elapsed() <= PAUSE && store.stats().fresh_bytes == fresh);
     }

@@ -1,8 +1,8 @@
-//! The rows of fresh batches that a scan wants, by series.
+//! Collects the rows of fresh batches that a scan wants, by series.
 //!
-//! Invariant: each distinct key and each value is kept once, the value in the column it was decoded into. The
-//! rows of a series are put together only when they are needed. With separate rows for every series of every
-//! batch, 100,000 series would take fifteen times the memory.
+//! Invariant: each distinct key and each value is kept once, and values stay in the columns into which they were
+//! decoded. The rows of a series are copied together only when the scan reaches it. With separate rows for every series
+//! of every batch, 100,000 series would take fifteen times the memory.
 
 use std::{collections::BTreeMap, ops::Range};
 
@@ -22,16 +22,16 @@ struct Piece {
     rows: Range<u32>,
 }
 
-/// A series of some fresh batches.
+/// A series that has fresh rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct FreshSeries {
     pub(crate) hash: u64,
     pub(crate) key: Bytes,
-    /// Among the pieces.
+    /// The range of its pieces in [`Pieces`].
     pieces: Range<usize>,
 }
 
-/// Decoded batches while they are being added.
+/// Collects the wanted rows of decoded batches.
 #[derive(Default)]
 pub(crate) struct Collector {
     sources: Vec<Source>,
@@ -40,7 +40,7 @@ pub(crate) struct Collector {
     bytes: usize,
 }
 
-/// Decoded batches, by series.
+/// The collected rows, sorted by series.
 #[derive(Default)]
 pub(crate) struct Pieces {
     sources: Vec<Source>,
@@ -48,12 +48,12 @@ pub(crate) struct Pieces {
 }
 
 impl Collector {
-    /// Memory taken, roughly.
+    /// The approximate memory in use, in bytes.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Adds the wanted rows of a batch; `escaped` is the filter's measurement.
+    /// Adds the wanted rows of a batch. `escaped` is the filter's escaped measurement.
     pub(crate) fn add_wanted(
         &mut self,
         batch: DecodedBatch,
@@ -96,13 +96,13 @@ impl Collector {
             return *number;
         }
         let number = u32::try_from(self.series.len()).unwrap_or(u32::MAX);
-        // A copy, because the key holds on to all keys of its batch.
+        // Copy the key, because the original keeps the buffer with all keys of its batch alive.
         self.series.insert((hash, Bytes::copy_from_slice(key)), number);
         self.bytes += key.len() + size_of::<FreshSeries>();
         number
     }
 
-    /// The series, by (hash, key), and their rows.
+    /// Returns the series in the order of (hash, key), and their rows.
     pub(crate) fn finish(mut self) -> (Vec<FreshSeries>, Pieces) {
         self.pieces.sort_by_key(|piece| piece.series);
         let mut starts = Vec::with_capacity(self.series.len());
@@ -117,7 +117,7 @@ impl Collector {
             .series
             .into_iter()
             .map(|((hash, key), number)| {
-                // Every number was given together with its first piece.
+                // Every series has at least one piece, so the lookup succeeds.
                 let start = starts.get(number as usize).copied().unwrap_or(self.pieces.len());
                 FreshSeries { hash, key, pieces: start..end(number) }
             })
@@ -129,13 +129,13 @@ impl Collector {
 /// The rows of a series within the filter's times.
 fn within(times: &[i64], rows: Range<u32>, filter: &ScanFilter) -> Range<u32> {
     let slice = times.get(rows.start as usize..rows.end as usize).unwrap_or_default();
-    // Fewer than 2^20 rows, so the positions fit.
+    // A batch has fewer than 2^20 rows, so the positions fit into u32.
     let before = |time: i64| slice.partition_point(|row| *row < time) as u32;
     let (start, end) = (before(filter.from), before(filter.to));
     rows.start + start..rows.start + end.max(start)
 }
 
-/// Keeps a source as it is if most of it is wanted, else only its wanted rows.
+/// Copies the wanted rows out of a source if they are at most a quarter of it, so that the rest can be freed.
 fn shrink(source: Source, ranges: &mut [Range<u32>]) -> Source {
     let wanted: usize = ranges.iter().map(Range::len).sum();
     if wanted * 4 > source.times.len() {
@@ -156,7 +156,7 @@ impl Pieces {
             _ => true,
         };
         if pieces.windows(2).all(apart) {
-            // The usual case. Merging also drops rows without values.
+            // Usually the pieces do not overlap. `merge` is still needed, because it drops rows without values.
             return Rows::merge(vec![self.joined(&pieces)]);
         }
         Rows::merge(pieces.into_iter().map(|piece| self.joined(&[piece])).collect())
@@ -177,7 +177,7 @@ impl Pieces {
         Some(self.sources.get(piece.source as usize)?.time_range(&piece.rows))
     }
 
-    /// Rows of pieces that follow each other in time.
+    /// Concatenates pieces that follow each other in time.
     fn joined(&self, pieces: &[&Piece]) -> Rows {
         let (mut sources, mut parts, mut heads) = (Vec::new(), Vec::new(), Vec::new());
         for piece in pieces {

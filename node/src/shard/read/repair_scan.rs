@@ -1,9 +1,7 @@
-//! Keeps the reading and writing of repairs out of the way of live writes.
+//! Runs the reads of a repair on a thread of low priority, so that they do not delay live writes.
 //!
-//! Invariants: digests, pulls and ingests run on threads of low priority, so they are as fast as a thread can be while a
-//! processor is free, and take about as much as folds do while none is. Many fresh rows are folded before they are read
-//! ([`super::fold_first`]). A scan for another owner confirms each series key in a second table, so damage that arose
-//! after the shard was opened does not spread.
+//! Invariant: digests, pulls and ingests run at full speed while a processor is free, and get about the same share as
+//! folds while none is. If the shard has many fresh rows, they are folded before they are read ([`super::fold_first`]).
 
 use quorate_protocol::id::ShardId;
 
@@ -19,12 +17,12 @@ pub(crate) struct RepairScan {
 }
 
 impl ShardStore {
-    /// A thread for the work of a repair.
+    /// Starts a thread for the work of a repair.
     pub(crate) fn repair_worker(&self) -> Worker {
         self.inner.executor.worker("repair", self.inner.config.repair_nice)
     }
 
-    /// As [`Self::scan_begin`], for a repair.
+    /// Like [`Self::scan_begin`], for a repair.
     pub(crate) async fn repair_scan(
         &self,
         shard: ShardId,
@@ -32,13 +30,12 @@ impl ShardStore {
     ) -> Result<RepairScan, ShardError> {
         let mut worker = self.repair_worker();
         let scan = self.begin_folded(shard, filter, None, Some(&mut worker)).await?;
-
         Ok(RepairScan { scan, worker })
     }
 }
 
 impl RepairScan {
-    /// About a page of items, each converted on the thread of the scan; none at the end.
+    /// Reads about one page of items, and converts each on the thread of the scan. The page is empty at the end.
     pub(crate) async fn page<T: Send + 'static>(
         self,
         convert: fn(ScanItem) -> T,

@@ -1,12 +1,9 @@
 //! Scans: the rows of a shard in the order of (series key, time), with fresh and stored rows merged.
 //!
-//! Invariants: the fresh batches are copied first, and the stored state is read after that, again for every
-//! page. Folds move rows the other way, so nothing is missed, and what is found twice is merged into one. A read
-//! transaction lives for one page, which takes some milliseconds. Memory: the wanted fresh rows, decoded
-//! ([`super::fold_first`] bounds them); one page; and the cache of packed blocks.
-//!
-//! [`walk`] decides which series comes next, [`slicing`] which are in a slice. [`stored`] reads a series window
-//! by window. [`cache`] keeps blocks that many series share.
+//! Invariants: a scan copies the fresh batches first, and reads the stored state afterwards, again for every page. A
+//! concurrent fold moves rows from the first to the second, so the scan misses none, and it merges rows that it finds
+//! twice. A read transaction lasts for one page, which takes some milliseconds. A scan keeps in memory only the wanted
+//! fresh rows ([`super::fold_first`] bounds them), one page, and a cache of packed blocks.
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
@@ -38,73 +35,74 @@ use crate::shard::{
     store::{handle::OpenShard, slot::Slot},
 };
 
-/// Some rows of a series; a large series comes in several, in order of time.
+/// Some rows of a series. A large series comes in several of these, in the order of time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeriesRows {
     /// The canonical key.
     pub key: Bytes,
-    /// The rows; a time is never split between two of these.
+    /// The rows. Rows with the same time are never split over two items.
     pub rows: Rows,
 }
 
 impl SeriesRows {
-    /// Roughly how much memory they take, in bytes.
+    /// The approximate memory that the key and the rows take, in bytes.
     #[must_use]
     pub fn approximate_bytes(&self) -> usize {
         self.key.len() + self.rows.approximate_bytes()
     }
 }
 
-/// What a scan yields. After [`ScanError::Damaged`] it goes on; after anything else it is over.
+/// An item of a scan. After [`ScanError::Damaged`] the scan continues. Any other error ends it.
 pub type ScanItem = Result<SeriesRows, ScanError>;
 
-/// The next of a series, later in time than what came before.
+/// The next part of a series, which is later in time than the previous part.
 pub(crate) enum Content {
     Rows(Rows),
-    /// What is known of some rows, by field, in the window with this start.
+    /// The start of an aggregation window, and a summary of each field for some rows in that window.
     Summary(i64, Vec<FieldSummary>),
 }
 
-/// A window of the stored rows of a series, not merged yet.
+/// The stored rows of a series in one time window, before they are merged with fresh rows.
 struct StoredWindow {
     key: Bytes,
     parts: Vec<Part>,
-    /// All stored rows before this time are in the parts; `None`: there are no more.
+    /// The parts have all stored rows before this time. It is `None` in the last window of the series.
     end: Option<i64>,
 }
 
-/// A scan of one shard; see [`crate::shard::ShardStore::scan`]. It blocks: see
-/// [`crate::shard::ShardStore::scan_page`] for tasks.
+/// A scan of one shard; see [`ShardStore::scan`](crate::shard::ShardStore::scan). Iterating blocks, so asynchronous
+/// callers use [`ShardStore::scan_page`](crate::shard::ShardStore::scan_page).
 pub struct Scan {
     store: Arc<Inner>,
     slot: Option<Arc<Slot>>,
     filter: ScanFilter,
     windows: Option<Windows>,
-    /// Series with fresh rows, and from which time on they are still to be yielded.
+    /// The series with fresh rows, each with the time from which its rows are still to be returned.
     fresh: BTreeMap<Bytes, (FreshSeries, i64)>,
     pieces: Pieces,
     walk: Walk,
     cache: Cache,
     kept: DecodedBlocks,
-    /// Which environment the cache and what is kept are of.
+    /// The opening of the shard for which `cache` and `kept` are valid.
     environment: Option<u64>,
-    /// Loaded and not merged yet.
+    /// The windows that were loaded and are not merged yet.
     found: VecDeque<StoredWindow>,
     ready: VecDeque<Result<(Bytes, Content), ScanError>>,
-    /// The fresh rows of the series under way.
+    /// The fresh rows of the current series.
     merged: Option<(Bytes, Rows)>,
-    /// Pieces of rows that were too many for one item.
+    /// The remaining items of rows that were too many for one item.
     cut: VecDeque<SeriesRows>,
-    /// Stored bytes to read in the next transaction.
+    /// The number of stored bytes to read in the next transaction.
     read_bytes: usize,
-    /// Held by whoever waits for a page.
+    /// Alive while a caller waits for the page.
     awaited: Option<Weak<()>>,
     /// How often the shard had lost data when the scan began.
     losses: u64,
 }
 
 impl Scan {
-    /// A scan that [`Self::add_fresh`] has to begin. With `windows`, rows of which enough is known come as that.
+    /// Creates a scan, which [`Self::add_fresh`] must then begin. With `windows`, the scan returns the statistics of a
+    /// block instead of its rows where it can.
     pub(in crate::shard) fn new(
         store: Arc<Inner>,
         slot: Option<Arc<Slot>>,
@@ -117,7 +115,6 @@ impl Scan {
             cache: Cache::new(config.scan_cache_bytes),
             kept: DecodedBlocks::new(),
             losses: slot.as_ref().map_or(0, |slot| slot.losses()),
-
             store,
             slot,
             filter,
@@ -134,8 +131,8 @@ impl Scan {
         }
     }
 
-    /// Copies the wanted fresh rows, so that the scan sees all records up to `last`. If they take more than `most` bytes,
-    /// it copies none and returns false.
+    /// Copies the wanted fresh rows, so that the scan sees all records up to `last`. If they take more than `most`
+    /// bytes, it copies none and returns false.
     pub(in crate::shard) fn add_fresh(
         &mut self,
         last: Sequence,
@@ -161,10 +158,10 @@ impl Scan {
             fresh.within(self.filter.from, self.filter.to, last)
         };
         let (escaped, mut taken) = (self.filter.escaped_measurement(), Collector::default());
-        // The cache of blocks is still empty.
+        // The decoded keys may use the memory of the block cache, which is still empty.
         let mut keys = DecodedKeys::new(self.store.config.scan_cache_bytes);
         for entry in entries.iter().filter(|entry| entry.batch.header().part.shard == slot.id) {
-            // Folding puts a batch that breaks the rules into quarantine; it is served nowhere.
+            // An invalid batch is skipped. The fold will put it into quarantine.
             if let Ok(batch) = entry.batch.decode_with(&mut keys) {
                 taken.add_wanted(batch, &self.filter, escaped.as_deref());
             }
@@ -184,7 +181,7 @@ impl Scan {
         Ok(true)
     }
 
-    /// Reads until something is ready or the scan is over.
+    /// Reads until an item is ready or the scan is over.
     fn fill(&mut self) -> Result<(), ScanError> {
         while self.ready.is_empty() {
             let first = self.fresh.first_key_value().map(|(key, _)| key);
@@ -222,7 +219,7 @@ impl Scan {
                 }
                 self.page(&shard).map_err(stop)?;
             }
-            // Nothing was ever folded, so all there was when the scan began is in `fresh`.
+            // The shard was never folded, so `fresh` has all rows that existed when the scan began.
             None => self.walk.at = Position::End,
         }
         if slot.losses() != self.losses {
@@ -234,7 +231,7 @@ impl Scan {
     /// Reads some windows, in one read transaction.
     fn page(&mut self, shard: &OpenShard) -> Result<(), ShardError> {
         let max = self.read_bytes;
-        // Whoever wants little may have to look far for it.
+        // Transactions grow, because a scan with a small page may have to read far before it finds a row.
         self.read_bytes = max.saturating_mul(2).min(shard.config.scan_bytes);
         let environment = shard.opening();
         if self.environment.replace(environment) != Some(environment) {
@@ -251,7 +248,7 @@ impl Scan {
                 reader.enter(id);
                 let touched = match windows {
                     Some(_) => fresh.get(key).and_then(|(series, _)| pieces.time_range(series)),
-                    // Rows are merged with whatever is fresh.
+                    // A plain scan always merges its rows with the fresh ones, so it needs no time range.
                     None => None,
                 };
                 let key = Bytes::copy_from_slice(key);
@@ -313,7 +310,7 @@ impl Scan {
                     self.ready.push_back(Ok((found.key.clone(), Content::Summary(start, known))));
                 }
                 Part::Rows(mut rows) => {
-                    // With fresh rows there is one such part in a window.
+                    // A window that overlaps fresh rows has only one such part.
                     rows.extend(fresh.take());
                     self.emit(found.key.clone(), rows);
                 }
@@ -329,7 +326,7 @@ impl Scan {
         let Some(slot) = &self.slot else {
             return Ok(());
         };
-        // Pinned, so that a shard that is being dropped does not get a directory again.
+        // Pin the shard, so that the quarantine cannot recreate the directory of a shard that is being dropped.
         if let Some(shard) = self.store.open.pin(slot.id)? {
             report_damage(&self.store, slot.id, &shard.path, block.key, &block.bytes)?;
         }
@@ -349,7 +346,7 @@ impl Scan {
         }
     }
 
-    /// The next of the wanted content.
+    /// The next rows or summaries, with the key of their series.
     pub(in crate::shard) fn next_content(&mut self) -> Option<Result<(Bytes, Content), ScanError>> {
         if self.ready.is_empty()
             && let Err(error) = self.fill()
@@ -365,20 +362,20 @@ impl Scan {
 }
 
 impl Scan {
-    /// Begins a page of results: how many bytes it has. No more are read for it at first.
+    /// Begins a page of results, and returns its size in bytes. The first transaction reads no more than that.
     pub(in crate::shard) fn begin_page(&mut self) -> usize {
         self.read_bytes = self.store.config.scan_bytes.min(self.filter.page_bytes);
         self.read_bytes
     }
 
-    /// Ends the reading, with an error, once what this returns is dropped: then nobody waits for it.
+    /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read stops with an error.
     pub(in crate::shard) fn awaited(&mut self) -> Arc<()> {
         let awaited = Arc::new(());
         self.awaited = Some(Arc::downgrade(&awaited));
         awaited
     }
 
-    /// The next items, about a page of them in memory; none at the end.
+    /// Reads about one page of items. The page is empty at the end.
     pub(in crate::shard) fn next_page(&mut self) -> Vec<ScanItem> {
         let (mut page, mut bytes, most) = (Vec::new(), 0, self.begin_page());
         while bytes < most
@@ -401,7 +398,7 @@ impl Iterator for Scan {
             }
             match self.next_content()? {
                 Err(error) => return Some(Err(error)),
-                // Only aggregations ask for it.
+                // Only aggregations ask for summaries.
                 Ok((_, Content::Summary(..))) => {}
                 Ok((key, Content::Rows(rows))) => {
                     let config = &self.store.config;
@@ -417,7 +414,7 @@ impl Iterator for Scan {
     }
 }
 
-/// Keeps a copy of a damaged block aside and counts it once.
+/// Reports a damaged block. The first report of a block also copies it to quarantine and counts it.
 pub(crate) fn report_damage(
     store: &Inner,
     id: ShardId,
@@ -425,7 +422,7 @@ pub(crate) fn report_damage(
     key: BlockKey,
     bytes: &[u8],
 ) -> Result<(), ShardError> {
-    // Every time: the mark may not have been durable when the node was killed.
+    // Report the loss every time, because an earlier repair mark may have been lost in a crash.
     store.note_damaged_blocks(id);
     let name = format!("{:010}-{:020}-{}.block", key.run, key.series, key.start);
     if quarantine::keep(shard, &name, bytes, "its checksum or its form is wrong")? {

@@ -13,25 +13,25 @@ use crate::shard::{
     store::handle::Tables,
 };
 
-/// Entries looked at in one read transaction: some milliseconds.
+/// The number of entries that one read transaction visits. This takes some milliseconds.
 const VISITS: usize = 8192;
 
-/// A selection that is going on.
+/// A selection in progress.
 pub(super) struct Slicing {
     slice: Slice,
-    /// The last entry that was looked at.
+    /// The last entry that was visited.
     after: Option<[u8; 12]>,
     found: IdSet,
 }
 
 impl Slicing {
-    /// `None` if all series are wanted.
+    /// Returns `None` if the filter wants all series.
     pub(super) fn new(filter: &ScanFilter) -> Option<Self> {
         let slice = filter.slice;
         (slice != Slice::ALL).then(|| Self { slice, after: None, found: IdSet::default() })
     }
 
-    /// Looks at some entries; the ids when it is done.
+    /// Visits some more entries. Returns the selected ids when it is done.
     pub(super) fn advance(
         &mut self,
         txn: &RoTxn<'_>,

@@ -1,10 +1,11 @@
-//! The stored rows of a series, window by window.
+//! Reads the stored rows of a series, one time window after the other.
 //!
-//! A window reaches as far as one block of each run. Invariants: everything happens in one read transaction of
-//! some milliseconds. Blocks are decoded from LMDB's own pages, and only the wanted columns. A window contains
-//! all rows of equal times, so that windows can be merged one by one. For aggregates, a block is not decoded at
-//! all if it has one series, nothing overlaps it, and it lies in one window of the aggregation: its head has the
-//! answer.
+//! A window ends where the next block of any run begins, so it needs only one block of each run. Invariants: a
+//! [`Reader`] lives within one read transaction of some milliseconds. It decodes only the wanted columns, directly from
+//! LMDB's pages. Rows with the same time are in the same window, so each window can be merged on its own.
+//!
+//! An aggregation uses the statistics in a block's header instead of decoding it, if the block has one series, overlaps
+//! no other rows, and lies within one window of the aggregation.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -32,26 +33,26 @@ use crate::shard::{
     store::handle::{OpenShard, Tables},
 };
 
-/// Rows that take no more memory decoded than this many times what is stored count as stored.
+/// Decoded rows count towards the size of a page with their memory divided by this.
 const EXPANSION: usize = 8;
 
-/// A lookup of a block takes as long as reading so many bytes.
+/// The lookup of a block takes about as long as reading this many bytes.
 const SEEK_BYTES: usize = 128;
 
-/// Decoded blocks of the series under way, of which a later page wants the rest.
+/// The decoded blocks of the current series, whose remaining rows a later page needs.
 pub(super) type DecodedBlocks = BTreeMap<BlockKey, Rows>;
 
-/// A part of a window, later in time than the part before, or the same rows' other versions.
+/// A part of a window. Parts ascend in time, except that a damaged block may overlap other parts.
 pub(super) enum Part {
     /// Rows that may have to be merged with each other.
     Rows(Vec<Rows>),
-    /// What is known of the rows of one block, by field, in the aggregation's window with this start.
+    /// The start of an aggregation window, and the summary of each field of one block in that window.
     Summary(i64, Vec<FieldSummary>),
     /// A block that could not be read.
     Damaged(Arc<Damaged>),
 }
 
-/// What is known of a field.
+/// The aggregate of one field over the rows of one block.
 pub(in crate::shard) struct FieldSummary {
     pub(in crate::shard) field: FieldId,
     pub(in crate::shard) kind: FieldType,
@@ -59,10 +60,10 @@ pub(in crate::shard) struct FieldSummary {
     pub(in crate::shard) partial: Partial,
 }
 
-/// What a scan wants of the stored rows.
+/// The columns and the form in which a scan wants the stored rows.
 pub(super) struct Projection<'a> {
     pub(super) filter: &'a ScanFilter,
-    /// Aggregates over these windows instead of rows, where that is less work.
+    /// If set, the reader returns aggregates over these windows instead of rows where that saves decoding.
     pub(super) windows: Option<Windows>,
 }
 
@@ -72,15 +73,15 @@ impl Projection<'_> {
     }
 }
 
-/// What a run has of the series.
+/// The block that a run has for the current series.
 #[expect(clippy::large_enum_variant, reason = "one per run of the shard")]
 enum RunPosition<'txn> {
-    /// Not looked at.
+    /// The run was not searched yet.
     Unknown,
     Nothing,
     Solo(Solo<'txn>),
     Packed(Arc<RowGroup>, Range<usize>),
-    /// And whether it was told.
+    /// A damaged block, and whether it was reported.
     Damaged(Arc<Damaged>, bool),
 }
 
@@ -90,14 +91,14 @@ struct Solo<'txn> {
     end: Option<i64>,
     bytes: &'txn [u8],
     view: View<'txn>,
-    /// Decoded, as long as a later window may want the rest.
+    /// The decoded rows, while a later window may need some of them.
     rows: Option<Rows>,
 }
 
 struct RunReader<'txn> {
     run: Run,
     position: RunPosition<'txn>,
-    /// A block that is known to have one series only.
+    /// The key of the last block that turned out to have only one series.
     solo: Option<BlockKey>,
 }
 
@@ -110,9 +111,9 @@ pub(super) struct Reader<'txn, 'a> {
     cache: &'a mut Cache,
     kept: &'a mut DecodedBlocks,
     runs: Vec<RunReader<'txn>>,
-    /// Bytes that were read.
+    /// The number of bytes that were read.
     pub(super) bytes: usize,
-    /// Blocks of one series that were decoded.
+    /// The number of single-series blocks that were decoded.
     pub(super) decoded: u64,
 }
 
@@ -135,14 +136,14 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         Self { shard, txn, tables, wanted, cache, kept, runs, bytes: 0, decoded: 0 }
     }
 
-    /// Turns to a series.
+    /// Moves to the next series.
     pub(super) fn enter(&mut self, series: SeriesId) {
         self.runs.iter_mut().for_each(|run| run.position = RunPosition::Unknown);
         self.kept.retain(|key, _| key.series == series);
     }
 
-    /// Leaves what is decoded to the next page, which goes on within this series: with many runs a page may
-    /// be full after each of many windows, and each would decode all blocks that reach into it.
+    /// Saves the decoded blocks for the next page, which continues within this series. With many runs, a page may be
+    /// full after every window, and each page would otherwise decode the same blocks again.
     pub(super) fn keep(&mut self) {
         for of in &mut self.runs {
             if let RunPosition::Solo(solo) = &mut of.position
@@ -153,8 +154,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         }
     }
 
-    /// The parts of a series' window that begins at `from`, and where the next one begins. `fresh`:
-    /// the first and the last time of fresh rows.
+    /// Returns the parts of the series' window that begins at `from`, and the start of the next window. `fresh` has the
+    /// first and the last time of the series' fresh rows.
     pub(super) fn window(
         &mut self,
         series: SeriesId,
@@ -210,7 +211,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         Ok((parts, end))
     }
 
-    /// Finds what a run has of the series from `from` on, and where its next block begins.
+    /// Finds the run's block for the series from time `from` on. Returns the start of the series' next block in that
+    /// run.
     fn locate(&mut self, at: usize, series: SeriesId, from: i64) -> heed::Result<Option<i64>> {
         let of = &mut self.runs[at];
         match &of.position {
@@ -234,7 +236,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let found = seek(self.txn, self.tables, of.run.id, series, from)?;
         self.bytes += SEEK_BYTES;
         let Some(found) = found.filter(|found| {
-            // A block of another series is of interest only if it may have several.
+            // A block that begins with another series matters only if it may be a packed block.
             found.key.series == series || of.solo != Some(found.key) && found.end.is_none()
         }) else {
             of.position = RunPosition::Nothing;
@@ -285,7 +287,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         }
     }
 
-    /// Blocks that could not be read and begin before the window's end, each once.
+    /// Returns the damaged blocks that begin before the window's end and were not reported yet.
     fn damaged(&mut self, series: SeriesId, within: &Range<i64>) -> Vec<Part> {
         let mut parts = Vec::new();
         for of in &mut self.runs {
@@ -300,7 +302,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         parts
     }
 
-    /// What the head of a block says, if that is enough.
+    /// Returns the statistics in the header of the run's block, if they can replace its rows.
     fn known(&self, at: usize, within: &Range<i64>) -> Option<Part> {
         let windows = self.wanted.windows?;
         let RunPosition::Solo(solo) = &self.runs[at].position else { return None };
@@ -322,7 +324,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         Some(Part::Summary(start, known.collect::<Option<_>>()?))
     }
 
-    /// The rows of a run within the window; a block that turns out to be damaged is remembered.
+    /// Returns the rows of a run within the window. If the block turns out to be damaged, the reader remembers that.
     fn rows(&mut self, at: usize, within: &Range<i64>) -> heed::Result<Result<Rows, Arc<Damaged>>> {
         let of = &mut self.runs[at];
         let solo = match &mut of.position {
@@ -399,12 +401,12 @@ struct LocatedBlock<'txn> {
     bytes: &'txn [u8],
     /// The time of the first row of the run's next block that begins with the same series.
     end: Option<i64>,
-    /// The series that the run's next block of another series begins with.
+    /// The first series of the run's next block.
     until: SeriesId,
 }
 
-/// The block of a run that may have the rows of a series from time `from` on: the one that may hold
-/// `from`, else the next.
+/// Finds the block of a run that may have the series' rows from time `from` on. That is the block that covers `from`,
+/// or else the next one.
 fn seek<'txn>(
     txn: &'txn RoTxn<'_>,
     [runs, ..]: &Tables,
@@ -433,14 +435,14 @@ fn seek<'txn>(
     Ok(Some(LocatedBlock { key, bytes, end, until }))
 }
 
-/// Whether the run's block before a block is of the same series.
+/// Whether the previous block of the run begins with the same series.
 fn follows(txn: &RoTxn<'_>, [runs, ..]: &Tables, key: BlockKey) -> heed::Result<bool> {
     let before = runs.get_lower_than(txn, &key.encode())?;
     let before = before.and_then(|(key, _)| BlockKey::decode(key));
     Ok(before.is_some_and(|before| (before.run, before.series) == (key.run, key.series)))
 }
 
-/// The same of a block as an aggregation would have found in its rows.
+/// Converts the statistics of a block into the result that aggregating its rows would give.
 fn partial(of: &Statistics) -> Partial {
     let end = |value: &Value| match value {
         Value::String(_) => Value::String(Bytes::new()),

@@ -1,8 +1,8 @@
-//! The times between which all rows of a shard lie.
+//! The time range of a shard's rows, and the shard's position in the journal.
 //!
-//! Invariant: they include every row that a scan beginning now would see. Fresh data is read before stored data,
-//! because folds move rows the other way. They may be too wide, because a run keeps the time range that it was
-//! written with.
+//! Invariant: the range includes every row that a scan beginning now would see. Fresh data is read before stored data,
+//! because a concurrent fold moves rows from the first to the second. The range may be too wide, because a run keeps
+//! the range that it was written with.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use quorate_protocol::{
 
 use crate::shard::{Inner, ShardStore, error::ShardError};
 
-/// How far a shard has taken in the journal.
+/// The position of a shard in the journal, and its size.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
     /// The last record that is folded.
@@ -33,16 +33,17 @@ impl ShardStore {
         Progress { folded: fresh.applied(), last: fresh.last(), bytes }
     }
 
-    /// The latest time of the shard, fresh batches included; none if it has nothing, or was dropped.
+    /// The latest time of any row in the shard, including fresh batches. Returns `None` if the shard is empty or was
+    /// dropped.
     ///
     /// # Errors
-    /// The shard cannot be read, or is poisoned, so that nobody can tell.
+    /// The shard cannot be read or is poisoned, so its latest time is unknown.
     pub async fn latest(&self, shard: ShardId) -> Result<Option<i64>, ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.latest(shard)).await?
     }
 
-    /// The times of the shard, and about how many rows it has. Fails as [`Self::latest`].
+    /// The time range of the shard, and its approximate number of rows. It fails like [`Self::latest`].
     pub(crate) async fn span(&self, shard: ShardId) -> Result<Spanned, ShardError> {
         let inner = Arc::clone(&self.inner);
         self.inner.executor.run(move || inner.span(shard)).await?

@@ -1,8 +1,9 @@
 //! Decides which stored series a scan reads next, in the order of their keys.
 //!
-//! Invariants: every wanted series that has an id when the walk passes its key is visited once. The position of
-//! the walk is a key, never an id, because a rewritten shard has other ids. Ids from the index are used only as
-//! long as the environment is the same.
+//! Invariants: every wanted series that has an id when the walk passes its key is visited once. The position of the
+//! walk is a key, never an id, because a rewritten shard has other ids. Ids from the index are used only within one
+//! opening of the shard. A key decides nothing until a second table has confirmed it, so a flipped bit cannot invent a
+//! series.
 
 use std::ops::Bound;
 
@@ -18,35 +19,35 @@ use crate::shard::{
     store::handle::Tables,
 };
 
-/// Series looked at in one read transaction, wanted or not: some milliseconds.
+/// The number of series, wanted or not, that one read transaction visits. This takes some milliseconds.
 const VISITS: usize = 8192;
 
-/// Where the walk stands.
+/// The position of the walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Position {
     /// Before the first series.
     Start,
-    /// Behind this one.
+    /// After the series with this key.
     After(Vec<u8>),
     /// Within a series, from this time on.
     Within(Vec<u8>, i64),
-    /// Behind the last.
+    /// After the last series.
     End,
 }
 
-/// Where the series come from.
+/// The source of the series.
 enum Source {
-    /// All keys of the measurement, or all.
+    /// All keys of the measurement, or of the shard.
     Keys,
-    /// The index is being asked.
+    /// The tag index is being read.
     Selecting(Selection),
     /// The table of hashes is being read.
     Slicing(Slicing),
-    /// The keys of selected ids are being read.
+    /// The keys of the selected ids are being read.
     Listing { ids: Vec<SeriesId>, done: usize, list: Vec<(Bytes, SeriesId)> },
-    /// Few series, ascending by key.
+    /// The few selected series, ascending by key.
     List(Vec<(Bytes, SeriesId)>),
-    /// Many: all keys are looked at, and most are passed over without a look at their tags.
+    /// Many selected series. The walk visits all keys, and skips those of other ids without parsing their tags.
     Set(IdSet),
 }
 
@@ -55,17 +56,17 @@ pub(super) struct Walk {
     pub(super) at: Position,
     measurement: Option<Vec<u8>>,
     source: Source,
-    /// Series that are listed at most.
+    /// The maximum number of series in a [`Source::List`].
     max_list: usize,
-    /// Which environment the ids are of.
+    /// The opening of the shard for which the ids are valid.
     environment: Option<u64>,
 }
 
-/// What to do with a series that was visited.
+/// The result of visiting a series.
 pub(super) enum Visit {
-    /// It is done.
+    /// The series was read to its end.
     Done,
-    /// The page is full; it goes on at this time, if at all.
+    /// The page is full. If the series has more rows, they begin at this time.
     Full(Option<i64>),
 }
 
@@ -80,7 +81,7 @@ impl Walk {
         }
     }
 
-    /// Visits series of one page, each with the time it begins at; `visit` says when it is full.
+    /// Visits the series of one page, each with the time at which to begin, until `visit` says that the page is full.
     pub(super) fn page<E: From<heed::Error>>(
         &mut self,
         txn: &RoTxn<'_>,
@@ -160,14 +161,15 @@ impl Walk {
 
     fn wants(&self, filter: &ScanFilter, key: &[u8], id: SeriesId) -> bool {
         match &self.source {
-            // Verified when they were listed.
+            // The keys were checked when the list was made.
             Source::List(_) => true,
             Source::Set(ids) if !ids.contains(id) => false,
             _ => filter.key_matches(self.measurement.as_deref(), key),
         }
     }
 
-    /// Finds out which series are wanted, where a table says it; whether that is done.
+    /// Continues to select series through the tag index or the table of hashes. Returns whether the selection is
+    /// complete.
     fn select(
         &mut self,
         txn: &RoTxn<'_>,
@@ -211,7 +213,7 @@ impl Walk {
         Ok(true)
     }
 
-    /// Whether no key from this one on is of the wanted measurement.
+    /// Whether this key and all later ones belong to other measurements than the wanted one.
     fn is_after_measurement(&self, key: &[u8]) -> bool {
         self.measurement.as_ref().is_some_and(|measurement| {
             let rest = key.strip_prefix(measurement.as_slice());

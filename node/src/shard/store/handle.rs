@@ -1,6 +1,6 @@
-//! One open shard: its environment, and what is in memory while it is open.
+//! The handle of one open shard: its LMDB environment, and the caches that live as long as it is open.
 //!
-//! Invariant: an open environment has a readable state record, and no blocks of unfinished runs from a crash.
+//! Invariant: an open shard has a readable state record, and no blocks of runs that a crash has left unfinished.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,7 +38,7 @@ pub(crate) const NAMES: [&str; 6] = ["runs", "series", "ids", "keys", "index", "
 /// `runs`, `series`, `ids`, `keys`, `index`, `state`.
 pub(crate) type Tables = [Table; NAMES.len()];
 
-/// What is wrong with a shard whose file is missing or empty.
+/// The reason in the error for a shard whose file is missing or empty.
 pub(crate) const GONE: &str = "what was in its data.mdb is gone";
 
 /// An open shard.
@@ -46,23 +46,23 @@ pub(crate) struct OpenShard {
     pub(crate) env: Environment<{ NAMES.len() }>,
     pub(crate) path: PathBuf,
     pub(crate) config: Config,
-    /// The id of the next run; grows also over runs that were never finished.
+    /// The id of the next run. Runs that were never finished use up ids too.
     next_run: AtomicU32,
-    /// Runs that are being written: not live yet, and no garbage.
+    /// The runs that are being written. They are not live yet, but must not be deleted as garbage.
     building: Mutex<BTreeSet<u32>>,
-    /// The version tables of runs, once they were read.
+    /// The version tables of the runs that were read so far.
     versions: Mutex<BTreeMap<u32, Option<VersionTable>>>,
-    /// Ids of its series; held by a fold all along.
+    /// The cache of series ids. A fold holds the lock during all of its work.
     pub(crate) series: Mutex<SeriesCache>,
-    /// When it was last folded, in folds of any shard.
+    /// The number of the shard's last fold, counted over the folds of all shards.
     pub(crate) folded: AtomicU64,
-    /// Of the file before it was opened.
+    /// The stamp that the file had before it was opened.
     stamp: Option<FileStamp>,
-    /// Tells this opening from all others of this process.
+    /// Distinguishes this opening from all others in this process.
     opening: u64,
 }
 
-/// A run being written; while this is alive nobody deletes it.
+/// Protects a run from garbage collection while it is being written.
 pub(crate) struct RunGuard<'a> {
     shard: &'a OpenShard,
     run: u32,
@@ -85,8 +85,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl OpenShard {
-    /// Opens the environment of a directory that has passed [`crate::shard::verify::check_closed`]. `is_stored`: it is known
-    /// that there are rows in it.
+    /// Opens the environment of a directory that has passed [`crate::shard::verify::check_closed`]. With `is_stored`,
+    /// the shard is known to have rows, so a missing file is an error.
     pub(crate) fn open(
         path: PathBuf,
         is_stored: bool,
@@ -113,7 +113,7 @@ impl OpenShard {
         Ok(Self { stamp, series, ..shard })
     }
 
-    /// Closes the environment, which nobody else has. `trusted`: it has what was synced.
+    /// Closes the environment. It writes a summary only if `trusted` says that no sync has failed.
     pub(crate) fn close(self, trusted: bool) {
         let summary = self.summary();
         let Self { env, path, stamp, .. } = self;
@@ -123,7 +123,8 @@ impl OpenShard {
         }
     }
 
-    /// Opens the environment of a directory, for a dense pass.
+    /// Opens an environment without the checks for a lost file and without a series cache, as the draft of a dense pass
+    /// needs it.
     pub(crate) fn open_draft(
         path: PathBuf,
         config: Config,
@@ -160,7 +161,7 @@ impl OpenShard {
         Ok(shard)
     }
 
-    /// How much is stored.
+    /// The size of the stored data.
     pub(crate) fn stored(&self) -> Result<StoredSize, ShardError> {
         self.env.read(|txn, tables| {
             let [_, _, ids, ..] = tables;
@@ -177,25 +178,25 @@ impl OpenShard {
         })
     }
 
-    /// What a start must know of the shard.
+    /// The summary that the next start needs.
     pub(crate) fn summary(&self) -> Result<Summary, ShardError> {
         let state = self.state()?;
         let stored = self.stored()?;
         Ok(Summary { applied: state.applied, highest_version: state.highest_version, stored })
     }
 
-    /// Which opening this is: series ids and run ids that were read in one mean nothing in another,
-    /// since a shard may be rewritten while nobody has it open.
+    /// The number of this opening. Series ids and run ids are valid only within one opening, because a dense pass may
+    /// rewrite a closed shard.
     pub(crate) const fn opening(&self) -> u64 {
         self.opening
     }
 
-    /// The ids of its series in memory, for a fold.
+    /// Locks the cache of series ids, for a fold.
     pub(crate) fn series_cache(&self) -> MutexGuard<'_, SeriesCache> {
         lock(&self.series)
     }
 
-    /// Begins a run.
+    /// Reserves the id of a new run.
     pub(crate) fn begin_run(&self) -> RunGuard<'_> {
         let run = self.next_run.fetch_add(1, Ordering::Relaxed);
         lock(&self.building).insert(run);
@@ -206,7 +207,8 @@ impl OpenShard {
         lock(&self.building).contains(&run)
     }
 
-    /// Whether any block belongs to a run, of these or of all, that is neither live nor being written.
+    /// Whether there are blocks of a dead run, which is neither live nor being written. `among` limits the search to
+    /// some runs.
     pub(crate) fn has_dead(&self, among: Option<&[Run]>) -> Result<bool, ShardError> {
         self.env.read(|txn, tables| {
             let state = self.state_in(txn, tables)?;
@@ -231,12 +233,12 @@ impl OpenShard {
         })
     }
 
-    /// Deletes blocks of dead runs, one transaction full.
+    /// Deletes as many blocks of dead runs as fit into one transaction.
     pub(crate) fn delete_dead(&self, among: Option<&[Run]>) -> Result<(), EnvError> {
         let max = self.config.txn_bytes;
         self.write(|txn, tables| {
             let [runs, ..] = tables;
-            // Read here: nobody can make a run live before this transaction is over.
+            // Read the state within the transaction, so that no run can become live in between.
             // If the record is damaged, no run is known to be dead.
             let Some(state) = state::read(txn, tables)? else { return Ok(()) };
             let is_kept = |run| self.is_kept(&state, among, run);
@@ -244,8 +246,7 @@ impl OpenShard {
         })
     }
 
-    /// The version table of a live run, if it has one that can be read. Kept in memory once it was
-    /// read, at most 512 KiB each.
+    /// The version table of a live run, if it has a readable one. Tables are cached, and take at most 512 KiB each.
     pub(crate) fn versions_in(
         &self,
         txn: &RoTxn<'_>,
@@ -256,7 +257,7 @@ impl OpenShard {
             return Ok(known.clone());
         }
         let value = runs.get(txn, &BlockKey::versions(run).encode())?;
-        // Blocks that need a table that is damaged count as damaged themselves.
+        // If the table is damaged, the blocks that need it count as damaged.
         let table = value.and_then(|value| VersionTable::decode(value).ok());
         lock(&self.versions).insert(run, table.clone());
         Ok(table)
@@ -269,7 +270,7 @@ impl OpenShard {
         })
     }
 
-    /// Forgets the version tables of runs that are live no more.
+    /// Removes the version tables of runs that are no longer live from the cache.
     pub(crate) fn forget_versions(&self, state: &StateRecord) {
         lock(&self.versions).retain(|run, _| state.is_live(*run));
     }

@@ -1,9 +1,9 @@
-//! The open shards: a limited number of environments, each opened once.
+//! The pool of open shards. It opens shards on demand, up to a limit, and closes the least recently used one.
 //!
-//! Invariant: a shard is pinned while it is used, and closed only when nobody has it pinned. A thread that has
-//! pinned a shard must not wait for another one, because with few environments it might wait for itself; only
-//! [`OpenShards::pin_without_waiting`] is safe. A shard's files are checked before this process opens them for the first time.
-//! Other shards do not wait for that check.
+//! Invariants: a shard is pinned while it is used, and closed only when it is not pinned. A thread that has pinned a
+//! shard must not wait for a second one, because with a small pool it might wait for itself; only
+//! [`OpenShards::pin_without_waiting`] is safe then. A shard's files are checked before this process opens them for the
+//! first time. Other shards do not wait for that check.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,20 +27,20 @@ use crate::shard::{
     write::series_cache::Caches,
 };
 
-/// How long, and how often, somebody waits who wants a shard that others use to be closed. Reads use
-/// it for milliseconds; only a stream of them makes this end.
+/// How long, and how many times, a dense pass waits for other threads to unpin its shard. A read pins it for
+/// milliseconds, so only a continuous stream of reads reaches this timeout.
 const WAIT: Duration = Duration::from_millis(100);
 const WAITS: u32 = 100;
 
 #[derive(Default)]
 struct Registry {
     shards: BTreeMap<ShardId, (Arc<OpenShard>, u64)>,
-    /// Grows with every use; the least recently used shard is closed first.
+    /// A logical clock that grows with every use. The least recently used shard is closed first.
     clock: u64,
     closed: bool,
-    /// Poisoned shards. Without a summary, the next start must open and recover them.
+    /// The poisoned shards. They get no summary, so the next start must open and recover them.
     distrusted: BTreeSet<ShardId>,
-    /// Shards that are opened no more, and why: to read them may end the process.
+    /// The shards that must not be opened again, with the reason. Reading their files may kill the process.
     blocked: BTreeMap<ShardId, Arc<str>>,
     /// Shards whose files have passed their check.
     checked: BTreeSet<ShardId>,
@@ -55,7 +55,7 @@ impl Registry {
         is_pinned || self.checking.contains(&id)
     }
 
-    /// Closes a shard that nobody has pinned.
+    /// Closes a shard that is not pinned.
     fn close(&mut self, id: ShardId) {
         if let Some((shard, _)) = self.shards.remove(&id)
             && let Some(shard) = Arc::into_inner(shard)
@@ -68,7 +68,7 @@ impl Registry {
 /// All open shards below one directory.
 pub(crate) struct OpenShards {
     root: PathBuf,
-    /// Where [`outside`] has its names.
+    /// The directory of the [`markers`].
     marker_directory: PathBuf,
     config: Config,
     caches: Caches,
@@ -98,37 +98,37 @@ impl OpenShards {
         }
     }
 
-    /// Where a shard is.
+    /// The directory of a shard.
     pub(crate) fn path(&self, id: ShardId) -> PathBuf {
         directory::path(&self.root, id)
     }
 
-    /// What a shard is called outside its directory.
+    /// The path of a shard's marker, without its extension.
     pub(crate) fn marker(&self, id: ShardId) -> PathBuf {
         directory::path(&self.marker_directory, id)
     }
 
-    /// The directory of these names.
+    /// The directory of the markers.
     pub(crate) fn marker_directory(&self) -> &Path {
         &self.marker_directory
     }
 
-    /// Makes these names durable.
+    /// Makes new markers durable.
     pub(crate) fn sync_markers(&self) -> Result<(), ShardError> {
         directory::sync(&self.marker_directory)
     }
 
-    /// A fold of the shard begins.
+    /// Records that a fold of the shard begins.
     pub(crate) fn note_fold(&self, shard: &OpenShard) {
         shard.folded.store(self.caches.next_fold(), Ordering::Relaxed);
     }
 
-    /// Forgets the series of the shard that was not folded for longest; whether there was one.
+    /// Empties the series cache of the shard that was folded least recently. Returns whether there was such a cache.
     pub(crate) fn evict_series_cache(&self) -> bool {
         let opened = self.lock();
         let mut idle = Vec::new();
         for (shard, _) in opened.shards.values() {
-            // Whoever folds has it locked.
+            // A running fold holds the lock of its cache.
             if let Ok(series) = shard.series.try_lock() {
                 idle.push((shard.folded.load(Ordering::Relaxed), series));
             }
@@ -140,7 +140,7 @@ impl OpenShards {
         self.opened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the lock, after checking the files of the shard if that is still to be done.
+    /// Takes the lock of the pool. It first checks the shard's files if they have not been checked yet.
     fn lock_checked(&self, id: ShardId) -> Result<MutexGuard<'_, Registry>, ShardError> {
         let mut opened = self.lock();
         while opened.checking.contains(&id) {
@@ -162,19 +162,19 @@ impl OpenShards {
         Ok(opened)
     }
 
-    /// The shard, created if it does not exist.
+    /// Pins the shard, and creates it if it does not exist.
     pub(crate) fn pin_or_create(&self, id: ShardId) -> Result<Pin<'_>, ShardError> {
         match self.pin(id)? {
             Some(pin) => Ok(pin),
             None => {
                 directory::create(&self.root, &directory::path(&self.root, id))?;
-                // Only [`Self::remove`] makes a marker go away, and then the shard is gone.
+                // Only [`Self::remove`] deletes a format marker, so the shard was dropped if it is missing.
                 self.pin(id)?.ok_or(ShardError::Gone(id))
             }
         }
     }
 
-    /// The shard, or `None` if nothing of it is stored. Waits while too many are in use.
+    /// Pins the shard, or returns `None` if it has no files. It waits while all open shards are pinned.
     pub(crate) fn pin(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
         let mut opened = self.lock_checked(id)?;
         loop {
@@ -187,7 +187,7 @@ impl OpenShards {
         }
     }
 
-    /// The shard, or `None` if nothing of it is stored or too many are in use.
+    /// Pins the shard, or returns `None` if it has no files or all open shards are pinned.
     pub(crate) fn pin_without_waiting(&self, id: ShardId) -> Result<Option<Pin<'_>>, ShardError> {
         match self.try_pin(&mut *self.lock_checked(id)?, id)? {
             PinAttempt::Done(pin) => Ok(pin),
@@ -225,14 +225,14 @@ impl OpenShards {
             }
             let idle = opened.shards.iter().filter(|(_, (shard, _))| Arc::strong_count(shard) == 1);
             match idle.min_by_key(|(_, (_, used))| *used).map(|(id, _)| *id) {
-                // Nobody else has it, and nobody can get it while the lock is held: this closes it.
+                // The shard is not pinned, and no thread can pin it while the lock is held.
                 Some(idle) => opened.close(idle),
                 None => return Ok(PinAttempt::InUse),
             }
         }
     }
 
-    /// Closes a shard as soon as nobody has it pinned, and removes its directory.
+    /// Closes a shard as soon as it is not pinned, and removes its directory.
     pub(crate) fn remove(&self, id: ShardId) -> Result<(), ShardError> {
         let mut opened = self.lock();
         while opened.is_in_use(id) {
@@ -242,14 +242,14 @@ impl OpenShards {
         opened.checked.remove(&id);
         markers::forget(&self.marker(id))?;
         let renamed = directory::rename_dropped(&self.root, &self.path(id))?;
-        // Nobody finds it any more; deleting it may take its time.
+        // The directory is renamed, so the slow deletion does not need the lock.
         drop(opened);
         renamed.map_or(Ok(()), |path| {
             directory::delete_gradually(&path, &self.config, std::thread::sleep)
         })
     }
 
-    /// Closes a shard whose files are damaged, and puts them aside; where they are now.
+    /// Closes a shard whose files are damaged, and moves them away. Returns their new path.
     pub(crate) fn move_away(&self, id: ShardId) -> Result<PathBuf, ShardError> {
         let mut opened = self.lock();
         while opened.is_in_use(id) {
@@ -262,8 +262,8 @@ impl OpenShards {
         Ok(aside)
     }
 
-    /// Closes a shard, and calls `replace` while nobody can open it. `false`: it is used too much, and
-    /// nothing was done.
+    /// Closes a shard, and calls `replace` while no thread can open it. Returns false, and does nothing, if the shard
+    /// stays pinned for too long.
     pub(crate) fn replace(
         &self,
         id: ShardId,
@@ -283,7 +283,7 @@ impl OpenShards {
         replace().map(|()| true)
     }
 
-    /// Closes everything; nothing can be pinned any more.
+    /// Closes all shards, and refuses further pins.
     pub(crate) fn close(&self) {
         let mut opened = self.lock();
         opened.closed = true;
@@ -295,15 +295,15 @@ impl OpenShards {
         }
     }
 
-    /// The shard is poisoned: whatever closes it from now on leaves no summary.
+    /// Records that the shard is poisoned, so that it gets no summary when it is closed.
     pub(crate) fn distrust(&self, id: ShardId) {
         let mut opened = self.lock();
         opened.distrusted.insert(id);
-        // One that could not be removed when the shard was opened would still be believed.
+        // The next start would trust a summary that could not be removed when the shard was opened.
         summary::remove(&directory::path(&self.root, id));
     }
 
-    /// The shard's file is damaged or cannot be read: nobody gets it any more.
+    /// Refuses all further pins of a shard whose file is damaged or unreadable.
     pub(crate) fn block(&self, id: ShardId, cause: &str) {
         self.lock().blocked.insert(id, cause.into());
     }
@@ -335,15 +335,15 @@ impl OpenShards {
     }
 }
 
-/// What came of trying to pin a shard.
+/// The result of an attempt to pin a shard.
 enum PinAttempt<'a> {
-    /// `None`: nothing of it is stored.
+    /// The pin, or `None` if the shard has no files.
     Done(Option<Pin<'a>>),
-    /// All environments that may be open are.
+    /// The pool is full, and all of its shards are pinned.
     InUse,
 }
 
-/// A shard that stays open while this is alive.
+/// Keeps a shard open until it is dropped.
 pub(crate) struct Pin<'a> {
     /// `Some` until dropped.
     shard: Option<Arc<OpenShard>>,
@@ -362,7 +362,8 @@ impl Deref for Pin<'_> {
 impl Drop for Pin<'_> {
     fn drop(&mut self) {
         drop(self.shard.take());
-        // With the lock, so that nobody misses this between counting and waiting.
+        // Taking the lock ensures that no thread is between its check of the pins and its wait, where it would miss the
+        // signal.
         drop(self.of.lock());
         self.of.unpinned.notify_all();
     }

@@ -1,24 +1,25 @@
-//! Finding out what shards hold: when the store opens, or later where that was not possible.
+//! Recovers the state of each shard when the store opens, or later if the shard cannot be read then.
 //!
-//! Opening believes a shard's summary and opens what has none that can be believed. A shard whose directory
-//! is missing or empty although it has stored rows ([`crate::shard::format::markers`]) begins anew. One that is damaged
-//! is poisoned, and may begin anew later ([`crate::shard::damage::reset`]). One that could not be opened for a reason that
-//! may pass (descriptors, memory, room, permissions) is *unread*: whoever scans it opens it, and whoever
-//! folds it, the background at every tick among them, takes note of what is found.
+//! The store trusts a valid summary, and opens only the shards without one. There are three kinds of trouble:
 //!
-//! Invariant: a shard takes a record in live only if its `applied` is known and lies below it; a
-//! shard that is unread or poisoned at the start takes none, whatever sequences the journal gives
-//! out. From this follows that what is skipped was folded, and that the journal keeps what was not:
-//! - All that the journal replays for an unread shard counts as fresh, which holds
-//!   [`ShardStore::applied_through`] back and answers scans together with what is stored. Once
-//!   `applied` is read, what it covers is forgotten: it was taken in by an earlier start, which knew
-//!   `applied`.
-//! - [`ShardStore::found_applied`] does not count the unread, so that a journal which has lost its
-//!   end may give sequences again that such a shard has applied. So `applied` is first lowered,
-//!   durably, to the last record that the store was offered: all that the shard ever takes in
-//!   comes behind that. Too low is never wrong: a record that is folded twice changes nothing.
-//! - [`ShardStore::highest_version`] counts what is stored from then on. The node saves the highest
-//!   version before it gives up the journal's records, and so does not depend on it.
+//! - A shard whose directory is missing or empty although its marker says that it has rows is reset.
+//! - A damaged shard is poisoned, and may be reset later ([`crate::shard::damage::reset`]).
+//! - A shard that cannot be opened for a transient reason (descriptors, memory, space, permissions) is *unread*. Each
+//!   scan tries to open it. Each fold does too, at least once per tick, and finishes the recovery.
+//!
+//! Invariant: a shard takes a live write only if its `applied` is known and lies below the write's sequence. A shard
+//! that is unread or poisoned at the start takes none. So every skipped record was folded, and the journal keeps all
+//! others:
+//!
+//! - All records that the journal replays for an unread shard count as fresh. They hold [`ShardStore::applied_through`]
+//!   back, and scans merge them with the stored rows. Once `applied` is read, the records up to it are discarded,
+//!   because an earlier run of the node has folded them.
+//! - [`ShardStore::found_applied`] ignores unread shards, so a journal that has lost its end may reuse sequences that
+//!   such a shard has applied. Therefore `applied` is first lowered, durably, to the last record that the store was
+//!   offered; all later writes come after that. A value that is too low is harmless, because folding a record twice
+//!   changes nothing.
+//! - [`ShardStore::highest_version`] includes the shard's stored rows only from then on. The node does not depend on
+//!   that, because it saves the highest version before it releases journal records.
 
 use std::{
     path::Path,
@@ -53,18 +54,18 @@ use crate::{
 };
 
 impl ShardStore {
-    /// Opens the store in `dir`, which is created if it is missing. Opens only the shards that were
-    /// open when the store ended without [`Self::close`]; of the others it reads two small files.
+    /// Opens the store in `dir`, which is created if it is missing. It opens only the shards that were open when the
+    /// store ended without [`Self::close`]. For each other shard it reads two small files.
     ///
     /// # Errors
-    /// A shard of a newer format, or a directory that cannot be listed. A damaged shard is poisoned;
-    /// one that cannot be opened now is tried again.
+    /// A shard has a newer format, or the directory cannot be listed. Other trouble is no error: a damaged shard is
+    /// poisoned, and a shard that cannot be opened now is tried again later.
     pub fn open(config: Config, dir: &Path, executor: Executor) -> Result<Self, ShardError> {
         Self::open_keyed(config, dir, executor, 0)
     }
 
-    /// As [`Self::open`]; `key` is a random number that nobody else knows, for the hashes by which
-    /// series are found in memory: whoever knows it might choose tags that make two series one.
+    /// Like [`Self::open`], with a secret random `key` for the hashes by which series are found in memory. An attacker
+    /// who knew the key could choose tags that make two series collide.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -77,9 +78,9 @@ impl ShardStore {
         Self::open_as(config, [dir, dir], executor, Arc::new(NoProbe), key, false)
     }
 
-    /// As [`Self::open_keyed`], with what is known of shards ([`outside`]) in the directory `names`, which outlives `dir`.
-    /// `after_crash`: the process has ended in a way that an unreadable file may explain; what was open then is read
-    /// through before LMDB sees it.
+    /// Like [`Self::open_keyed`], with the [`markers`] in the separate directory `names`. With `after_crash`, the last
+    /// process ended in a way that an unreadable file may explain, so the files that were open then are read through
+    /// before LMDB maps them.
     pub(crate) fn open_named(
         config: Config,
         [dir, names]: [&Path; 2],
@@ -90,7 +91,7 @@ impl ShardStore {
         Self::open_as(config, [dir, names], executor, Arc::new(NoProbe), key, after_crash)
     }
 
-    /// As [`Self::open`]; `probe` watches every step, for tests.
+    /// Like [`Self::open`], with a `probe` that observes every step, for tests.
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -112,7 +113,7 @@ impl ShardStore {
         after_crash: bool,
     ) -> Result<Self, ShardError> {
         let mut ids = directory::list(dir)?;
-        // All markers first: with a newer format anywhere, nothing is touched anywhere.
+        // Check all format markers first, so that no shard is changed if any has a newer format.
         for id in &ids {
             if let Err(error @ ShardError::NewerFormat { .. }) =
                 directory::check(&directory::path(dir, *id))
@@ -151,7 +152,7 @@ impl ShardStore {
                     markers::note_lacking(&open.marker(id))?;
                     lacks = Some(true);
                 }
-                // Its damage costs no other shard anything, and the journal keeps its records.
+                // The damage affects no other shard, and the journal keeps the records of this one.
                 Err(error) if error.is_permanent() => {
                     stop(&open, &losses, &slot, &error);
                     if error.is_damage() {
@@ -164,7 +165,7 @@ impl ShardStore {
                 }
             }
             if lacks == Some(true) {
-                // Its mark may have ended just before the node did.
+                // Report the loss again, because its repair mark may have ended just before the node stopped.
                 losses.note(Owner::Here, Some(id), None);
                 slot.set_lacking(true);
             }
@@ -193,27 +194,27 @@ impl ShardStore {
             cancel: CancellationToken::new(),
             tasks: TaskTracker::new(),
         };
-        // Of an earlier version, which did not name its shards.
+        // The first release wrote no markers.
         inner.create_stored_markers(&unnamed);
         Ok(Self { inner: Arc::new(inner) })
     }
 }
 
-/// Stops a shard because of an error that lasts, and notes that it may lack anything.
+/// Stops a shard because of a permanent error, and reports that it may lack any of its data.
 fn stop(open: &OpenShards, losses: &Losses, slot: &Slot, error: &ShardError) -> ShardError {
     let cause = damage_advice(error, &open.path(slot.id));
     losses.note(Owner::Here, Some(slot.id), None);
     open.distrust(slot.id);
     let stopped = slot.set_poison(&cause);
     if error.is_damage() {
-        // Reading it may end the process, or give rows that nobody wrote.
+        // Reading the shard may kill the process, or return rows that were never written.
         open.block(slot.id, &cause);
         slot.set_damaged();
     }
     stopped
 }
 
-/// Why a shard whose files are damaged takes no writes, and what helps.
+/// Tells the operator why a shard with damaged files takes no writes, and what happens next.
 fn damage_advice(error: &ShardError, path: &Path) -> String {
     let why = match error {
         ShardError::BadDirectory { why, .. } => (*why).to_owned(),
@@ -226,7 +227,7 @@ fn damage_advice(error: &ShardError, path: &Path) -> String {
     )
 }
 
-/// What a shard holds; `None` if it has no marker yet.
+/// Reads the summary of a shard, and opens the shard if necessary. Returns `None` if it has no format marker yet.
 fn find(
     open: &OpenShards,
     dir: &Path,
@@ -248,10 +249,10 @@ fn find(
 }
 
 impl Inner {
-    /// Reads a shard that is still unread; whether it was.
+    /// Recovers a shard that is still unread. Returns whether it was unread.
     ///
     /// # Errors
-    /// It still cannot be read, or is damaged and poisoned now.
+    /// The shard still cannot be read, or it is damaged and now poisoned.
     pub(crate) fn recover_unread(&self, slot: &Slot) -> Result<bool, ShardError> {
         if !slot.is_unread() {
             return Ok(false);
@@ -271,7 +272,7 @@ impl Inner {
                 }
                 self.highest_version.fetch_max(found.highest_version.0, Ordering::Relaxed);
             }
-            // It has never had a marker: nothing was ever stored.
+            // The shard has no format marker, so it has never stored anything.
             Ok(None) => {}
             Err(error) if error.is_permanent() => return Err(self.stop_damaged(slot, &error)),
             Err(error) => return Err(error),
@@ -281,7 +282,7 @@ impl Inner {
         Ok(true)
     }
 
-    /// Stops a shard whose files are damaged, and notes that it may lack anything.
+    /// Stops a shard whose files are damaged, and reports that it may lack any of its data.
     pub(crate) fn stop_damaged(&self, slot: &Slot, error: &ShardError) -> ShardError {
         let stopped = stop(&self.open, &self.losses, slot, error);
         self.lost.send_modify(|count| *count += 1);
@@ -296,7 +297,7 @@ impl Inner {
         if error.is_damage() && is_news { self.stop_damaged(slot, &error) } else { error }
     }
 
-    /// What a shard holds, its `applied` not beyond what the store was offered.
+    /// Returns the summary of a shard, after lowering its `applied` to the last record that the store was offered.
     fn found(&self, slot: &Slot, shard: &OpenShard) -> Result<Summary, ShardError> {
         let (offered, mut state) = (self.accepted(), shard.state()?);
         if state.applied > offered {

@@ -1,10 +1,10 @@
-//! A shard as the store knows it, open or not.
+//! The state of a shard in memory, whether or not its file is open.
 //!
-//! Invariants: `folding` is held by whoever changes the state record or drops the shard, one at a time: by a
-//! fold or an ingest during all of its work, by a merge or a dense pass only when it is ready. `merging` is held
-//! by whoever removes runs. The lock of `fresh` is held only to push or copy references, never during I/O. A
-//! caller that waits for `merging` holds no pin and no lock, so its holder always finishes. A poisoned shard
-//! stays poisoned until the next start, unless it starts again empty ([`crate::shard::damage::reset`]).
+//! Invariants: a thread holds the write lock (`folding`) to change the state record or to drop the shard. A fold or an
+//! ingest holds it during all of its work, and a compaction only for its final commit. A thread holds the
+//! [`MergeGuard`] to remove runs. A thread that waits for that guard holds no pin and no lock, so the holder always
+//! finishes. The lock of `fresh` is held only to push or copy references, never during I/O. A poisoned shard stays
+//! poisoned until the next start, unless it is reset.
 
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, PoisonError,
@@ -21,7 +21,7 @@ use crate::shard::{
     },
 };
 
-/// How much is stored of a shard, without a look at the disk.
+/// The size of a shard's stored data, as it is cached in memory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredSize {
     /// Series in its tables.
@@ -30,9 +30,9 @@ pub(crate) struct StoredSize {
     pub(crate) runs: u64,
     /// Bytes of their blocks.
     pub(crate) bytes: u64,
-    /// A block was found damaged.
+    /// Whether a run has a damaged block.
     pub(crate) damaged: bool,
-    /// Its tables have a checksum.
+    /// Whether the tables have a checksum.
     pub(crate) has_checksum: bool,
 }
 
@@ -42,39 +42,39 @@ pub(crate) struct Slot {
     pub(crate) id: ShardId,
     fresh: Mutex<Fresh>,
     folding: Mutex<()>,
-    /// Held by whoever gets `folding` next. Without it, folds that follow each other would take that again before a
-    /// waiting ingest or merge, whose priority is low, has woken up.
+    /// The thread that will get `folding` next holds this lock, which makes the write lock fair. Otherwise consecutive
+    /// folds would take it again before a waiting ingest or merge of low priority has woken up.
     next: Mutex<()>,
-    /// Threads that wait for `folding`, or for a fold.
+    /// The number of threads that wait for the write lock or for a fold.
     waiting: AtomicUsize,
     poison: Mutex<Option<Arc<str>>>,
-    /// It is poisoned because its files are damaged.
+    /// The shard is poisoned because its files are damaged.
     damaged: AtomicBool,
     /// Damaged blocks were found, and are still in their runs.
     damaged_blocks: AtomicBool,
-    /// Its file has changed while the node was stopped, and was not verified since.
+    /// The file has changed while the node was stopped, and was not verified since.
     suspect: AtomicBool,
-    /// How often it has lost data since the start.
+    /// How often the shard has lost data since the start.
     losses: AtomicU64,
-    /// It lacks what it had.
+    /// The shard has lost data that repair has not fetched again.
     lacking: AtomicBool,
-    /// What is stored could not be looked at yet, see [`super::recovery`].
+    /// The shard's files could not be opened since the start; see [`super::recovery`].
     unread: AtomicBool,
-    /// Somebody rewrites runs.
+    /// Whether a compaction is running.
     merging: Mutex<bool>,
-    /// Nobody does any more.
+    /// Signals the end of a compaction.
     merged: Condvar,
-    /// The shard's group is over: rows come late or not at all.
+    /// The shard's time range is over, so only late rows can arrive.
     over: AtomicBool,
-    /// Ticks since the last fold.
+    /// The number of ticks since the last fold.
     quiet: AtomicU32,
-    /// A run has come since the last look for something to merge.
+    /// A run was added since the last search for runs to merge.
     unmerged: AtomicBool,
-    /// Live runs that may be merged, when the environment was last written to.
+    /// The number of live runs that can be merged, as of the last write to the file.
     mergeable: AtomicUsize,
-    /// What was stored then.
+    /// The size of the stored data, as of the last write to the file.
     stored: Mutex<StoredSize>,
-    /// Looked at only while a limit on series is reached.
+    /// The hashes of the fresh series. They are used only while the limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
     progress: AtomicU64,
@@ -82,7 +82,7 @@ pub(crate) struct Slot {
     check_credit: AtomicU64,
 }
 
-/// The right to rewrite the runs of a shard.
+/// The exclusive right to compact a shard.
 pub(crate) struct MergeGuard<'a>(&'a Slot);
 
 impl Drop for MergeGuard<'_> {
@@ -92,7 +92,7 @@ impl Drop for MergeGuard<'_> {
     }
 }
 
-/// A thread waits until this is dropped.
+/// Counts a thread as waiting for the shard, until it is dropped.
 pub(crate) struct WaitGuard<'a>(&'a AtomicUsize);
 
 impl Drop for WaitGuard<'_> {
@@ -133,7 +133,7 @@ impl Slot {
         self.fresh.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The right to write to the environment.
+    /// Takes the shard's write lock.
     ///
     /// # Errors
     /// The shard was dropped or is poisoned.
@@ -144,7 +144,7 @@ impl Slot {
         self.usable().map(|()| guard)
     }
 
-    /// Says that this thread waits for work on the shard, which then does not step aside for others.
+    /// Records that this thread waits for work on the shard. That work then stops yielding the processor.
     pub(crate) fn wait(&self) -> WaitGuard<'_> {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         WaitGuard(&self.waiting)
@@ -180,21 +180,21 @@ impl Slot {
         self.merging.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The right to rewrite runs, beside folds that only add some; `None` if somebody has it.
+    /// Begins a compaction, or returns `None` if one is running. Folds continue meanwhile, because they only add runs.
     ///
     /// # Errors
     /// The shard was dropped or is poisoned.
     pub(crate) fn try_begin_merge(&self) -> Result<Option<MergeGuard<'_>>, ShardError> {
         self.usable()?;
         let taken = std::mem::replace(&mut *self.lock_merging(), true);
-        // A right that is made and thrown away would give back the one that somebody has.
+        // Create the guard only on success, because dropping it would release the running compaction's claim.
         Ok(if taken { None } else { Some(MergeGuard(self)) })
     }
 
-    /// The same right, as soon as nobody has it.
+    /// Begins a compaction, after waiting for a running one.
     ///
     /// # Errors
-    /// The shard was dropped or is poisoned, perhaps meanwhile.
+    /// The shard was dropped or poisoned, possibly during the wait.
     pub(crate) fn begin_merge(&self) -> Result<MergeGuard<'_>, ShardError> {
         let mut taken = self.lock_merging();
         while *taken {
@@ -206,17 +206,17 @@ impl Slot {
         self.usable().map(|()| right)
     }
 
-    /// Whether somebody rewrites runs.
+    /// Whether a compaction is running.
     pub(crate) fn is_merging(&self) -> bool {
         *self.lock_merging()
     }
 
-    /// The right to remove the directory, when the shard is gone already.
+    /// Takes the write lock of a shard that is dropped or poisoned, in order to remove its directory.
     pub(crate) fn lock_writes_unchecked(&self) -> MutexGuard<'_, ()> {
         self.folding.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// No write to the environment is believed any more; see [`crate::shard::Inner::poison`].
+    /// Poisons the shard, so that it takes no more writes. The first cause is kept.
     pub(crate) fn set_poison(&self, cause: &str) -> ShardError {
         let cause = Arc::clone(self.lock_poison().get_or_insert_with(|| cause.into()));
         tracing::error!(shard = %self.id, %cause, "the shard takes no writes and is folded no more");
@@ -233,8 +233,8 @@ impl Slot {
         self.poison.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Its files are damaged. It counts as lacking from now on, so that nobody who asks before it
-    /// begins anew reads the empty shard.
+    /// Records that the files are damaged. The shard counts as lacking from now on, so that no read can see it empty
+    /// right after its reset.
     pub(crate) fn set_damaged(&self) {
         self.set_lacking(true);
         self.damaged.store(true, Ordering::Release);
@@ -244,7 +244,7 @@ impl Slot {
         self.damaged.load(Ordering::Acquire)
     }
 
-    /// Its damaged files are out of the way.
+    /// Makes the shard usable again, after its damaged files were moved away.
     pub(crate) fn reset(&self) {
         self.set_stored(StoredSize::default());
         self.set_mergeable(0);
@@ -274,7 +274,7 @@ impl Slot {
         self.losses.fetch_add(lacking.into(), Ordering::AcqRel);
     }
 
-    /// How often it has lost data. Work that sees this number change has seen an incomplete shard.
+    /// How often the shard has lost data. Work that sees this number change has seen an incomplete shard.
     pub(crate) fn losses(&self) -> u64 {
         self.losses.load(Ordering::Acquire)
     }
@@ -283,12 +283,12 @@ impl Slot {
         self.lacking.load(Ordering::Acquire)
     }
 
-    /// What is stored could not be looked at.
+    /// Records that the shard's files could not be opened.
     pub(crate) fn set_unread(&self) {
         self.unread.store(true, Ordering::Release);
     }
 
-    /// It could now, and everything that follows from it is done.
+    /// Records that the shard has been recovered after all.
     pub(crate) fn set_read(&self) {
         self.unread.store(false, Ordering::Release);
     }
@@ -297,7 +297,7 @@ impl Slot {
         self.unread.load(Ordering::Acquire)
     }
 
-    /// A fold has made a run.
+    /// Records that a fold has added a run.
     pub(crate) fn set_folded(&self) {
         self.quiet.store(0, Ordering::Relaxed);
         self.set_unmerged();
@@ -311,13 +311,13 @@ impl Slot {
         self.over.store(true, Ordering::Relaxed);
     }
 
-    /// A dense pass was worth it and did not come to its end.
+    /// Makes the shard wait for another idle period, after a dense pass could not finish.
     pub(crate) fn restart_idle_count(&self) {
         self.quiet.store(0, Ordering::Relaxed);
     }
 
-    /// Counts a tick. Whether the shard is over and has seen exactly so many without a fold and
-    /// without anything fresh; only then is it worth a look.
+    /// Counts a tick. Returns true once, when a shard whose time range is over has had no fold and no fresh data for
+    /// `ticks` ticks. The shard is then a candidate for a dense pass.
     pub(crate) fn is_quiet(&self, ticks: u32) -> bool {
         if !self.over.load(Ordering::Relaxed) || self.fresh().first().is_some() {
             return false;
@@ -325,37 +325,35 @@ impl Slot {
         self.quiet.fetch_add(1, Ordering::Relaxed) == ticks
     }
 
-    /// Whether nothing has come since [`Self::is_quiet`] said so of as many ticks.
+    /// Whether the shard has stayed idle since [`Self::is_quiet`] returned true for the same `ticks`.
     pub(crate) fn stays_quiet(&self, ticks: u32) -> bool {
         self.quiet.load(Ordering::Relaxed) > ticks && self.fresh().first().is_none()
     }
 
-    /// Whether a look for something to merge is due.
+    /// Whether the shard may have runs to merge.
     pub(crate) fn is_unmerged(&self) -> bool {
         self.unmerged.load(Ordering::Relaxed)
     }
 
-    /// As [`Self::is_unmerged`]; it is taken as done.
+    /// Like [`Self::is_unmerged`], and clears the flag.
     pub(crate) fn take_unmerged(&self) -> bool {
         self.unmerged.swap(false, Ordering::Relaxed)
     }
 
-    /// What is stored of the shard.
+    /// The size of the stored data.
     pub(crate) fn stored(&self) -> StoredSize {
         *self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Live runs that may be merged.
+    /// The number of live runs that can be merged.
     pub(crate) fn mergeable(&self) -> usize {
         self.mergeable.load(Ordering::Relaxed)
     }
 
-    /// Takes note of how many runs may be merged now.
     pub(crate) fn set_mergeable(&self, runs: usize) {
         self.mergeable.store(runs, Ordering::Relaxed);
     }
 
-    /// Takes note of what is stored now.
     pub(crate) fn set_stored(&self, stored: StoredSize) {
         *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
     }

@@ -1,4 +1,4 @@
-//! What counts as a series that is known, over folds, restarts and drops.
+//! Which series count as known, across folds, restarts and drops.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Whatever step a fold or a merge ends at, nothing is lost and nothing is there twice.
+//! A crash at any step of a fold or a merge loses nothing and duplicates nothing.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -28,7 +28,7 @@ fn some_batches() -> Vec<quorate_protocol::batch::EncodedBatch> {
         .collect()
 }
 
-/// Accepts, folds and merges until something goes wrong.
+/// Accepts, folds and merges until the injected fault occurs.
 fn work(store: &ShardStore, journal: &mut Journal) -> Result<(), ShardError> {
     for batch in some_batches() {
         journal.append(store, SHARD, batch);
@@ -66,7 +66,7 @@ fn a_crash_at_any_step_loses_nothing_and_duplicates_nothing() {
         for (_, batch) in &journal.records {
             add_batch(&mut model, batch);
         }
-        // A journal releases whole segments, late: replay from what was released, and from before.
+        // A journal releases whole segments, and late. So replay both from the released record and from earlier ones.
         for from in [released, Sequence(released.0.saturating_sub(3))] {
             let store = open(tiny(), dir.path());
             assert_whole(&store);
@@ -78,7 +78,7 @@ fn a_crash_at_any_step_loses_nothing_and_duplicates_nothing() {
         fold(&store, SHARD).unwrap();
         settle(&store, SHARD).unwrap();
         assert_eq!(scan(&store, SHARD), model, "folded after stopping at step {at}");
-        // A store that was offered nothing yet knows of nothing to release.
+        // A store that was not offered a record yet releases nothing.
         let replayed = released.0 < journal.records.len() as u64;
         let through = if replayed { journal.records.len() as u64 } else { 0 };
         assert_eq!(store.applied_through(), Sequence(through));
@@ -86,7 +86,7 @@ fn a_crash_at_any_step_loses_nothing_and_duplicates_nothing() {
         assert!(!pin.has_dead(None).unwrap(), "blocks of dead runs stay");
         at += 1;
     }
-    // All kinds of steps have been stopped at, and transactions within a run too.
+    // The test has stopped at every kind of step, including the transactions within a run.
     for step in
         [Step::FoldBegins, Step::Commit, Step::Committed, Step::Flip, Step::Flipped, Step::Deleted]
     {

@@ -1,4 +1,4 @@
-//! Blocks that have changed on disk: kept aside, counted, and nothing else is lost or wrong.
+//! Blocks that have changed on disk are quarantined and counted, and no other data is lost or wrong.
 
 use std::{
     fs,
@@ -12,15 +12,15 @@ use crate::{
     shard::{Config, EnvError, ScanError, ScanFilter, ShardStore},
 };
 
-/// A stored entry and where its value lies in the file: pages that were freed may have it too.
-struct StoredSize {
+/// A stored entry, and the offsets of its value in the file. Freed pages may have copies of the value.
+struct StoredEntry {
     key: Vec<u8>,
     at: Vec<usize>,
     len: usize,
 }
 
-impl StoredSize {
-    /// Changes bytes of the value, wherever it is.
+impl StoredEntry {
+    /// Changes bytes in every copy of the value.
     fn change(&self, file: &mut [u8], range: Range<usize>, change: impl Fn(u8) -> u8) {
         for at in &self.at {
             file[at + range.start..at + range.end]
@@ -30,8 +30,8 @@ impl StoredSize {
     }
 }
 
-/// The entries of a table of a shard that nobody has open.
-fn stored(root: &Path, table: &'static str) -> Vec<StoredSize> {
+/// The entries of a table of a closed shard.
+fn stored(root: &Path, table: &'static str) -> Vec<StoredEntry> {
     let limits = EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 30, readers: 16 };
     let env = Environment::open(&root.join(SHARD.to_string()), limits, [table]).unwrap();
     let entries = env.read(|txn, [table]| {
@@ -45,7 +45,7 @@ fn stored(root: &Path, table: &'static str) -> Vec<StoredSize> {
     let find = |(key, value): (Vec<u8>, Vec<u8>)| {
         let windows = file.windows(value.len()).enumerate();
         let at = windows.filter(|(_, window)| *window == value).map(|(at, _)| at).collect();
-        StoredSize { key, at, len: value.len() }
+        StoredEntry { key, at, len: value.len() }
     };
     entries.into_iter().map(find).collect()
 }
@@ -64,7 +64,7 @@ fn filled(root: &Path) -> Journal {
     let (store, mut journal) = (open(config, root), Journal::default());
     for number in 0..3_i64 {
         let mut cells = Vec::new();
-        // Packed blocks: of some thousands of rows, whatever a solo one may have.
+        // Packed blocks have up to some thousand rows, whatever the limit for solo blocks is.
         for series in 0..200 {
             cells.extend((0..8).map(|time| cell(series, time, (time % 5) as u8, number)));
         }
@@ -75,7 +75,7 @@ fn filled(root: &Path) -> Journal {
     journal
 }
 
-/// What a scan finds, and which cells it says may be missing.
+/// Returns the rows that a scan finds, and the ranges that it reports as possibly missing.
 fn look(store: &ShardStore) -> (Content, Vec<(bytes::Bytes, i64, i64)>) {
     let (mut found, mut damaged) = (Content::new(), Vec::new());
     for item in store.scan(SHARD, ScanFilter::default()).unwrap() {
@@ -91,7 +91,7 @@ fn look(store: &ShardStore) -> (Content, Vec<(bytes::Bytes, i64, i64)>) {
     (found, damaged)
 }
 
-/// Everything is there but what lies within the damage; nothing is there that was never written.
+/// Asserts that only rows within the reported damage are missing, and that no row is invented.
 fn assert_rest(
     found: &Content,
     damaged: &[(bytes::Bytes, i64, i64)],
@@ -110,7 +110,7 @@ fn assert_rest(
         one
     };
     let mut records: Option<Vec<Content>> = None;
-    // A damaged winner may leave an older value to be seen, within what is said to be damaged.
+    // Within the reported damage, an older value may appear in place of a damaged newer one.
     for (at, value) in found.iter().filter(|(at, value)| model.get(*at) != Some(*value)) {
         let records = records.get_or_insert_with(|| journal.records.iter().map(one).collect());
         let written = records.iter().any(|record| record.get(at) == Some(value));
@@ -142,7 +142,7 @@ fn any_byte_of_any_block_may_change_and_the_rest_is_served() {
         }
         let block = &blocks[next(blocks.len())];
         let mut file = fs::read(data(dir.path())).unwrap();
-        // One bit, one byte, or all that follows in the block.
+        // Damage one bit, one byte, or the whole rest of the block.
         let at = next(block.len);
         match round % 3 {
             0 => {
@@ -165,12 +165,12 @@ fn any_byte_of_any_block_may_change_and_the_rest_is_served() {
         let kept = || fs::read_dir(path.join("quarantine")).unwrap().count();
         let (bad, aside) = (store.stats().bad_blocks, kept());
         assert_eq!(aside as u64, 2 * bad, "a block and a reason each");
-        // Merging leaves the damaged run alone, and goes on with the others.
+        // Merges skip the damaged run, and continue with the others.
         settle(&store, SHARD).unwrap();
         let again = look(&store);
         assert!(!again.1.is_empty(), "round {round}: the damage was merged away");
         assert_rest(&again.0, &again.1, &journal, &model);
-        // New data is taken in and served beside it.
+        // The shard still stores and returns new data.
         let mut journal = Journal { records: journal.records.clone() };
         journal.append(&store, SHARD, batch(SHARD, 9, &[cell(2060, 1, 0, 1)]));
         fold(&store, SHARD).unwrap();
@@ -208,7 +208,7 @@ fn a_shard_whose_files_are_damaged_costs_no_other_shard_anything() {
         let store = ShardStore::open(config(), root.path(), crate::executor::Executor::Inline);
         let store = store.unwrap_or_else(|error| panic!("{what} keeps the store closed: {error}"));
         assert_content(&scan(&store, other), &journal.content(other));
-        // The damaged one may be empty or refuse; it may not invent anything.
+        // The damaged shard may be empty or refuse the read, but must not invent rows.
         if let Ok(found) = scan_with(&store, SHARD, ScanFilter::default()) {
             let model = journal.content(SHARD);
             assert!(found.is_empty() || found == model, "{what}: {} cells", found.len());

@@ -1,4 +1,4 @@
-//! The dense pass: same content, one run, no more space than its blocks need, whatever happens.
+//! A dense pass keeps the content, and leaves one run in a file of minimal size, whatever interrupts it.
 
 use std::{
     fs,
@@ -20,7 +20,7 @@ use crate::{
     },
 };
 
-/// Series that come first late, so that ids do not follow the order of keys.
+/// Writes the series with the first keys last, so that ids do not follow the order of keys.
 fn round(number: i64) -> Vec<Cell> {
     (0..20)
         .map(|at| {
@@ -62,7 +62,7 @@ fn a_dense_shard_has_the_same_content_and_goes_on() {
     assert_eq!(is_dense(&store), [true]);
     assert_eq!(scan(&store, SHARD), model(&journal));
     assert!(!densify(&store, 0).unwrap(), "there is nothing new");
-    // Late rows, old series and new ones; a crumb is not worth a pass, all of it is.
+    // Late rows arrive for old and new series. A few rows are not worth a pass, but all of them are.
     write(&store, &mut journal, 12..15);
     assert_eq!(is_dense(&store), [true, false, false, false]);
     assert_eq!(scan(&store, SHARD), model(&journal));
@@ -96,7 +96,7 @@ fn a_crash_at_any_step_of_a_dense_pass_leaves_the_old_file_or_the_new_one() {
             break;
         }
         stopped_at.push(*trap.steps.lock().unwrap().last().unwrap());
-        // The same process goes on, or a new one does.
+        // Either the same process continues, or a new one does.
         if at % 2 == 0 {
             drop(store);
             let store = open(tiny(), dir.path());
@@ -135,7 +135,7 @@ fn scans_and_folds_beside_a_dense_pass_lose_nothing() {
     let journal = Arc::new(std::sync::Mutex::new(Journal::default()));
     let beside = Arc::clone(&journal);
     let (store, visitor) = Visitor::open(tiny(), dir.path(), move |store, step| {
-        // Nobody can open anything while the file is replaced.
+        // No shard can be opened while the file is replaced.
         if matches!(step, Step::Replace | Step::Replaced) {
             return;
         }
@@ -150,7 +150,7 @@ fn scans_and_folds_beside_a_dense_pass_lose_nothing() {
     store.accept(SHARD, Sequence(1), batch(SHARD, 1, &round(0))).unwrap();
     journal.lock().unwrap().records.push((SHARD, batch(SHARD, 1, &round(0))));
     store.inner.fold(&slot(&store)).unwrap();
-    // The fold in between wins; the pass gives up.
+    // A concurrent fold wins, and the pass gives up.
     assert!(!densify(&store, 0).unwrap());
     assert_eq!(is_dense(&store), [false, false]);
     assert_eq!(scan(&store, SHARD), model(&journal.lock().unwrap()));
@@ -168,7 +168,7 @@ fn a_scan_between_whose_pages_ids_change_yields_every_series_once() {
         ..ScanFilter::default()
     };
     for filter in [ScanFilter::default(), tagged] {
-        // Before each page in turn.
+        // Run the pass before each page of the scan in turn.
         let mut at = 0;
         loop {
             let dir = scratch();
@@ -219,7 +219,7 @@ fn a_rewritten_shard_gives_its_space_back() {
         let pin = store.inner.open.pin(SHARD).unwrap().unwrap();
         pin.state().unwrap().runs.iter().map(|run| run.bytes).sum()
     };
-    // Keys, and what is left of pages, apart.
+    // Allow for the keys, and for the unused space in pages.
     assert!(
         after < before && after < blocks + (400 << 10),
         "{before} -> {after}, {blocks} in blocks"

@@ -1,4 +1,4 @@
-//! Shards that are dropped while everything else goes on with them.
+//! Shards are dropped while all other kinds of work on them are running.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,7 +11,7 @@ fn rows(number: i64) -> Vec<Cell> {
     (0..60).map(|at| cell(at % 20, i64::from(at % 7), (at % 5) as u8, number)).collect()
 }
 
-/// Whatever a shard is asked for while it goes away.
+/// Accepts the results that an operation may have while its shard is being dropped.
 fn bear(result: Result<(), ShardError>) {
     match result {
         Ok(()) | Err(ShardError::Gone(_)) => {}
@@ -38,12 +38,12 @@ fn shards_are_dropped_in_the_middle_of_folds_merges_and_scans_and_stay_away() {
     const SHARDS: u64 = 24;
     const KEPT: ShardId = ShardId(1000);
     let dir = scratch();
-    // Little is waiting at any time: a shard is dropped when the fold it is in has ended.
+    // Keep little fresh data, because a drop waits for the running fold.
     let config = Config { max_open_shards: 3, fresh_bytes: 32 << 10, ..tiny() };
     let store = open(config, dir.path());
     let sequence = AtomicU64::new(0);
     let accept = |shard: ShardId, number: u64| {
-        // One at a time, as from a journal.
+        // Batches arrive one at a time, as they do from a journal.
         static ORDER: std::sync::Mutex<()> = std::sync::Mutex::new(());
         let _order = ORDER.lock().unwrap();
         let next = Sequence(sequence.fetch_add(1, Ordering::Relaxed) + 1);
@@ -93,7 +93,7 @@ fn shards_are_dropped_in_the_middle_of_folds_merges_and_scans_and_stay_away() {
             now(store.drop_shard(shard)).unwrap();
             let path = dir.path().join(shard.to_string());
             assert!(!path.exists());
-            // A hint that was on its way.
+            // This stands for a hint that was still in flight.
             assert_eq!(accept(shard, 9), Err(ShardGone(shard)));
             assert!(matches!(fold(&store, shard), Ok(()) | Err(ShardError::Gone(_))));
             assert!(!path.exists(), "a late hint made the directory again");

@@ -94,7 +94,7 @@ fn a_damaged_block_is_reported_kept_aside_and_costs_only_itself() {
                 Err(other) => panic!("{other}"),
             }
         }
-        // The block holds all four series of the first run; nothing says so any more.
+        // The block held all four series of the first run, but its damage hides which series it had.
         assert_eq!(damaged.len(), 4, "{damaged:?}");
         let mut expected = model.clone();
         expected.retain(|(_, time, _), _| *time != 1);
@@ -131,12 +131,12 @@ fn the_first_failed_sync_stops_folding_and_loses_nothing() {
     fold(&store, SHARD).unwrap();
     append(&store, 2);
     assert!(matches!(fold(&store, SHARD), Err(ShardError::Poisoned { shard: SHARD, .. })));
-    // The trap has snapped; it is the poison that refuses now.
+    // The trap has already fired, so this error comes from the poisoned shard.
     assert!(matches!(fold(&store, SHARD), Err(ShardError::Poisoned { .. })));
     assert!(matches!(settle(&store, SHARD), Err(ShardError::Poisoned { .. })));
     assert!(matches!(store.admit(SHARD, 10), Err(AdmitError::Poisoned(SHARD))));
     assert!(store.admit(ShardId(9), 10).is_ok());
-    // What was in flight still comes in and is read; the journal keeps it.
+    // Writes that were in flight are still accepted and read, and the journal keeps them.
     let model = append(&store, 3);
     assert_eq!(scan(&store, SHARD), model);
     assert_eq!(store.applied_through(), Sequence(1));
@@ -170,7 +170,7 @@ fn a_poisoned_shard_is_recovered_by_the_next_start_however_often_it_was_closed()
         }
         assert_eq!(store.stats().poisoned, 1);
         let others = [8, 9, 10].map(ShardId);
-        // Others take its place; then it is read and so opened again.
+        // Other shards push it out of the pool, and a read then opens it again.
         for other in others.into_iter().filter(|_| aside) {
             journal.append(&store, other, batch(other, 1, &row(1)));
             fold(&store, other).unwrap();
@@ -184,7 +184,7 @@ fn a_poisoned_shard_is_recovered_by_the_next_start_however_often_it_was_closed()
         journal.replay(&store, Sequence(1));
         fold(&store, SHARD).unwrap();
         assert_eq!(scan(&store, SHARD), journal.content(SHARD));
-        // From now on it is as any other.
+        // From now on it behaves like any other shard.
         now(store.close());
         assert!(dir.path().join("7/summary").exists());
     }

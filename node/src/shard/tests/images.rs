@@ -1,9 +1,8 @@
-//! Images of the files as a crash leaves them, cut at every step of folds and merges.
+//! Recovers from images of the files as a crash leaves them, at every step of folds and merges.
 //!
-//! A kill leaves the files as they were written so far. A power cut may also leave any part of what
-//! was written since the last completed sync: the newest page of meta data not there yet, some of
-//! the data pages, a shorter file. Each image is opened, given the journal, and held against the
-//! model.
+//! A kill leaves the files as they were written so far. A power cut may also lose any part of the writes since the last
+//! completed sync: the newest meta page, some data pages, or the end of the file. Each image is opened, gets the
+//! journal replayed, and is compared with the model.
 
 use std::{
     collections::BTreeMap,
@@ -19,15 +18,15 @@ use crate::shard::fault::Step;
 
 const PAGE: usize = 4096;
 
-/// All files of a store, but not those that only matter to running processes.
+/// All files of a store, except those that only matter to a running process.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// What a crash at one step leaves, and what was known by then.
+/// The files that a crash at one step leaves, and the state of the journal at that time.
 #[derive(Clone)]
 struct Image {
     step: Step,
     files: Files,
-    /// What the journal may have forgotten.
+    /// The last record that the journal may have released.
     released: Sequence,
     /// How many records were accepted.
     records: usize,
@@ -52,7 +51,7 @@ fn write(root: &Path, files: &Files) {
     }
 }
 
-/// Images at every step of some folds and merges, and what the journal held in the end.
+/// Returns the images at every step of some folds and merges, and the final journal.
 fn images() -> (Vec<Image>, Journal) {
     let dir = scratch();
     let images = Arc::new(Mutex::new(Vec::new()));
@@ -89,7 +88,7 @@ fn images() -> (Vec<Image>, Journal) {
     (images, journal)
 }
 
-/// Opens what the crash left and gives it the journal, as a node does.
+/// Opens an image and replays the journal, as a node does.
 fn check(files: &Files, image: &Image, journal: &Journal, what: &str) {
     let dir = scratch();
     write(dir.path(), files);
@@ -128,7 +127,7 @@ fn a_kill_at_any_step_leaves_an_image_that_has_everything() {
     }
 }
 
-/// What a dense pass replaces is large, and freed a piece at a time when everybody can go on.
+/// The old file of a dense pass is large, so it is freed in pieces after other work can continue.
 #[test]
 fn what_a_dense_pass_replaces_is_kept_until_it_can_be_freed_gently() {
     let (images, _) = images();
@@ -152,9 +151,9 @@ fn what_a_dense_pass_replaces_is_kept_until_it_can_be_freed_gently() {
     assert_eq!(passes, 2);
 }
 
-/// The transaction of each of LMDB's two meta pages, which are the first of the file.
+/// The transaction ids in LMDB's two meta pages, which are the first pages of the file.
 fn meta_txns(data: &[u8]) -> [u64; 2] {
-    // A page header of 16 bytes; then the meta data, which ends with the transaction's id.
+    // A page header of 16 bytes is followed by the meta data, which ends with the transaction id.
     let txn = |page: usize| {
         let at = page * PAGE + 16 + 128;
         u64::from_le_bytes(data[at..at + 8].try_into().unwrap())
@@ -162,8 +161,8 @@ fn meta_txns(data: &[u8]) -> [u64; 2] {
     [txn(0), txn(1)]
 }
 
-/// A power cut between two images that one transaction lies between: nothing says that it was
-/// committed, and some of its pages are there.
+/// Simulates a power cut during the one transaction between two images. Some of its pages are on disk, but its meta
+/// page is not.
 fn torn(before: &[u8], after: &[u8], seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     let mut luck = || {
@@ -172,7 +171,7 @@ fn torn(before: &[u8], after: &[u8], seed: u64) -> Vec<u8> {
         state ^= state << 17;
         state
     };
-    // The file may end where it did, where it would, or on any page between.
+    // The file may have its old length, its new length, or end at any page in between.
     let more = after.len().saturating_sub(before.len()) / PAGE;
     let len = before.len() + luck() as usize % (more + 1) * PAGE;
     let mut torn = before.to_vec();
@@ -209,7 +208,7 @@ fn a_power_cut_within_any_transaction_leaves_the_one_before_it() {
                 check(&image.files, &image, &journal, &format!("within step {at}, seed {seed}"));
                 cuts += 1;
             }
-            // All of its pages, and the old meta data.
+            // All pages of the transaction are on disk, with the old meta page.
             let mut image = before.clone();
             let mut data = new.clone();
             data[..2 * PAGE].copy_from_slice(&old[..2 * PAGE]);
@@ -217,7 +216,7 @@ fn a_power_cut_within_any_transaction_leaves_the_one_before_it() {
             check(&image.files, &image, &journal, &format!("at the end of step {at}"));
         }
     }
-    // What a dense pass has not synced may be of any length, or not there.
+    // A file that a dense pass has not synced may have any length, or be missing.
     let drafts = |image: &Image| -> Vec<PathBuf> {
         let known = |name: &&PathBuf| !name.ends_with("data.mdb") && !name.ends_with("format");
         image.files.keys().filter(known).cloned().collect()

@@ -1,4 +1,4 @@
-//! Rows that another owner has: however they come in, the shard is the same; a crash leaves all of them or none.
+//! Rows of another owner give the same shard however they arrive, and a crash leaves all of them or none.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
@@ -39,7 +39,7 @@ fn digest(store: &ShardStore) -> Vec<BucketDigest> {
     store.digest(SHARD, DigestFilter { buckets, ..DigestFilter::default() }).unwrap()
 }
 
-/// Up to which record the shard is folded.
+/// The last journal record that the shard has folded.
 fn applied(store: &ShardStore) -> Sequence {
     store.inner.open.pin(SHARD).unwrap().unwrap().state().unwrap().applied
 }
@@ -47,12 +47,12 @@ fn applied(store: &ShardStore) -> Sequence {
 #[derive(Clone, Debug)]
 enum Op {
     Write(u64, Vec<Cell>),
-    /// Some versions at once; the rows come in this order, in so many ingests.
+    /// Ingests several versions at once, with the rows in this order and in this many ingests.
     Ingest(Vec<(u64, Vec<Cell>)>, bool, usize),
-    /// Rows of one series, some of which may be there already; so many that they get blocks of their own,
+    /// Ingests rows of one series, some of which the shard may already have. They are enough for blocks of their own,
     /// unless blocks are tiny.
     Range(u64, u16, i64),
-    /// All that the shard has comes in once more.
+    /// Ingests all rows of the shard again.
     Again,
     Fold,
     Settle,
@@ -81,7 +81,7 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A shard that gets a history in every way there is, and what it must hold.
+/// A shard that gets its data in every possible way, and the content that it must have.
 struct World {
     dir: tempfile::TempDir,
     config: Config,
@@ -144,7 +144,7 @@ impl World {
         self
     }
 
-    /// Against the model, and against a shard that got everything as batches.
+    /// Compares the shard with the model, and with a shard that got all data as batches.
     fn check(&self, peer: &ShardStore) {
         let mut model = Content::new();
         self.all.iter().for_each(|batch| add_batch(&mut model, batch));
@@ -188,7 +188,7 @@ fn some(version: u64) -> EncodedBatch {
     batch(SHARD, version, &cells)
 }
 
-/// What is there before: something folded, something in the journal alone.
+/// The data before the ingest: some is folded, and some is only in the journal.
 fn begin(dir: &Path, journal: &mut Journal) {
     let store = open(tiny(), dir);
     journal.append(&store, SHARD, batch(SHARD, 4, &[cell(1, 1, 0, 7), cell(2, 2, 2, 8)]));
@@ -255,7 +255,7 @@ fn the_same_rows_again_change_nothing_and_the_journal_keeps_what_is_fresh() {
     assert!(store.stats().fresh_bytes > 0);
     settle(&store, SHARD).unwrap();
     assert_eq!(digest(&store), digests);
-    // Nothing of the journal was needed for them.
+    // The ingested rows do not depend on the journal.
     drop(store);
     let store = open(tiny(), dir.path());
     let mut expected = Content::new();
@@ -281,7 +281,7 @@ fn what_a_shard_cannot_take_in_is_refused_by_its_reason() {
     assert!(matches!(error, ShardError::TooManyRuns(SHARD)) && error.retryable(), "{error}");
     settle(&store, SHARD).unwrap();
     store.ingest_now(SHARD, rows()).unwrap();
-    // One that could not be read at the start is read first.
+    // A shard that could not be read at the start is recovered first.
     let slot = store.inner.slot(SHARD).unwrap();
     settle(&store, SHARD).unwrap();
     slot.set_unread();

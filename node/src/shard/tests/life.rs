@@ -1,4 +1,4 @@
-//! Many shards, budgets, dropping, background tasks.
+//! Tests of many shards, memory budgets, drops and background tasks.
 
 use std::time::Duration;
 
@@ -135,7 +135,7 @@ fn hints_leave_room_for_live_writes() {
     let rest = store.admit(SHARD, 400).unwrap();
     assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Busy { .. })));
     drop((live, hint, rest));
-    // One that is larger than its share is not locked out for ever.
+    // A hint that is larger than the share for hints is not locked out for ever.
     assert!(store.admit_hint(SHARD, 5_000).is_ok());
 }
 
@@ -194,11 +194,11 @@ async fn old_batches_are_folded_by_themselves_and_the_journal_hears_of_it() {
     assert!(
         matches!(scan_with(&store, SHARD, ScanFilter::default()), Err(text) if text.contains("closed"))
     );
-    // Closed for good: the directory can be opened again while the old handle is alive.
+    // The store is really closed, so the directory can be opened again while the old handle is alive.
     assert_eq!(scan(&open(Config::default(), dir.path()), SHARD), model);
 }
 
-/// With a low priority on a busy machine, what is left of a fold may take seconds.
+/// With a low priority on a busy machine, the rest of a fold may take seconds.
 #[test]
 fn a_fold_ends_at_the_next_batch_or_block_once_the_store_is_closing() {
     for closing in [Step::FoldBegins, Step::Committed] {
@@ -247,7 +247,7 @@ async fn large_shards_are_folded_at_once_and_their_runs_merged() {
         let heard = released.wait_for(|released| *released >= through);
         tokio::time::timeout(Duration::from_secs(60), heard).await.unwrap().unwrap();
     }
-    // Whoever asks while the store merges by itself gets what is left done.
+    // A call during a background merge finishes the remaining merges.
     let settled = store.settle(SHARD);
     tokio::time::timeout(Duration::from_secs(60), settled).await.unwrap().unwrap();
     assert!(runs(&store, SHARD) < 3);

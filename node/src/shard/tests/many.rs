@@ -1,4 +1,4 @@
-//! Many shards cost what is open of them, at a start too.
+//! Only the open shards of a store cost resources, also at a start.
 
 use quorate_protocol::id::{Sequence, ShardId, Version};
 
@@ -13,18 +13,18 @@ async fn a_start_opens_only_what_was_open_when_the_process_died() {
         store.accept(ShardId(id), Sequence(id), batch).unwrap();
         fold(&store, ShardId(id)).unwrap();
     }
-    // Two are open, and nobody closes them.
+    // Two shards are open when the process dies.
     drop(store);
     let store = open(tiny(), dir.path());
     assert_eq!(store.stats().open, 2);
     assert_eq!((store.found_applied(), store.highest_version()), (Sequence(20), Version(20)));
     assert_eq!(store.shards().len(), 20);
-    // A fold outdates what was known of a shard.
+    // A fold makes the summary of a shard outdated.
     let again = batch(ShardId(3), 30, &[cell(1, 2, 0, 1)]);
     store.accept(ShardId(3), Sequence(21), again).unwrap();
     fold(&store, ShardId(3)).unwrap();
     assert_eq!(scan(&store, ShardId(3)).len(), 2);
-    // It dies again; what was written about the shard when it was closed before is not true any more.
+    // The process dies again. The summary from the earlier close is no longer true.
     drop(store);
     let store = open(tiny(), dir.path());
     assert_eq!((store.found_applied(), store.highest_version()), (Sequence(21), Version(30)));

@@ -1,4 +1,4 @@
-//! A shard equals a map of winners, whatever happens in whatever order.
+//! A shard equals a map of winning values, after any sequence of operations.
 //!
 //! `QUORATE_SOAK=1` runs 10,000 cases instead of 256.
 
@@ -23,16 +23,16 @@ use crate::shard::{
     BucketDigest, Config, DigestFilter, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
 };
 
-/// How large the numbers of a case are: what they cross is different for each.
+/// The scale of a test case. Each scale crosses different limits.
 #[derive(Clone, Copy, Debug)]
 struct Shape {
     shards: u64,
     series: u16,
-    /// Times are this far from 0.
+    /// The maximum distance of times from 0.
     times: i64,
-    /// Cells of a batch.
+    /// The number of cells in a batch.
     cells: usize,
-    /// Rows of a batch that is one series at even distances.
+    /// The number of rows in a batch of one series at a regular interval.
     rows: i64,
     versions: u64,
     ops: usize,
@@ -53,7 +53,7 @@ fn crumbs() -> Shape {
     }
 }
 
-/// More shards than environments.
+/// There are more shards than may be open.
 fn shards() -> Shape {
     let config = Config { max_open_shards: 2, ..tiny() };
     Shape { shards: 4, series: 5, cells: 9, ops: 60, config, ..crumbs() }
@@ -104,7 +104,7 @@ enum Op {
         version: u64,
         cells: Vec<Cell>,
     },
-    /// One series at even distances, some of four fields in every row.
+    /// Writes one series at a regular interval, with some of four fields in every row.
     Range {
         shard: u64,
         version: u64,
@@ -115,7 +115,7 @@ enum Op {
         fields: u8,
         value: i64,
     },
-    /// An earlier batch once more, as a hint or a resend would bring it.
+    /// Writes an earlier batch again, as a hint or a retry would.
     Again(usize),
     Fold(u64),
     FoldAll,
@@ -123,7 +123,7 @@ enum Op {
     /// The dense pass.
     Dense(u64),
     Digest(u64, u64),
-    /// Closes and opens, and replays the journal from somewhere below what was released.
+    /// Closes and opens the store, and replays the journal from some point before the released record.
     Reopen(u64),
     Drop(u64),
     Scan {
@@ -133,12 +133,12 @@ enum Op {
         series: u16,
         field: u8,
     },
-    /// A scan of everything; between its pages, folds and merges.
+    /// Scans all rows, with folds and merges between the pages.
     Interrupted(u64),
 }
 
 fn value() -> impl Strategy<Value = i64> {
-    // Few values make ties, which the value decides then.
+    // Few distinct values make equal values likely where versions tie.
     prop_oneof![6 => -3_i64..4, 1 => any::<i64>(), 1 => -5000_i64..5000]
 }
 
@@ -171,7 +171,7 @@ fn op(shape: Shape) -> impl Strategy<Value = Op> {
         1 => (shard.clone(), 1_u64..9).prop_map(|(shard, every)| Op::Digest(shard, every)),
         1 => (0_u64..40).prop_map(Op::Reopen),
         1 => (shard.clone(), any::<prop::sample::Index>())
-            // The only shard is dropped in few cases, or there is little left to look at.
+            // Few cases drop the only shard, because little is left to check afterwards.
             .prop_filter_map("kept", move |(shard, luck)| {
                 (luck.index(8) < shape.shards as usize).then_some(Op::Drop(shard))
             }),
@@ -210,7 +210,7 @@ fn filtered(content: &Content, filter: &ScanFilter, host: Option<&str>) -> Conte
     content.iter().filter(|(at, _)| wanted(at)).map(|(at, v)| (at.clone(), v.clone())).collect()
 }
 
-/// The digests of buckets as the specification has them, without any reuse.
+/// Computes the digests of buckets as the specification says, without the store's code.
 fn digests(content: &Content, buckets: Windows) -> Vec<BucketDigest> {
     let mut digests: BTreeMap<i64, BucketDigest> = BTreeMap::new();
     for ((key, time, field), (version, value)) in content {
@@ -234,7 +234,7 @@ fn digests(content: &Content, buckets: Windows) -> Vec<BucketDigest> {
     digests.into_values().collect()
 }
 
-/// A store, the journal before it, and what it must hold.
+/// A store, its journal, and the content that it must have.
 struct World {
     dir: TempDir,
     config: Config,
@@ -244,7 +244,7 @@ struct World {
     dropped: BTreeSet<ShardId>,
     /// The highest version of any batch.
     highest: Version,
-    /// A store that was offered nothing yet knows of nothing to release.
+    /// Whether the store was offered a record. Before that, it releases nothing.
     offered: bool,
 }
 
@@ -304,7 +304,7 @@ impl World {
         let from = Sequence(released.0.saturating_sub(less));
         self.journal.replay(&self.store, from);
         self.offered = from.0 < self.journal.records.len() as u64;
-        // A restarted store has forgotten what was dropped; the map of the cluster has not.
+        // A restarted store has forgotten which shards were dropped, but the cluster map has not.
         self.dropped.iter().for_each(|shard| now(self.store.drop_shard(*shard)).unwrap());
         let highest = self.store.highest_version();
         assert!(highest == self.highest || highest < self.highest && !self.dropped.is_empty());
@@ -318,7 +318,7 @@ impl World {
         assert!(!self.dir.path().join(shard.to_string()).exists());
     }
 
-    /// A scan that is interrupted after every item; in the end everything is dense.
+    /// Scans with other work after every item. At the end, all data is dense.
     fn interrupted(&self, shard: ShardId) -> Content {
         let mut found = Content::new();
         for item in self.store.scan(shard, ScanFilter::default()).unwrap() {
@@ -331,7 +331,7 @@ impl World {
         found
     }
 
-    /// The digests of buckets of so many ns.
+    /// Checks the digests with buckets of this length in ns.
     fn digest(&self, shard: ShardId, every: u64) {
         let filter = DigestFilter { buckets: Windows::new(every), ..DigestFilter::default() };
         let nothing = Content::new();
@@ -353,7 +353,7 @@ impl World {
         assert!(self.store.shards().iter().all(|shard| self.models.contains_key(shard)));
     }
 
-    /// The shard, if it may be looked at; else the look is refused.
+    /// Whether the shard can be read. A read of a dropped shard is refused.
     fn live(&self, shard: ShardId) -> bool {
         !self.dropped.contains(&shard)
     }
@@ -404,7 +404,7 @@ fn run_case(shape: Shape, ops: Vec<Op>) {
     world.reopen(0).check();
 }
 
-/// Some series, times and fields, by measurement and by tag.
+/// Scans some series, times and fields, selected by measurement and by tag.
 fn look(
     store: &ShardStore,
     shard: ShardId,
@@ -434,7 +434,7 @@ fn look(
 proptest! {
     #![proptest_config(ProptestConfig {
         cases: if soak() { 10_000 } else { 256 },
-        // A case takes milliseconds; hundreds of steps of simplification are enough.
+        // A case takes milliseconds, and hundreds of shrinking steps are enough.
         max_shrink_iters: 2000,
         ..ProptestConfig::default()
     })]
@@ -444,8 +444,8 @@ proptest! {
     }
 }
 
-/// Three versions of one row, each with some of three fields: all 343 choices of fields in all six
-/// orders of arrival, with folds and merges between the arrivals or not.
+/// Writes three versions of one row, each with some of three fields. It covers all 343 choices of fields in all six
+/// orders of arrival, with and without folds and merges in between.
 #[test]
 fn rows_with_several_fields_keep_their_winners_under_every_order_of_three_versions() {
     const ORDERS: [[u64; 3]; 6] =

@@ -1,6 +1,7 @@
-//! For tests of reads: a shard as a plain map of winners, and stores with the same data.
+//! A naive model of a shard, as a map of winning values, and real stores with the same data. Tests of reads compare
+//! them.
 //!
-//! Invariant: nothing here shares code with what it is compared to, except the encoding of batches.
+//! Invariant: the model shares no code with the store, except for the encoding of batches.
 
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
@@ -21,13 +22,13 @@ use crate::{
 
 pub(in crate::shard) const SHARD: ShardId = ShardId(7);
 
-/// Cases of a property test: `count`, or 10,000 with `QUORATE_SOAK` set.
+/// The number of cases of a property test: `count`, or 10,000 with `QUORATE_SOAK` set.
 pub(in crate::shard) fn cases(count: u32) -> ProptestConfig {
     let soak = std::env::var_os("QUORATE_SOAK").is_some();
     ProptestConfig::with_cases(if soak { 10_000 } else { count })
 }
 
-/// Every limit so small that a handful of rows crosses it.
+/// Settings in which a handful of rows crosses every limit.
 pub(in crate::shard) fn tiny() -> Config {
     Config {
         max_open_shards: 2,
@@ -43,7 +44,7 @@ pub(in crate::shard) fn tiny() -> Config {
     }
 }
 
-/// As [`tiny`], and hardly any series shares a block.
+/// Like [`tiny`], with blocks so small that hardly any series shares one.
 pub(in crate::shard) fn small_blocks() -> Config {
     Config { block_bytes: 60, ..tiny() }
 }
@@ -61,7 +62,7 @@ impl Cell {
     fn value(&self) -> Value {
         match self.field % 5 {
             0 => self.value.into(),
-            // Quarters: their sums are exact in any order.
+            // Sums of quarters are exact in any order.
             1 => (self.value as f64 / 4.0).into(),
             2 => format!("value {}", self.value).into(),
             3 => (self.value % 2 == 0).into(),
@@ -103,13 +104,13 @@ pub(in crate::shard) fn batch(version: u64, cells: &[Cell]) -> EncodedBatch {
     EncodedBatch::parse(encode_part(&batch, &header, Selection::All, &id).unwrap()).unwrap()
 }
 
-/// The winners: by series key, field and time.
+/// The winning values, by series key, field and time.
 pub(in crate::shard) type Winners = BTreeMap<(Bytes, u32, i64), (u64, Value)>;
 
 /// A write: a version and its cells, each (series, time, field) once.
 pub(in crate::shard) type Write = (u64, Vec<Cell>);
 
-/// A batch keeps the later of two equal cells; here only that one is left.
+/// Keeps only the last of several cells with the same series, time and field, as a batch does.
 pub(in crate::shard) fn once(cells: Vec<Cell>) -> Vec<Cell> {
     let place = |cell: &Cell| (cell.series, cell.time, cell.field);
     let by_place: BTreeMap<_, Cell> = cells.into_iter().map(|cell| (place(&cell), cell)).collect();
@@ -140,7 +141,7 @@ pub(in crate::shard) enum Event {
     Fold,
     Merge,
     Dense,
-    /// Closed and opened, and everything is replayed.
+    /// The store is closed and opened again, and all writes are replayed.
     Reopen,
 }
 
@@ -158,7 +159,7 @@ fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
 
-/// A store that was told the writes, with an event after each.
+/// Makes a store that has accepted the writes, with an event after each.
 pub(in crate::shard) fn store(
     config: Config,
     dir: &Path,

@@ -1,4 +1,4 @@
-//! Scans beside folds and merges: nothing accepted before a scan began may be missing from it.
+//! Scans run concurrently with folds and merges, and miss nothing that was accepted before they began.
 
 use std::sync::{
     Arc, Mutex,

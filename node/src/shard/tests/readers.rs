@@ -1,4 +1,4 @@
-//! Readers: all slots taken, and one that never ends.
+//! Tests in which all reader slots are taken, or a reader never ends.
 
 use std::{
     fs,
@@ -57,7 +57,7 @@ fn without_a_reader_slot_reads_get_a_typed_error_and_writes_go_on() {
         let _end = AtEnd(&over);
         taken.wait();
         let errors = [(); 3].map(|()| scan_error(&store, SHARD));
-        // What comes in is taken and kept; folding it needs a look at what is there, and waits.
+        // New batches are accepted and kept. Their fold needs a reader slot, so it waits.
         journal.append(&store, SHARD, batch(SHARD, 2, &rewritten(2)));
         let folded = fold(&store, SHARD);
         for error in errors {
@@ -114,7 +114,7 @@ fn a_scan_that_never_ends_does_not_make_the_file_grow_and_answers_in_the_end() {
             }
             let model = journal.content(SHARD);
             assert!(found.keys().eq(model.keys()), "cells are missing or invented");
-            // What a page shows is what was there when it was read, never less than at the start.
+            // A page has the rows that existed when it was read, and never fewer than at the start of the scan.
             for (at, (version, _)) in &found {
                 assert!(*version >= Version(1) && *version <= model[at].0);
             }
@@ -158,7 +158,7 @@ fn a_shard_may_be_rewritten_during_every_page_of_a_scan() {
     visitor.detach();
 }
 
-/// Pages that end within a series, as all of them do where many runs have some of it.
+/// Pages end within a series, as all pages do when many runs have rows of it.
 #[test]
 fn a_block_is_decoded_once_however_many_pages_it_reaches_into() {
     let dir = scratch();

@@ -1,4 +1,4 @@
-//! Shards whose directories are damaged or gone: known, begun anew, and whole again once somebody says so.
+//! Shards whose directories are damaged or gone are noticed and reset, and lack data until repair has finished.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -79,7 +79,7 @@ fn a_shard_whose_folder_is_gone_or_empty_lacks_everything_until_it_is_whole_agai
         let store = open(tiny(), dir.path());
         assert_eq!((store.lacks(SHARD), store.lacks(OTHER)), (true, false));
         assert!(scan(&store, SHARD).is_empty());
-        // It takes writes, and stays what it is over restarts.
+        // The shard takes writes, and still counts as lacking after a restart.
         assert!(store.admit(SHARD, 1).is_ok());
         journal.append(&store, SHARD, batch(SHARD, 2, &[cell(3, 3, 0, 3)]));
         fold(&store, SHARD).unwrap();

@@ -5,8 +5,8 @@ use std::fs;
 use super::support::*;
 use crate::shard::Config;
 
-/// The same points, rewritten: while a merge works its old runs are still there, and pages are used
-/// again two transactions after they were freed. What is bounded is the largest size of the file.
+/// The same points are written again and again. A merge keeps its old runs until it ends, and LMDB reuses pages two
+/// transactions after they were freed. So this factor bounds the largest size of the file.
 const BOUND: f64 = 4.0;
 
 #[test]
@@ -38,7 +38,7 @@ fn a_shard_rewritten_ten_times_over_does_not_grow_without_bound() {
     assert_content(&scan(&store, SHARD), &journal.content(SHARD));
     let largest = *sizes.iter().max().unwrap();
     assert!(largest as f64 <= BOUND * first as f64, "{sizes:?}");
-    // And it has stopped growing long before the end.
+    // The file has stopped growing long before the end.
     let half = sizes.len() / 2;
     let early = *sizes[..half].iter().max().unwrap();
     assert!(largest as f64 <= 1.25 * early as f64, "{sizes:?}");

@@ -1,4 +1,4 @@
-//! Maps and disks that are full: a typed error, nothing lost, and going on once there is room.
+//! A full map or disk gives a typed error and loses nothing, and the shard continues once there is room.
 
 use std::{
     fs,
@@ -46,7 +46,7 @@ fn a_map_grows_under_scans_that_see_everything_all_the_time() {
     add_batch(&mut model, &first);
     store.accept(SHARD, Sequence(1), first).unwrap();
     fold(&store, SHARD).unwrap();
-    // One that is held from the first map to the last.
+    // One scan stays open while the map grows from its first size to its last.
     let mut held = store.scan(SHARD, ScanFilter::default()).unwrap();
     let mut found = Content::new();
     let mut take = |item: Option<crate::shard::ScanItem>| {
@@ -88,7 +88,7 @@ fn by_default_a_map_grows_beyond_64_gib() {
     let dir = scratch();
     let store = open(Config { map_bytes: 64 << 30, ..Config::default() }, dir.path());
     let shard = store.inner.open.pin_or_create(SHARD).unwrap();
-    // The file need not be that large: LMDB says that the map is full, twice.
+    // The file need not be that large, because the test makes LMDB report a full map twice.
     let mut full = 0..2;
     let write =
         shard.env.write(|_, _| full.next().map_or(Ok(()), |_| Err(heed::MdbError::MapFull.into())));
@@ -163,7 +163,7 @@ fn a_full_disk_is_a_typed_error_and_folding_goes_on_by_itself_once_there_is_room
         journal.append(&store, SHARD, batch(SHARD, time as u64, &rows(time)));
         time += 1;
         assert!(is_full(&fold(&store, SHARD).unwrap_err()));
-        // Both are read all the same, the small one after opening its environment anew.
+        // Both shards can still be read. The small one has to open its environment again.
         for shard in [SHARD, OTHER] {
             assert_content(&scan(&store, shard), &journal.content(shard));
         }

@@ -1,4 +1,4 @@
-//! Ids of series in memory: what a fold that failed, a small budget or another shard does to them.
+//! The cache of series ids stays correct after a failed fold, with a small budget, and next to other shards.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ fn a_fold_that_failed_half_way_leaves_no_series_with_two_ids() {
         let config = Config { series_cache_bytes: 1 << 20, fold_limit_bytes: 1 << 20, ..tiny() };
         let store = ShardStore::open_probed(config, dir.path(), Executor::Inline, probe).unwrap();
         let (mut journal, mut failed) = (Journal::default(), 0);
-        // More series than fit into a transaction, some of them known already from the second on.
+        // There are more series than fit into a transaction. From the second batch on, some of them are already known.
         for time in 1..=3 {
             let series = 0..20 * time;
             let cells = report(series, time.into());
@@ -47,7 +47,7 @@ fn a_fold_that_failed_half_way_leaves_no_series_with_two_ids() {
 #[test]
 fn shards_that_take_turns_keep_theirs_and_idle_ones_give_way() {
     let dir = scratch();
-    // Room for the series of one shard and a few more.
+    // The budget holds the series of one shard and a few more.
     let config = Config {
         series_cache_bytes: 40 << 10,
         fold_limit_bytes: 1 << 20,
@@ -71,7 +71,7 @@ fn shards_that_take_turns_keep_theirs_and_idle_ones_give_way() {
     };
     write(1);
     assert_eq!(cached(1), (true, true));
-    // The first one is no longer written to.
+    // The first shard is no longer written to.
     (0..6).for_each(|_| write(2));
     assert_eq!((cached(1), cached(2).0), ((false, false), true));
     (0..6).for_each(|_| write(3));

@@ -1,4 +1,4 @@
-//! Parts of a shard's series: together they are all of it, and only what belongs to them is read.
+//! The slices of a shard's series add up to the whole shard, and a read of a slice reads only its series.
 
 use std::collections::BTreeMap;
 
@@ -53,7 +53,7 @@ proptest! {
         let dir = scratch();
         let store = naive::store(naive::tiny(), dir.path(), &writes, &events);
         let whole = content(&store, Slice::ALL);
-        // Cuts stand right before a series, or right behind it.
+        // Each boundary lies just before or just after a series.
         let hashes: Vec<u64> = whole.keys().map(|(key, ..)| series_hash(key)).collect();
         let at = at.into_iter().map(|(which, behind)| which.get(&hashes).wrapping_add(behind));
         let slices = cut(at.collect());
@@ -69,7 +69,7 @@ proptest! {
             let mut expected = whole.clone();
             expected.retain(|(key, ..), _| slice.contains(series_hash(key)));
             assert_content(&content(&store, slice), &expected);
-            // One answer for all parts is what each of them says by itself.
+            // One request for all parts gives the same digests as a request for each part.
             let apart = (0..parts).filter_map(|part| Some((part, slice.part(part, parts)?)));
             let apart = apart.flat_map(|(part, slice)| {
                 digest(slice, 1).into_iter().map(move |cell| BucketDigest { part, ..cell })
@@ -129,7 +129,7 @@ fn blocks_of_other_series_are_not_read() {
 
 #[test]
 fn a_slice_of_very_many_series_is_read_to_its_end() {
-    // More than are selected in one transaction, and more than are listed.
+    // There are more series than one transaction selects, and more than a list may have.
     const SERIES: u16 = 20_000;
     let dir = scratch();
     let store = open(Config::default(), dir.path());

@@ -1,4 +1,4 @@
-//! Long work and folds beside it: no shard gets so many runs that folds have to wait.
+//! During a long compaction, small merges keep every shard below the number of runs at which folds wait.
 
 use std::sync::{
     Arc, Mutex,
@@ -20,9 +20,9 @@ use crate::{
 
 const OTHER: ShardId = ShardId(SHARD.0 + 1);
 const MAX_RUNS: usize = 8;
-/// Of each of two large runs.
+/// The number of rows in each of the two large runs.
 const ROWS: u64 = 2_000;
-/// Folds that come in the midst of long work, at most.
+/// The maximum number of folds during a long compaction.
 const FOLDS: usize = 40;
 
 /// Runs of more than 16 KiB are large.
@@ -41,8 +41,8 @@ fn large(number: u64, rows: u64) -> Vec<Cell> {
     (0..rows).map(|at| cell((at % 20) as u16 * 2, at as i64 / 20, 0, value(at) as i64)).collect()
 }
 
-/// A store with large runs in [`SHARD`], where each transaction that is `at` a step of whatever is done next
-/// is followed by a fold of a row of `shard`; and the most runs which that had by then.
+/// A store with large runs in [`SHARD`]. Each time that later work reaches the step `at`, one row of `shard` is
+/// folded. `most` is the highest number of runs that this shard has had.
 struct Busy {
     store: ShardStore,
     visitor: Arc<Visitor>,
@@ -81,7 +81,7 @@ fn busy(shard: ShardId, at: Step, rows: u64) -> Busy {
 }
 
 impl Busy {
-    /// Folds came, in fewer runs than make folds wait, and everything is there.
+    /// Asserts that folds happened, that they never had to wait for merges, and that no row is missing.
     fn assert_kept_up(self, shard: ShardId) {
         let most = self.most.load(Ordering::Relaxed);
         assert!(most < MAX_RUNS, "{most} runs");
@@ -96,7 +96,7 @@ impl Busy {
     }
 }
 
-/// Folds of the same shard, and of another one, at a step of a large merge.
+/// Folds of the same shard, and of another one, happen at a step of a large merge.
 fn assert_merges_go_first(at: Step) {
     for shard in [SHARD, OTHER] {
         let busy = busy(shard, at, ROWS);
@@ -117,7 +117,7 @@ fn small_runs_are_merged_while_large_ones_are_deleted_that_were_merged() {
 
 #[test]
 fn small_runs_are_merged_during_a_dense_pass_of_another_shard() {
-    // Its transactions are larger.
+    // A dense pass has larger transactions.
     let busy = busy(OTHER, Step::Committed, ROWS * dense::DRAFT_TXN as u64);
     now(busy.store.densify(SHARD)).unwrap();
     assert!(busy.visitor.visits.lock().unwrap().contains(&Step::Replaced));
@@ -179,14 +179,14 @@ fn a_merge_rests_unless_folds_will_wait_for_it() {
     let work = Work { pause, ..Work::new(&store.inner, &slot, &shard) };
     slot.set_mergeable(4);
     assert_eq!(work.pause(), 70);
-    // In the midst of it, too.
+    // The pause ends as soon as merges fall behind, even during a merge.
     slot.set_mergeable(5);
     assert_eq!(work.pause(), 0);
-    // Simulated time stands still while something sleeps.
+    // Simulated time stands still while a thread sleeps.
     assert_eq!(merge::pause(&config, Executor::Inline), 0);
 }
 
-/// `OTHER` wants small merges; the long work has the only place of an open shard.
+/// `OTHER` needs small merges, while the long compaction has pinned the only shard that may be open.
 #[test]
 fn long_work_does_not_wait_for_a_place_that_it_has_itself() {
     let dir = scratch();

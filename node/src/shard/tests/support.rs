@@ -1,4 +1,5 @@
-//! Batches, a fake journal, a naive model, and a small store that shows every edge quickly.
+//! Test support: batches, a fake journal, a naive model, and a store with limits so small that tests reach them
+//! quickly.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +31,7 @@ use crate::{
 
 pub(in crate::shard) const SHARD: ShardId = ShardId(7);
 
-/// Every limit so small that a handful of rows crosses it.
+/// Settings in which a handful of rows crosses every limit.
 pub(in crate::shard) fn tiny() -> Config {
     Config {
         max_open_shards: 2,
@@ -58,7 +59,7 @@ pub(in crate::shard) fn cell(series: u16, time: i64, field: u8, value: i64) -> C
     Cell { series, time, field, value }
 }
 
-/// Quarters near zero, everything finite further out.
+/// Maps numbers near zero to quarters, and larger numbers to any finite float.
 fn float(value: i64) -> f64 {
     let bits = f64::from_bits(value.cast_unsigned());
     match value {
@@ -69,7 +70,7 @@ fn float(value: i64) -> f64 {
     }
 }
 
-/// Short text, no text, and bytes that are no text.
+/// Maps numbers to short text, empty text, or bytes that are not UTF-8.
 fn string(value: i64) -> Bytes {
     match value {
         -3 => Bytes::new(),
@@ -120,7 +121,7 @@ pub(in crate::shard) fn batch(shard: ShardId, version: u64, cells: &[Cell]) -> E
     EncodedBatch::parse(bytes).unwrap()
 }
 
-/// What is stored, value by value.
+/// The content of a shard, value by value.
 pub(in crate::shard) type Content = BTreeMap<(Bytes, i64, FieldId), (Version, Value)>;
 
 pub(in crate::shard) fn add_rows(content: &mut Content, key: &Bytes, rows: &Rows) {
@@ -139,7 +140,7 @@ pub(in crate::shard) fn add_rows(content: &mut Content, key: &Bytes, rows: &Rows
     }
 }
 
-/// The model: every value of every batch against every other, and the winner stays.
+/// Adds a batch to the model, which keeps the winning value for each series, time and field.
 pub(in crate::shard) fn add_batch(content: &mut Content, batch: &EncodedBatch) {
     for (key, _, rows) in batch.decode().unwrap().into_rows() {
         add_rows(content, &key, &rows);
@@ -170,7 +171,7 @@ pub(in crate::shard) fn assert_content(found: &Content, model: &Content) {
     );
 }
 
-/// Tells other threads to end, also by a panic: a scope of threads waits for all of them.
+/// Tells other threads to end when it is dropped, also in a panic, because a thread scope waits for all of them.
 pub(in crate::shard) struct AtEnd<'a>(pub(in crate::shard) &'a AtomicBool);
 
 impl Drop for AtEnd<'_> {
@@ -179,12 +180,12 @@ impl Drop for AtEnd<'_> {
     }
 }
 
-/// Whether repetitions are many.
+/// Whether this is a soak run, which repeats tests many times.
 pub(in crate::shard) fn soak() -> bool {
     std::env::var_os("QUORATE_SOAK").is_some()
 }
 
-/// Everything a scan yields, with its order and uniqueness verified.
+/// Returns all values of a scan, and checks their order and uniqueness.
 pub(in crate::shard) fn scan_with(
     store: &ShardStore,
     shard: ShardId,
@@ -214,7 +215,7 @@ pub(in crate::shard) fn scan(store: &ShardStore, shard: ShardId) -> Content {
     scan_with(store, shard, ScanFilter::default()).unwrap()
 }
 
-/// What a store whose work is done inline has ready at once.
+/// Returns the result of a future of a store with the inline executor, which is always ready at once.
 pub(in crate::shard) fn now<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => done,
@@ -231,7 +232,7 @@ pub(in crate::shard) fn settle(store: &ShardStore, shard: ShardId) -> Result<(),
     now(store.settle(shard))
 }
 
-/// Every checksum and invariant of what is stored.
+/// Asserts that the stored data passes a verification.
 #[track_caller]
 pub(in crate::shard) fn assert_whole(store: &ShardStore) {
     let report = store.verify(SHARD).unwrap();
@@ -261,7 +262,7 @@ impl Journal {
         store.accept(shard, Sequence(self.records.len() as u64), batch).unwrap();
     }
 
-    /// Replays what is above `released`.
+    /// Replays the records after `released`.
     pub(in crate::shard) fn replay(&self, store: &ShardStore, released: Sequence) {
         for (sequence, (shard, batch)) in (1..).zip(&self.records) {
             if Sequence(sequence) > released {
@@ -270,7 +271,7 @@ impl Journal {
         }
     }
 
-    /// What every record of a shard together makes of it.
+    /// The content that all records of a shard add up to.
     pub(in crate::shard) fn content(&self, shard: ShardId) -> Content {
         let mut content = Content::new();
         for (_, batch) in self.records.iter().filter(|(of, _)| *of == shard) {
@@ -280,8 +281,7 @@ impl Journal {
     }
 }
 
-/// A directory in memory, where there is such a file system: nothing here cuts the power, so syncs
-/// would only take time.
+/// A temporary directory, in memory if possible. These tests never cut the power, so syncs would only cost time.
 pub(in crate::shard) fn scratch() -> TempDir {
     TempDir::new_in("/dev/shm").or_else(|_| TempDir::new()).unwrap()
 }
@@ -290,7 +290,7 @@ pub(in crate::shard) fn open(config: Config, dir: &Path) -> ShardStore {
     ShardStore::open(config, dir, Executor::Inline).unwrap()
 }
 
-/// Makes something go wrong at one step, counted from 0.
+/// Injects a fault at one step, counted from 0.
 #[derive(Default)]
 pub(in crate::shard) struct Trap {
     pub(super) at: usize,
@@ -316,7 +316,7 @@ impl Probe for Trap {
 
 type Visit = Box<dyn Fn(&ShardStore, Step) + Send + Sync>;
 
-/// Calls the store at every step, unless it is doing so already.
+/// Calls a function with the store at every step, except for the steps that this function causes.
 #[derive(Default)]
 pub(in crate::shard) struct Visitor {
     store: OnceLock<Mutex<Option<ShardStore>>>,

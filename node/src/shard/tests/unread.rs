@@ -1,4 +1,4 @@
-//! Shards that cannot be opened at the start, for a reason that passes.
+//! Shards that cannot be opened at the start, for a transient reason.
 
 use std::{
     fs, io,
@@ -13,7 +13,7 @@ use crate::shard::{AdmitError, EnvError, ScanFilter, ShardError, ShardStore};
 
 const OTHER: ShardId = ShardId(8);
 
-/// Keeps a shard from being opened without harm to it.
+/// Keeps a shard from being opened, without damaging it.
 struct Obstacle(PathBuf);
 
 impl Obstacle {
@@ -33,7 +33,7 @@ fn rows(value: i64) -> Vec<Cell> {
     (0..4).map(|series| cell(series, value, 0, value)).collect()
 }
 
-/// The shard has folded records 2 to 9, the other one the first; the process died.
+/// The shard has folded records 2 to 9, the other shard has folded record 1, and then the process has died.
 fn filled(root: &Path) -> Journal {
     let (store, mut journal) = (open(tiny(), root), Journal::default());
     journal.append(&store, OTHER, batch(OTHER, 1, &rows(1)));
@@ -91,7 +91,7 @@ fn a_sequence_that_it_has_applied_in_a_journal_now_lost_is_taken_in_all_the_same
         let dir = scratch();
         let old = filled(dir.path());
         let obstacle = Obstacle::put(dir.path());
-        // The journal is lost; the new one begins behind what is known to be applied.
+        // The journal is lost, and the new one begins after the last record that is known to be applied.
         let store = open(tiny(), dir.path());
         let mut next = store.found_applied();
         let mut journal = Journal::default();
@@ -131,7 +131,7 @@ async fn the_background_opens_it_when_it_can() {
     let dir = scratch();
     let journal = filled(dir.path());
     let obstacle = Obstacle::put(dir.path());
-    // Nothing is replayed: its writers wait for it, and nobody else asks.
+    // No record is replayed and writers are waiting, so only the background task tries to open the shard.
     let store = open(tiny(), dir.path());
     store.start();
     tokio::time::sleep(Duration::from_secs(60)).await;
@@ -158,7 +158,7 @@ fn what_turns_out_to_be_damaged_is_poisoned_sooner_or_later() {
     assert!(matches!(fold(&store, SHARD), Err(ShardError::Poisoned { .. })));
     assert_eq!((store.stats().poisoned, store.applied_through()), (1, Sequence(1)));
     drop(store);
-    // Without the obstacle it is known at once.
+    // Without the obstacle, the shard is recovered at once.
     let store = open(tiny(), dir.path());
     assert_eq!((store.stats().poisoned, store.stats().unread), (1, 0));
     assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Poisoned(SHARD))));
@@ -173,7 +173,7 @@ fn only_what_does_not_pass_by_itself_lasts() {
     let path = PathBuf::from("shards/7");
     let opening = |source| ShardError::Env(EnvError::Open { path: path.clone(), source });
     let system = |code| io::Error::from_raw_os_error(code);
-    // Room, descriptors of the process and of the system, memory, permission, a read-only disk.
+    // No space, no descriptors (process, system), no memory, no permission (twice), a read-only disk, an I/O error.
     for code in [28, 24, 23, 12, 13, 1, 30, 5] {
         assert!(!opening(heed::Error::Io(system(code))).is_permanent(), "{}", system(code));
         let file = ShardError::Io { what: "read", path: path.clone(), source: system(code) };

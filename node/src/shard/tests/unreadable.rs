@@ -1,4 +1,5 @@
-//! Shards of which the disk has lost a part. Whatever touches it in memory ends the process, this one included.
+//! Shards of which the disk cannot read a part. Touching that part through the map would kill the process, including
+//! this test.
 
 use std::{fs, os::unix::fs::symlink, path::Path};
 
@@ -12,7 +13,7 @@ use crate::{
 
 const OTHER: ShardId = ShardId(8);
 
-/// Two shards, the first of them on the disk; the process died.
+/// Makes two shards, the first of them on the bad disk, and lets the process die.
 fn filled(root: &Path, disk: &BadDisk) -> Journal {
     let home = disk.path().join("7");
     fs::create_dir(&home).unwrap();

@@ -1,4 +1,4 @@
-//! Whoever asks for a merge or a dense pass while one is under way waits for it, and not for ever.
+//! A request for a merge or a dense pass waits for a running compaction, but not for ever.
 
 use std::{
     sync::{
@@ -19,7 +19,7 @@ use crate::{
     },
 };
 
-/// Holds the first thread that comes to a step until it is let go.
+/// Blocks the first thread that reaches a step, until the test releases it.
 struct Gate {
     at: Step,
     open: AtomicBool,
@@ -47,8 +47,7 @@ fn add(store: &ShardStore, journal: &mut Journal, rounds: std::ops::Range<i64>) 
 
 type Ask = fn(&ShardStore) -> Result<(), ShardError>;
 
-/// Asks while a merge is under way, has `end` come to the shard meanwhile, and says what became of
-/// the one who asked.
+/// Makes a request during a merge, applies `end` to the shard meanwhile, and returns the result of the request.
 fn beside_a_merge(ask: Ask, end: Option<Ask>) -> Result<(), ShardError> {
     let dir = scratch();
     let gate = Arc::new(Gate {
@@ -64,7 +63,7 @@ fn beside_a_merge(ask: Ask, end: Option<Ask>) -> Result<(), ShardError> {
     gate.open.store(false, Ordering::Release);
     let asked = thread::scope(|threads| {
         let store = &store;
-        // As the background does it.
+        // Merge as the scheduler does.
         threads.spawn(|| store.inner.merge(&store.inner.slot(SHARD).unwrap()));
         gate.reached.wait();
         add(store, &mut journal, 4..7);
@@ -72,7 +71,7 @@ fn beside_a_merge(ask: Ask, end: Option<Ask>) -> Result<(), ShardError> {
         threads.spawn(move || done.send(ask(store)));
         let early = is_done.recv_timeout(Duration::from_millis(100));
         let end = end.map(|end| threads.spawn(move || end(store).unwrap()));
-        // The merge ends whatever was found, so that the threads do.
+        // Let the merge end in any case, so that the threads end too.
         gate.passed.wait();
         end.into_iter().for_each(|end| end.join().unwrap());
         assert!(matches!(early, Err(RecvTimeoutError::Timeout)), "it did not wait: {early:?}");

@@ -1,9 +1,9 @@
-//! The store's part of background verification: a verification that can continue after a restart, and the file that
-//! says how far the pass is.
+//! The store's part of background verification: a check of one shard that can continue after a restart, and the file
+//! that records the progress of a pass over all shards.
 //!
-//! Invariants: the saved place never passes a problem that was not reported yet. Only what a shard held when its
-//! verification began is read, so the verification ends however fast the shard grows. A shard that was closed before
-//! is closed afterwards. [`crate::tasks::verify`] sets the pace. Format: `SPEC.md`, section 17.
+//! Invariants: the saved checkpoint never passes a problem that was not reported yet. Only the data that a shard held
+//! when its check began is read, so the check ends however fast the shard grows. A shard that was closed before is
+//! closed afterwards. The caller limits the rate. `SPEC.md`, section 17, has the format.
 
 use std::{fs, io::Write, sync::Arc};
 
@@ -13,14 +13,14 @@ use quorate_protocol::id::ShardId;
 use super::{FILE_BYTES, PAGE_BYTES, Phase, Verification, VerifyReport, runs::RunsCheck};
 use crate::shard::{ShardStore, error::ShardError, format::run::BlockKey};
 
-/// The name of the file, beside the names of the shards.
+/// The name of the progress file, in the directory of the markers.
 const FILE: &str = "verification";
 
-/// How far the verification of one shard is.
+/// The position from which the verification of one shard continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Checkpoint {
     pub(crate) shard: ShardId,
-    /// The bytes of the file that were read through.
+    /// The number of bytes of the file that were read.
     offset: u64,
     /// The last block that was found intact.
     block: BlockKey,
@@ -32,14 +32,14 @@ impl Checkpoint {
     }
 }
 
-/// How far background verification is.
+/// The progress of background verification over all shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pass {
     /// When the last pass began, in ns since the Unix epoch.
     pub(crate) began_ns: u64,
     /// When the last complete pass ended; 0 if there was none.
     pub(crate) ended_ns: u64,
-    /// `None` between two passes.
+    /// The position of the running pass, or `None` between two passes.
     pub(crate) place: Option<Checkpoint>,
 }
 
@@ -67,10 +67,10 @@ impl Pass {
 pub(crate) struct ShardCheck {
     verification: Verification,
     pub(crate) place: Checkpoint,
-    /// The length of the shard's file at the beginning.
+    /// The length of the shard's file when the check began.
     file_bytes: u64,
     was_open: bool,
-    /// The suspicion that a good report clears. A verification that has skipped a part clears none.
+    /// The suspicion that a good report clears. A check that has skipped a part of the shard clears none.
     suspicion: Option<u64>,
 }
 
@@ -110,7 +110,8 @@ impl ShardStore {
         Ok(ShardCheck { verification, place, file_bytes, was_open, suspicion })
     }
 
-    /// Verifies another page, as [`Self::verify_page`] does. Returns about how many bytes that has read.
+    /// Verifies one more page, as [`Self::verify_page`] does. Also returns the approximate number of bytes that it has
+    /// read.
     pub(crate) async fn walk_on(
         &self,
         walk: &mut ShardCheck,
@@ -152,16 +153,17 @@ impl ShardCheck {
         self.file_bytes.saturating_sub(offset).min(FILE_BYTES)
     }
 
-    /// Notes that a page was verified, and returns about the number of its bytes.
+    /// Notes that a page was verified, and returns its approximate size in bytes.
     fn note_page(&mut self, environment: Option<u64>) -> u64 {
         let progress = &mut self.verification.progress;
         if environment != self.verification.environment {
-            // The verification has started over, as it does each time that the shard was opened.
+            // The verification has started over, as it does each time that the shard is opened. Skip the blocks that
+            // were checked.
             progress.phase = Phase::Runs(RunsCheck::behind(self.place.block));
         } else if let (Phase::Runs(check), true) = (&progress.phase, progress.report.is_good()) {
             self.place.block = check.last_intact().unwrap_or(self.place.block);
         }
-        // Each phase takes a page at least, however small the shard is.
+        // Each phase takes at least one page, so a small shard counts a share of its size for each.
         (self.file_bytes / 8).min(PAGE_BYTES as u64)
     }
 }

@@ -1,7 +1,7 @@
 //! Verifies shards that have no checksum, or whose file was changed while the node was stopped.
 //!
-//! Invariant: a shard gets a checksum only after a complete verification without a problem. Writes go on meanwhile.
-//! [`crate::tasks::checksums`] decides when this happens.
+//! Invariant: a shard gets a checksum only after a complete verification without a problem. Writes continue meanwhile.
+//! The caller decides when this happens.
 
 use std::sync::Arc;
 

@@ -2,7 +2,8 @@
 //!
 //! Invariants: LMDB maps a file only after an audit of its pages. The node reads or writes a shard only after its
 //! tables have matched their checksum or, without one, each other. These checks read no blocks, because each read of a
-//! block checks it. Tables get a new checksum, by a migration or in a dense pass, only from data that has passed.
+//! block checks it. Tables get a new checksum, by a migration or in a dense pass, only from data that has passed. While
+//! the node runs, scans compare the tables with their checksum again.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -36,8 +37,8 @@ pub(super) fn damaged(path: &Path, why: &'static str) -> ShardError {
     ShardError::BadDirectory { path: path.to_owned(), why }
 }
 
-/// Audits the file of a shard that is not open, and opens it for reading; `None` if nothing was ever committed to it.
-/// `is_stored`: the shard is known to have rows.
+/// Audits the file of a closed shard, and opens it for reading. Returns `None` if nothing was ever committed to it.
+/// With `is_stored`, the shard is known to have rows, so that is an error.
 pub(super) fn open_closed(
     path: &Path,
     is_stored: bool,
@@ -85,9 +86,9 @@ impl OpenShard {
 
     /// Compares the tables with their checksum at the start of a scan, as often as [`ENTRIES_PER_SCAN`] pays for.
     ///
-    /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit hides from its lookups. Only
-    /// the checksum shows that. A shard of some hundred series is checked before every scan. A larger shard is checked less
-    /// often, in proportion to its size, so the average cost of a scan stays the same.
+    /// A scan confirms each key that it returns, but it cannot see an entry that a flipped bit hides from its lookups.
+    /// Only the checksum shows that. A shard of some hundred series is checked before every scan. A larger shard is
+    /// checked less often, in proportion to its size, so the average cost of a scan stays the same.
     pub(in crate::shard) fn check_for_scan(&self, slot: &Slot) -> Result<(), ShardError> {
         let matches = read_tables(&self.env, |txn, tables| {
             let entries = tables.iter().map(|table| table.len(txn)).sum::<heed::Result<u64>>()?;
@@ -137,7 +138,8 @@ fn has_all_blocks(txn: &RoTxn<'_>, [runs, ..]: &Tables, state: &StateRecord) -> 
     Ok(state.runs.iter().all(|run| found.get(&run.id) == Some(&(run.blocks, run.bytes))))
 }
 
-/// Whether the value of a key may be deleted or replaced. Only the blocks of runs that are never merged stay.
+/// Whether the value of a key may ever be deleted or replaced. Only the blocks of runs that are never merged stay for
+/// good.
 fn may_delete(state: &StateRecord, merge_limit: u64) -> impl Fn(&[u8]) -> bool {
     move |key| {
         let run = BlockKey::decode(key).and_then(|key| state.run(key.run));

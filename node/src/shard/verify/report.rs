@@ -1,25 +1,25 @@
 //! The result of a verification.
 //!
-//! Invariant: `found` counts every problem, `problems` describes only the first ones, so that the report of a
-//! badly damaged shard stays small.
+//! Invariant: `found` counts every problem, but `problems` describes only the first ones, so that the report of a badly
+//! damaged shard stays small.
 
 use std::fmt;
 
-/// What is wrong.
+/// The kind of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum ProblemKind {
     /// The state record cannot be read.
     State,
-    /// A block's checksum or form is wrong: its rows are lost here.
+    /// A block has a wrong checksum or format, so this node has lost its rows.
     Block,
-    /// A block's rows are not where its key says, or overlap those of a neighbour.
+    /// A block's rows do not match its key, or overlap those of a neighbour.
     Order,
     /// The version table of a run is missing or wrong.
     Versions,
-    /// A block's statistics are not those of its values.
+    /// A block's statistics do not match its values.
     Statistics,
-    /// What the state record says of a run (blocks, bytes, times, versions) is not what is there.
+    /// A run does not match its description in the state record (blocks, bytes, times, versions).
     Run,
     /// The tables of series (by hash, by id, by key) do not agree, or rows have no series.
     Series,
@@ -46,7 +46,7 @@ impl ProblemKind {
         }
     }
 
-    /// Whether the problem makes all of the shard untrustworthy, rather than some blocks.
+    /// Whether the problem makes the whole shard untrustworthy, rather than some blocks.
     pub(super) const fn is_of_tables(self) -> bool {
         !matches!(self, Self::Block | Self::Versions | Self::Statistics)
     }
@@ -55,9 +55,9 @@ impl ProblemKind {
 /// A problem and where it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// What is wrong.
+    /// The kind of the problem.
     pub kind: ProblemKind,
-    /// Where, and more about it, for people.
+    /// The location and the details, for people.
     pub detail: String,
 }
 
@@ -67,7 +67,7 @@ impl fmt::Display for Problem {
     }
 }
 
-/// What was verified, and what is wrong with it.
+/// The amount of data that was verified, and the problems in it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyReport {
@@ -77,33 +77,33 @@ pub struct VerifyReport {
     pub blocks: u64,
     /// Bytes of these blocks.
     pub bytes: u64,
-    /// Rows in them, each version on its own.
+    /// The rows in these blocks. Each version of a row counts separately.
     pub rows: u64,
     /// Values in these rows.
     pub values: u64,
     /// Series that have an id.
     pub series: u64,
-    /// Blocks of runs that are not live: left over, to be deleted.
+    /// Blocks of runs that are not live. They are garbage that later work deletes.
     pub garbage_blocks: u64,
-    /// Bytes of these.
+    /// The bytes of the garbage blocks.
     pub garbage_bytes: u64,
-    /// How many problems there are.
+    /// The number of problems.
     pub found: u64,
     /// The first [`MAX_PROBLEMS`] of them.
     pub problems: Vec<Problem>,
 }
 
-/// How many problems a report describes.
+/// The maximum number of problems that a report describes.
 pub const MAX_PROBLEMS: usize = 100;
 
 impl VerifyReport {
-    /// Whether everything is as it should be.
+    /// Whether no problem was found.
     #[must_use]
     pub const fn is_good(&self) -> bool {
         self.found == 0
     }
 
-    /// Takes over the problems of a part.
+    /// Adds the problems of a partial report.
     pub(super) fn absorb(&mut self, part: Self) {
         self.found += part.found;
         let room = MAX_PROBLEMS.saturating_sub(self.problems.len());

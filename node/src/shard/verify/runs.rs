@@ -1,4 +1,4 @@
-//! Verifies runs: their blocks one by one, and what the state record says about them.
+//! Verifies runs: each of their blocks, and their description in the state record.
 //!
 //! Invariant: a run is checked from its first block to its last while it is live. If it is merged away
 //! meanwhile, its findings are dropped.
@@ -18,23 +18,23 @@ use crate::shard::{
     store::handle::Tables,
 };
 
-/// All live runs.
+/// The check of all live runs.
 #[derive(Default)]
 pub(super) struct RunsCheck {
     done: BTreeSet<u32>,
     current: Option<RunCheck>,
-    /// If set, only the blocks behind this one are checked, and only in the runs that exist at the first page.
+    /// If set, only the blocks after this one are checked, and only in the runs that exist at the first page.
     behind: Option<BlockKey>,
     last_run: Option<u32>,
 }
 
-/// What was seen of a run so far.
+/// The check of one run, with its totals so far.
 struct RunCheck {
     run: u32,
-    /// The last block looked at.
+    /// The last block that was checked.
     after: BlockKey,
     versions: Option<VersionTable>,
-    /// Of the last block: its last series and its last time, and whether it had several series.
+    /// The last series and the last time of that block, and whether it had several series.
     last: Option<(SeriesId, i64, bool)>,
     blocks: u64,
     bytes: u64,
@@ -42,7 +42,7 @@ struct RunCheck {
     values: u64,
     times: (i64, i64),
     report: VerifyReport,
-    /// Its first blocks were skipped, so the counts say nothing.
+    /// The first blocks were skipped, so the totals cannot be compared.
     is_partial: bool,
 }
 
@@ -69,7 +69,7 @@ impl RunsCheck {
             .find(|id| wanted.contains(id) && !self.done.contains(id))
     }
 
-    /// Looks at some blocks; whether all live runs are done.
+    /// Checks some more blocks. Returns whether all live runs are done.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
@@ -132,7 +132,7 @@ impl RunCheck {
         })
     }
 
-    /// Looks at some blocks; whether these were the last.
+    /// Checks some more blocks. Returns whether they were the last of the run.
     fn page(
         &mut self,
         txn: &RoTxn<'_>,
@@ -191,7 +191,7 @@ impl RunCheck {
                     _ => ProblemKind::Block,
                 };
                 self.problem(kind, key, || error.to_string());
-                // What follows may overlap it, as far as anybody can tell.
+                // The rows of the block are unknown, so the next block cannot be checked for an overlap.
                 self.last = None;
                 return Ok(());
             }
@@ -227,7 +227,7 @@ impl RunCheck {
         Ok(())
     }
 
-    /// Whether the block stands where it belongs.
+    /// Checks that the block matches its key and follows the previous block.
     fn order(&mut self, key: BlockKey, group: &RowGroup) {
         let (Some(first), Some(last)) = (group.spans.first(), group.spans.last()) else { return };
         let packed = group.spans.len() > 1;
@@ -244,7 +244,7 @@ impl RunCheck {
         self.last = group.times.last().map(|time| (last.series, *time, packed));
     }
 
-    /// Compares what was seen with what is recorded.
+    /// Compares the totals with those in the state record.
     fn compare(&mut self, run: &Run) {
         let seen = Run {
             blocks: self.blocks,
@@ -254,7 +254,7 @@ impl RunCheck {
             max_time: self.times.1,
             ..*run
         };
-        // A block that cannot be read was told, and its rows cannot be counted.
+        // An unreadable block was already reported, and its rows cannot be counted.
         let unread = self
             .report
             .problems
@@ -282,15 +282,15 @@ impl RunCheck {
     }
 }
 
-/// Counting what is left of runs that are not live.
+/// Counts the blocks of runs that are not live.
 #[derive(Default)]
 pub(super) struct GarbageCheck {
-    /// The last key looked at.
+    /// The last key that was visited.
     after: Vec<u8>,
 }
 
 impl GarbageCheck {
-    /// Looks at some blocks; whether these were the last.
+    /// Counts some more blocks. Returns whether they were the last.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
@@ -311,7 +311,7 @@ impl GarbageCheck {
             self.after = key.to_vec();
             match BlockKey::decode(key) {
                 Some(key) if is_kept(key.run) => {
-                    // Over all of it.
+                    // Skip the rest of this run.
                     let end = BlockKey { run: key.run, series: SeriesId::MAX, start: i64::MAX };
                     self.after = end.encode().to_vec();
                 }

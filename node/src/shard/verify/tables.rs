@@ -1,8 +1,8 @@
 //! Verifies that the tables of series agree: `series`, `ids`, `keys` and `index`.
 //!
-//! Invariants: every id is found by its key and by its hash, and has an entry among the sorted keys. The tables
-//! have equally many entries, so none has one more. Postings are compared by a sum over their hashes, so that
-//! nothing has to be looked up. Hashes and postings that unfinished folds have left are not a problem.
+//! Invariants: every id is found by its key and by its hash, and has an entry in `keys`. `ids` and `keys` have the same
+//! number of entries, so neither has an extra one. Postings are compared by a sum of their hashes, which needs no
+//! lookups. Hashes and postings that interrupted folds have left are not a problem.
 
 use std::ops::Bound;
 
@@ -19,7 +19,7 @@ use crate::shard::{
     store::handle::Tables,
 };
 
-/// How many postings there are, and a sum over all of them.
+/// The number of postings, and the sum of their hashes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Postings {
     count: u64,
@@ -34,7 +34,7 @@ impl Postings {
     }
 }
 
-/// All ids, by the tables they must be in.
+/// Checks that each series in `ids` is also in `series` and `keys`.
 #[derive(Default)]
 pub(super) struct IdsCheck {
     after: SeriesId,
@@ -44,7 +44,7 @@ pub(super) struct IdsCheck {
 }
 
 impl IdsCheck {
-    /// Looks at some ids; at the end, all there are and their postings.
+    /// Checks some more ids. After the last one, it returns all ids and the postings that the index must have.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
@@ -98,14 +98,14 @@ impl IdsCheck {
     }
 }
 
-/// The table of hashes, against the ids.
+/// Checks the table of hashes against `ids`.
 #[derive(Default)]
 pub(super) struct SeriesCheck {
     after: Vec<u8>,
 }
 
 impl SeriesCheck {
-    /// Looks at some entries; whether these were the last.
+    /// Checks some more entries. Returns whether they were the last.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,
@@ -156,13 +156,13 @@ impl SeriesCheck {
     }
 }
 
-/// The index, against the ids.
+/// Checks the tag index against `ids`.
 pub(super) struct IndexCheck {
     after: Vec<u8>,
     ids: IdSet,
     expected: Postings,
     found: Postings,
-    /// The list of the last chunk and its last id.
+    /// The list of the previous chunk, and the last id in that chunk.
     last: (Vec<u8>, SeriesId),
 }
 
@@ -172,7 +172,7 @@ impl IndexCheck {
         Self { after, ids, expected, found: Postings::default(), last }
     }
 
-    /// Looks at some chunks; whether these were the last.
+    /// Checks some more chunks. Returns whether they were the last.
     pub(super) fn page(
         &mut self,
         txn: &RoTxn<'_>,

@@ -59,7 +59,7 @@ fn store(dir: &Path, config: Config) -> ShardStore {
     naive::store(config, dir, &[(1, cells(0)), (2, cells(20))], &[Event::Fold])
 }
 
-/// What a verification finds after somebody has changed the tables.
+/// Changes the tables, and returns the report of a verification.
 fn after(change: impl Fn(&mut heed::RwTxn<'_>, &Tables)) -> VerifyReport {
     let dir = tempfile::tempdir().unwrap();
     let store = store(dir.path(), small_blocks());
@@ -94,7 +94,7 @@ fn kinds(report: &VerifyReport) -> Vec<ProblemKind> {
     kinds
 }
 
-/// A block, not a version table.
+/// Returns an entry that is a block and not a version table.
 fn block(txn: &heed::RwTxn<'_>, runs: &Table, nth: usize) -> (Vec<u8>, Vec<u8>) {
     let mut blocks = entries(txn, runs);
     blocks.retain(|(key, _)| BlockKey::decode(key).unwrap().series > 0);
@@ -282,7 +282,7 @@ fn a_shard_that_was_never_finished_is_no_problem_and_one_without_a_table_is() {
         let report = verify_dir(&path).unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(report, VerifyReport::default(), "{what}");
     };
-    // Step by step, as a store makes it.
+    // Create the directory step by step, as a store does.
     fs::create_dir(&path).unwrap();
     check("an empty directory");
     fs::write(path.join("format.new"), "QSH").unwrap();

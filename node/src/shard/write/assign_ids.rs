@@ -1,11 +1,12 @@
-//! Gives ids to the series of a new run: it looks up known series and adds new ones.
+//! Assigns ids to the series of a new run: it looks up known series and adds new ones.
 //!
-//! A crash may interrupt it anywhere. First it reserves the ids, and writes the hashes of all new series in the
-//! order of the hashes, so that neighbouring pages are written together. Then it writes their tags, in the order
-//! of the index, and then their keys with the ids, in the order of the keys. The last transaction of the fold
-//! contains what is not committed by then. Invariants: a hash is committed no later than its key, so no key ever
-//! gets a second id. An id is reserved before the index names it, so an id in the index never belongs to another
-//! series. Tags are committed no later than the key, so the index misses no series.
+//! Many new series take several transactions, and a crash may come between any two. The first ones reserve the ids and
+//! write the hashes. The next ones write the tags, and the last ones the keys with their ids. Each table is written in
+//! its own order, so that neighbouring pages are written together. The last transaction of the fold commits the rest.
+//!
+//! Invariants: a hash is committed no later than its key, so no key ever gets a second id. An id is reserved before the
+//! index lists it, so an id in the index never belongs to another series. Tags are committed no later than the key, so
+//! the index misses no series.
 
 use bytes::Bytes;
 use heed::RwTxn;
@@ -19,24 +20,24 @@ use crate::shard::{
     store::handle::{OpenShard, Tables},
 };
 
-/// Lookups of series in one read transaction: some milliseconds.
+/// The number of series that one read transaction looks up. This takes some milliseconds.
 pub(crate) const LOOKUPS: usize = 8192;
-/// What a series costs in a transaction beyond its key, which is stored twice.
+/// The bytes that a series adds to a transaction in addition to its key, which is stored twice.
 pub(crate) const KEY_BYTES: usize = 128;
 
 /// New series that are not committed yet.
 #[derive(Default)]
 pub(crate) struct IdAssignment {
-    /// Ascending by key and id.
+    /// The series, ascending by both key and id.
     new: Vec<NewSeries>,
-    /// Those of `new` whose hashes are not committed yet, ascending by hash: all or none.
+    /// Indices into `new`, ascending by hash. The list is empty once the hashes are committed.
     by_hash: Vec<u32>,
-    /// Their tags, as far as they are not committed yet: all or none.
+    /// The tags of the series. They are empty once they are committed.
     tags: Postings,
 }
 
-/// The ids of series, given by hash and key; new ones get the next ids in the order of their keys.
-/// `all_new`: none of them has one yet.
+/// Returns the ids of series that are given by hash and key. New series get the next ids in the order of their keys.
+/// With `all_new`, the caller knows that all series are new, and the lookup is skipped.
 pub(crate) fn resolve<'a>(
     shard: &OpenShard,
     series: impl Iterator<Item = (u64, &'a Bytes)>,
@@ -84,8 +85,8 @@ pub(crate) fn resolve<'a>(
 }
 
 impl IdAssignment {
-    /// Commits new series until what is left fits into a transaction of `max` bytes together with
-    /// `with` bytes of something else.
+    /// Commits new series until the rest fits into a transaction of `max` bytes that also has `with` bytes of other
+    /// data.
     pub(crate) fn shrink(
         &mut self,
         with: usize,
@@ -136,7 +137,7 @@ impl IdAssignment {
         of.iter().filter_map(|at| self.new.get(*at as usize)).map(|new| (new.hash, new.id))
     }
 
-    /// Writes all that is left.
+    /// Writes all series that are not committed yet.
     pub(crate) fn finish(&self, txn: &mut RwTxn<'_>, tables: &Tables) -> heed::Result<()> {
         if let Some(last) = self.new.last() {
             series::take_ids(txn, tables, last.id)?;

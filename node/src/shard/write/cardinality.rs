@@ -1,8 +1,8 @@
 //! Counts the series of a shard, and finds out whether a batch adds new ones.
 //!
-//! Invariant: a series is known from the moment when its batch was accepted, folded or not. So no write is
-//! refused for a series that an earlier one has added. Below the limit, acknowledgements do not wait for any of
-//! this. At the limit, every batch is decoded and each of its series looked up.
+//! Invariant: a series counts as known as soon as its batch is accepted, whether or not it is folded. So no write is
+//! refused for a series that an earlier write has added. Below the limit on series, writes skip this module. At the
+//! limit, every batch is decoded and each of its series is looked up.
 
 use std::{
     collections::HashSet,
@@ -23,11 +23,11 @@ use crate::shard::{
     store::slot::Slot,
 };
 
-/// Why it cannot be said whether a batch brings new series.
+/// Why the store could not find out whether a batch adds new series.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LookupError {
-    /// The batch breaks the rules.
+    /// The batch is invalid.
     #[error(transparent)]
     Batch(#[from] DecodeError),
     /// The shard cannot be read.
@@ -35,8 +35,8 @@ pub enum LookupError {
     Shard(#[from] ShardError),
 }
 
-/// Hashes of the series of a shard's fresh batches: all that are behind `applied` and not behind
-/// `through`. Two keys of one hash count as one: the limit is then exceeded by a series.
+/// The hashes of the series in a shard's fresh batches, for the records after `applied` up to `through`. Two keys with
+/// the same hash count as one series, so a collision lets the shard exceed the limit by one.
 #[derive(Debug, Default)]
 pub(crate) struct FreshHashes {
     applied: Sequence,
@@ -45,7 +45,7 @@ pub(crate) struct FreshHashes {
 }
 
 impl ShardStore {
-    /// How many series the shard has in its runs.
+    /// The number of series in the shard's runs.
     #[must_use]
     pub fn series(&self, shard: ShardId) -> u64 {
         self.inner.slot(shard).map_or(0, |slot| slot.stored().series)
@@ -71,7 +71,7 @@ impl Inner {
         let Some(slot) = self.slot(batch.header().part.shard) else {
             return Ok(!series.is_empty());
         };
-        // First what is fresh, then what is stored: a fold in between must not hide a series.
+        // Look at fresh series before stored ones, so that a fold in between cannot hide a series.
         {
             let fresh = unfolded(&slot);
             series.retain(|series| !fresh.hashes.contains(&series.hash));
@@ -92,7 +92,7 @@ impl Inner {
     }
 }
 
-/// The hashes of the shard's fresh series, brought up to date. After a fold they are collected anew.
+/// Updates and returns the hashes of the shard's fresh series. After a fold they are collected again from the start.
 fn unfolded(slot: &Slot) -> MutexGuard<'_, FreshHashes> {
     let mut known = slot.unfolded.lock().unwrap_or_else(PoisonError::into_inner);
     let entries = {
@@ -104,7 +104,7 @@ fn unfolded(slot: &Slot) -> MutexGuard<'_, FreshHashes> {
     };
     for entry in entries {
         known.through = entry.sequence;
-        // What is invalid goes into quarantine and brings no series.
+        // An invalid batch will go into quarantine, so it adds no series.
         let Ok(batch) = entry.batch.decode() else { continue };
         let series = batch.measurements.iter().flat_map(|measurement| &measurement.series);
         known.hashes.extend(series.map(|series| series.hash));

@@ -1,8 +1,8 @@
 //! Folds: writes a shard's oldest fresh batches as a sorted run.
 //!
-//! A crash may interrupt it anywhere. When the run becomes live, its sequences count as applied
-//! ([`super::publish`]), and only then do the batches leave memory. So accepted data is always in memory or in a
-//! live run, and a scan that looks in this order misses nothing. Acknowledgements never wait for it.
+//! Invariant: a crash may interrupt a fold at any point. The transaction that makes the run live also marks its journal
+//! records as applied ([`super::publish`]), and only then do the batches leave memory. So accepted data is always in
+//! memory or in a live run, and a scan that looks in this order misses nothing. Acknowledgements never wait for a fold.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// Folds a prefix of the shard's fresh batches; whether there was anything to fold.
+/// Folds the oldest fresh batches of the shard. Returns whether there was anything to fold.
 pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     let _writer = slot.lock_writes()?;
     let entries = slot.fresh().prefix(store.config.fold_limit_bytes);
@@ -46,7 +46,7 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     Ok(true)
 }
 
-/// Writes a run of some entries, the first ones, and says how far they go.
+/// Writes the first entries as a run, and returns the sequence of the last entry in it.
 fn write(
     work: Work<'_>,
     entries: &[Arc<Entry>],
@@ -58,8 +58,8 @@ fn write(
     Ok(last)
 }
 
-/// The rows of the first batches that are not applied yet, as many as may be in memory decoded, and
-/// the sequence of the last one.
+/// Decodes the first batches that are not applied yet, up to the memory limit of a fold. Returns their rows, and the
+/// sequence of the last batch.
 fn take(
     work: Work<'_>,
     entries: &[Arc<Entry>],
@@ -68,7 +68,7 @@ fn take(
 ) -> Result<(Gathered, Sequence), ShardError> {
     let limit = work.store.config.fold_cells;
     let (mut taken, mut last) = (Gathered::default(), applied);
-    // A sixteenth of what the rows may take.
+    // The cache of series keys may take a sixteenth of the memory that the rows may take.
     let mut keys = DecodedKeys::new(usize::try_from(limit).unwrap_or(usize::MAX));
     for entry in entries.iter().filter(|entry| entry.sequence > applied) {
         if taken.cells() >= limit || taken.bytes() >= limit.saturating_mul(16) {

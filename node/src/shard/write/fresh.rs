@@ -1,4 +1,4 @@
-//! Fresh data: batches as they arrived, in memory until they are folded.
+//! Keeps fresh batches in memory, as they arrived, until they are folded.
 //!
 //! Invariants: entries ascend by sequence. An accepted batch stays visible here until a committed state record
 //! covers its sequence. All entries of the node share one budget of bytes, and an entry's bytes are given back
@@ -16,17 +16,17 @@ use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::throttle::Throttle;
 
-/// Bytes that fresh data may take, node-wide.
+/// The memory budget for the fresh batches of all shards.
 #[derive(Debug)]
 pub(crate) struct Budget {
     used: AtomicU64,
-    /// Of what was accepted, how much was folded or dropped since the start.
+    /// The bytes of accepted batches that were folded or dropped since the start.
     folded: AtomicU64,
     limit: u64,
     throttle: Throttle,
 }
 
-/// A share of a limit, in percent, 100 at most.
+/// A percentage of a limit. Percentages above 100 count as 100.
 pub(crate) const fn share(limit: u64, percent: u64) -> u64 {
     let percent = if percent > 100 { 100 } else { percent };
     limit / 100 * percent + limit % 100 * percent / 100
@@ -46,8 +46,8 @@ impl Budget {
         self.limit
     }
 
-    /// Room for a batch up to `percent` of the limit; one that is larger than all of that fits when
-    /// there is nothing else.
+    /// Reserves memory for a batch if the total stays within `percent` of the limit. A batch that is larger than that
+    /// is admitted when the budget is empty.
     pub(crate) fn admit(self: &Arc<Self>, bytes: u64, percent: u64) -> Option<Admission> {
         let limit = share(self.limit, percent);
         let fits = |used: u64| {
@@ -66,7 +66,7 @@ impl Budget {
         self.used.fetch_sub(bytes, Ordering::Relaxed);
     }
 
-    /// Accepted bytes leave.
+    /// Releases the bytes of batches that were folded or dropped.
     pub(crate) fn fold(&self, bytes: u64) {
         self.release(bytes);
         self.folded.fetch_add(bytes, Ordering::Relaxed);
@@ -77,14 +77,14 @@ impl Budget {
         self.folded.load(Ordering::Relaxed)
     }
 
-    /// The turns of those that wait for room.
+    /// The queue of writes that wait for memory.
     pub(crate) const fn throttle(&self) -> &Throttle {
         &self.throttle
     }
 }
 
-/// Room for a batch on its way through the journal. Keep it until the batch has been accepted or
-/// has failed: accepted bytes are counted on their own.
+/// Memory that is reserved for a batch while it is being journaled. Keep it until the batch has been accepted or has
+/// failed. An accepted batch is counted separately.
 #[derive(Debug)]
 pub struct Admission {
     budget: Arc<Budget>,
@@ -97,7 +97,7 @@ impl Drop for Admission {
     }
 }
 
-/// A batch and where it stands in the journal.
+/// A batch and its position in the journal.
 #[derive(Debug)]
 pub(crate) struct Entry {
     pub(crate) sequence: Sequence,
@@ -115,9 +115,9 @@ impl Entry {
 pub(crate) struct Fresh {
     entries: VecDeque<Arc<Entry>>,
     bytes: u64,
-    /// Records up to here are folded.
+    /// The last record that is folded.
     applied: Sequence,
-    /// The shard was dropped; nothing comes in any more.
+    /// Whether the shard was dropped, and so takes no more batches.
     gone: bool,
     budget: Arc<Budget>,
 }
@@ -127,7 +127,7 @@ impl Fresh {
         Self { entries: VecDeque::new(), bytes: 0, applied: Sequence(0), gone: false, budget }
     }
 
-    /// Takes a batch in, unless it is here or folded already. `false`: the shard is gone.
+    /// Adds a batch, unless it is already here or folded. Returns false if the shard was dropped.
     pub(crate) fn push(&mut self, sequence: Sequence, batch: EncodedBatch) -> bool {
         if self.gone {
             return false;
@@ -141,7 +141,7 @@ impl Fresh {
         true
     }
 
-    /// The first entries, up to about `limit` bytes but at least one.
+    /// The oldest entries, up to `limit` bytes but at least one.
     pub(crate) fn prefix(&self, limit: u64) -> Vec<Arc<Entry>> {
         let mut bytes = 0;
         let fits = |entry: &&Arc<Entry>| {
@@ -157,17 +157,17 @@ impl Fresh {
         self.entries.back().map_or(self.applied, |last| last.sequence)
     }
 
-    /// Records up to here are folded.
+    /// The last record that is folded.
     pub(crate) const fn applied(&self) -> Sequence {
         self.applied
     }
 
-    /// The entries behind a record.
+    /// The entries after a record.
     pub(crate) fn behind(&self, through: Sequence) -> Vec<Arc<Entry>> {
         self.entries.iter().filter(|entry| entry.sequence > through).map(Arc::clone).collect()
     }
 
-    /// Entries up to `last` with rows in `from <= time < to`.
+    /// The entries up to `last` whose time range overlaps `from..to`.
     pub(crate) fn within(&self, from: i64, to: i64, last: Sequence) -> Vec<Arc<Entry>> {
         let overlaps = |entry: &&Arc<Entry>| {
             let header = entry.batch.header();
@@ -177,7 +177,7 @@ impl Fresh {
         early.filter(overlaps).map(Arc::clone).collect()
     }
 
-    /// Forgets what a committed state record covers.
+    /// Removes the entries that a committed state record covers.
     pub(crate) fn folded(&mut self, through: Sequence) {
         self.applied = self.applied.max(through);
         while let Some(first) = self.entries.front()
@@ -190,7 +190,7 @@ impl Fresh {
         }
     }
 
-    /// The shard is dropped: forgets everything and takes in nothing more.
+    /// Removes all entries of a dropped shard, and refuses new ones.
     pub(crate) fn drop_all(&mut self) {
         self.gone = true;
         self.entries.clear();

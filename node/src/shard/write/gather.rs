@@ -1,9 +1,11 @@
-//! Collects the rows of a new run by series, from fresh batches or from another owner.
+//! Sorts the rows of a new run by series. They come from fresh batches or from another owner.
 //!
-//! Invariant: a piece names its series by its id, or by a temporary number if the series has none yet. Each
-//! distinct key without an id is copied once and numbered in the order of arrival. Pieces refer to the columns
-//! of the decoded batches, or of stacks of them ([`super::stack`]). A list of series that comes back is looked up
-//! once. A series that stands where it stood in the batch before costs one comparison of keys.
+//! A *piece* is a range of rows of one series. It refers to the columns of a decoded batch or of a [`super::stack`], so
+//! no value is copied while pieces are sorted. A list of series that repeats is looked up once. A series that has the
+//! same position as in the previous batch costs one comparison of keys.
+//!
+//! Invariant: a piece names its series by its id, or by a temporary number if the series has no id yet. Each distinct
+//! key without an id is copied once, and numbered in the order of arrival.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -33,30 +35,30 @@ use crate::shard::{
     format::series::SeriesId,
 };
 
-/// No further series of the same hash.
+/// Ends a chain of series with the same hash.
 const NONE: u32 = u32::MAX;
 
-/// What the piece of a series takes, and sorting it.
+/// The memory that a piece takes, including the space for sorting it.
 const PIECE_BYTES: usize = 48;
-/// From here on it is the number of a series that has no id yet.
+/// Values from here on are temporary numbers, not ids.
 const FIRST_TEMPORARY: u64 = 1 << 63;
 
-/// Decoded rows.
+/// The decoded rows of a new run.
 #[derive(Default)]
 pub(crate) struct Gathered {
     sources: Sources,
     pieces: Vec<Piece>,
-    /// By the number of their list of series.
+    /// The stacks, by the number of their list of series.
     stacks: BTreeMap<usize, Stack>,
-    /// The series of each measurement of the last batch, and what stands for them in a piece.
+    /// For each measurement of the previous batch, its series and their ids or temporary numbers.
     previous: Vec<(SeriesList, Arc<[u64]>)>,
     /// Buffers of [`Self::find`].
     wanted: Vec<usize>,
     prints: Vec<Fingerprint>,
     unknown: Vec<UnknownSeries>,
-    /// Their keys, one behind the other.
+    /// The keys of the series in `unknown`, concatenated.
     keys: Vec<u8>,
-    /// The first of them of each hash.
+    /// The first series in `unknown` with each hash.
     by_hash: HashMap<u64, u32, BuildHasherDefault<HashMixer>>,
     versions: Vec<Version>,
     cells: u64,
@@ -64,7 +66,7 @@ pub(crate) struct Gathered {
 }
 
 struct Piece {
-    /// An id, or a number from [`FIRST_TEMPORARY`] on.
+    /// An id, or a temporary number from [`FIRST_TEMPORARY`] on.
     series: u64,
     source: u32,
     rows: Range<u32>,
@@ -78,7 +80,7 @@ struct UnknownSeries {
     next: u32,
 }
 
-/// Series hashes are hashes already; this only spreads them over all bits.
+/// Hashes series hashes for a hash map. It only has to spread them over all bits.
 #[derive(Default)]
 struct HashMixer(u64);
 
@@ -100,22 +102,22 @@ impl Hasher for HashMixer {
 }
 
 impl Gathered {
-    /// Cells (rows times fields) that are decoded.
+    /// The number of decoded cells (rows times fields).
     pub(crate) const fn cells(&self) -> u64 {
         self.cells
     }
 
-    /// Memory taken, roughly.
+    /// The approximate memory in use, in bytes.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The versions of all rows, some several times.
+    /// The versions of all rows, possibly with duplicates.
     pub(crate) fn versions(&self) -> &[Version] {
         &self.versions
     }
 
-    /// The highest of them; none without rows.
+    /// The highest version, or `None` if there are no rows.
     pub(crate) fn highest(&self) -> Option<Version> {
         self.versions.iter().max().copied()
     }
@@ -161,9 +163,9 @@ impl Gathered {
         self.pieces.extend(rows.into_iter().map(|(series, rows)| Piece { series, source, rows }));
     }
 
-    /// Adds rows of one series, which may be some of those that are here already.
+    /// Adds rows of one series. They may repeat rows that were added before.
     pub(crate) fn add_rows(&mut self, key: &Bytes, rows: Rows, ids: &SeriesCache) {
-        // Who sends them may have kept what has lost.
+        // The sender may have kept values that a newer version has replaced.
         let rows = Rows::merge(vec![rows]);
         if rows.is_empty() {
             return;
@@ -177,7 +179,7 @@ impl Gathered {
                 self.versions.push(*version);
             }
         }
-        // Rows of one series are far fewer than fit into memory, and so into u32.
+        // The rows of one ingest are limited in size, so their number fits into u32.
         let len = rows.len() as u32;
         let source = Source::of_rows(rows);
         self.weigh(&source, 1);
@@ -185,14 +187,15 @@ impl Gathered {
         self.pieces.push(Piece { series, source, rows: 0..len });
     }
 
-    /// Counts what a source with pieces of so many series takes.
+    /// Counts the cells and the memory of a source that has pieces of `series` series.
     fn weigh(&mut self, source: &Source, series: usize) {
         let rows = source.times.len();
         self.cells += (rows * source.columns.len()) as u64;
         self.bytes += (rows * source.row_bytes + PIECE_BYTES * series) as u64;
     }
 
-    /// What stands for each series in a piece. `position`: of their measurement in its batch.
+    /// Returns the id or temporary number of each series. `position` is the index of their measurement in its batch.
+    /// All keys are hashed before the first lookup, so that the memory accesses of the lookups overlap.
     fn find(&mut self, keys: &[(Bytes, u64)], position: usize, ids: &SeriesCache) -> Arc<[u64]> {
         let Self { previous, wanted, prints, .. } = self;
         let (list, before) = &previous[position];
@@ -216,7 +219,7 @@ impl Gathered {
         found.into()
     }
 
-    /// The number of a series without an id.
+    /// The temporary number of a series without an id.
     fn number(&mut self, hash: u64, key: &[u8]) -> u32 {
         let new = u32::try_from(self.unknown.len()).unwrap_or(NONE);
         let mut at = *self.by_hash.entry(hash).or_insert(new);
@@ -243,14 +246,14 @@ impl Gathered {
         })
     }
 
-    /// Hash and key of each series without an id, by number. The keys are not here any more.
+    /// Takes the hash and key of each series without an id, in the order of their temporary numbers.
     pub(crate) fn take_unknown(&mut self) -> Vec<(u64, Bytes)> {
         let keys = Bytes::from(std::mem::take(&mut self.keys));
         self.unknown.iter().map(|named| (named.hash, keys.slice(named.key.clone()))).collect()
     }
 
-    /// Passes all rows on, in order of (series, time), conflicts resolved. `ids` by number, of those
-    /// that had none.
+    /// Passes all rows to the assembler in the order of (series, time), with conflicts resolved. `ids` has the new id
+    /// for each temporary number.
     pub(crate) fn assemble<S: Sink>(
         mut self,
         ids: &[SeriesId],
@@ -265,11 +268,12 @@ impl Gathered {
         let mut pieces = std::mem::take(&mut self.pieces);
         for piece in &mut pieces {
             if piece.series >= FIRST_TEMPORARY {
-                // Numbers are those of `unknown`.
+                // `ids` has an entry for each series in `unknown`.
                 piece.series = ids[(piece.series - FIRST_TEMPORARY) as usize];
             }
         }
-        // Those of one series stay in order of arrival. Fast, since ids ascend within most batches.
+        // The stable sort keeps the pieces of a series in their order of arrival. It is fast, because ids ascend within
+        // most batches.
         pieces.sort_by_key(|piece| piece.series);
         for of_series in pieces.chunk_by_mut(|a, b| a.series == b.series) {
             if let Some(first) = of_series.first() {
@@ -281,8 +285,8 @@ impl Gathered {
     }
 }
 
-/// A source whose series stand in order, where that is worth it: it will be read in order, together
-/// with many others, and single rows that stand anywhere would each be a wait for memory.
+/// Sorts the rows of a source by series, if it has many series with few rows each. The assembler reads many sources in
+/// the order of series, and each row at a random position would be a cache miss.
 fn in_order(source: Source, rows: &mut [(u64, Range<u32>)]) -> Source {
     const SHORT: usize = 4;
     let few = source.times.len() >= SHORT * rows.len() || rows.len() < 2 * SHORT;
@@ -310,7 +314,7 @@ fn add<S: Sink>(
     }
     let mut at = 0;
     while let Some(first) = pieces.get(at) {
-        // As many as overlap each other, in time, one with the next.
+        // Take all pieces whose time ranges form a chain of overlaps.
         let mut end = at + 1;
         if end < pieces.len() {
             let mut last = times(sources, first).1;
@@ -337,8 +341,9 @@ fn add<S: Sink>(
     Ok(())
 }
 
-/// Time, source and position of all rows of short pieces, in order of time; none if a time occurs twice. The piece of a stack
-/// reaches over the rows that other batches have in between.
+/// Returns the time, source and position of all rows of short pieces, in the order of time. Returns `None` if a piece
+/// is long or a time occurs twice. Pieces often overlap without a conflict, because the piece of a stack spans rows of
+/// other batches.
 fn interleaved(sources: &Sources, pieces: &[Piece]) -> Option<Vec<(i64, u32, u32)>> {
     let mut rows = Vec::new();
     for Piece { source, rows: range, .. } in pieces {
@@ -352,13 +357,13 @@ fn interleaved(sources: &Sources, pieces: &[Piece]) -> Option<Vec<(i64, u32, u32
     rows.is_sorted_by(|a, b| a.0 < b.0).then_some(rows)
 }
 
-/// Adds merged rows of the series under way.
+/// Adds merged rows to the current series.
 pub(crate) fn add_merged<S: Sink>(
     sources: &mut Sources,
     assembler: &mut Assembler<S>,
     rows: Rows,
 ) -> Result<(), ShardError> {
-    // Fewer rows than were read at once, which are counted in u32.
+    // Merging never adds rows, and the rows that were read are counted in u32.
     let len = rows.len() as u32;
     let source = sources.add(Source::of_rows(rows));
     assembler.add(sources, source, 0..len)?;

@@ -1,9 +1,9 @@
-//! Writes rows that another owner has as a run of their own, without the journal.
+//! Ingests: writes rows from another owner as a separate run, without the journal.
 //!
-//! Invariants: when it returns, all rows are durable and visible. If it fails, or the process ends, either all
-//! or none are. The journal replays as before, because `applied` does not change. Rows that the shard already
-//! has change neither reads nor digests, because of equal values one wins. So a caller that does not know the
-//! result repeats the ingest. [`crate::service::take_in`] checks beforehand which rows may enter.
+//! Invariants: when an ingest returns, all of its rows are durable and visible. After an error or a crash, either all
+//! or none are. An ingest does not change `applied`, so the journal replays as before. Rows that the shard already has
+//! change neither reads nor digests, so a caller that does not know the result can repeat the ingest. The caller must
+//! first check that the rows belong to the shard.
 
 use std::sync::atomic::Ordering;
 
@@ -17,16 +17,17 @@ use crate::shard::{
     Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step,
 };
 
-/// What the rows of one ingest count at most, by [`SeriesRows::ingest_bytes`]. With less, runs would be small and
-/// merged more often; with more, an ingest would take more memory than a fold with the usual settings, and keep
-/// folds of the shard waiting for longer.
+/// The maximum size of one ingest, as [`SeriesRows::ingest_bytes`] counts it. With less, runs would be small and merged
+/// more often. With more, an ingest would take more memory than a fold with the default settings, and would delay the
+/// shard's folds for longer.
 pub const MAX_INGEST_BYTES: usize = 32 << 20;
 
-/// What a series takes until it is written, beside its rows: its source, its piece, its place in the tables.
+/// The memory that a series takes in addition to its rows: its source, its piece and its table entries.
 const SERIES_BYTES: usize = 512;
 
 impl SeriesRows {
-    /// What they count in an ingest: roughly what they take in memory until they are written.
+    /// The size that these rows count for in an ingest, which is about the memory that they take until they are
+    /// written.
     #[must_use]
     pub fn ingest_bytes(&self) -> usize {
         self.approximate_bytes() + SERIES_BYTES
@@ -34,18 +35,17 @@ impl SeriesRows {
 }
 
 impl ShardStore {
-    /// Takes in rows of a shard, in any order; a series may stand there several times. Series that are new get
-    /// their ids.
+    /// Writes rows into a shard. They may come in any order, and a series may occur several times. New series get ids.
     ///
     /// # Errors
-    /// They are more than [`MAX_INGEST_BYTES`], the shard was dropped, takes no writes or has too many runs
-    /// already, or the disk has failed. All rows are in or none.
+    /// The rows exceed [`MAX_INGEST_BYTES`]; the shard was dropped, takes no writes or has too many runs; or the disk
+    /// has failed. Either all rows are stored or none.
     pub async fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let store = self.clone();
         self.repair_worker().run(move || store.ingest_now(shard, rows)).await?
     }
 
-    /// [`Self::ingest`] in the calling thread. Blocks.
+    /// Runs [`Self::ingest`] in the calling thread, and blocks.
     ///
     /// # Errors
     /// As [`Self::ingest`].
@@ -55,7 +55,7 @@ impl ShardStore {
 }
 
 impl ShardStore {
-    /// Whether a shard takes in rows now, or merges of its runs have to catch up first.
+    /// Whether a shard takes an ingest now. If not, merges have to catch up first.
     #[must_use]
     pub fn has_room(&self, shard: ShardId) -> bool {
         let slot = self.inner.slot(shard);
@@ -76,7 +76,7 @@ impl Inner {
         if self.recover_unread(&slot)? {
             self.publish_released();
         }
-        // As folds do: else merges might fall behind for ever, and reads with them.
+        // Folds have the same limit. Without it merges could fall behind for ever, and reads would get ever slower.
         if slot.mergeable() >= self.config.max_runs {
             self.work_wanted.notify_one();
             return Err(ShardError::TooManyRuns(shard));
@@ -86,7 +86,7 @@ impl Inner {
             self.probe.at(Step::IngestBegins)?;
             let open = self.open.pin_or_create(shard)?;
             self.open.note_fold(&open);
-            // Folds of the shard wait for it.
+            // The work is urgent, because folds of the shard wait for it.
             let work = Work::new(self, &slot, &open).urgently();
             let mut series = begin(work)?;
             let mut gathered = Gathered::default();

@@ -1,8 +1,8 @@
-//! Turns gathered rows into a live run, for folds and ingests.
+//! Writes gathered rows as a run and makes it live, for folds and ingests.
 //!
-//! A crash may interrupt it anywhere. Blocks and series are written in transactions of their own. The last
-//! transaction adds the last blocks and the state record. So the run is live with all of its rows, or only
-//! leftovers remain, which the next work deletes. The callers hold the right to write.
+//! Invariant: a crash may interrupt this at any point. Blocks and series are written in several transactions, and the
+//! last one adds the last blocks and the state record. So the run is either live with all of its rows, or it is garbage
+//! that later work deletes. The caller holds the shard's write lock.
 
 use std::sync::MutexGuard;
 
@@ -20,7 +20,7 @@ use crate::shard::{
     format::{block::Density, directory, markers, state},
 };
 
-/// Begins a run: deletes what earlier work has left, and gives the ids of series by which its rows are gathered.
+/// Begins a run: deletes the garbage of earlier work, and locks the cache of series ids.
 pub(crate) fn begin<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, ShardError> {
     if !work.slot.is_merging() {
         work.clean(None)?;
@@ -28,8 +28,8 @@ pub(crate) fn begin<'a>(work: Work<'a>) -> Result<MutexGuard<'a, SeriesCache>, S
     Ok(work.shard.series_cache())
 }
 
-/// Writes all that was gathered as one run, and makes it live. `applied`: up to which record the journal is
-/// folded then; none if that stays as it is.
+/// Writes the gathered rows as one run, and makes it live. `applied` is the last journal record in the run, or `None`
+/// for rows that did not come from the journal.
 pub(crate) fn make_live(
     work: Work<'_>,
     mut gathered: Gathered,
@@ -41,7 +41,7 @@ pub(crate) fn make_live(
     let complete = cache.is_complete();
     let named = unknown.iter().map(|(hash, key)| (*hash, key));
     let (ids, mut assignment) = assign_ids::resolve(work.shard, named, complete)?;
-    // If this fails, some of them may have been committed.
+    // If the run fails, some new series may be committed without being in the cache.
     cache.set_complete(complete && unknown.is_empty());
     let writer = Writer::new(work, Density::Cheap, Some(gathered.versions().to_vec()));
     let assembler = Assembler::new(writer, Limits::of(&work.shard.config));
@@ -52,7 +52,7 @@ pub(crate) fn make_live(
         work.commit(Step::Commit, body)?;
         work.at(Step::Committed)
     })?;
-    // A merge may have changed the runs since; nobody can while the caller holds the right to write.
+    // Read the state again, because a merge may have changed it before the caller took the write lock.
     let mut state = work.shard.state()?;
     state.applied = applied.unwrap_or(state.applied);
     state.highest_version = state.highest_version.max(highest);

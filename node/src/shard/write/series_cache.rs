@@ -1,11 +1,12 @@
-//! Series ids in memory, so that folds need not look up every series on disk.
+//! Caches series ids in memory, so that folds need not look up every series on disk.
 //!
-//! The cache has no keys, only 96 bits of a keyed hash of each. Without the key of the hash nobody can construct
-//! a collision, and by chance there is none (10 million series: 1 to 10^15). Invariants: an entry is the id that
-//! the open environment has committed for a key. While [`SeriesCache::is_complete`], a key that is not here has
-//! no id. Each open environment has its own cache and forgets it when it closes. All caches of a node share one
-//! budget, for which [`crate::shard::store::handle`] drops those of idle shards. Only [`super::publish`] reads and fills it, with
-//! the shard's right to write.
+//! The cache stores no keys, only 96 bits of a keyed hash of each. A collision cannot be constructed without the secret
+//! key, and is unlikely by chance (1 in 10^15 with 10 million series). All caches of a node share one memory budget,
+//! and the caches of idle shards are emptied to make room.
+//!
+//! Invariants: an entry is the id that the open shard has committed for a key. While [`SeriesCache::is_complete`], a
+//! key that is not cached has no id. Each open shard has its own cache, which is dropped when the shard closes. Only
+//! folds and ingests use it, under the shard's write lock.
 
 use std::sync::{
     Arc, MutexGuard,
@@ -16,30 +17,30 @@ use siphasher::sip128::SipHasher13;
 
 use crate::shard::format::series::SeriesId;
 
-/// Tables of a cache: each grows on its own, so that growth takes little memory at a time.
+/// The number of hash tables in a cache. Each grows on its own, so that growing takes little extra memory.
 const TABLES: usize = 64;
-/// Slots of a table that has any, at least.
+/// The minimum number of slots in a table that is not empty.
 const MIN_SLOTS: usize = 16;
 
-/// What is compared instead of a key.
+/// The hash that stands for a series key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Fingerprint {
-    /// Says where in its table.
+    /// Selects the slot within a table.
     low: u64,
-    /// Says which table.
+    /// Selects the table.
     high: u32,
 }
 
-/// A series, or nothing if the id is 0. Four of them are one line of memory.
+/// One series, or an empty slot if the id is 0. Four slots fill a cache line.
 #[derive(Clone, Copy, Debug, Default)]
 struct Slot {
     low: u64,
     high: u32,
-    /// Ids that are larger are not kept.
+    /// Ids that do not fit into u32 are not cached.
     id: u32,
 }
 
-/// Open addressing with linear probing: a power of two of slots, at most three in four in use.
+/// A hash table with linear probing. The number of slots is a power of two, and at most three quarters are in use.
 #[derive(Default)]
 struct Table {
     slots: Box<[Slot]>,
@@ -47,8 +48,8 @@ struct Table {
 }
 
 impl Table {
-    /// Where a series is, or would be. It ends, since some slot is free. Not to be called without
-    /// slots.
+    /// The slot that has the series, or the free slot where it belongs. The search ends because some slot is always
+    /// free. `slots` must not be empty.
     fn place(slots: &[Slot], print: Fingerprint) -> usize {
         let mask = slots.len() - 1;
         let mut at = print.low as usize & mask;
@@ -58,7 +59,7 @@ impl Table {
         at
     }
 
-    /// How many slots it needs for one series more, if it has too few.
+    /// The new number of slots, if the table has to grow for one more series.
     fn growth(&self) -> Option<usize> {
         let now = self.slots.len();
         (4 * (self.used + 1) > 3 * now).then(|| (2 * now).max(MIN_SLOTS))
@@ -79,7 +80,7 @@ impl Table {
     }
 }
 
-/// Memory that the caches of all open shards may take.
+/// The memory budget for the caches of all open shards.
 #[derive(Debug)]
 pub(crate) struct CacheBudget {
     used: AtomicUsize,
@@ -101,7 +102,7 @@ impl CacheBudget {
     }
 }
 
-/// The ids of series of one open environment.
+/// The series ids of one open shard.
 pub(crate) struct SeriesCache {
     tables: [Table; TABLES],
     hasher: SipHasher13,
@@ -111,7 +112,7 @@ pub(crate) struct SeriesCache {
 }
 
 impl SeriesCache {
-    /// A cache that knows nothing; it is complete if the environment has no series.
+    /// Creates an empty cache. It is complete if the shard has no series.
     pub(crate) fn new(key: u64, budget: Arc<CacheBudget>, complete: bool) -> Self {
         Self {
             tables: std::array::from_fn(|_| Table::default()),
@@ -122,12 +123,12 @@ impl SeriesCache {
         }
     }
 
-    /// Whether every series of the environment is here.
+    /// Whether the cache has every series of the shard.
     pub(crate) const fn is_complete(&self) -> bool {
         self.complete
     }
 
-    /// Says whether every series of the environment is here.
+    /// Records whether the cache has every series of the shard.
     pub(crate) const fn set_complete(&mut self, complete: bool) {
         self.complete = complete;
     }
@@ -136,14 +137,14 @@ impl SeriesCache {
         self.bytes == 0
     }
 
-    /// What [`Self::get`] compares.
+    /// The fingerprint of a key, for [`Self::get`].
     pub(crate) fn fingerprint(&self, key: &[u8]) -> Fingerprint {
         let hash = self.hasher.hash(key);
         Fingerprint { low: hash.h1, high: (hash.h2 >> 32) as u32 }
     }
 
-    /// The id of a series, or 0. Many at once are fast if nothing else is done in between: the
-    /// processor then waits for several lines of memory at a time.
+    /// The id of a series, or 0 if it is not cached. Many lookups in a tight loop are fastest, because their cache
+    /// misses overlap.
     #[inline]
     pub(crate) fn get(&self, print: Fingerprint) -> SeriesId {
         let table = &self.tables[print.high as usize % TABLES];
@@ -153,7 +154,7 @@ impl SeriesCache {
         }
     }
 
-    /// Takes committed series in, as far as there is room; whether there was for all.
+    /// Adds committed series as far as the budget allows. Returns whether all were added.
     pub(crate) fn extend<'a>(
         &mut self,
         series: impl Iterator<Item = (&'a [u8], SeriesId)>,
@@ -180,7 +181,7 @@ impl SeriesCache {
         all
     }
 
-    /// Gives its memory back.
+    /// Empties the cache and returns its memory to the budget.
     fn clear(&mut self) {
         self.tables.iter_mut().for_each(|table| *table = Table::default());
         self.complete = false;
@@ -188,12 +189,12 @@ impl SeriesCache {
     }
 }
 
-/// What the caches of all open shards share.
+/// The state that the caches of all open shards share.
 pub(crate) struct Caches {
-    /// Of their hashes.
+    /// The secret key of the fingerprints.
     key: u64,
     budget: Arc<CacheBudget>,
-    /// Folds so far, of any shard.
+    /// The number of folds of all shards so far.
     folds: AtomicU64,
 }
 
@@ -202,19 +203,19 @@ impl Caches {
         Self { key, budget: CacheBudget::new(bytes), folds: AtomicU64::new(0) }
     }
 
-    /// The cache of an environment that has just been opened.
+    /// Creates the cache of a shard that has just been opened.
     pub(crate) fn cache(&self, complete: bool) -> SeriesCache {
         SeriesCache::new(self.key, Arc::clone(&self.budget), complete)
     }
 
-    /// The number of the fold that begins.
+    /// Counts a fold that begins, and returns its number.
     pub(crate) fn next_fold(&self) -> u64 {
         self.folds.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Empties the one that was not used for longest; whether there was one. `idle` are caches that
-    /// nobody uses now, each with the number of its last fold. Those that take turns at being used
-    /// keep what they have: they would only take it from each other.
+    /// Empties the least recently used cache, and returns whether it did. `idle` has the caches that are not in use
+    /// now, each with the number of its last fold. Shards that are folded in turn keep their caches, because they would
+    /// only evict each other.
     pub(crate) fn evict_oldest(&self, mut idle: Vec<(u64, MutexGuard<'_, SeriesCache>)>) -> bool {
         idle.retain(|(_, cache)| !cache.is_empty());
         let turns = 2 * (idle.len() as u64 + 1);

@@ -1,8 +1,8 @@
-//! Joins batches that have one row of each of the same series, as scrapes have them.
+//! Joins batches that have one row for each of the same series, as the scrapes of a monitoring system do.
 //!
-//! A fold sorts one piece for each series of each source. A stack turns many sources into one, so that there is a piece for
-//! many rows. Invariant: every row is in exactly one result, where the rows of a series follow each other and ascend strictly
-//! in time. Only sources with the same columns are joined, so a result is no larger than its sources.
+//! A fold sorts one piece for each series of each source. A stack turns many sources into one, so that each piece has
+//! many rows. Invariant: every row is in exactly one result, where the rows of a series are contiguous and ascend
+//! strictly in time. Only sources with the same columns are joined, so a result is no larger than its sources.
 
 use std::{ops::Range, sync::Arc};
 
@@ -13,13 +13,13 @@ use crate::shard::build::{
     splice::{self, count},
 };
 
-/// Sources that are joined at most. More would not stay in the processor's caches meanwhile.
+/// The maximum number of sources in a stack. More would not stay in the processor's caches until they are joined.
 pub(crate) const DEPTH: usize = 64;
 
-/// Series, and where their rows stand in a source.
+/// Series, each with its range of rows in a source.
 pub(crate) type Spans = Vec<(u64, Range<u32>)>;
 
-/// Of series with so many rows each, one behind the other.
+/// The spans of consecutive series with the given numbers of rows.
 pub(crate) fn spans(counts: impl Iterator<Item = (u64, usize)>) -> Spans {
     let mut end = 0;
     let span = |(series, count): (u64, usize)| {
@@ -31,7 +31,7 @@ pub(crate) fn spans(counts: impl Iterator<Item = (u64, usize)>) -> Spans {
     counts.map(span).collect()
 }
 
-/// Sources that wait to be joined. Row `i` of each is of series `i`.
+/// Sources that wait to be joined. Row `i` of each source belongs to series `i`.
 pub(crate) struct Stack {
     series: Arc<[u64]>,
     sources: Vec<Source>,
@@ -46,19 +46,19 @@ impl Stack {
         &self.series
     }
 
-    /// Adds a source. Returns nothing until the stack is full, and then as [`Self::join`].
+    /// Adds a source. Returns the result of [`Self::join`] if the stack is then full, and otherwise nothing.
     pub(crate) fn push(&mut self, source: Source) -> Vec<(Source, Spans)> {
         self.sources.push(source);
         if self.sources.len() < DEPTH { Vec::new() } else { self.join() }
     }
 
-    /// Takes all rows out, in as few sources as their times and columns allow. The series of each ascend.
+    /// Empties the stack into as few sources as their times and columns allow. The series of each result ascend.
     pub(crate) fn join(&mut self) -> Vec<(Source, Spans)> {
         let mut sources = std::mem::take(&mut self.sources);
         if sources.is_empty() {
             return Vec::new();
         }
-        // Batches overtake each other on their way.
+        // Batches may arrive out of order.
         sources.sort_by_key(|source| source.times.first().copied());
         let mut order: Vec<(u64, usize)> = self.series.iter().copied().zip(0..).collect();
         order.sort_unstable();
@@ -73,7 +73,7 @@ fn follows(first: &Source, second: &Source) -> bool {
         && first.times.iter().zip(&second.times).all(|(a, b)| a < b)
 }
 
-/// `order`: each series with its row.
+/// Joins sources into one. `order` has each series with its row number, in ascending order.
 fn joined(sources: &[Source], order: &[(u64, usize)]) -> (Source, Spans) {
     let mut heads = Vec::new();
     sources.iter().for_each(|source| count(&mut heads, source));

@@ -1,8 +1,10 @@
-//! Shards whose folds fail: the node reports them, and refuses writes that would wait for a fold in vain.
+//! Tracks the shards whose folds fail or hang. The node reports them, and refuses writes that would wait for a fold in
+//! vain.
 //!
-//! Invariants: a shard counts as stalled from a failed fold until the next one succeeds, whatever the cause. It takes
-//! writes while fresh data stays below `slow_fresh_percent`, so a brief failure costs no write. The memory above that
-//! is left to the other shards. The journal keeps every acknowledged batch meanwhile.
+//! Invariants: a shard is stalled from a failed fold until the next one succeeds, whatever the cause, and while the
+//! watchdog finds that its work hangs. A stalled shard takes writes while fresh data stays below `slow_fresh_percent`,
+//! so a brief failure costs no write. The memory above that is left to the other shards. The journal keeps every
+//! acknowledged batch meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +22,7 @@ use crate::{
     },
 };
 
-/// Why the last fold of a shard failed.
+/// Why a shard cannot be folded.
 #[derive(Clone, Debug)]
 pub(crate) struct Stall {
     pub(crate) shard: ShardId,
@@ -46,7 +48,8 @@ impl Stalls {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Replaces the set of shards that are stalled by a job that hangs. A shard whose last fold failed keeps that cause.
+    /// Replaces the set of shards that are stalled by a job that hangs. A shard whose last fold failed keeps that
+    /// cause.
     pub(crate) fn set_hung(&self, shards: &[ShardId], cause: &str) {
         let (mut stalls, cause) = (self.lock(), Arc::<str>::from(cause));
         stalls.retain(|_, stall| !stall.is_hung);
@@ -112,7 +115,7 @@ impl Inner {
         percent < 100 && budget.used().saturating_add(bytes) > share(budget.limit(), percent)
     }
 
-    /// Refuses a write to a stalled shard once memory is tight.
+    /// Refuses a write to a stalled shard once memory is short.
     pub(crate) fn check_stall(&self, shard: ShardId, bytes: u64) -> Result<(), AdmitError> {
         if !self.is_memory_short(bytes) {
             return Ok(());
@@ -120,7 +123,7 @@ impl Inner {
         self.stalls.lock().get(&shard).map_or(Ok(()), |stall| Err(stall.refusal()))
     }
 
-    /// The error for a write that has found no room. Waiting does not help if stalled shards hold most of the memory.
+    /// The error for a write that has found no memory. Waiting does not help if stalled shards hold most of it.
     pub(crate) fn no_room(&self, bytes: u64) -> AdmitError {
         let stalled = self.stalled();
         let held: u64 = stalled.iter().map(|(_, bytes)| bytes).sum();
@@ -134,12 +137,12 @@ impl Inner {
 }
 
 impl ShardStore {
-    /// Whether a write of this size is refused because the folds of its shard fail.
+    /// Whether a write of this size is refused because its shard is stalled.
     pub(crate) fn refuses(&self, shard: ShardId, bytes: u64) -> bool {
         self.inner.check_stall(shard, bytes).is_err()
     }
 
-    /// The shards whose last fold failed, ascending.
+    /// The stalled shards, ascending.
     pub(crate) fn stalled(&self) -> Vec<Stall> {
         self.inner.stalled().into_iter().map(|(stall, _)| stall).collect()
     }

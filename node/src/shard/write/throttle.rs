@@ -1,10 +1,11 @@
-//! Slows live writes down to the rate of folds, before memory is full.
+//! Applies back-pressure: slows live writes down to the rate of folds before memory is full.
 //!
-//! Invariants: below `slow_fresh_percent` nobody waits. Above it, writes come in in the order of asking. Their
-//! rate is that of folds, times a factor that falls from two to nothing as the room does, so that fresh data
-//! stays around the middle of it. Nobody waits longer than `fresh_wait_ms`. A write that waits costs less than
-//! one that is refused and sent again, and it waits for its share of a fold, not for a whole fold. Hints do not
-//! wait here, because their holders keep them.
+//! A write that waits costs less than one that is refused and sent again. It also waits only for its share of a fold,
+//! not for a whole fold. Hints do not wait here, because their holders keep them.
+//!
+//! Invariants: below `slow_fresh_percent` no write waits. Above it, writes are admitted in their order of arrival.
+//! Their rate is that of folds, times a factor that falls from two to zero as the remaining memory fills, so that about
+//! half of that memory stays in use. No write waits longer than `fresh_wait_ms`.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -20,21 +21,21 @@ use tokio::{
 use super::fresh::{Admission, Budget, share};
 use crate::shard::{ShardStore, error::AdmitError};
 
-/// For how long the rate of folds is remembered: several folds, since each frees all of its bytes
-/// at its end.
+/// The time constant of the moving average of the fold rate. It spans several folds, because each frees all of its
+/// bytes at its end.
 const RATE_WINDOW: Duration = Duration::from_secs(2);
-/// Who would wait for less comes in at once: timers are no finer than a millisecond.
+/// A write that would wait for less than this is admitted at once, because timers have a resolution of a millisecond.
 const BURST: Duration = Duration::from_millis(2);
-/// The longest sleep before the rate is looked at again.
+/// The longest sleep before the rate is computed again.
 const MAX_SLEEP: Duration = Duration::from_millis(20);
-/// Folds count as no slower than would free the room above `slow_fresh_percent` in this time: after
-/// a start nothing is known of them, and slower ones are met by the room getting less.
+/// The fold rate is assumed to be at least high enough to free the memory above `slow_fresh_percent` in this time. The
+/// real rate is unknown after a start. If it is lower, the shrinking memory slows writes down further.
 const SLOWEST: Duration = Duration::from_secs(4);
 
-/// Whose turn it is to come in.
+/// The queue of writes that wait for memory.
 #[derive(Debug)]
 pub(crate) struct Throttle {
-    /// For the one whose turn it is; those behind wait for it, in order.
+    /// The write at the head of the queue holds the only permit. The others wait for it in order.
     first: Semaphore,
     schedule: Mutex<Schedule>,
     freed: Notify,
@@ -43,22 +44,22 @@ pub(crate) struct Throttle {
 #[derive(Debug)]
 struct Schedule {
     folds: FoldRate,
-    /// When the last one came in, and its bytes.
+    /// The time at which the last write was admitted. `bytes` is its size.
     last: Instant,
     bytes: u64,
 }
 
-/// How fast folds free bytes.
+/// A moving average of the rate at which folds free memory.
 #[derive(Debug)]
 struct FoldRate {
     sampled: Instant,
-    /// Bytes that were folded until then.
+    /// The total bytes that were folded at the last sample.
     folded: u64,
     bytes_per_s: f64,
 }
 
 impl FoldRate {
-    /// What was folded since the last look counts as folded evenly.
+    /// Updates the average. The bytes since the last sample count as evenly spread over that time.
     fn sample(&mut self, now: Instant, folded: u64) {
         let passed = (now - self.sampled).as_secs_f64();
         if passed > 0.0 {
@@ -78,13 +79,13 @@ impl Throttle {
         Self { first: Semaphore::new(1), schedule, freed: Notify::new() }
     }
 
-    /// A fold has made room.
+    /// Signals that a fold has freed memory.
     pub(crate) fn freed(&self) {
         self.freed.notify_one();
     }
 
-    /// Room for a batch: at once while less than `slow` bytes are taken and nobody waits, else when
-    /// it is its turn and the folds are as far.
+    /// Reserves memory for a batch. It returns at once while less than `slow` bytes are in use and the queue is empty.
+    /// Otherwise it waits until the batch is at the head of the queue and the rate allows it.
     async fn admit(&self, budget: &Arc<Budget>, bytes: u64, slow: u64) -> Admission {
         if self.first.available_permits() > 0
             && budget.used().saturating_add(bytes) <= slow
@@ -92,7 +93,7 @@ impl Throttle {
         {
             return room;
         }
-        // It is never closed.
+        // The semaphore is never closed.
         let _first = self.first.acquire().await;
         let mut waits = false;
         loop {
@@ -110,7 +111,7 @@ impl Throttle {
         }
     }
 
-    /// Room for the first one; else, after what time to look again.
+    /// Admits the write at the head of the queue, or returns how long to sleep before the next attempt.
     fn try_admit(
         &self,
         budget: &Arc<Budget>,
@@ -126,14 +127,14 @@ impl Throttle {
             return Err(early.min(MAX_SLEEP));
         }
         let room = budget.admit(bytes, 100).ok_or(MAX_SLEEP)?;
-        // A rate that nobody has used is not saved up.
+        // Unused rate is not saved up for later bursts.
         (schedule.last, schedule.bytes) = (due.max(now), bytes);
         Ok(room)
     }
 }
 
 impl Schedule {
-    /// When the next one may come in.
+    /// The time at which the next write may be admitted.
     fn due(&self, budget: &Budget, slow: u64) -> Instant {
         let (limit, used) = (budget.limit(), budget.used());
         if used < slow {
@@ -148,12 +149,12 @@ impl Schedule {
 }
 
 impl ShardStore {
-    /// As [`Self::admit`] for a live write, which waits for its turn while folds fall behind
-    /// ([`Config::slow_fresh_percent`](crate::shard::Config::slow_fresh_percent)).
+    /// Like [`Self::admit`] for a live write, which waits in a queue while folds fall behind; see
+    /// [`slow_fresh_percent`](crate::shard::Config::slow_fresh_percent).
     ///
     /// # Errors
-    /// There was no room for [`Config::fresh_wait_ms`](crate::shard::Config::fresh_wait_ms), or the shard
-    /// takes no writes any more.
+    /// No memory became free within [`fresh_wait_ms`](crate::shard::Config::fresh_wait_ms), or the shard takes no
+    /// writes.
     pub async fn admit_live(&self, shard: ShardId, bytes: u64) -> Result<Admission, AdmitError> {
         let inner = &self.inner;
         self.takes_writes(shard, bytes)?;
@@ -161,11 +162,11 @@ impl ShardStore {
         let wait = Duration::from_millis(inner.config.fresh_wait_ms);
         match timeout(wait, inner.budget.throttle().admit(&inner.budget, bytes, slow)).await {
             Ok(room) => {
-                // Things may have changed meanwhile.
+                // The shard may have stopped taking writes during the wait.
                 self.takes_writes(shard, bytes)?;
                 Ok(room)
             }
-            // Room without a turn is better than none.
+            // After the timeout, the write may still take free memory out of turn.
             Err(_) => self.admit(shard, bytes),
         }
     }
@@ -178,11 +179,11 @@ mod tests {
     const LIMIT: u64 = 192 << 20;
     const FOLD: u64 = 16 << 20;
     const BATCH: u64 = 64 << 10;
-    /// Of a fold.
+    /// The time between two folds.
     const EVERY: Duration = Duration::from_millis(400);
 
-    /// Four writers that would fill the room six times as fast as folds clear it: how long each
-    /// batch waited once that was known, and how much was taken at most.
+    /// Runs four writers that would fill the memory six times as fast as folds free it. Returns how long each batch
+    /// waited after the first ten seconds, and the peak of the memory in use.
     async fn overload(slow: u64) -> (Vec<Duration>, u64) {
         let budget = Budget::new(LIMIT);
         let begun = Instant::now();
@@ -225,7 +226,7 @@ mod tests {
         assert!(bytes.abs_diff(folded) < folded / 20, "{bytes} of {folded}: as fast as folds");
         assert!(waits.iter().all(|wait| *wait < EVERY / 8), "{:?}", waits.iter().max());
         assert!((LIMIT / 4 * 3..LIMIT).contains(&most), "{most}");
-        // What it is for.
+        // Without throttling, some writes wait for most of a fold.
         let (waits, most) = overload(LIMIT).await;
         assert!(waits.iter().any(|wait| *wait > EVERY / 2), "{:?}", waits.iter().max());
         assert_eq!(most, LIMIT);
@@ -241,7 +242,7 @@ mod tests {
         for number in 0..3 {
             let (budget, order) = (Arc::clone(&budget), Arc::clone(&order));
             writers.spawn(async move {
-                // The first is the largest: the small ones behind it do not overtake.
+                // The first write is the largest, and the smaller ones must not overtake it.
                 let room = budget.throttle().admit(&budget, 300 / (number + 1), 750).await;
                 order.lock().unwrap().push(number);
                 std::mem::forget(room);

@@ -1,4 +1,4 @@
-//! Whatever batches go in, the row groups have the winners, in order, and are cut by the rules.
+//! For any batches, the row groups have the winning values in order, and are cut by the rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,7 @@ fn assemble(batches: &[(u64, Vec<Cell>)], limits: Limits) -> (Vec<RowGroup>, Vec
         gathered.add(Version(*version), measurements, &cache);
     }
     let names = gathered.take_unknown();
-    // Ids that do not follow the order of arrival.
+    // The ids do not follow the order of arrival.
     let count = names.len() as u64;
     let ids: Vec<SeriesId> = (0..count).map(|number| count - number).collect();
     let groups = gathered.assemble(&ids, Assembler::new(Collected::default(), limits)).unwrap().0;

@@ -1,7 +1,7 @@
-//! One bit per row: which rows have a value, and the values of booleans.
+//! Encodes one bit per row. Blocks use this for the presence of values, and for booleans.
 //!
-//! Invariant: what is decoded has exactly the length that was asked for, and takes an eighth of a
-//! byte per row, however few bytes say so.
+//! Invariant: the decoded bits have exactly the requested length, and take one bit of memory per row however short the
+//! encoding is.
 
 use quorate_protocol::batch::{
     Presence,
@@ -48,7 +48,7 @@ pub(super) fn encode(out: &mut Vec<u8>, bits: &Presence) {
     out.truncate(start + 1 + bitmap);
 }
 
-/// How often a bit differs from the one before.
+/// Counts the bits that differ from the previous bit.
 fn flips(words: &[u64]) -> usize {
     let mut carry = 0;
     let mut flips = 0;
@@ -91,7 +91,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, len: usize) -> Result<Presence, Bl
     }
 }
 
-/// The bits of booleans.
+/// Packs booleans into bits.
 pub(super) fn pack(values: &[bool]) -> Presence {
     let word = |chunk: &[bool]| {
         chunk.iter().enumerate().fold(0, |word, (at, bit)| word | u64::from(*bit) << at)
@@ -99,7 +99,7 @@ pub(super) fn pack(values: &[bool]) -> Presence {
     Presence::from_words(values.len(), values.chunks(64).map(word).collect()).unwrap_or_default()
 }
 
-/// The booleans of bits.
+/// Unpacks bits into booleans.
 pub(super) fn unpack(bits: &Presence) -> Vec<bool> {
     let Some(words) = bits.words() else { return vec![true; bits.len()] };
     let mut out = Vec::with_capacity(words.len() * 64);

@@ -1,14 +1,13 @@
-//! The times of a block's rows.
+//! Encodes the times of a block's rows.
 //!
-//! Invariant: decoded times ascend within each span. They are kept as distances from where a steady
-//! pace expects them, or as they are, whichever is smaller: a pace with jitter is better off
-//! without the guess.
+//! Invariant: decoded times ascend within each span. Times are stored as deviations from a regular interval. A dense
+//! block stores the plain times instead if that is smaller, which happens when the interval has much jitter.
 
 use quorate_protocol::batch::codec::{Reader, times};
 
 use super::{BlockError, Density, Span, integers};
 
-/// Distances from what is expected.
+/// Deviations from a regular interval.
 const DISTANCES: u8 = 0;
 /// The times themselves.
 const PLAIN: u8 = 1;

@@ -1,7 +1,7 @@
-//! A column's section: presence, then the present values in the encoding that suits them.
+//! Encodes the section of a column: the presence bits, then the present values in a suitable encoding.
 //!
-//! Invariant: only present values are written; a decoded column has one slot per row, finite floats
-//! with the bits they were written with, and at least one value.
+//! Invariant: only present values are written. A decoded column has one slot per row and at least one value. Its floats
+//! are finite, and have exactly the bits that were written.
 
 use pco::ModeSpec;
 use quorate_protocol::{
@@ -51,7 +51,7 @@ pub(super) fn encode(out: &mut Vec<u8>, column: &Column, density: Density, scrat
     }
 }
 
-/// The present values; `buffer` is used if some are absent.
+/// Returns only the present values. They are copied to `buffer` if some rows have no value.
 fn squeeze<'a, T: Clone>(values: &'a [T], present: &Presence, buffer: &'a mut Vec<T>) -> &'a [T] {
     if present.is_all() {
         return values;
@@ -134,7 +134,7 @@ fn finite(values: Vec<f64>) -> Result<Vec<f64>, BlockError> {
     }
 }
 
-/// Gives absent rows a slot of their own.
+/// Expands the present values to one slot per row.
 fn spread<T: Clone + Default>(values: Vec<T>, present: &Presence) -> Vec<T> {
     if present.is_all() {
         return values;

@@ -1,8 +1,8 @@
-//! Numbers as pco chunks: the dense encodings.
+//! The dense encodings, which compress numbers with the `pco` library.
 //!
-//! Invariant: of what pco offers only the forms without tables of values or windows are written and
-//! read, so that decoding takes memory in proportion to the count that the caller asks for, and a
-//! little for at most 2^15 bins. A chunk ends by itself.
+//! Invariant: only the modes of pco without dictionaries or lookback windows are written and read. So decoding takes
+//! memory in proportion to the count that the caller asks for, plus a little for at most 2^15 bins. A chunk needs no
+//! length, because the decoder finds its end.
 
 use pco::{
     ChunkConfig, DeltaSpec, ModeSpec,
@@ -15,22 +15,22 @@ use quorate_protocol::batch::codec::{Reader, zigzag};
 
 use super::BlockError;
 
-/// The compression level that is worth its time; higher ones gain less than a hundredth.
+/// The compression level. Higher levels are slower and save less than one percent.
 const LEVEL: usize = 6;
-/// The order of differences at most.
+/// The highest order of delta encoding.
 const MAX_ORDER: usize = 2;
-/// The modes that are read, by the number that begins a chunk: plain, multiples of a float, floats
+/// The modes that the decoder accepts, by the number at the start of a chunk: plain, multiples of a float, and floats
 /// with few bits.
 const MODES: [u8; 3] = [0, 2, 3];
 
-/// By the order of differences, whether to try it.
+/// For each order of delta encoding, whether to try it.
 pub(super) type Orders = [bool; MAX_ORDER + 1];
-/// All of them.
+/// Tries every order.
 pub(super) const ALL_ORDERS: Orders = [true; MAX_ORDER + 1];
 
-/// The orders that are worth compressing with, which takes several times as long as this: those whose
-/// differences have at most a quarter of a bit more on average than the shortest. `numbers`: what they are
-/// above the least of them.
+/// Estimates which orders of delta encoding are worth trying, which is several times faster than compressing with each.
+/// An order qualifies if its deltas are on average at most a quarter of a bit wider than those of the best order.
+/// `numbers` are offsets from the smallest number.
 pub(super) fn likely_orders(numbers: &[u64]) -> Orders {
     let width = |number: u64| u64::from(64 - number.leading_zeros());
     let (mut bits, mut last) = ([0; MAX_ORDER + 1], (0_u64, 0_u64));
@@ -46,8 +46,8 @@ pub(super) fn likely_orders(numbers: &[u64]) -> Orders {
     bits.map(|bits| bits - least <= numbers.len() as u64 / 4)
 }
 
-/// Appends numbers as the smallest chunk of some tries; false, and nothing appended, if none takes
-/// fewer than `limit` bytes.
+/// Compresses numbers with each of the `orders` and appends the smallest chunk. Returns false, and appends nothing, if
+/// no chunk is smaller than `limit` bytes.
 pub(super) fn encode<T: Number>(
     out: &mut Vec<u8>,
     numbers: &[T],
@@ -60,7 +60,7 @@ pub(super) fn encode<T: Number>(
         let limit = best.as_ref().map_or(limit, Vec::len);
         match chunk(numbers, mode.clone(), order) {
             Ok(chunk) if chunk.len() < limit => best = Some(chunk),
-            // What does not get smaller with one order does not with the next.
+            // If one order does not make the chunk smaller, the next will not either.
             _ if order > 0 => break,
             _ => {}
         }
@@ -93,7 +93,7 @@ pub(super) fn decode<T: Number + Default>(
     const DAMAGED: BlockError = BlockError::Invalid("a chunk of dense numbers is damaged");
     let bytes = reader.rest();
     let (file, rest) = FileDecompressor::new(bytes).map_err(|_| DAMAGED)?;
-    // Before pco makes room for a table of values.
+    // Check the mode before pco allocates a dictionary for it.
     if !rest.first().is_some_and(|first| MODES.contains(&(first & 0xf))) {
         return Err(BlockError::Invalid("a mode of dense numbers is unknown"));
     }

@@ -1,7 +1,7 @@
-//! Row groups to blocks.
+//! Encodes a row group as a block.
 //!
-//! Invariant: the block of a valid group is valid, whatever the group holds; a group is valid if it
-//! keeps the rules of [`RowGroup`], has a row, a value in every row, and stays within the limits.
+//! Invariant: every valid row group gives a valid block. A group is valid if it follows the rules of [`RowGroup`], has
+//! at least one row and a value in every row, and stays within the limits.
 
 use quorate_protocol::batch::codec::{packed, put_bytes, put_varint};
 
@@ -17,8 +17,8 @@ pub(crate) struct Scratch {
     sections: Vec<u8>,
 }
 
-/// Appends a self-contained checksummed block. Columns without values are left out. If a version is
-/// not in `table`, or there is none, the block gets a table of its own.
+/// Appends a block with its checksum. Columns without values are left out. The block gets its own version table if
+/// `table` is missing or lacks one of its versions.
 pub(crate) fn encode(
     group: &RowGroup,
     table: Option<&VersionTable>,

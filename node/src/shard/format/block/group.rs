@@ -1,8 +1,7 @@
 //! Decoded rows of consecutive series.
 //!
-//! Invariant: spans ascend by series, follow each other without gaps from row 0 to the last, and
-//! none is empty; within a span rows ascend by (time, version); columns ascend by (field, type) and
-//! have one entry per row. Built by folds and merges, returned by [`super::View::decode`].
+//! Invariant: spans ascend by series, are never empty, and cover all rows without gaps. Within a span, rows ascend by
+//! (time, version). Columns ascend by (field, type) and have one entry per row.
 
 use std::ops::Range;
 
@@ -10,7 +9,7 @@ use quorate_protocol::{batch::Column, id::Version, rows::Rows};
 
 use crate::shard::format::series::SeriesId;
 
-/// Where a series' rows stand in a row group.
+/// The rows of one series within a row group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Span {
     /// The series.
@@ -40,13 +39,13 @@ pub(crate) struct RowGroup {
 }
 
 impl RowGroup {
-    /// Where a series' rows stand, if it has any.
+    /// The range of a series' rows, if the group has any.
     pub(crate) fn span_of(&self, series: SeriesId) -> Option<Range<usize>> {
         let at = self.spans.binary_search_by_key(&series, |span| span.series).ok()?;
         self.spans.get(at).map(Span::range)
     }
 
-    /// The rows of one span, or of a part of it, without the columns they have no values in.
+    /// Copies a range of rows of one series. Columns without a value in that range are left out.
     pub(crate) fn rows_of(&self, range: Range<usize>) -> Rows {
         let columns = self.columns.iter().map(|column| column.slice(range.clone()));
         Rows {

@@ -1,7 +1,7 @@
-//! Integers whose number is known from elsewhere.
+//! Encodes a list of integers whose length the reader already knows.
 //!
-//! Invariant: any 64-bit integers round trip, and decoding allocates at most some words for each
-//! that the caller asks for and has limited.
+//! Invariant: all 64-bit integers survive a round trip. Decoding allocates only a few words per integer, and the caller
+//! limits their number.
 
 use pco::ModeSpec;
 use quorate_protocol::batch::codec::{Reader, packed, put_varint, zigzag};
@@ -10,7 +10,7 @@ use super::{BlockError, Density, dense};
 
 /// Eight bytes each.
 const RAW: u8 = 0;
-/// Chunks of a base and a width.
+/// Bit-packed chunks, each with a base and a width.
 const PACKED: u8 = 1;
 /// A base, a factor and 16-bit numbers as a pco chunk.
 const DENSE_16: u8 = 2;
@@ -19,7 +19,7 @@ const DENSE_32: u8 = 3;
 /// The same with 64-bit numbers.
 const DENSE_64: u8 = 4;
 
-/// What packs into this is not worth trying more, in bytes.
+/// Integers that pack into this many bytes are not worth compressing further.
 const SMALL: usize = 24;
 
 /// Appends integers.
@@ -43,7 +43,8 @@ pub(super) fn encode(out: &mut Vec<u8>, numbers: &[i64], density: Density) {
     }
 }
 
-/// Appends integers if that takes less than `limit` bytes; if not, what was appended is waste.
+/// Appends compressed integers, and returns whether they take less than `limit` bytes. If not, the caller must discard
+/// the appended bytes.
 fn encode_dense(out: &mut Vec<u8>, numbers: &[i64], limit: usize) -> bool {
     let fold = |(least, most): (i64, i64), number: &i64| (least.min(*number), most.max(*number));
     let (base, most) = numbers.iter().fold((i64::MAX, i64::MIN), fold);
@@ -57,7 +58,7 @@ fn encode_dense(out: &mut Vec<u8>, numbers: &[i64], limit: usize) -> bool {
     }
     let factor = factor.max(1);
     let numbers: Vec<u64> = match factor {
-        // Dividing by one takes as long as by anything else.
+        // A division by one is as slow as any other, so it is avoided.
         1 => numbers.iter().map(above).collect(),
         _ => numbers.iter().map(|number| above(number) / factor).collect(),
     };
@@ -84,9 +85,9 @@ fn encode_dense(out: &mut Vec<u8>, numbers: &[i64], limit: usize) -> bool {
     }
 }
 
-/// The greatest common divisor; 0 divides by everything.
+/// The greatest common divisor. That of 0 and `b` is `b`.
 const fn common_divisor(mut a: u64, mut b: u64) -> u64 {
-    // The usual case: the divisor so far holds.
+    // Usually the divisor of the earlier numbers divides this one too.
     if a != 0 && b.is_multiple_of(a) {
         return a;
     }
@@ -118,7 +119,7 @@ pub(super) fn decode(reader: &mut Reader<'_>, count: usize) -> Result<Vec<i64>, 
     }
 }
 
-/// Eight bytes each.
+/// Reads `count` words of eight bytes.
 pub(super) fn words<'a>(
     reader: &mut Reader<'a>,
     count: usize,

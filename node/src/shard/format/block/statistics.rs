@@ -1,8 +1,7 @@
-//! What a block's head knows of a column's values, so that aggregates need not decode them.
+//! The statistics of a column in the header of a block. With them, aggregates need not decode the values.
 //!
-//! Invariant: statistics exist only in blocks of one series that have every time once, and cover
-//! every present value of their column; a sum that overflows or a string that is long leaves the
-//! column without any.
+//! Invariant: only blocks of one series without repeated times have statistics, and these cover every present value of
+//! their column. A column has none if its sum overflows or one of its strings is long.
 
 use quorate_protocol::{
     batch::{
@@ -15,46 +14,46 @@ use quorate_protocol::{
 
 use super::BlockError;
 
-/// Longer strings make their column go without statistics, in bytes.
+/// A column with a longer string than this, in bytes, has no statistics.
 const MAX_STRING: usize = 64;
-/// Sums that are independent of each other, so that the processor can work on all at once.
+/// The number of independent sums, which the processor can compute in parallel.
 const LANES: usize = 4;
 
-/// A sum that lost nothing that matters.
+/// The sum of a column, with enough precision to be added to other sums.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Sum {
-    /// Of strings and booleans there is none.
+    /// Strings and booleans have no sum.
     None,
-    /// Of floats: the two numbers added up.
+    /// A compensated sum of floats, whose value is `high + low`.
     Float {
         /// The sum, rounded.
         high: f64,
-        /// What rounding lost.
+        /// The rounding error of `high`.
         low: f64,
     },
-    /// Of integers and unsigned integers.
+    /// The exact sum of signed or unsigned integers.
     Integer(i128),
 }
 
-/// Of the present values of a column.
+/// The statistics of the present values of a column.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Statistics {
-    /// How many there are, at least 1.
+    /// The number of values, at least 1.
     pub(crate) count: u64,
     /// Their sum.
     pub(crate) sum: Sum,
-    /// The smallest; of zeros, the negative one.
+    /// The smallest value. Negative zero is smaller than positive zero.
     pub(crate) min: Value,
-    /// The largest; of zeros, the positive one.
+    /// The largest value.
     pub(crate) max: Value,
-    /// The earliest, with its time.
+    /// The earliest value, with its time.
     pub(crate) first: (i64, Value),
-    /// The latest, with its time.
+    /// The latest value, with its time.
     pub(crate) last: (i64, Value),
 }
 
 impl Statistics {
-    /// Of a column with at least one value; `times` ascend strictly.
+    /// Computes the statistics of a column with at least one value. `times` must ascend strictly.
     pub(crate) fn of(column: &Column, times: &[i64]) -> Option<Self> {
         let present = &column.present;
         let (sum, min, max) = match &column.values {
@@ -96,7 +95,7 @@ impl Statistics {
         })
     }
 
-    /// Appends the statistics; `range` are the earliest and the latest time of the block.
+    /// Appends the statistics. `range` has the earliest and the latest time of the block.
     pub(super) fn encode(&self, out: &mut Vec<u8>, range: (i64, i64)) {
         put_varint(out, self.count);
         match self.sum {
@@ -168,7 +167,7 @@ fn extremes<'a, T>(
     Some((min, max))
 }
 
-/// As [`extremes`], in the order of `total_cmp`, but in words that processors have instructions for.
+/// Like [`extremes`] in the order of `total_cmp`, but written so that the compiler can use vector instructions.
 fn float_extremes(values: &[f64], present: &Presence) -> (f64, f64) {
     let (mut min, mut max) = ([f64::INFINITY; LANES], [f64::NEG_INFINITY; LANES]);
     for run in present.runs() {
@@ -184,7 +183,7 @@ fn float_extremes(values: &[f64], present: &Presence) -> (f64, f64) {
     }
     let min = min.into_iter().fold(f64::INFINITY, f64::min);
     let max = max.into_iter().fold(f64::NEG_INFINITY, f64::max);
-    // The comparisons take both zeros for the same.
+    // The comparisons above treat both zeros as equal.
     let has = |zero: f64| {
         let mut values = present.runs().flat_map(|run| &values[run]);
         values.any(|value| value.to_bits() == zero.to_bits())
@@ -199,7 +198,7 @@ fn sum_integers<T: Copy + Into<i128>>(values: &[T], present: &Presence) -> Sum {
     Sum::Integer(values.map(|value| (*value).into()).sum())
 }
 
-/// `None` if the sum overflows.
+/// Returns `None` if the sum overflows.
 fn sum_floats(values: &[f64], present: &Presence) -> Option<Sum> {
     let mut lanes = [(0.0, 0.0); LANES];
     for run in present.runs() {
@@ -220,7 +219,7 @@ fn sum_floats(values: &[f64], present: &Presence) -> Option<Sum> {
     (sum.is_finite() && low.is_finite()).then_some(Sum::Float { high: sum, low })
 }
 
-/// Adds a value to a sum and what its rounding loses to the second number.
+/// Adds a value to `high`, and the rounding error of that addition to `low`.
 fn add((high, low): &mut (f64, f64), value: f64) {
     let sum = *high + value;
     let part = sum - *high;
@@ -230,7 +229,7 @@ fn add((high, low): &mut (f64, f64), value: f64) {
 
 fn put_value(out: &mut Vec<u8>, value: &Value) {
     match value {
-        // Short numbers have zeros in their low bytes.
+        // Round numbers have zeros in their low bytes, so swapping the bytes makes the varint short.
         Value::Float(value) => put_varint(out, value.to_bits().swap_bytes()),
         Value::Integer(value) => put_varint(out, zigzag(*value)),
         Value::Unsigned(value) => put_varint(out, *value),

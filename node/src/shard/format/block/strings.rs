@@ -1,7 +1,7 @@
-//! Strings: plain, or a dictionary and indices when few of them differ.
+//! Encodes strings, either plainly or, if many repeat, as a dictionary with indices.
 //!
-//! Invariant: all strings of a decoded column share one copy of the section's bytes, so that their
-//! memory is bounded by the section however often one is named.
+//! Invariant: all strings of a decoded column share one copy of the section's bytes. So the size of the section bounds
+//! their memory, however often a string repeats.
 
 use std::{
     collections::HashMap,
@@ -16,9 +16,9 @@ use quorate_protocol::{
 
 use super::{BlockError, Density, integers};
 
-/// Lengths and bytes.
+/// The lengths of all strings, then their bytes.
 const PLAIN: u8 = 0;
-/// Number, lengths and bytes of distinct strings, then an index per value.
+/// The number, lengths and bytes of the distinct strings, then an index for each value.
 const DICTIONARY: u8 = 1;
 
 /// Appends strings.
@@ -37,8 +37,8 @@ pub(super) fn encode(out: &mut Vec<u8>, values: &[Bytes], density: Density) {
     }
 }
 
-/// The distinct strings in order of their first occurrence, and each value's place among them; none
-/// if more than half of the values differ.
+/// Returns the distinct strings in the order of their first occurrence, and the index of each value among them. Returns
+/// `None` if more than half of the values are distinct.
 fn dictionary(values: &[Bytes]) -> Option<(Vec<&Bytes>, Vec<i64>)> {
     let mut places: HashMap<&[u8], i64, BuildHasherDefault<DefaultHasher>> = HashMap::default();
     let mut distinct = Vec::new();
@@ -96,7 +96,7 @@ fn take(reader: &mut Reader<'_>, count: usize) -> Result<Vec<Bytes>, BlockError>
         if length > MAX_STRING_LEN {
             return Err(BlockError::Invalid("a string is too long"));
         }
-        // At most 2^20 lengths of at most 2^20 each.
+        // The sum cannot overflow: there are at most 2^20 strings of at most 2^20 bytes.
         end += length;
         ends.push(end);
     }

@@ -1,4 +1,4 @@
-//! Blocks against the groups they were made of, and against whoever damages them.
+//! Blocks decode to the groups that they were made of, and damaged blocks give errors.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -51,7 +51,7 @@ proptest! {
         prop_assert_eq!(Some(&first), group.times.iter().min());
         prop_assert_eq!(Some(&last), group.times.iter().max());
         prop_assert_eq!(view.decode(table, &everything).unwrap(), group.clone());
-        // What is not wanted is left out.
+        // Columns that are not wanted are left out.
         let some = view.decode(table, &|head| head.field.0 % 2 == 0).unwrap();
         let even: Vec<Column> =
             group.columns.iter().filter(|column| column.field.0 % 2 == 0).cloned().collect();
@@ -116,14 +116,14 @@ fn spans_are_found_and_cut_out() {
     assert_eq!(group.rows_of(0..1).columns.len(), 1);
 }
 
-/// The figures that the format was chosen for, here for a series of a day.
+/// Checks the sizes for which the format was chosen, with one day of one series.
 #[test]
 fn dense_random_walks_are_small() {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut level = 50_i32;
     let walk: Vec<f64> = (0..8640)
         .map(|_| {
-            // About normal: the sum of four dice.
+            // The sum of four dice is roughly normally distributed.
             let mut step = 0;
             for _ in 0..4 {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);

@@ -1,8 +1,7 @@
-//! Versions: the table of a run, and how the rows of a block name theirs.
+//! Encodes the version table of a run, and the versions of a block's rows.
 //!
-//! Invariant: a table ascends, each version once; a row names its version by the place in a table,
-//! which is the run's or the block's own. The run's table is shared by all blocks of the run and
-//! read once; [`VersionTable::encode`] makes its value in the database.
+//! Invariant: a table has each version once, in ascending order. A row stores the index of its version in the table of
+//! its run or in the block's own table. All blocks of a run share the run's table, which is read once.
 
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use quorate_protocol::{
 
 use super::{BlockError, Density, FORMAT, encode::Scratch, integers};
 
-/// The most versions a run's table may have; a run with more has none.
+/// The maximum number of versions in the table of a run. A run with more versions has no table.
 pub(crate) const MAX_SHARED_VERSIONS: usize = 65_536;
 
 /// The versions of a run, ascending.
@@ -21,7 +20,7 @@ pub(crate) const MAX_SHARED_VERSIONS: usize = 65_536;
 pub(crate) struct VersionTable(Arc<[Version]>);
 
 impl VersionTable {
-    /// The distinct ones of these versions, in order.
+    /// Makes a table by sorting the versions and removing duplicates.
     pub(crate) fn new(mut versions: Vec<Version>) -> Self {
         versions.dedup();
         versions.sort_unstable();
@@ -44,7 +43,7 @@ impl VersionTable {
         out[start..start + 4].copy_from_slice(&checksum.to_le_bytes());
     }
 
-    /// Reads a value back.
+    /// Decodes a table and checks its checksum.
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, BlockError> {
         let mut reader = open(bytes)?;
         let table = take_table(&mut reader, MAX_SHARED_VERSIONS)?;
@@ -86,8 +85,8 @@ fn take_table(reader: &mut Reader<'_>, most: usize) -> Result<Vec<Version>, Bloc
     }
 }
 
-/// Appends the versions of rows: places in the run's table, or a table and places in it. False if
-/// it is the latter.
+/// Appends the versions of rows as indices into the run's table, and returns true. If that table is missing or lacks a
+/// version, it appends a table of the block's own with indices into that, and returns false.
 pub(super) fn encode_rows(
     out: &mut Vec<u8>,
     versions: &[Version],
@@ -111,9 +110,9 @@ pub(super) fn encode_rows(
     false
 }
 
-/// The place of each version in a table; false if one is not there.
+/// Finds the index of each version in a table. Returns false if a version is missing.
 fn look_up(versions: &[Version], table: &[Version], places: &mut Vec<i64>) -> bool {
-    /// Rows of different series come from the same few batches.
+    /// The size of a cache of lookups. It helps because rows of different series come from the same few batches.
     const RECENT: usize = 1024;
     let mut recent = [(Version(0), u32::MAX); RECENT];
     places.clear();

@@ -1,8 +1,7 @@
-//! Blocks to rows, as much of them as is wanted.
+//! Decodes the wanted parts of a block.
 //!
-//! Invariant: a [`View`] has a valid checksum, a valid head and sections that fill the block
-//! exactly; each section is checked when it is decoded. Nothing is allocated for what was not asked
-//! for.
+//! Invariant: a [`View`] has a valid checksum, a valid header, and sections that fill the block exactly. Each section
+//! is checked when it is decoded. No memory is allocated for sections that the caller does not ask for.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -20,7 +19,7 @@ use super::{
     statistics::Statistics, versions,
 };
 
-/// What the head of a block says of a column.
+/// The description of a column in the header of a block.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct ColumnHead {
     /// The field.
@@ -29,11 +28,11 @@ pub(crate) struct ColumnHead {
     pub(crate) name: Bytes,
     /// Its type.
     pub(crate) kind: FieldType,
-    /// Of its values; only in blocks of one series that have every time once.
+    /// The statistics of its values. Only blocks of one series without repeated times have them.
     pub(crate) statistics: Option<Statistics>,
 }
 
-/// A block whose checksum and head were checked.
+/// A block whose checksum and header were checked.
 #[derive(Clone, Debug)]
 pub(crate) struct View<'a> {
     rows: usize,
@@ -47,7 +46,7 @@ pub(crate) struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    /// Checks the checksum and reads the head.
+    /// Checks the checksum and reads the header.
     pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self, BlockError> {
         let mut reader = versions::open(bytes)?;
         let rows = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
@@ -65,7 +64,7 @@ impl<'a> View<'a> {
             _ => return Err(BlockError::Invalid("a kind of versions is unknown")),
         };
         let (times, versions) = (reader.varint()?, reader.varint()?);
-        // The least that a column takes: id, type, name, statistics, length.
+        // A column takes at least nine bytes for its id, type, name, statistics flag and length.
         let count = reader.count(9)?;
         if count == 0 {
             return Err(BlockError::Invalid("a block has no columns"));
@@ -110,7 +109,7 @@ impl<'a> View<'a> {
         self.range
     }
 
-    /// Whether it needs nothing but itself: it has its versions in a table of its own.
+    /// Whether the block has its own version table, and so does not depend on its run.
     pub(crate) const fn is_self_contained(&self) -> bool {
         !self.shared_versions
     }
@@ -129,7 +128,7 @@ impl<'a> View<'a> {
         Ok(out)
     }
 
-    /// The version of each row; `table` is that of the block's run, if it has one.
+    /// The version of each row. `table` is the version table of the block's run, if the run has one.
     pub(crate) fn versions(
         &self,
         table: Option<&VersionTable>,
@@ -142,7 +141,7 @@ impl<'a> View<'a> {
         versions::decode_rows(self.versions, self.rows, shared)
     }
 
-    /// The column at a place of [`Self::heads`].
+    /// Decodes the column with this index in [`Self::heads`].
     pub(crate) fn column(&self, at: usize) -> Result<Column, BlockError> {
         let (Some(head), Some(section)) = (self.heads.get(at), self.columns.get(at)) else {
             return Err(BlockError::Invalid("a column is not there"));
@@ -155,8 +154,7 @@ impl<'a> View<'a> {
         Ok(column)
     }
 
-    /// The rows with the columns that are wanted; the rows are all there, those without any wanted
-    /// value too.
+    /// Decodes all rows with only the wanted columns. Rows without a value in those columns are included.
     pub(crate) fn decode(
         &self,
         table: Option<&VersionTable>,
@@ -215,7 +213,7 @@ fn read_spans(reader: &mut Reader<'_>, rows: usize) -> Result<Vec<Span>, BlockEr
         let left = rows as u64 - u64::from(end);
         let count = u64::try_from(count).ok().filter(|count| (1..=left).contains(count));
         let count = count.ok_or(BlockError::Invalid("impossible row count of a series"))?;
-        // Not more than all rows, which are at most `MAX_ROWS`.
+        // `end` cannot overflow, because it is at most `rows`, which is at most `MAX_ROWS`.
         let start = end;
         end += count as u32;
         spans.push(Span { series, rows: start..end });

@@ -7,12 +7,12 @@ use quorate_protocol::batch::codec::{Reader, packed};
 
 use crate::shard::format::series::SeriesId;
 
-/// A value's bytes at most: with its key less than half a page, which LMDB keeps in the tree.
+/// The maximum size of a value. With its key it takes less than half a page, so LMDB needs no overflow page.
 pub(super) const MAX_BYTES: usize = 1280;
-/// Ids of a chunk at most.
+/// The maximum number of ids in a chunk.
 const MAX_IDS: usize = 4096;
 
-/// The value for as many of the ascending ids as fit, and how many these are; at least one id.
+/// Encodes as many of the ascending ids as fit, and at least one. Returns the value and the number of ids.
 pub(super) fn encode(ids: &[SeriesId]) -> (Vec<u8>, usize) {
     let mut take = ids.len().min(MAX_IDS);
     loop {
@@ -23,7 +23,7 @@ pub(super) fn encode(ids: &[SeriesId]) -> (Vec<u8>, usize) {
             return (Vec::new(), 1);
         }
         let distances: Vec<i64> = rest.iter().map(|id| id.wrapping_sub(*first) as i64).collect();
-        // At most `MAX_IDS`.
+        // The count is below `MAX_IDS`, so it fits into u16.
         let mut out = (rest.len() as u16).to_le_bytes().to_vec();
         packed::encode(&mut out, &distances);
         if out.len() <= MAX_BYTES {
@@ -34,17 +34,17 @@ pub(super) fn encode(ids: &[SeriesId]) -> (Vec<u8>, usize) {
     }
 }
 
-/// How many ids a chunk has, from its value.
+/// The number of ids in a chunk.
 pub(super) fn count(value: &[u8]) -> usize {
     1 + value.first_chunk().map_or(0, |count| usize::from(u16::from_le_bytes(*count)))
 }
 
-/// Whether a chunk is worth being written again with more ids.
+/// Whether a chunk is small enough to be rewritten with more ids.
 pub(super) fn has_room(value: &[u8]) -> bool {
     value.len() < MAX_BYTES / 2 && count(value) < MAX_IDS / 2
 }
 
-/// All ids of a chunk; `None` if it is damaged.
+/// Decodes all ids of a chunk. Returns `None` if the chunk is damaged.
 pub(super) fn decode(first: SeriesId, value: &[u8]) -> Option<Vec<SeriesId>> {
     let mut ids = Vec::with_capacity(count(value).min(MAX_IDS));
     ids.push(first);

@@ -25,10 +25,10 @@ use crate::{
     },
 };
 
-/// What a posting costs in a transaction beyond its prefix, roughly.
+/// The approximate bytes that a posting list adds to a transaction, in addition to its prefix.
 const POSTING_BYTES: usize = 64;
 
-/// Short names, hashed at once.
+/// A fast hasher for short names.
 #[derive(Default)]
 struct NameHasher(u64);
 
@@ -44,32 +44,33 @@ impl Hasher for NameHasher {
 
 type Names<K> = HashMap<K, u32, BuildHasherDefault<NameHasher>>;
 
-/// The series of one value of a tag.
+/// The series that have one value of a tag.
 struct List {
-    /// The table's key without the id.
+    /// The key of the list's chunks, without the first id.
     prefix: Vec<u8>,
-    /// Among the ids of all lists.
+    /// The range of its ids in [`Postings::ids`].
     ids: Range<usize>,
 }
 
 /// New series by measurement, tag and value.
 #[derive(Default)]
 pub(in crate::shard) struct Postings {
-    /// Ascending by prefix.
+    /// The lists, ascending by prefix.
     lists: Vec<List>,
-    /// Ascending within a list.
+    /// The ids of all lists. They ascend within each list.
     ids: Vec<SeriesId>,
 }
 
-/// Lists while they are collected. Most series have the tags of the one before, and many values.
+/// Collects the posting lists. Most series have the same tags as the previous one, and often the same values, so the
+/// collector compares with that series before it uses a hash map.
 #[derive(Default)]
 struct Collector<'a> {
     tags: Vec<Tag<'a>>,
-    /// By escaped measurement and tag.
+    /// Indices into `tags`, by escaped measurement and tag.
     by_name: Names<(&'a [u8], &'a [u8])>,
-    /// The measurement of the last series.
+    /// The measurement of the previous series.
     measurement: &'a [u8],
-    /// Its tags, by their places in its key.
+    /// The tags of the previous series in the order of its key, with their indices in `tags`.
     recent: Vec<(&'a [u8], u32)>,
 }
 
@@ -79,7 +80,7 @@ struct Tag<'a> {
     /// The value of each list, escaped.
     values: Vec<&'a [u8]>,
     by_value: Names<&'a [u8]>,
-    /// The list of each series that has the tag, in order of series.
+    /// Each series that has the tag, with the index of its list, in the order of ids.
     series: Vec<(u32, SeriesId)>,
 }
 
@@ -101,7 +102,7 @@ impl<'a> Collector<'a> {
                     number
                 }
             };
-            // Numbers are those of `tags`.
+            // `number` is always an index into `tags`.
             self.tags[number as usize].add(value, id);
         }
     }
@@ -142,7 +143,7 @@ impl<'a> Tag<'a> {
             end += *len;
             let prefix = value_prefix(&self.prefix, &unescaped(value));
             lists.push(List { prefix, ids: start..end });
-            // From here on, where the next id of the list goes.
+            // From here on, the entry is the position of the list's next id.
             *len = start;
         }
         ids.resize(end, 0);
@@ -155,14 +156,14 @@ impl<'a> Tag<'a> {
 }
 
 impl Postings {
-    /// Of new series, ascending by id.
+    /// Collects the postings of new series, which must ascend by id.
     pub(in crate::shard) fn of<'a>(series: impl Iterator<Item = (SeriesId, &'a [u8])>) -> Self {
         let mut all = Collector::default();
         series.for_each(|(id, key)| all.add(id, key));
         let (mut lists, mut ids) = (Vec::new(), Vec::new());
         all.tags.into_iter().for_each(|tag| tag.finish(&mut lists, &mut ids));
         lists.sort_unstable_by(|a, b| a.prefix.cmp(&b.prefix));
-        // Names that were cut may share a form, hash included.
+        // Two truncated names may have the same encoding, including the hash.
         lists.dedup_by(|next, kept| {
             let same = next.prefix == kept.prefix;
             if same {
@@ -177,17 +178,17 @@ impl Postings {
         Self { lists, ids }
     }
 
-    /// How many lists there are.
+    /// The number of lists.
     pub(in crate::shard) fn len(&self) -> usize {
         self.lists.len()
     }
 
-    /// Roughly what all of it costs in a transaction, in bytes.
+    /// The approximate bytes that all lists add to a transaction.
     pub(in crate::shard) fn bytes(&self) -> usize {
         self.lists.iter().map(List::bytes).sum()
     }
 
-    /// Where the lists that fit into a transaction of about `max` bytes end, from `from` on.
+    /// The end of the range of lists that starts at `from` and fits into a transaction of about `max` bytes.
     pub(in crate::shard) fn fitting(&self, from: usize, max: usize) -> usize {
         let (mut end, mut bytes) = (from, 0);
         for list in self.lists.get(from..).unwrap_or_default() {
@@ -227,12 +228,12 @@ impl Postings {
 
 impl List {
     fn bytes(&self) -> usize {
-        // The last chunk there is may be written again.
+        // The last stored chunk of the list may be rewritten.
         let rewritten = if self.ids.len() > 1 { chunk::MAX_BYTES / 2 } else { 0 };
         POSTING_BYTES + self.prefix.len() + 2 * self.ids.len() + rewritten
     }
 
-    /// Appends the ids behind those that are there.
+    /// Appends the ids to the stored list.
     fn put(
         &self,
         txn: &mut RwTxn<'_>,
@@ -245,7 +246,7 @@ impl List {
         let last = last.and_then(|(key, value)| {
             let first =
                 SeriesId::from_be_bytes(key.strip_prefix(&self.prefix[..])?.try_into().ok()?);
-            // A damaged chunk is left alone; a verification will tell.
+            // A damaged chunk is left unchanged. Scans and verification report it.
             Some((chunk::decode(first, value)?, key, value))
         });
         let Some((mut known, key, value)) = last else {

@@ -1,8 +1,8 @@
 //! Selects series by their tags.
 //!
-//! Invariants: the selection has every series with an id that the filter wants, and may have others, so the
-//! reader must check their keys. One read transaction covers some thousand chunks; then the selection continues
-//! in another one. Series that are added meanwhile may or may not be selected.
+//! Invariants: the selection has every series with an id that the filter wants. It may have others, so the reader must
+//! check their keys. One read transaction covers some thousand chunks, and the selection continues in the next one.
+//! Series that are added meanwhile may or may not be selected.
 
 use std::ops::Bound;
 
@@ -17,39 +17,39 @@ use crate::{
     },
 };
 
-/// Chunks looked at in one read transaction: some milliseconds.
+/// The number of chunks that one read transaction visits. This takes some milliseconds.
 const VISITS: usize = 4096;
-/// With so few series left, looking at their keys is cheaper than more of the index.
+/// With at most this many series left, checking their keys is cheaper than reading more of the index.
 const FEW_SERIES: usize = 1024;
 
-/// One condition, as the index can answer it.
+/// One tag condition, translated for the index.
 struct Condition {
-    /// What the keys of the chunks to look at begin with.
+    /// The key prefixes of the chunks to visit.
     prefixes: Vec<Vec<u8>>,
-    /// Which values count, if all of a tag are looked at.
+    /// The test for each value, if all values of the tag are visited.
     test: Option<TagTest>,
-    /// The ids are those to leave out.
+    /// Whether the ids that are found are removed from the selection.
     exclude: bool,
-    /// Roughly how many chunks there are; unknown if all values are looked at.
+    /// The estimated number of chunks. Conditions that visit all values have the highest numbers.
     chunks: usize,
 }
 
-/// A selection that is going on.
+/// A selection in progress.
 pub(in crate::shard) struct Selection {
-    /// Those that are left, the next one last.
+    /// The remaining conditions, with the next one last.
     conditions: Vec<Condition>,
-    /// The chunks of the first condition's prefixes are being counted, from this prefix on.
+    /// While chunks are being counted, the next condition and its next prefix.
     counted: Option<(usize, usize)>,
-    /// Behind which key the condition goes on.
+    /// The last key that the current condition has visited.
     after: Vec<u8>,
-    /// Of the condition so far.
+    /// The ids that the current condition has found so far.
     found: IdSet,
-    /// Of all conditions before.
+    /// The result of all finished conditions.
     selected: Option<IdSet>,
 }
 
 impl Selection {
-    /// `None` if the index is of no use: then all keys must be looked at.
+    /// Returns `None` if the index cannot help with the filter. The caller must then check all keys.
     pub(in crate::shard) fn new(filter: &ScanFilter) -> Option<Self> {
         let measurement = filter.escaped_measurement()?;
         let mut conditions = Vec::new();
@@ -60,7 +60,7 @@ impl Selection {
                 if !is_exact(&measurement) || !is_exact(&tag.key) {
                     continue;
                 }
-                // All series but those with a value that fails.
+                // The test accepts series without the tag, so take all series except those with a value that fails.
                 let (prefixes, test) = (vec![prefix], Some(tag.test.clone()));
                 conditions.push(Condition { prefixes, test, exclude: true, chunks: usize::MAX });
                 continue;
@@ -92,7 +92,7 @@ impl Selection {
         Some(Self { conditions, counted, after, found, selected })
     }
 
-    /// Looks at some chunks; the ids when it is done.
+    /// Visits some more chunks. Returns the selected ids when it is done.
     pub(in crate::shard) fn advance(
         &mut self,
         txn: &RoTxn<'_>,
@@ -142,7 +142,7 @@ impl Selection {
         Ok(Some(self.selected.take().unwrap_or_default()))
     }
 
-    /// Whether the ids of a value of the tag count.
+    /// Whether the current condition collects the ids of this encoded tag value.
     fn passes(&self, form: &[u8]) -> bool {
         let Some(condition) = self.conditions.last() else { return false };
         let (Some(test), Some((name, _))) = (&condition.test, take_name(form)) else {
@@ -150,12 +150,12 @@ impl Selection {
         };
         match name {
             Some(value) => test.matches(&value) != condition.exclude,
-            // A value that was cut may be anything: its series are kept.
+            // A truncated value cannot be tested, so its series stay selected.
             None => !condition.exclude,
         }
     }
 
-    /// Ends a condition.
+    /// Finishes the current condition, and applies it to the selection.
     fn close(&mut self) {
         let found = std::mem::take(&mut self.found);
         let Some(condition) = self.conditions.pop() else { return };
@@ -166,8 +166,8 @@ impl Selection {
         }
     }
 
-    /// Counts the chunks that each condition has to look at, then puts the one with the fewest last;
-    /// whether it is done.
+    /// Estimates the number of chunks of each condition, and sorts the conditions so that the cheapest runs first.
+    /// Returns whether that is done.
     fn count(&mut self, txn: &RoTxn<'_>, index: &Table, visits: &mut usize) -> heed::Result<bool> {
         let Some((mut at, mut done)) = self.counted else {
             return Ok(true);
@@ -180,8 +180,7 @@ impl Selection {
                     return Ok(false);
                 }
                 done += 1;
-                // The first and the last chunk are found as quickly as one; how many lie between
-                // follows from their ids, roughly.
+                // Counting up to 64 chunks for each prefix is enough to tell small lists from large ones.
                 let range = (Bound::Excluded(&prefix[..]), Bound::Unbounded);
                 let mut entries = index.range(txn, &range)?;
                 for _ in 0..64 {
@@ -195,7 +194,7 @@ impl Selection {
             (at, done) = (at + 1, 0);
         }
         self.counted = None;
-        // Conditions that leave something out come first here, so that they are done last.
+        // Excluding conditions sort to the front, so they run last.
         self.conditions.sort_by_key(|condition| std::cmp::Reverse(condition.chunks));
         Ok(true)
     }

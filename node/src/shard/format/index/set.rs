@@ -1,7 +1,7 @@
 //! A set of series ids.
 //!
-//! Invariant: memory is one bit for each id up to the largest, an eighth of a megabyte per million series,
-//! however many ids are in the set.
+//! Invariant: the set takes one bit for each id up to its largest, which is 125 kB per million series, however many ids
+//! it has.
 
 use crate::shard::format::series::SeriesId;
 
@@ -11,7 +11,7 @@ pub(in crate::shard) struct IdSet {
     words: Vec<u64>,
 }
 
-/// The largest id that is taken in: what a damaged table claims must not take all memory.
+/// Ids from here on are ignored, so that a damaged table cannot exhaust the memory.
 const MAX_ID: SeriesId = 1 << 32;
 
 impl IdSet {
@@ -35,13 +35,13 @@ impl IdSet {
         self.words.iter().map(|word| word.count_ones() as usize).sum()
     }
 
-    /// Keeps what is in both.
+    /// Keeps only the ids that `other` has too.
     pub(in crate::shard) fn intersect(&mut self, other: &Self) {
         self.words.truncate(other.words.len());
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= other);
     }
 
-    /// Takes out what is in the other.
+    /// Removes the ids that `other` has.
     pub(in crate::shard) fn subtract(&mut self, other: &Self) {
         self.words.iter_mut().zip(&other.words).for_each(|(word, other)| *word &= !other);
     }

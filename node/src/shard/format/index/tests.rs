@@ -1,4 +1,4 @@
-//! The index against the keys themselves.
+//! The tag index selects the same series as a check of each key.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -46,7 +46,7 @@ fn name() -> impl Strategy<Value = Vec<u8>> {
     ]
 }
 
-/// Names that a key can say: here only those that begin with a letter.
+/// Generates names that are valid in a key. Here they all begin with a letter.
 fn said(name: Vec<u8>) -> Vec<u8> {
     [b"n".to_vec(), name].concat()
 }
@@ -62,7 +62,7 @@ fn key() -> impl Strategy<Value = Vec<u8>> {
 }
 
 fn tag_name(tag: u8) -> Vec<u8> {
-    // One is too long to stand in full.
+    // One name is too long to be stored in full.
     if tag == 2 { vec![b't'; 170] } else { vec![b't', b'0' + tag] }
 }
 
@@ -147,8 +147,9 @@ proptest! {
         }
         let found: Vec<_> = selected.iter().collect();
         prop_assert_eq!(found.len(), selected.len());
-        // More than one condition: with so few series the later ones are left to the keys. What wants
-        // series without the tag has two: all of the measurement, less those with another value.
+        // With several conditions and so few series, the index leaves the later conditions to the check of keys. A test
+        // that accepts series without the tag makes two conditions: all series of the measurement, minus those with
+        // another value.
         let short = !long && filter.tags.len() == 1 && filter.tags[0].key.len() < 150
             && !filter.tags[0].test.matches(b"")
             && series.iter().all(|(_, key)| key.len() < 150);
@@ -191,7 +192,7 @@ fn many_series_of_one_value_and_many_values_of_one_tag() {
             Ok(bytes)
         })
         .unwrap();
-    // Ids in a row take next to nothing.
+    // Consecutive ids take almost no space.
     assert!(bytes < 20_000, "{bytes}");
 }
 

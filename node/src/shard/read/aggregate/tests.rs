@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::shard::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
 
-/// One value after the other.
+/// The model, which adds one value at a time.
 fn expected(winners: &Winners, filter: &AggregateFilter) -> Vec<FieldWindows> {
     let mut out: Vec<FieldWindows> = Vec::new();
     let measurement = filter.scan.escaped_measurement();
@@ -40,7 +40,7 @@ fn expected(winners: &Winners, filter: &AggregateFilter) -> Vec<FieldWindows> {
     out
 }
 
-/// Rounds of one series joined, their order verified.
+/// Joins the rounds of each series, and checks their order.
 fn joined(items: impl Iterator<Item = AggregateItem>) -> Vec<FieldWindows> {
     let mut out: BTreeMap<(Bytes, FieldId), FieldWindows> = BTreeMap::new();
     let mut last: Option<FieldWindows> = None;

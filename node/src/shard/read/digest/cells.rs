@@ -25,7 +25,7 @@ const PRIME_1: u64 = 0x9e37_79b1_85eb_ca87;
 const PRIME_2: u64 = 0xc2b2_ae3d_27d4_eb4f;
 const PRIME_4: u64 = 0x85eb_ca77_c2b2_ae63;
 const PRIME_AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
-/// The number of rows whose common part is kept at once. They fit into the processor's first cache.
+/// The number of rows whose common part is kept at once. They fit into the processor's L1 cache.
 const ROWS: usize = 512;
 
 /// A number of values and the sum of their hashes.
@@ -133,7 +133,7 @@ struct Row {
 }
 
 impl Row {
-    /// XXH3 first mixes bytes 16 to 31 and 13 to 28 of such a cell, and then bytes 0 to 15.
+    /// For a cell of this length, XXH3 first mixes bytes 16 to 31 and 13 to 28, and then bytes 0 to 15.
     #[inline]
     fn new(cells: Cells<'_>, at: usize) -> Self {
         let (time, version) = (cells.times[at].cast_unsigned(), cells.versions[at].0);
@@ -146,7 +146,7 @@ impl Row {
         Self { at, low: low.wrapping_add(mix(series, SECRET[0])), high, rest: version >> 40 }
     }
 
-    /// Mixes the last 16 bytes of the cell in, and ends the hash.
+    /// Mixes in the last 16 bytes of the cell, and finishes the hash.
     #[inline]
     fn hash(&self, series: u64, field: u64, value: u64) -> u128 {
         let last = [self.rest | field, value];

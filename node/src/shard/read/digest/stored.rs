@@ -31,7 +31,7 @@ use crate::shard::{
 
 /// The key of the record in the `state` table.
 pub(in crate::shard) const KEY: &[u8] = b"digests";
-/// The number of buckets. A late row costs a comparison the reading of its bucket.
+/// The number of buckets. After a late row, a comparison has to read the bucket of that row.
 const BUCKETS: usize = 64;
 
 /// The digests of a run, by bucket of time.
@@ -41,7 +41,7 @@ pub(in crate::shard) struct Buckets {
     highest: Version,
     /// The first time of the first bucket, in ns.
     origin: i64,
-    /// A bucket is two to the power of this long, in ns.
+    /// The length of a bucket is two to the power of `shift`, in ns.
     shift: u8,
     sums: [Sum; BUCKETS],
 }
@@ -97,7 +97,8 @@ impl Buckets {
         (rest.is_empty() && shift < 64).then_some(Self { highest, origin, shift, sums })
     }
 
-    /// Takes the buckets that lie within `wanted` and outside of `late`, where rows of other runs and batches are.
+    /// Uses the buckets that lie within `wanted` and outside of `late`, and plans to read the rest. `late` is the time
+    /// range of all other runs and fresh batches.
     fn plan(&self, run: &Run, wanted: Range<i64>, late: Option<Range<i64>>) -> Plan {
         let rows = times(run.min_time, run.max_time);
         let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
@@ -118,7 +119,7 @@ impl Buckets {
     }
 }
 
-/// The bytes by which a record names its run.
+/// The bytes that identify the run of a record.
 fn identity(run: &Run) -> Vec<u8> {
     let counts = [run.blocks, run.rows, run.bytes].into_iter().flat_map(u64::to_le_bytes);
     let times = [run.min_time, run.max_time].into_iter().flat_map(i64::to_le_bytes);
@@ -133,7 +134,7 @@ fn overlap(a: &Range<i64>, b: &Range<i64>) -> bool {
     a.start.max(b.start) < a.end.min(b.end)
 }
 
-/// How a digest is put together.
+/// The stored part of a digest, and the part that has to be read.
 #[derive(Debug)]
 pub(super) struct Plan {
     /// The sum of the stored buckets that count.
@@ -143,7 +144,7 @@ pub(super) struct Plan {
 }
 
 impl Inner {
-    /// Decides which part of a digest is stored, and which has to be read. Blocks.
+    /// Decides which part of a digest is stored, and which has to be read. This call blocks.
     pub(super) fn plan_digest(&self, shard: ShardId, filter: &DigestFilter) -> Plan {
         let is_total =
             filter.slice == Slice::ALL && filter.parts == 1 && filter.buckets.every() == 0;
@@ -158,7 +159,7 @@ impl Inner {
         if slot.poisoned().is_some() || self.losses.suspicion(shard).is_some() {
             return None;
         }
-        // Fresh batches are read first, because folds move rows the other way.
+        // Fresh batches are read first, because a concurrent fold moves rows from them into the runs.
         let fresh = slot.fresh().within(filter.from, filter.to, Sequence(u64::MAX));
         let open = self.open.pin(shard).ok()??;
         let found = open.env.read(|txn, tables| {
@@ -192,13 +193,13 @@ pub(in crate::shard) struct Digester<S> {
 }
 
 impl<S> Digester<S> {
-    /// `of` is the state of the shard that is rewritten; without it, nothing is digested.
+    /// `of` is the state of the shard that is being rewritten. Without it, no digests are computed.
     pub(in crate::shard) fn new(sink: S, of: Option<&StateRecord>) -> Self {
         let buckets = of.map(Buckets::over);
         Self { sink, buckets, series: VecDeque::new(), hasher: Hasher::default() }
     }
 
-    /// Names the next series, before its rows come.
+    /// Announces the next series, before its rows arrive.
     pub(in crate::shard) fn begin(&mut self, id: SeriesId, key: &[u8]) {
         if self.buckets.is_some() {
             self.series.push_back((id, xxh3_128(key)));

@@ -10,7 +10,7 @@ use quorate_protocol::{
 use super::*;
 use crate::shard::tests::naive::{self, SHARD, Winners, cells, event, once, small_blocks, tiny};
 
-/// As the specification says it, without any reuse.
+/// Computes digests exactly as the specification says, without the store's code.
 fn expected(winners: &Winners, filter: &DigestFilter) -> Vec<BucketDigest> {
     let mut buckets: BTreeMap<i64, BucketDigest> = BTreeMap::new();
     for ((key, field, time), (version, value)) in winners {

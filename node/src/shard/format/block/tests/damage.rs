@@ -1,4 +1,4 @@
-//! Damaged and made-up bytes: an error each, whatever they claim.
+//! Damaged and forged blocks give an error, whatever their headers claim.
 
 use super::*;
 
@@ -8,7 +8,7 @@ fn reseal(block: &mut [u8]) {
     block[..4].copy_from_slice(&checksum.to_le_bytes());
 }
 
-/// Decodes whatever can be decoded, each part by itself too.
+/// Decodes as much as possible, both the whole block and each part.
 fn read(block: &[u8], table: &VersionTable) -> Result<RowGroup, BlockError> {
     let view = View::parse(block)?;
     for at in 0..view.heads().len() {
@@ -78,7 +78,7 @@ proptest! {
         reseal(&mut block);
         let _ = read(&block, &table);
         let _ = VersionTable::decode(&block);
-        // Numbers in every encoding there is.
+        // These numbers use every encoding.
         for tag in 0..6 {
             let bytes = [&[tag][..], &bytes].concat();
             let mut reader = quorate_protocol::batch::codec::Reader::new(&bytes);
@@ -95,7 +95,7 @@ fn numbers_that_are_not_finite_are_refused() {
         for density in [Density::Cheap, Density::Dense] {
             let values = (0..500).map(|at| if at == 77 { value } else { f64::from(at).sin() });
             let mut group = solo(values.collect());
-            // Two series, so that there are no statistics which would show it already.
+            // A block of two series has no statistics, which would reveal the damage earlier.
             group.spans = vec![Span { series: 1, rows: 0..1 }, Span { series: 2, rows: 1..500 }];
             let block = encoded(&group, None, density);
             let view = View::parse(&block).unwrap();

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A column's values come from one of these.
+/// The distributions from which the values of a column are drawn.
 fn value(kind: FieldType) -> BoxedStrategy<Value> {
     match kind {
         FieldType::Float => prop_oneof![
@@ -32,7 +32,7 @@ fn value(kind: FieldType) -> BoxedStrategy<Value> {
     }
 }
 
-/// A column over `rows` rows: a palette of values, and per row one of them or none.
+/// Generates a column of `rows` rows. Each row has a value from a small palette, or none.
 fn column(rows: usize) -> impl Strategy<Value = Column> {
     let kinds = [
         FieldType::Float,
@@ -70,7 +70,7 @@ pub(super) fn group() -> impl Strategy<Value = RowGroup> {
         Just((MIN_TIME, 1)),
         Just((MAX_TIME - 1000, 1)),
     ];
-    // Per row: (the next series, steps to the row before, version).
+    // For each row: whether a new series begins, the time step from the previous row, and the version.
     let row = (0_usize..40, 0_i64..3, 0_u64..50);
     let rows = prop_oneof![
         prop::collection::vec(row.clone(), 1..20),
@@ -99,7 +99,7 @@ pub(super) fn group() -> impl Strategy<Value = RowGroup> {
             let mut columns: Vec<Column> =
                 columns.iter().map(|column| column.slice(0..len)).collect();
             columns.retain(|column| column.present.any());
-            // Whatever else there is, one column has every row.
+            // One column has a value in every row, so that no row is empty.
             columns.push(Column {
                 field: FieldId(9),
                 name: Bytes::from_static(b"steady"),

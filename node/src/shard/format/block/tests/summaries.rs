@@ -1,4 +1,4 @@
-//! Statistics against what a loop over the rows finds.
+//! The statistics of a block equal those that a loop over its rows computes.
 
 use super::*;
 
@@ -54,7 +54,7 @@ proptest! {
 
     #[test]
     fn sums_of_floats_lose_nothing(hundredths in prop::collection::vec(-1_000_000_i64..1_000_000, 1..300)) {
-        // Large numbers that cancel out would swallow the small ones.
+        // In a plain sum, large numbers that cancel out would swallow the small ones.
         let mut numbers: Vec<f64> = vec![1e18];
         numbers.extend(hundredths.iter().map(|number| *number as f64 * 0.25));
         numbers.push(-1e18);

@@ -1,4 +1,4 @@
-//! Stored digests equal computed ones, spare the reading, and never outlive what they describe.
+//! Stored digests equal computed ones, avoid reading values, and are never used for changed data.
 
 use std::sync::{
     Arc,
@@ -64,7 +64,7 @@ impl Probe for Pages {
     }
 }
 
-/// The sum of all buckets, which the blocking form and the one for tasks agree on.
+/// The sum of all buckets. The blocking and the asynchronous form must agree on it.
 fn total(store: &ShardStore, filter: DigestFilter) -> Sum {
     let buckets = store.digest(SHARD, filter).unwrap();
     let mut digesting = now(store.digest_begin(SHARD, filter)).unwrap();
