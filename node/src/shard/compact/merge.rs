@@ -169,9 +169,9 @@ fn merge(work: Work<'_>, scope: Scope<'_>) -> Result<bool, ShardError> {
         state.runs.retain(|run| picked.iter().all(|old| old.id != run.id));
         state.add(finished.run);
         let record = state.encode();
-        let urgently = work.urgently();
-        urgently.commit(Step::Flip, |txn, tables @ [.., states]| {
-            writer::store(&urgently, txn, tables, &finished.blocks)?;
+        let urgent = work.urgently();
+        urgent.commit(Step::Flip, |txn, tables @ [.., states]| {
+            writer::store(&urgent, txn, tables, &finished.blocks)?;
             states.put(txn, state::KEY, &record)
         })?;
     }

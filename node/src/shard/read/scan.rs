@@ -23,7 +23,7 @@ use super::{
     block_cache::{Cache, Damaged},
     filter::ScanFilter,
     fresh_rows::{Collector, FreshSeries, Pieces},
-    stored::{DecodedBlocks, Part, Projection, Reader},
+    stored::{DecodedBlocks, FieldSummary, Part, Projection, Reader},
     walk::{Position, Visit, Walk},
 };
 use crate::shard::{

@@ -9,7 +9,8 @@ use crate::{
     lmdb::{self, Table},
     shard::{
         Config, ScanFilter,
-        format::run::BlockKey,
+        format::{run::BlockKey, state::StateRecord},
+        store::handle::Tables,
         tests::naive::{self, Cell, Event, SHARD, cells, event, once, small_blocks, tiny},
     },
 };
@@ -294,10 +295,10 @@ fn a_shard_that_was_never_finished_is_no_problem_and_one_without_a_table_is() {
         check(&format!("a file of {len} bytes"));
     }
     fs::remove_file(path.join("data.mdb")).unwrap();
-    drop(env::open(&path, 1 << 20, 6, 16).unwrap());
+    drop(lmdb::open(&path, 1 << 20, 6, 16).unwrap());
     assert!(fs::metadata(path.join("data.mdb")).unwrap().len() > 0);
     check("an environment without a transaction");
-    let limits = env::EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 20, readers: 16 };
+    let limits = lmdb::EnvLimits { map_bytes: 1 << 20, max_map_bytes: 1 << 20, readers: 16 };
     drop(Environment::open(&path, limits, ["runs"]).unwrap());
     assert!(matches!(verify_dir(&path), Err(ShardError::BadDirectory { .. })));
 }

@@ -54,7 +54,7 @@ struct List {
 
 /// New series by measurement, tag and value.
 #[derive(Default)]
-pub(in crate::shard) struct Postings {
+pub(crate) struct Postings {
     /// The lists, ascending by prefix.
     lists: Vec<List>,
     /// The ids of all lists. They ascend within each list.
