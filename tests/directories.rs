@@ -392,6 +392,47 @@ fn nodes_refuse_a_recovery_from_a_replaced_directory_and_its_node_comes_back() {
 }
 
 #[test]
+fn clients_refuse_a_recovery_from_a_replaced_directory() {
+    simulated(async {
+        let mut world = World::start(Plan::of(3), 3_461).await;
+        let old = restore_the_first_leader(&mut world).await;
+        let others = [NodeId(5), NodeId(6)];
+        for node in others {
+            world.cluster.stop(node).await;
+        }
+        world.restart(NodeId(4)).await;
+        assert_eq!(world.recover(&old).await.refused, None);
+        world.cluster.renew().await;
+        // With a database of its own, the recovered cluster stays when the real one returns.
+        let stranger = world.cluster.client().await;
+        create_database(&stranger, "fork", 1).await;
+        assert_ne!(stranger.map().cluster, old.cluster);
+
+        // The running client meets it at the address of one of its nodes.
+        wait_for("the client's refusal", PATIENCE, async || {
+            let peers = format!("{:?}", world.client.admin().usage().peers);
+            if peers.contains("an old data directory of n1") { Ok(()) } else { Err(peers) }
+        })
+        .await;
+        for node in others {
+            world.restart(node).await;
+        }
+        world.cluster.wait_up(&world.client, &others).await;
+        assert_eq!(world.client.current_map(PATIENCE).await.unwrap().cluster, old.cluster);
+
+        // A new client has a seed in each cluster.
+        let seeds = ["10.0.0.1:7100", "10.0.0.2:7100"];
+        let new =
+            Client::builder().seeds(seeds).credentials(world.cluster.client_credentials("new"));
+        let new = new.env(world.cluster.client_env()).connect().await.unwrap();
+        assert_eq!(new.map().cluster, old.cluster);
+        assert_eq!(new.admin().foreign_seeds(), &seeds[..1]);
+        new.close().await;
+        world.cluster.finish().await;
+    });
+}
+
+#[test]
 fn a_backup_from_when_the_founder_was_alone_does_not_lead() {
     simulated(async {
         let mut world = World::start(with_cluster_files(1), 3_470).await;
