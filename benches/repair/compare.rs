@@ -46,8 +46,8 @@ pub(crate) async fn cost(plan: &Plan) -> Outcome<Line> {
     for world in &worlds {
         add_shards(world, shards).await?;
     }
-    // The shards are folded and finished meanwhile.
-    sleep(plan.usual() * 15).await;
+    // Each shard is folded, gets its dense pass, and is compared as a whole. A node paces that work, and is idle only afterwards.
+    sleep(plan.usual() * 15 + Duration::from_millis(500 * shards)).await;
     let [idle_on, idle_off] = used(time).await?;
 
     let rate = plan.scale.of(RATE as u64 / 2, 10_000) as f64;
