@@ -1,12 +1,18 @@
 //! Metadata: the nodes, databases, shard groups and field types the whole cluster agrees on.
 //!
-//! One Raft group of openraft, whose names appear nowhere outside this module. Reading order:
-//! `command` is what the log holds, `state` what a command does to the map; `store`, `rows`, `log`
-//! and `machine` keep both on disk; `feed` is what watchers of the map are told; `network`, `append` and `serve` carry Raft's messages; `membership` makes
-//! joined nodes members, `helm` asks who is up and `quorum` says what may be done with them, `election`
-//! replaces silent leaders, `handover` those that stop, `stall` waits for a full disk, `gate` holds back
-//! what not every member knows, `succeed` goes on without a majority, `inspect` and `pages` check the file before it is opened,
-//! `position` says when the map is current; `start` begins and ends a node's part, this file is the handle it uses.
+//! The nodes form one Raft group of openraft, whose names appear nowhere outside this module. This file has the handle
+//! that a node uses.
+//!
+//! - The log holds a `command` in each entry, and `state` says what a command does to the map. `gate` holds back the
+//!   commands that some member does not know yet, and `feed` sends the changes of the map to its watchers.
+//! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
+//!   opened, and `stall` waits for a full disk.
+//! - `network`, `append` and `serve` carry Raft's messages.
+//! - `membership` makes voters of the nodes that have joined. `helm` asks which voters are up, and `quorum` says which
+//!   changes they allow.
+//! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
+//!   confirms. `succeed` founds a new group after the majority is lost.
+//! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
 //!
 //! Invariants: whatever a node has shown in its map is committed and never taken back; one node
 //! bootstraps a cluster, once; a directory belongs to one node id for ever. Elections need no
@@ -23,6 +29,7 @@ mod gate;
 mod handover;
 mod helm;
 mod inspect;
+mod lease;
 mod log;
 mod machine;
 mod membership;
@@ -231,7 +238,7 @@ impl Meta {
             let other = self.leader().filter(|leader| Some(leader.id) != self.node());
             return Err(other.map_or(MetaError::NoLeader, |leader| MetaError::Forward { leader }));
         }
-        if self.leads_in_vain() {
+        if self.lease_has_expired() {
             // Raft would keep the change until the deadline, while another node could commit it.
             return Err(MetaError::NoLeader);
         }
@@ -295,7 +302,7 @@ impl Meta {
         use openraft::ServerState;
         let state = self.raft.get().map(|(_, r)| r.metrics().borrow().state);
         match state {
-            Some(ServerState::Leader) if !self.leads_in_vain() => RaftRole::Leader,
+            Some(ServerState::Leader) if !self.lease_has_expired() => RaftRole::Leader,
             Some(ServerState::Follower) => RaftRole::Follower,
             Some(ServerState::Leader | ServerState::Candidate) => RaftRole::Candidate,
             Some(ServerState::Learner | ServerState::Shutdown) | None => RaftRole::Learner,
@@ -459,6 +466,12 @@ impl Meta {
             return Err(MetaError::Disk);
         }
         serve::serve(raft, &self.heard, op, payload).await
+    }
+
+    fn lease_has_expired(&self) -> bool {
+        self.raft.get().is_some_and(|(_, raft)| {
+            lease::has_expired(&raft.metrics().borrow(), &self.heard, &self.config)
+        })
     }
 
     /// The node as which this one takes part.

@@ -129,7 +129,10 @@ fn next_step(
 
 /// Nodes of the map that do not follow the log yet, or shall vote and do not.
 pub(super) fn unsettled(map: &ClusterMap, membership: &Membership, max_voters: u32) -> Vec<NodeId> {
-    let voters: BTreeSet<u64> = membership.voter_ids().collect();
+    // While the voters change, a node has its vote only if it is among both the old and the new ones.
+    let configs = membership.membership().get_joint_config();
+    let is_in_all = |id: &u64| configs.iter().all(|voters| voters.contains(id));
+    let voters: BTreeSet<u64> = membership.voter_ids().filter(is_in_all).collect();
     let members: BTreeSet<u64> = membership.nodes().map(|(id, _)| *id).collect();
     let more = (voters.len() as u64) < u64::from(max_voters);
     let is_unsettled = |node: &&Node| {
@@ -372,6 +375,7 @@ mod tests {
     fn nodes_are_on_their_way_until_they_follow_and_vote_if_they_may() {
         let unsettled = |states: &[NodeState], members| unsettled(&map(states), &members, 3);
         assert_eq!(unsettled(&[A, A, A], members(&[&[1]], &[1, 2])), [NodeId(2), NodeId(3)]);
+        assert_eq!(unsettled(&[A, A], members(&[&[1], &[1, 2]], &[1, 2])), [NodeId(2)], "joint");
         assert_eq!(unsettled(&[A, A, R], members(&[&[1, 2]], &[1, 2])), []);
         assert_eq!(unsettled(&[A, NodeState::NonVoter], members(&[&[1]], &[1, 2])), []);
         assert_eq!(unsettled(&[A, A, A, A], members(&[&[1, 2, 3]], &[1, 2, 3, 4])), [], "enough");

@@ -131,16 +131,9 @@ impl Network {
         limit: Duration,
         enough: impl Fn(&BTreeSet<u64>) -> bool,
     ) -> BTreeSet<u64> {
-        let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
-        let nowhere = Some(LogId::new(leader, NOWHERE));
+        let message = announcement(vote);
         let mut asked = JoinSet::new();
         for (id, node) in peers {
-            let message = append::Request {
-                vote,
-                prev_log_id: nowhere,
-                entries: Vec::new(),
-                leader_commit: None,
-            };
             let answer = self.way(id, &node).call(RaftOp::Append, &message, limit);
             asked.spawn(async move {
                 // No log goes on from there, so who takes the vote answers with a conflict.
@@ -157,6 +150,13 @@ impl Network {
         }
         taken
     }
+}
+
+/// An append that carries a vote and nothing else. It fits no log, so it changes none.
+pub(super) fn announcement(vote: Vote) -> append::Request {
+    let leader = CommittedLeaderId::new(vote.leader_id.term, vote.leader_id.node_id);
+    let prev_log_id = Some(LogId::new(leader, NOWHERE));
+    append::Request { vote, prev_log_id, entries: Vec::new(), leader_commit: None }
 }
 
 impl RaftNetworkFactory<Types> for Network {

@@ -5,10 +5,7 @@
 //! holds if the voters have changed, because the first change that this node lacks needed a majority of the voters that
 //! it knows. No leader takes part, so reads continue during an election. [`crate::service::current`] does the asking.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_protocol::{id::NodeId, message::MetaLogEnd};
 
@@ -51,17 +48,6 @@ impl Meta {
             members: membership.nodes().map(|(id, _)| NodeId(*id)).collect(),
             configs: membership.get_joint_config().clone(),
         })
-    }
-
-    /// Whether this node leads, and no majority has answered it for so long that the others may have elected another.
-    pub(super) fn leads_in_vain(&self) -> bool {
-        let Some((_, raft)) = self.raft.get().filter(|_| self.leads().is_some()) else {
-            return false;
-        };
-        let answered = raft.metrics().borrow().millis_since_quorum_ack.map(Duration::from_millis);
-        // A new leader has had no answer yet; its silence counts from its election.
-        let silence = answered.unwrap_or_else(|| self.heard.silence());
-        silence >= Duration::from_millis(2 * self.config.election_timeout_ms)
     }
 
     /// Returns when this node has applied an entry beyond `index`.

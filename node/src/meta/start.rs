@@ -25,7 +25,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
 use super::{
-    Meta, MetaError, NewNode, StoreError, command::Raft, election, inspect, log, machine,
+    Meta, MetaError, NewNode, StoreError, command::Raft, election, inspect, lease, log, machine,
     membership, network, stall, stopped,
 };
 
@@ -210,6 +210,12 @@ impl Meta {
             Arc::clone(&self.heard),
             node.0,
             Arc::clone(&self.config),
+            self.cancel.clone(),
+        ));
+        self.tasks.spawn(lease::watch(
+            self.helm(node.0, raft.clone()),
+            Arc::clone(&self.heard),
+            Arc::clone(&self.stall),
             self.cancel.clone(),
         ));
         Ok((node, raft))

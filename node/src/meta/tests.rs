@@ -1,9 +1,11 @@
-//! The group as a whole: openraft's own suite over the stores, and a few nodes over memory.
+//! The group as a whole: a few nodes that reach each other through memory.
 //!
 //! The cluster tests run under a paused clock with the disk inline: waiting costs nothing and no
 //! thread but the test's own takes part. Conditions are polled until a deadline of virtual time.
 
 mod full;
+mod leaders;
+mod stores;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +13,6 @@ use std::{
     time::Duration,
 };
 
-use openraft::testing::{StoreBuilder, Suite};
 use quorate_protocol::{
     change::{Outcome, PolicySpec},
     grant::Access,
@@ -22,56 +23,6 @@ use tempfile::TempDir;
 use super::*;
 use crate::{executor::Executor, lmdb::EnvError};
 
-struct Stores(Executor);
-
-impl StoreBuilder<command::Types, log::Log, machine::Machine, TempDir> for Stores {
-    async fn build(&self) -> Result<(TempDir, log::Log, machine::Machine), command::StorageError> {
-        let dir = TempDir::new().unwrap();
-        let store = Store::open(dir.path(), &MetaConfig::default(), self.0).unwrap();
-        let log = log::Log::new(store.clone(), 1 << 20);
-        let feed = Arc::new(feed::Feed::new(1 << 20));
-        Ok((dir, log, machine::Machine::open(store, feed, Arc::default()).unwrap()))
-    }
-}
-
-#[test]
-fn the_stores_pass_the_librarys_suite_inline() {
-    Suite::test_all(Stores(Executor::Inline)).unwrap();
-}
-
-#[test]
-fn the_stores_pass_the_librarys_suite_on_blocking_threads() {
-    Suite::test_all(Stores(Executor::Thread)).unwrap();
-}
-
-/// What comes together on one node comes apart on another, and a watcher may change between them.
-#[test]
-fn every_command_is_a_step_of_its_own_whatever_is_applied_together() {
-    use openraft::{EntryPayload, storage::RaftStateMachine};
-    let dir = TempDir::new().unwrap();
-    let store = Store::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
-    let feed = Arc::new(feed::Feed::new(1 << 20));
-    let mut machine = machine::Machine::open(store, Arc::clone(&feed), Arc::default()).unwrap();
-    let entry = |index, payload| command::Entry {
-        log_id: command::LogId::new(openraft::CommittedLeaderId::new(1, 1), index),
-        payload,
-    };
-    let bootstrap = Change::Bootstrap { cluster: ClusterId(1), name: "c".to_owned() };
-    let changes = [bootstrap, add_node(1), add_node(1), database("db")];
-    let commands = changes.map(|change| EntryPayload::Normal(Command { at_ns: 1, change }));
-    let mut entries: Vec<_> = (2..).zip(commands).map(|(n, payload)| entry(n, payload)).collect();
-    entries.insert(2, entry(9, EntryPayload::Blank));
-    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
-    runtime.block_on(machine.apply(entries)).unwrap();
-    let indexes = |after| -> Vec<u64> {
-        let news = feed.since(MetaIndex(after));
-        news.updates.iter().map(|(index, _)| index.0).collect()
-    };
-    assert_eq!(indexes(0), [5], "the whole map");
-    assert_eq!(indexes(2), [3, 4, 5]);
-    assert_eq!(indexes(4), [5]);
-}
-
 /// Nodes that reach each other by a function call, unless they are cut off.
 #[derive(Default)]
 struct Net {
@@ -79,6 +30,8 @@ struct Net {
     cut: Mutex<BTreeSet<u64>>,
     /// Pairs that do not reach each other.
     torn: Mutex<BTreeSet<(u64, u64)>>,
+    /// Nodes that answer no request for a vote.
+    no_votes: Mutex<BTreeSet<u64>>,
     snapshots: std::sync::atomic::AtomicU64,
     /// Milliseconds that a message of more than 200 bytes takes longer.
     slow_ms: std::sync::atomic::AtomicU64,
@@ -107,6 +60,9 @@ impl RaftTransport for Wire {
     fn call(&self, op: RaftOp, peer: Peer, payload: Bytes, _: Duration) -> TransportFuture<'_> {
         Box::pin(async move {
             let target = self.target(&peer)?;
+            if op == RaftOp::Vote && self.net.no_votes.lock().unwrap().contains(&peer.id.0) {
+                return Err(TransportError::Unreachable(format!("{peer:?}")));
+            }
             // A round trip, so that virtual time passes between retries.
             let slow = self.net.slow_ms.load(std::sync::atomic::Ordering::Relaxed);
             let more = if payload.len() > 200 { slow } else { 0 };
@@ -478,96 +434,6 @@ impl Terms {
             let first = self.0.entry(term).or_insert(id_of(&meta));
             assert_eq!(*first, id_of(&meta), "two have led in term {term}");
         }
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_leader_hands_over_within_some_round_trips_and_nothing_that_is_proposed_fails() {
-    let cluster = Cluster::start(3, MetaConfig::default()).await;
-    until("a leader", || cluster.leader().is_some()).await;
-    let mut terms = Terms::default();
-    for round in 0..40 {
-        terms.look(&cluster);
-        let old = cluster.leader().unwrap();
-        let proposed: Vec<_> = (0..10)
-            .map(|n| {
-                let old = Arc::clone(&old);
-                tokio::spawn(async move {
-                    tokio::time::sleep(Duration::from_micros(n * 700)).await;
-                    old.propose(database(&format!("d{round}-{n}")), soon()).await
-                })
-            })
-            .collect();
-        tokio::time::sleep(Duration::from_millis(round % 5)).await;
-        let begun = Instant::now();
-        old.hand_over().await;
-        let took = begun.elapsed();
-        assert!(took < Duration::from_millis(30), "{took:?}");
-        terms.look(&cluster);
-        let new = cluster.leader().unwrap();
-        assert_ne!(id_of(&new), id_of(&old));
-        for proposed in proposed {
-            match proposed.await.unwrap() {
-                Ok(proposed) => assert!(matches!(proposed.outcome, Outcome::Database(_))),
-                Err(MetaError::Forward { leader }) => assert_eq!(leader.id.0, id_of(&new)),
-                Err(error) => panic!("{error}"),
-            }
-        }
-        let next = cluster.propose(database(&format!("d{round}"))).await;
-        cluster.same_everywhere(next.index).await;
-        // Also right after another one.
-        tokio::time::sleep(Duration::from_millis(round * 97 % 2_000)).await;
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_handover_that_fails_takes_a_bounded_moment() {
-    let config = MetaConfig::default();
-    let limit = Duration::from_millis(config.handover_ms + config.election_timeout_ms);
-    let cluster = Cluster::start(3, config).await;
-    until("a leader", || cluster.leader().is_some()).await;
-    let old = cluster.leader().unwrap();
-    let others =
-        cluster.metas().into_iter().map(|meta| id_of(&meta)).filter(|id| *id != id_of(&old));
-    let others: Vec<u64> = others.collect();
-    for cut in [1, 2] {
-        cluster.net.cut.lock().unwrap().extend(&others[..cut]);
-        let begun = Instant::now();
-        old.hand_over().await;
-        assert!(begun.elapsed() <= limit, "{:?}", begun.elapsed());
-        assert!(old.leads().is_some(), "nobody else could");
-        cluster.net.cut.lock().unwrap().clear();
-        tokio::time::sleep(Duration::from_secs(5)).await;
-    }
-    cluster.net.old.store(true, std::sync::atomic::Ordering::Relaxed);
-    let old = cluster.leader().unwrap();
-    old.hand_over().await;
-    assert!(old.leads().is_some(), "the others do not know how");
-}
-
-/// The last entry that says so must not be on the node that leaves alone.
-#[tokio::test(start_paused = true)]
-async fn a_leader_that_leaves_a_group_of_two_takes_no_configuration_along() {
-    for cut_after in 0..24 {
-        let cluster = Cluster::start(2, MetaConfig::default()).await;
-        until("a leader", || cluster.leader().is_some()).await;
-        let old = cluster.leader().unwrap();
-        let node = NodeId(id_of(&old));
-        let left = old.propose(Change::LeaveNode { node }, soon()).await.unwrap();
-        assert_eq!(left.outcome, Outcome::Done);
-        tokio::time::sleep(Duration::from_micros(cut_after * 500)).await;
-        cluster.net.cut.lock().unwrap().insert(node.0);
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        cluster.net.cut.lock().unwrap().clear();
-        let other = cluster.metas().into_iter().find(|meta| id_of(meta) != node.0).unwrap();
-        let alone = || {
-            let metrics = other.raft.get().unwrap().1.metrics();
-            let voters: Vec<u64> = metrics.borrow().membership_config.voter_ids().collect();
-            other.leads().is_some() && voters == [id_of(&other)]
-        };
-        until(&format!("cut off after {cut_after} half milliseconds"), alone).await;
-        other.propose(database("alone"), soon()).await.unwrap();
-        assert_eq!(other.voters().await, Some(vec![NodeId(id_of(&other))]));
     }
 }
 

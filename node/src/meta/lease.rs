@@ -1,0 +1,71 @@
+//! A leader steps down when no majority confirms it.
+//!
+//! The library lets a leader keep its term for as long as it hears of no higher one. That is safe only while every voter
+//! remembers its vote. A voter that has helped to elect another leader, and has then lost its metadata, would follow the
+//! old leader again, and the two would commit a second history. Invariant: a leader that no majority has answered for two
+//! election timeouts, and that gets no majority when it then asks, needs a new election. A node that has lost its metadata
+//! does not vote in it.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    MetaConfig,
+    command::Vote,
+    election::Heard,
+    helm::{Helm, Metrics},
+    network::announcement,
+    quorum::decides,
+    stall::Stall,
+};
+
+/// No node has this id. A vote for it is the lowest of its term, so it stands in no candidate's way.
+const NOBODY: u64 = 0;
+
+/// Whether this node leads, and no majority has answered it for so long that the others may have elected another leader.
+pub(super) fn has_expired(metrics: &Metrics, heard: &Heard, config: &MetaConfig) -> bool {
+    // A new leader has had no answer yet, so its silence counts from its election.
+    let silence =
+        metrics.millis_since_quorum_ack.map_or_else(|| heard.silence(), Duration::from_millis);
+    metrics.state.is_leader() && silence >= Duration::from_millis(2 * config.election_timeout_ms)
+}
+
+/// Runs until `cancel`.
+pub(super) async fn watch(
+    helm: Helm,
+    heard: Arc<Heard>,
+    stall: Arc<Stall>,
+    cancel: CancellationToken,
+) {
+    let work = async {
+        loop {
+            sleep(Duration::from_millis(helm.config.heartbeat_ms)).await;
+            // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
+            if !stall.is_on() && has_expired(&helm.raft.metrics().borrow(), &heard, &helm.config) {
+                step_down_unless_confirmed(&helm).await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        () = cancel.cancelled() => {}
+        () = work => {}
+    }
+}
+
+async fn step_down_unless_confirmed(helm: &Helm) {
+    let before = helm.metrics();
+    let configs = before.membership_config.membership().get_joint_config();
+    let is_majority = |up: &BTreeSet<u64>| decides(configs, up);
+    // A follower that is being sent a snapshot gets no heartbeats, but it answers this.
+    if is_majority(&helm.up(is_majority).await) || helm.metrics().vote != before.vote {
+        return;
+    }
+    tracing::warn!("no majority of the voting nodes answers: this node no longer leads");
+    // The library has no call for stepping down, but it steps down when it sees a higher term.
+    let higher = announcement(Vote::new(before.current_term + 1, NOBODY));
+    // An error means that Raft has stopped, which `Meta::failure` reports.
+    let _ = helm.raft.append_entries(higher).await;
+}
