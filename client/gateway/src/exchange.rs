@@ -1,13 +1,10 @@
-//! One request, from its head to its answer.
+//! Handles one request, from its headers to its answer.
 //!
-//! Invariants: who may not write is told so before the body is read, and nothing is sent to the cluster for them. Logs and
-//! metrics name endpoints and outcomes, never a URL or a header, because those hold passwords.
+//! Invariants: a caller who is not admitted is refused before the body is parsed, and nothing is sent to the cluster
+//! for that caller. Logs and metrics name endpoints and outcomes, never a URL or a header, because those contain
+//! passwords.
 
-use std::{
-    net::SocketAddr,
-    sync::{Arc, OnceLock},
-    time::{Duration, SystemTime},
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use hyper::{
     HeaderMap, Method, Request as HttpRequest, StatusCode,
@@ -17,59 +14,26 @@ use hyper::{
 use tokio::time::Instant;
 
 use crate::{
-    access::{Access, Caller},
+    access::Caller,
     answer::{self, Answer, Dialect},
-    body::{self, Body},
-    config::GatewayConfig,
-    health, lines, otlp,
+    body, health, lines, otlp,
     parameters::Parameters,
-    prometheus::{self, KnownSeries},
+    prometheus,
     refusal::Refusal,
-    room::Room,
+    request::Request,
     route::{Endpoint, NoEndpoint, endpoint},
+    shared::Shared,
     statements,
-    store::Store,
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";
 const MULTIPART: &str = "multipart/form-data";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// Bytes of a form, which takes several times as much when it is read. The longest query fits, in most spellings.
+/// Maximum size of a form in bytes. Parsing takes several times as much memory. The longest query fits in most
+/// encodings.
 const MAX_FORM: usize = 2 << 20;
 
-/// What all requests share.
-pub(crate) struct Shared {
-    pub(crate) config: GatewayConfig,
-    pub(crate) store: Store,
-    pub(crate) access: Access,
-    pub(crate) room: Room,
-    pub(crate) known_series: KnownSeries,
-    pub(crate) started: (SystemTime, Instant),
-    /// Makes the page of `/metrics`, if the program has one.
-    pub(crate) metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
-}
-
-impl Shared {
-    /// A request's deadline after work that grows with its body. Some time is left, or a large body would never be stored.
-    pub(crate) fn with_time_left(&self, deadline: Instant) -> Instant {
-        deadline.max(Instant::now() + self.config.timeout() / 4)
-    }
-}
-
-/// A request that has been let in, with everything it brought.
-pub(crate) struct Request {
-    pub(crate) headers: HeaderMap,
-    pub(crate) method: Method,
-    /// Of the URL, and of the form if the body is one.
-    pub(crate) parameters: Parameters,
-    pub(crate) body: Body,
-    pub(crate) room: Room,
-    pub(crate) caller: Caller,
-    /// By when it must have its answer.
-    pub(crate) deadline: Instant,
-}
-
-/// Answers whatever comes.
+/// Answers any HTTP request.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
     peer: SocketAddr,
@@ -85,7 +49,7 @@ pub(crate) async fn answer(
         Ok(endpoint) => endpoint,
         Err(none) => {
             body::discard(&headers, incoming, &shared.config).await;
-            return answer::finish(nowhere(none, head.uri.path()), &headers);
+            return answer::finish(no_endpoint(none, head.uri.path()), &headers);
         }
     };
     let parameters = Parameters::read(head.uri.query().unwrap_or_default());
@@ -123,7 +87,7 @@ async fn serve(
     (incoming, begun): (Incoming, Instant),
 ) -> Result<Answer, Refusal> {
     let admitted = admitted.and_then(|caller| match endpoint {
-        // It unpacks its bodies itself.
+        // This endpoint decompresses its bodies itself.
         Endpoint::Prometheus => Ok(caller),
         _ => body::check_encoding(&headers).map(|()| caller),
     });
@@ -152,10 +116,10 @@ async fn serve(
     }
 }
 
-/// By when a request must have its answer that began then and is complete now. Its sender counts from the beginning. After
-/// a slow body some time is left all the same, or it would never be stored.
-fn deadline(begun: Instant, now: Instant, patience: Duration) -> Instant {
-    (begun + patience).max(now + patience / 4)
+/// The deadline of a request that began at `begun` and whose body is complete at `now`. The sender's own timeout counts
+/// from the beginning. After a slow body some time is still left, or that body would never be stored.
+fn deadline(begun: Instant, now: Instant, timeout: Duration) -> Instant {
+    (begun + timeout).max(now + timeout / 4)
 }
 
 /// Adds the parameters of a body of this content type, if it is a form.
@@ -170,8 +134,9 @@ fn add_form(parameters: &mut Parameters, kind: &str, form: &[u8]) -> Result<(), 
     }
     let form = String::from_utf8_lossy(form);
     if is_multipart {
-        let told = "the body is no complete multipart form with the boundary of its Content-Type";
-        return parameters.add_multipart(kind, &form).ok_or_else(|| Refusal::invalid(told));
+        let message =
+            "the body is no complete multipart form with the boundary of its Content-Type";
+        return parameters.add_multipart(kind, &form).ok_or_else(|| Refusal::invalid(message));
     }
     parameters.add(&form);
     Ok(())
@@ -184,7 +149,7 @@ fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
     Ok(answer::body(StatusCode::OK, METRICS, page().into()))
 }
 
-fn nowhere(none: NoEndpoint, path: &str) -> Answer {
+fn no_endpoint(none: NoEndpoint, path: &str) -> Answer {
     match none {
         NoEndpoint::Method(allowed) => {
             let mut answer = answer::text(StatusCode::METHOD_NOT_ALLOWED, "Method Not Allowed\n");
@@ -223,7 +188,7 @@ mod tests {
         let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
         let all = read(kind, form).unwrap();
         assert_eq!((all.get("q"), all.get("db")), (Some("SHOW\r\n\r\n100%+"), Some("mine")));
-        // A statement that is cut short may still be a valid one.
+        // A truncated statement may still be valid, so a truncated form must be refused.
         for (kind, form) in [(kind, &form[..form.len() - 12]), (MULTIPART, form)] {
             assert_eq!(read(kind, form).err().unwrap().status, StatusCode::BAD_REQUEST);
         }

@@ -1,20 +1,20 @@
-//! What those hear who only look whether somebody is there.
+//! `/ping`, `/health` and `/ready`: the endpoints for probes and load balancers.
 //!
-//! Invariant: they need no credentials, and nothing is asked of the cluster for them.
+//! Invariant: these endpoints need no credentials, and send no request to the cluster.
 
 use hyper::StatusCode;
 use serde_json::json;
 
 use crate::{
     answer::{self, Answer, INFLUXDB},
-    exchange::Shared,
     parameters::Parameters,
+    shared::Shared,
 };
 
-/// Why no write can succeed yet.
+/// The reason why writes fail until the gateway has received the list of tokens.
 pub(crate) const STARTING: &str = "no node has said yet which tokens there are";
 
-/// That somebody is there; which version if that is asked.
+/// Confirms that the gateway runs. With `verbose`, the answer includes the version.
 pub(crate) fn ping(parameters: &Parameters) -> Answer {
     match parameters.get("verbose") {
         None | Some("0" | "false") => answer::done(),
@@ -22,7 +22,7 @@ pub(crate) fn ping(parameters: &Parameters) -> Answer {
     }
 }
 
-/// Good while writes at the gateway's own level can succeed.
+/// Passes while writes at the gateway's consistency level can succeed.
 pub(crate) fn health(shared: &Shared) -> Answer {
     let trouble = shared.store.client().cannot_write(shared.config.consistency);
     let trouble = trouble.as_deref().or((!shared.access.is_ready()).then_some(STARTING));
@@ -36,7 +36,7 @@ pub(crate) fn health(shared: &Shared) -> Answer {
     answer::json(status, &value)
 }
 
-/// Since when the gateway has been running.
+/// Reports when the gateway started, and its uptime.
 pub(crate) fn ready(shared: &Shared) -> Answer {
     let (wall, since) = shared.started;
     let seconds = since.elapsed().as_secs();

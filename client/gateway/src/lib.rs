@@ -1,5 +1,5 @@
-//! HTTP for a Quorate cluster, so that what people already run writes into it unchanged: InfluxDB's write API of both
-//! versions, Prometheus remote write and OTLP metrics.
+//! An HTTP gateway for a Quorate cluster, so that existing senders can write to it unchanged: InfluxDB's write APIs,
+//! Prometheus remote write and OTLP metrics.
 //!
 //! ```no_run
 //! use quorate_client::Client;
@@ -18,16 +18,16 @@
 //! A gateway is an application like any other: it has no private way into a node. `quorate gateway` runs one, and
 //! `quorate node --gateway` runs one in the process of a node.
 //!
-//! Reading order: `server` accepts connections, `tls` protects them, `pace` bounds how slow they may be, and `dismissal`
-//! answers those that are not served; `exchange` brings a request from its head to its answer, with `access` for who may,
-//! `body` for what it sent, `room` for its memory, and `route` for which endpoint answers. `lines`, `prometheus`, `otlp` and
-//! `statements` are the endpoints, and `health` those that only say how the gateway is. `destination` finds where points go,
-//! `wire` reads protobuf, and `escape` makes tags of any labels. `intake` cuts a request into batches, `pipeline` keeps several
-//! of them on their way, and `store` brings each into the cluster.
-//! `refusal` is every answer that is no success.
+//! Reading order: `server` accepts connections, `tls` protects them, `pace` limits how slow they may be, and
+//! `dismissal` answers connections beyond the limit. `exchange` takes a request from its headers to its answer: `route`
+//! picks the endpoint, `access` checks the caller, `body` reads the body, and `room` bounds the memory. Endpoints get a
+//! `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements` and `health`.
+//! `destination` finds the database and the policy, `wire` reads protobuf, and `escape` turns labels into tags.
+//! `intake` cuts a request into batches, `pipeline` keeps several batches in flight, and `store` writes each batch to
+//! the cluster. `refusal` has all error answers.
 //!
-//! Invariants: success is told only when the level is reached. What may succeed later is 503, what never will is 4xx.
-//! Nothing that a sender keeps secret reaches a log, a span or a metric.
+//! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
+//! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
 
 mod access;
 mod answer;
@@ -39,6 +39,7 @@ mod escape;
 mod exchange;
 mod health;
 mod intake;
+mod known_series;
 mod lines;
 mod otlp;
 mod pace;
@@ -46,9 +47,11 @@ mod parameters;
 mod pipeline;
 mod prometheus;
 mod refusal;
+mod request;
 mod room;
 mod route;
 mod server;
+mod shared;
 mod statements;
 mod store;
 mod tls;

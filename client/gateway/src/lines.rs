@@ -1,7 +1,8 @@
 //! `/write`, `/api/v2/write` and `/api/v3/write_lp`: line protocol.
 //!
-//! Invariants: good lines are stored whatever the others are, and each bad one is named, up to a bound. 204 says that every
-//! line has reached the level. A text is read as `quorate write` reads it: a line that is not UTF-8 is a bad one.
+//! Invariants: good lines are stored even if other lines are bad, and bad lines are named, up to a limit. 204 means
+//! that every line has reached the consistency level. A text is read as `quorate write` reads it: a line that is not
+//! UTF-8 is rejected.
 
 use std::borrow::Cow;
 
@@ -16,21 +17,23 @@ use crate::{
     answer::{self, Answer, Dialect},
     body::{self, Body},
     destination,
-    exchange::{Request, Shared},
     intake::{Batches, Intake},
     parameters::Parameters,
     pipeline,
     refusal::Refusal,
+    request::Request,
+    shared::Shared,
     store::{Rejected, quoted},
     wire::Malformed,
 };
 
-/// One batch of a text that is UTF-8. Measurements have 1,024 fields at most, and each takes far more memory than text.
+/// The limits of one batch. Fields have their own limit, because a field takes far more memory than its text. A
+/// measurement has at most 1,024 fields.
 const BATCH: Portion = Portion { lines: 5_000, bytes: 2 << 20, fields: 1 << 12, only_utf8: false };
-/// Bad lines that are quoted; the rest are counted.
-const QUOTED: usize = 20;
+/// Maximum number of bad lines that an answer quotes. Further bad lines are only counted.
+const MAX_QUOTED: usize = 20;
 
-/// Writes what a request brought.
+/// Writes the lines of a request.
 pub(crate) async fn write(
     shared: &Shared,
     request: Request,
@@ -40,7 +43,7 @@ pub(crate) async fn write(
     let to = destination::of_lines(&shared.config, &request.parameters, dialect)?;
     request.caller.may_write(&to.database)?;
     let precision = precision(&request.parameters, dialect)?;
-    let takes_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
+    let accepts_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
     let to = shared.store.find(to, deadline).await?;
     let default_time = now();
     let (length, body) = (request.body.bytes.len(), request.body);
@@ -52,23 +55,24 @@ pub(crate) async fn write(
     .await?;
     let options = Options { precision: precision.unwrap_or_default(), default_time };
     let portion = Portion { only_utf8: !is_utf8, ..BATCH };
-    let reading = Reading { options, portion, guesses_unit: precision.is_none() };
-    if !takes_part {
+    let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
+    if !accepts_part {
         let (text, map, name) =
             (body.bytes.clone(), shared.store.client().map(), to.database.clone());
-        body::work(length, move || Lines::new(&text, reading).check(map.database_named(&name)))
+        body::work(length, move || Lines::new(&text, settings).check(map.database_named(&name)))
             .await?;
     }
-    let mut lines = Lines::new(&body.bytes, reading);
+    let mut lines = Lines::new(&body.bytes, settings);
     let deadline = shared.with_time_left(deadline);
     pipeline::write((shared, &request.room), &to, &mut lines, deadline).await?;
     lines.answer()
 }
 
-/// A body as clean text. What came is gone then, and its room is kept for that.
+/// Decodes a body and normalises its line endings. The result replaces the original bytes and keeps their memory
+/// budget.
 fn cleaned(mut body: Body) -> Result<Body, Refusal> {
     let text = match clean(&body.bytes) {
-        // Without its mark, if it had one.
+        // This drops the byte-order mark, if there is one.
         Cow::Borrowed(text) => body.bytes.slice_ref(text),
         Cow::Owned(text) => text.into(),
     };
@@ -77,7 +81,7 @@ fn cleaned(mut body: Body) -> Result<Body, Refusal> {
     Ok(body)
 }
 
-/// The unit of the times; none if the size of each time says its unit, which is the default of version 3.
+/// The unit of the times; none if the unit is guessed from each time's magnitude, which is the default of version 3.
 fn precision(parameters: &Parameters, dialect: Dialect) -> Result<Option<Precision>, Refusal> {
     let short = match (dialect, parameters.get("precision")) {
         (Dialect::V3, None | Some("auto")) => return Ok(None),
@@ -92,7 +96,8 @@ fn precision(parameters: &Parameters, dialect: Dialect) -> Result<Option<Precisi
     })
 }
 
-/// A time of unknown unit in nanoseconds. The bounds are those of InfluxDB 3: in each unit they lie in the year 2128.
+/// Converts a time of unknown unit to nanoseconds. The bounds are those of InfluxDB 3: in each unit they lie in the
+/// year 2128.
 const fn guess_unit(time: i64) -> i64 {
     match time.unsigned_abs() {
         0..5_000_000_000 => time * 1_000_000_000,
@@ -113,40 +118,40 @@ fn now() -> i64 {
 
 /// How a text is read.
 #[derive(Clone, Copy, Debug)]
-struct Reading {
+struct ParseSettings {
     options: Options,
     portion: Portion,
-    /// Whether the size of each time says its unit.
+    /// Whether the unit of each time is guessed from its magnitude.
     guesses_unit: bool,
 }
 
-/// Turns a text into batches, and keeps what became of its lines.
+/// Turns a text into batches, and records the results of its lines.
 #[derive(Debug)]
 struct Lines<'a> {
     rest: &'a [u8],
-    reading: Reading,
-    /// Whether a tag or a field may be called `time`.
+    settings: ParseSettings,
+    /// Whether the text might contain a tag or a field named `time`.
     names_time: bool,
-    /// Points that were read, refused ones included.
+    /// Points that were parsed, including points that were refused later.
     points: usize,
     /// Bad lines, quoted, with reasons.
     bad: Vec<String>,
-    /// More of them.
+    /// Number of bad lines that are not quoted.
     more: usize,
     intake: Intake,
 }
 
 impl<'a> Lines<'a> {
-    fn new(text: &'a [u8], reading: Reading) -> Self {
-        // Not `uptime`, say, which is common.
+    fn new(text: &'a [u8], settings: ParseSettings) -> Self {
+        // Common names such as `uptime` must not match.
         let is_name = |at: usize| at > 0 && matches!(text[at - 1], b',' | b' ' | b'\t' | 0);
         let names_time = memmem::find_iter(text, b"time=").any(is_name);
         let intake = Intake::default();
-        Self { rest: text, reading, names_time, points: 0, bad: Vec::new(), more: 0, intake }
+        Self { rest: text, settings, names_time, points: 0, bad: Vec::new(), more: 0, intake }
     }
 
     fn note(&mut self, error: &LineError) {
-        if self.bad.len() >= QUOTED {
+        if self.bad.len() >= MAX_QUOTED {
             self.more += 1;
             return;
         }
@@ -154,7 +159,7 @@ impl<'a> Lines<'a> {
         self.bad.push(format!("unable to parse '{line}': {}", reason(error.reason)));
     }
 
-    /// Reads the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
+    /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
     fn check(mut self, database: Option<&Database>) -> Result<(), Refusal> {
         while let Ok(Some(batch)) = self.next_batch() {
             database.iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
@@ -166,7 +171,7 @@ impl<'a> Lines<'a> {
         Err(Refusal::invalid(format!("nothing is stored, because accept_partial=false: {faults}")))
     }
 
-    /// The bad lines and the reasons for refused points, a line each.
+    /// The bad lines and the reasons for refused points, one on each line.
     fn faults(&self) -> String {
         let mut lines = self.bad.clone();
         if self.more > 0 {
@@ -196,7 +201,8 @@ impl Batches for Lines<'_> {
         if self.rest.is_empty() {
             return Ok(None);
         }
-        let (mut batch, Reading { options, portion, guesses_unit }) = (Batch::new(), self.reading);
+        let (mut batch, ParseSettings { options, portion, guesses_unit }) =
+            (Batch::new(), self.settings);
         let (read, length) = line::parse_some(&mut batch, self.rest, options, portion);
         read.errors.iter().for_each(|error| self.note(error));
         self.points += read.points;
@@ -216,18 +222,18 @@ impl Batches for Lines<'_> {
     }
 }
 
-/// A reason in the words of InfluxDB, where it has some.
+/// A reason in the words of InfluxDB, if InfluxDB has that error.
 fn reason(reason: Reason) -> String {
     match reason {
         Reason::TimeOutOfRange => {
             "time outside range -9223372036854775806 - 9223372036854775806".to_owned()
         }
-        // What stands behind a semicolon is advice for people with a file.
+        // The text after a semicolon is advice that applies only to files.
         other => other.to_string().split(';').next().unwrap_or_default().to_owned(),
     }
 }
 
-/// As in InfluxDB, `time` is no name for a tag, and a field of that name is left out.
+/// As in InfluxDB, a point with a tag named `time` is refused, and a field of that name is left out.
 fn without_time(batch: &Batch, rejected: &mut Rejected) -> Batch {
     let mut kept = Batch::new();
     for point in batch.points() {
@@ -262,7 +268,7 @@ fn point_without_time(name: &SeriesName, point: &Point) -> Option<Point> {
     for (field, value) in point.fields().iter().filter(|(field, _)| field != "time") {
         builder = builder.field(field, value.clone());
     }
-    // None if no field is left.
+    // Building fails if no field is left.
     builder.at(point.time()).ok()
 }
 

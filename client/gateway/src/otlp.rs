@@ -1,7 +1,8 @@
 //! `/v1/metrics`: OpenTelemetry metrics over HTTP, as protobuf or JSON.
 //!
-//! Invariants: 200 says that every data point with a value has reached the level, or that `partial_success` counts and
-//! names it. A request from which nothing is stored says so there too. Answers have the encoding of their request.
+//! Invariants: 200 means that every data point with a value has reached the consistency level, or is counted and named
+//! in `partial_success`. That also holds if no point of the request is stored. An answer has the encoding of its
+//! request.
 //!
 //! Reading order: `json` turns JSON into protobuf, by the tables of `schema`; `walk` finds the data points, `attributes`
 //! makes tags, `point` reads values, `number` fits them to their fields, and `mapping` makes rows. `response` answers.
@@ -9,12 +10,8 @@
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 
 use crate::{
-    answer::Answer,
-    body, destination,
-    exchange::{Request, Shared},
-    intake::Intake,
-    pipeline,
-    refusal::Refusal,
+    answer::Answer, body, destination, intake::Intake, pipeline, refusal::Refusal,
+    request::Request, shared::Shared,
 };
 
 mod attributes;
@@ -30,7 +27,7 @@ mod walk;
 
 use self::{mapping::Mapping, response::Encoding};
 
-/// Writes what a request brought.
+/// Writes the metrics of a request.
 pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     Ok(match encoding(&request.headers) {
         Ok(encoding) => response::of(encoding, store(shared, request, encoding).await),
@@ -38,7 +35,7 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     })
 }
 
-/// The answer to a request that did not get this far, such as one without a token.
+/// The answer to a request that was refused before it reached [`write()`], such as a request without a token.
 pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
     response::refused(encoding(headers).unwrap_or(Encoding::Json), refusal)
 }

@@ -1,9 +1,10 @@
 //! Writes the batches of one request, several at a time, so that a distant cluster does not cost a round trip for each.
 //!
-//! Invariants: batches begin in the order of the request, so the later of two equal points has the higher version. Every
-//! batch holds a share of the room until it is written. Every batch that has begun is awaited, so the counts of a request
-//! are exact also when it fails. A large request goes on while the cluster takes its batches: if it had to end within
-//! `timeout_ms`, its sender would repeat it for ever. Other requests get to run between two batches.
+//! Invariants: batches begin in the order of the request, so the later of two equal points has the higher version.
+//! Every batch holds a share of the memory budget until it is written. Every batch that has begun is awaited, so the
+//! counts of a request are exact even when it fails. A large request continues while the cluster accepts its batches:
+//! if it had to end within `timeout_ms`, its sender would repeat it for ever. Other requests can run between two
+//! batches.
 
 use std::time::Duration;
 
@@ -12,22 +13,22 @@ use quorate_client::{Batch, Sent};
 use tokio::{task::yield_now, time::Instant};
 
 use crate::{
-    exchange::Shared,
     intake::{Batches, Intake},
     refusal::Refusal,
     room::Room,
+    shared::Shared,
     store::{self, Destination, Written},
     wire::Malformed,
 };
 
-/// Batches of a request that may be on their way at first, and at most.
+/// The initial and the maximum number of a request's batches in flight.
 const FIRST_WINDOW: usize = 2;
 const MAX_WINDOW: usize = 32;
-/// Batches that [`send`] sends without hearing from the cluster.
-const UNHEARD: usize = 16;
+/// Maximum number of batches that [`send`] sends without waiting for an answer.
+const MAX_UNANSWERED: usize = 16;
 
-/// Writes everything that a request becomes. Points that were refused for good are no error. `deadline` is that of the first
-/// batches; once one is written, each further one has `timeout_ms` of its own.
+/// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
+/// first batches; after the first answer, each further batch has its own `timeout_ms`.
 pub(crate) async fn write(
     (shared, room): (&Shared, &Room),
     to: &Destination,
@@ -38,14 +39,14 @@ pub(crate) async fn write(
         shared,
         room,
         to,
-        under_way: FuturesOrdered::new(),
+        in_flight: FuturesOrdered::new(),
         window: FIRST_WINDOW,
         first_deadline: Some(deadline),
         failure: None,
     };
     let read = pipeline.feed(request, deadline + shared.config.body_timeout()).await;
     let intake = request.intake();
-    while let Some(ended) = pipeline.under_way.next().await {
+    while let Some(ended) = pipeline.in_flight.next().await {
         pipeline.settle(ended, intake);
     }
     if let Some(failure) = pipeline.failure {
@@ -57,18 +58,18 @@ pub(crate) async fn write(
     })
 }
 
-/// What became of a batch, and how long that took.
-type Ended = (Written, Result<(), Refusal>, Duration);
+/// The counts of a batch, its result, and how long it took.
+type BatchResult = (Written, Result<(), Refusal>, Duration);
 
-/// The batches of a request that are on their way.
+/// The batches of a request that are in flight.
 struct Pipeline<'a> {
     shared: &'a Shared,
     room: &'a Room,
     to: &'a Destination,
-    under_way: FuturesOrdered<BoxFuture<'a, Ended>>,
-    /// How many may be on their way.
+    in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
+    /// Maximum number of batches in flight.
     window: usize,
-    /// None once a batch has been written.
+    /// The deadline of the first batches; none after the first answer.
     first_deadline: Option<Instant>,
     /// Why the request fails. No batch begins after that.
     failure: Option<Refusal>,
@@ -103,9 +104,9 @@ impl Pipeline<'_> {
         let (store, to, begun) = (&self.shared.store, self.to, Instant::now());
         let share = self.room.take_for_work(store::memory(&batch) + kept_bytes)?;
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
-        self.under_way.push_back(Box::pin(async move {
+        self.in_flight.push_back(Box::pin(async move {
             let mut written = Written::default();
-            // Shared points get their version later, when their writer sends them. So no batch may follow them.
+            // A shared writer gives points their version only when it sends them. So only the last batch may use it.
             let result = if is_last {
                 store.write(to, &batch, deadline, &mut written).await
             } else {
@@ -117,21 +118,22 @@ impl Pipeline<'_> {
         Ok(())
     }
 
-    /// Waits until another batch may be built. A request gets ahead of the cluster only with room that others do not need.
+    /// Waits until another batch may be built. A request runs ahead of the cluster only while spare memory is
+    /// available.
     async fn wait_for_turn(&mut self, intake: &mut Intake) {
         // This also starts the newest batch.
-        while let Some(Some(ended)) = self.under_way.next().now_or_never() {
+        while let Some(Some(ended)) = self.in_flight.next().now_or_never() {
             self.settle(ended, intake);
         }
         yield_now().await;
-        while (self.under_way.len() >= self.window || !self.room.has_spare())
-            && let Some(ended) = self.under_way.next().await
+        while (self.in_flight.len() >= self.window || !self.room.has_spare())
+            && let Some(ended) = self.in_flight.next().await
         {
             self.settle(ended, intake);
         }
     }
 
-    fn settle(&mut self, (written, result, took): Ended, intake: &mut Intake) {
+    fn settle(&mut self, (written, result, took): BatchResult, intake: &mut Intake) {
         intake.add(written);
         if let Err(refusal) = result {
             self.failure.get_or_insert(refusal);
@@ -141,8 +143,8 @@ impl Pipeline<'_> {
     }
 }
 
-/// The window doubles with every round trip until batches get slow: on a narrow link they would wait for each other until
-/// their time is over.
+/// The window doubles with every round trip until batches get slow. On a narrow link, more batches would wait for each
+/// other until they time out.
 fn next_window(window: usize, took: Duration, timeout: Duration) -> usize {
     if took < timeout / 4 { (window + 1).min(MAX_WINDOW) } else { (window / 2).max(1) }
 }
@@ -157,8 +159,9 @@ fn too_long() -> Refusal {
 #[derive(Debug)]
 pub(crate) struct UnderWay(Vec<(Sent, usize)>);
 
-/// Sends the first batches of a request without waiting for the cluster, and gives each back to the request at once. Few
-/// requests have more; [`write()`] takes those. None if the request is malformed or late: [`write()`] tells its sender.
+/// Sends the first batches of a request without waiting for the cluster, and returns each batch to the request at once
+/// for reuse. Few requests have more batches; [`write()`] sends those. Returns none if the request is malformed or
+/// late, in which case [`write()`] produces the error.
 pub(crate) async fn send(
     shared: &Shared,
     to: &Destination,
@@ -166,7 +169,7 @@ pub(crate) async fn send(
     deadline: Instant,
 ) -> Option<UnderWay> {
     let mut sent = Vec::new();
-    while sent.len() < UNHEARD
+    while sent.len() < MAX_UNANSWERED
         && let Some(batch) = request.next_batch().ok()?
     {
         if Instant::now() >= deadline {
@@ -184,8 +187,8 @@ pub(crate) async fn send(
 }
 
 impl UnderWay {
-    /// Waits for the cluster. False if rows have failed and it is worth trying to [`write()`] the request, which finds out
-    /// which of them can be stored.
+    /// Waits for the answers. Returns false if rows have failed and the request should go through [`write()`], which
+    /// finds out which rows can be stored.
     pub(crate) async fn arrive(
         self,
         intake: &mut Intake,

@@ -1,11 +1,12 @@
 //! `/api/v1/write` and `/api/v1/prom/write`: Prometheus remote write, versions 1.0 and 2.0.
 //!
-//! Invariants: 204 says that every sample has reached the level. If the cluster can never store a sample, the answer is 400:
-//! it names the series and says how many samples are stored, and Prometheus goes on with newer ones. The other series of the
-//! request are stored. Every answer to version 2.0 counts exactly the samples that have reached the level, and a request of
-//! that version gets 400 if it has exemplars, which are not stored.
+//! Invariants: 204 means that every sample has reached the consistency level. If the cluster can never store a sample,
+//! the answer is 400: it names the series and says how many samples are stored, and Prometheus continues with newer
+//! samples. The other series of the request are stored. Every answer to version 2.0 counts exactly the samples that
+//! have reached the level, and a request of that version gets 400 if it has exemplars, which are not stored.
 //!
-//! Reading order: `message` reads both versions, `labels` judges the labels of one series, `mapping` makes rows.
+//! Reading order: `message` parses both versions, `labels` validates the labels of one series, and `mapping` makes
+//! rows.
 
 use std::time::Duration;
 
@@ -15,18 +16,18 @@ use hyper::{
 };
 use tokio::time::Instant;
 
-pub(crate) use self::known::KnownSeries;
 use crate::{
     answer::{self, Answer, Dialect},
     body, destination,
-    exchange::{Request, Shared},
+    known_series::CachedBatch,
     pipeline,
     refusal::Refusal,
+    request::Request,
     room::Room,
+    shared::Shared,
     store::Destination,
 };
 
-mod known;
 mod labels;
 mod mapping;
 mod message;
@@ -34,7 +35,6 @@ mod message;
 mod tests;
 
 use self::{
-    known::Learnt,
     mapping::Mapping,
     message::{Message, Version},
 };
@@ -45,7 +45,7 @@ const HISTOGRAMS: HeaderName =
 const EXEMPLARS: HeaderName =
     HeaderName::from_static("x-prometheus-remote-write-exemplars-written");
 
-/// Writes what a request brought.
+/// Writes the samples of a request.
 pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
     let version = version(&request.headers)?;
@@ -56,13 +56,13 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
-    // The bytes of labels of version 2 mean something else in each request.
+    // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
     if version == Version::V1
         && let Some(answer) = write_known((shared, room), &to, &bytes, deadline).await?
     {
         return Ok(answer);
     }
-    let mut mapping = Mapping::new(Message::read(version, &bytes), Learnt::default());
+    let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
     let deadline = shared.with_time_left(deadline);
     let written = pipeline::write((shared, room), &to, &mut mapping, deadline).await;
     Ok(answer(&mapping, version, written))
@@ -74,8 +74,9 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
     counted(answer::refused(refusal, Dialect::V1), version, 0)
 }
 
-/// Writes a request with the series that earlier ones have brought. None if it has to be written without them: they are
-/// not to be had in time, or some of its rows have failed. Storing the others a second time changes nothing.
+/// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
+/// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
+/// nothing.
 async fn write_known(
     (shared, room): (&Shared, &Room),
     to: &Destination,
@@ -90,7 +91,7 @@ async fn write_known(
     let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline).await else {
         return Ok(None);
     };
-    known.keep(mapping.take_learnt());
+    known.keep(mapping.take_cached());
     drop(turn);
     if !sent.arrive(&mut mapping.intake, deadline).await? {
         return Ok(None);
@@ -101,7 +102,7 @@ async fn write_known(
     Ok(Some(answer(&mapping, Version::V1, written)))
 }
 
-/// The message that the headers announce. 415 makes some senders try another one.
+/// The protocol version that the headers announce. After a 415, some senders try another version.
 fn version(headers: &HeaderMap) -> Result<Version, Refusal> {
     let encoding = header(headers, CONTENT_ENCODING).trim();
     if !encoding.is_empty() && !encoding.eq_ignore_ascii_case("snappy") {
@@ -138,7 +139,7 @@ fn answer(mapping: &Mapping<'_>, version: Version, written: Result<(), Refusal>)
     counted(answer, version, mapping.intake.stored)
 }
 
-/// Names the parts of a request that will never be stored.
+/// Fails if parts of a request will never be stored, and names those parts.
 fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
     let Mapping { intake, histograms, exemplars, .. } = mapping;
     let mut lost = Vec::new();

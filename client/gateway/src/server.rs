@@ -1,8 +1,8 @@
 //! Accepts connections and serves them until it is stopped.
 //!
-//! Invariants: the number of connections is bounded, handshakes included; further ones are told to come again, and nobody
-//! waits in the kernel. Nobody on another machine is served without TLS unless that was asked for. A stopping gateway takes
-//! no new request and answers those that it has.
+//! Invariants: the number of connections is bounded, handshakes included. Further senders get a 503 at once, so no
+//! connection waits in the kernel. Other machines are served without TLS only if the settings allow it. A stopping
+//! gateway accepts no new requests and answers the requests in progress.
 
 use std::{
     convert::Infallible,
@@ -27,24 +27,26 @@ use crate::{
     access::Access,
     config::GatewayConfig,
     dismissal::{FULL, dismiss},
-    exchange::{self, Shared},
+    exchange,
+    known_series::KnownSeries,
     pace::Pace,
-    prometheus::KnownSeries,
     room::Room,
+    shared::Shared,
     store::Store,
     tls::{Pair, Tls, TlsError},
 };
 
-/// Connections beyond `max_connections` that are told so at the same time. Still further ones are closed at once.
-const DISMISSALS: usize = 256;
-/// Seconds after which they may come again.
-const COME_BACK: u32 = 2;
-/// How long a TLS handshake may take that only leads to this.
-const SHORT: Duration = Duration::from_millis(500);
+/// Maximum number of connections beyond `max_connections` that are being answered with 503. Further ones are closed at
+/// once.
+const MAX_DISMISSALS: usize = 256;
+/// The value of `Retry-After` in that answer, in seconds.
+const RETRY_AFTER_SECONDS: u32 = 2;
+/// The timeout of the TLS handshake before that answer.
+const DISMISSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The least that hyper takes for a head.
-const LEAST_HEAD: usize = 8 << 10;
+/// The smallest buffer for request headers that hyper accepts.
+const MIN_HEAD_BYTES: usize = 8 << 10;
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +57,7 @@ pub enum GatewayError {
     Bind {
         /// The address.
         addr: SocketAddr,
-        /// What the system says.
+        /// The error from the operating system.
         source: io::Error,
     },
     /// Other machines would send without TLS.
@@ -64,7 +66,7 @@ pub enum GatewayError {
          tls_key, or plain = true to allow it"
     )]
     Unprotected(SocketAddr),
-    /// Two settings do not go together.
+    /// Two settings contradict each other.
     #[error("{0}")]
     Contradiction(&'static str),
     /// The certificate for HTTPS cannot be used.
@@ -72,7 +74,7 @@ pub enum GatewayError {
     Tls(#[from] TlsError),
 }
 
-/// A running gateway. It ends when this is dropped; [`Self::stop`] lets requests end first.
+/// A running gateway. Dropping it closes all connections at once; [`Self::stop`] lets requests finish first.
 pub struct Gateway {
     addr: SocketAddr,
     service: Service,
@@ -80,8 +82,8 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Listens on an address, and writes through this client what comes. With `tls_cert` it speaks HTTPS, otherwise HTTP.
-    /// Must be called within a Tokio runtime.
+    /// Listens on `addr`, and writes incoming points through `client`. With `tls_cert` the gateway speaks HTTPS,
+    /// otherwise HTTP. Must be called within a Tokio runtime.
     ///
     /// # Errors
     /// See [`GatewayError`].
@@ -119,8 +121,7 @@ impl Gateway {
         Ok(gateway)
     }
 
-    /// Whether a gateway can be started with this, as far as that shows without listening: for programs that have other
-    /// things to start first.
+    /// Checks an address and settings without listening. A program can call this before it starts its other parts.
     ///
     /// # Errors
     /// See [`GatewayError`].
@@ -128,7 +129,7 @@ impl Gateway {
         protection(addr, config).map(drop)
     }
 
-    /// Where it listens.
+    /// The address on which the gateway listens.
     #[must_use]
     pub const fn addr(&self) -> SocketAddr {
         self.addr
@@ -140,7 +141,8 @@ impl Gateway {
         let _ = self.service.shared.metrics.set(Box::new(page));
     }
 
-    /// Looks now for new certificates, of the client and for HTTPS, instead of at the end of the time that is set.
+    /// Checks at once for renewed certificates, of the client and for HTTPS, without waiting for the next periodic
+    /// check.
     pub fn look_at_certificates(&self) {
         self.service.shared.store.client().look_at_certificates();
         if let Some(tls) = &self.service.tls {
@@ -148,13 +150,13 @@ impl Gateway {
         }
     }
 
-    /// Takes no more requests, and returns when those that it has are answered, or after `stop_timeout_ms`. The client
-    /// stays open.
+    /// Stops accepting requests, and returns when the requests in progress are answered, or after `stop_timeout_ms`.
+    /// The client stays open.
     pub async fn stop(self) {
         self.service.stop.cancel();
         self.connections.close();
-        let patience = self.service.shared.config.stop_timeout();
-        if timeout(patience, self.connections.wait()).await.is_err() {
+        let limit = self.service.shared.config.stop_timeout();
+        if timeout(limit, self.connections.wait()).await.is_err() {
             let left = self.connections.len();
             tracing::warn!(
                 left,
@@ -163,8 +165,8 @@ impl Gateway {
         }
     }
 
-    /// Stops as [`Self::stop`] does, and then closes the client: copies of answered writes that are still on their way
-    /// arrive first. Returns whether all did.
+    /// Stops as [`Self::stop`] does, and then closes the client, which waits for the outstanding copies of answered
+    /// writes. Returns whether all of those copies arrived.
     pub async fn close(self) -> bool {
         let client = self.service.shared.store.client().clone();
         self.stop().await;
@@ -184,7 +186,7 @@ impl std::fmt::Debug for Gateway {
     }
 }
 
-/// The certificate for an address; none if it is to be served without TLS, and may be.
+/// The certificate for an address; none if the address may be served without TLS and no certificate is set.
 fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
@@ -197,10 +199,11 @@ fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, 
     }
 }
 
-/// Listens with room for as many who connect at the same moment as may be connected: else the kernel resets some of them.
+/// Listens with a backlog of `waiting` connections. With a smaller backlog, the kernel resets some connections of a
+/// burst.
 fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
     let socket = if addr.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    // A gateway that is started again need not wait for old connections to be forgotten.
+    // A restarted gateway need not wait until the kernel has forgotten the old connections.
     socket.set_reuseaddr(true)?;
     socket.bind(addr)?;
     socket.listen(waiting.max(1))
@@ -209,7 +212,7 @@ fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
 async fn accept_all(listener: TcpListener, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
     let (slots, dismissals) =
-        (Arc::new(Semaphore::new(slots)), Arc::new(Semaphore::new(DISMISSALS)));
+        (Arc::new(Semaphore::new(slots)), Arc::new(Semaphore::new(MAX_DISMISSALS)));
     let accepting = async {
         loop {
             let Some((stream, peer)) = accept(&listener).await else { continue };
@@ -244,7 +247,7 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
             Some((stream, peer))
         }
         Err(error) => {
-            // Out of file descriptors, for example: do not spin.
+            // The process may be out of file descriptors, for example. The pause prevents a busy loop.
             tracing::warn!(%error, "cannot accept an HTTP connection");
             sleep(ACCEPT_PAUSE).await;
             None
@@ -252,15 +255,15 @@ async fn accept(listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     }
 }
 
-/// What serves connections.
+/// The state that the tasks of all connections share.
 #[derive(Clone)]
 struct Service {
     shared: Arc<Shared>,
     /// None for HTTP.
     tls: Option<Arc<Tls>>,
-    /// Set when no new request is taken.
+    /// Cancelled when the gateway stops accepting requests.
     stop: CancellationToken,
-    /// Set when everything ends; its child `stop` is set with it.
+    /// Cancelled when all connections must close. That also cancels its child `stop`.
     end: CancellationToken,
 }
 
@@ -268,20 +271,21 @@ impl Service {
     async fn serve(&self, stream: TcpStream, peer: SocketAddr) {
         let Some(tls) = &self.tls else { return self.answer(stream, peer).await };
         let accepting = tls.accept(stream, peer, self.shared.config.head_timeout());
-        // Nothing has been asked before the handshake is over, so a stop may interrupt it.
+        // No request can arrive before the handshake is over, so a stop may interrupt the handshake.
         if let Some(Some(stream)) = self.stop.run_until_cancelled(accepting).await {
             self.answer(stream, peer).await;
         }
     }
 
-    /// Tells somebody to come again for whom there is no slot. If they hear nothing of it, they come again as well.
+    /// Answers 503 on a connection for which there is no slot. Errors are ignored, because the sender retries after
+    /// them too.
     async fn dismiss(&self, stream: TcpStream, peer: SocketAddr) {
         let Some(tls) = &self.tls else {
-            let _ = dismiss(stream, FULL, COME_BACK).await;
+            let _ = dismiss(stream, FULL, RETRY_AFTER_SECONDS).await;
             return;
         };
-        if let Some(stream) = tls.accept(stream, peer, SHORT).await {
-            let _ = dismiss(stream, FULL, COME_BACK).await;
+        if let Some(stream) = tls.accept(stream, peer, DISMISSAL_HANDSHAKE_TIMEOUT).await {
+            let _ = dismiss(stream, FULL, RETRY_AFTER_SECONDS).await;
         }
     }
 
@@ -301,18 +305,18 @@ impl Service {
             }
         });
         let connection = http1::Builder::new()
-            // `pace` does this, and lets idle connections stay.
+            // `pace` enforces this timeout itself, and keeps idle connections open.
             .header_read_timeout(None)
-            // Some senders give up early and send nothing again: what they have sent is written all the same.
+            // Some senders close their side early and never retry. Their requests must still be written.
             .half_close(true)
-            .max_buf_size((config.max_head_bytes as usize).max(LEAST_HEAD))
+            .max_buf_size((config.max_head_bytes as usize).max(MIN_HEAD_BYTES))
             .serve_connection(TokioIo::new(pace.clone().watch(stream)), service);
         let overdue = pace.overdue(config);
         tokio::pin!(connection, overdue);
         let mut stopping = false;
         loop {
             tokio::select! {
-                // A sender that is gone, or speaks something else, is no concern of the gateway.
+                // A sender that disconnects, or does not speak HTTP, is not an error of the gateway.
                 _ = connection.as_mut() => return,
                 () = overdue.as_mut() => return,
                 () = self.stop.cancelled(), if !stopping => {

@@ -1,28 +1,25 @@
 //! `/query`: statements in InfluxQL.
 //!
-//! Invariants: nothing of a query runs unless all of it can be read and its sender may do all of it. What the cluster
-//! refuses for good is the error of one statement, in a 200. If a statement may succeed later, the whole request is 503:
-//! running every statement again does no harm, because each makes sure of something or only reads. Queries hold
-//! passwords, so no text of one reaches a log.
+//! Invariants: no part of a query runs unless all of it parses and its sender may run all of it. A permanent refusal by
+//! the cluster is the error of one statement, in a 200. If a statement may succeed later, the whole request gets 503.
+//! Running every statement again does no harm, because each statement is idempotent. Queries contain passwords, so
+//! their text never reaches a log.
 //!
-//! What clients do with an error: Telegraf logs it when it starts, and writes all the same. If its write finds no database,
-//! it asks for it again, and throws the batch away if that fails, whatever the status is. The Python client raises another
-//! exception for a 5xx, and Grafana shows the text of either. npm's `influx` asks another host after a 5xx, and for a while
-//! does not even write to this one, so a lasting refusal must be no 5xx.
+//! Clients react to errors as follows. Telegraf logs an error at its start, and writes anyway. If its write finds no
+//! database, it tries to create the database again, and discards the batch if that fails with any status. The Python
+//! client raises a different exception for a 5xx, and Grafana shows the text of both kinds. After a 5xx, npm's `influx`
+//! asks another host and stops writing to this host for a while, so a permanent refusal must not be a 5xx.
 //!
 //! Reading order: `lexer` splits the text into the tokens of `token`, with the values of `bound`; `parser` makes the
-//! statements of `ast`, with `forms` for their first words; `run` executes them, and `reply` says what became of them.
+//! statements of `ast`, with `forms` for their first words; `run` executes them, and `reply` formats their results.
 
 use hyper::Method;
 use quorate_client::ClusterMap;
 use tokio::time::timeout_at;
 
 use crate::{
-    access::Caller,
-    answer::Answer,
-    exchange::{Request, Shared},
-    parameters::Parameters,
-    refusal::Refusal,
+    access::Caller, answer::Answer, parameters::Parameters, refusal::Refusal, request::Request,
+    shared::Shared,
 };
 
 mod ast;
@@ -43,12 +40,12 @@ use self::{
     run::{Failure, Runner},
 };
 
-/// Bytes of a query, and of its parameters. The longest that clients send have some 10 KiB.
+/// Maximum size in bytes of a query, and of its parameters. The longest queries of real clients have about 10 KiB.
 const MAX_BYTES: usize = 1 << 20;
-/// How many times its text a query takes in memory, as statements and their results.
+/// The memory that a query's statements and results take, as a multiple of its text.
 const GROWTH: usize = 16;
 
-/// Executes what a request asks for.
+/// Executes the statements of a request.
 pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer, Refusal> {
     let deadline = request.deadline;
     let text = ["q", "params"].map(|name| request.parameters.get(name).map_or(0, str::len));
@@ -64,7 +61,7 @@ pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer,
     let mut outcomes: Vec<Outcome> = Vec::with_capacity(statements.len());
     for statement in &statements {
         let outcome = if outcomes.last().is_some_and(Outcome::failed) {
-            // It may need what the failed one should have made.
+            // This statement may depend on the statement that failed.
             Outcome::error("not executed")
         } else {
             let done = timeout_at(deadline, runner.run(statement)).await;
@@ -90,7 +87,8 @@ fn read(parameters: &Parameters) -> Result<Vec<Statement>, Refusal> {
     statements.map_err(|error| Refusal::invalid(format!("error parsing query: {error}")))
 }
 
-/// Telegraf creates its database whenever it starts, also one that is there: that takes no right to create any.
+/// Checks the caller's rights. Creating an existing database needs no right to create, because Telegraf does it at
+/// every start.
 fn authorise(statements: &[Statement], caller: &Caller, map: &ClusterMap) -> Result<(), Refusal> {
     let is_there = |statement: &Statement| match statement {
         Statement::CreateDatabase { database, .. } => {
@@ -102,7 +100,7 @@ fn authorise(statements: &[Statement], caller: &Caller, map: &ClusterMap) -> Res
     if creates { caller.may_create() } else { Ok(()) }
 }
 
-/// What is told of a statement, unless it makes the whole request fail.
+/// Turns the result of a statement into its part of the answer, or into a refusal of the whole request.
 fn settle(
     statement: &Statement,
     done: Result<Vec<Series>, Failure>,
@@ -113,8 +111,8 @@ fn settle(
             "deprecated use of '{statement}' in a read only context, please use a POST request instead"
         ))),
         Ok(series) => Ok(Outcome::done(series)),
-        Err(Failure::Lasting(text)) => Ok(Outcome::error(text)),
-        Err(Failure::Passing(refusal)) => Err(refusal),
+        Err(Failure::Permanent(text)) => Ok(Outcome::error(text)),
+        Err(Failure::Temporary(refusal)) => Err(refusal),
     }
 }
 
@@ -160,20 +158,20 @@ mod tests {
     #[test]
     fn a_change_by_get_is_made_with_a_warning() {
         let read = |text| parser::parse(text, &Bound::default()).unwrap().remove(0);
-        let told = |text, reads_only| {
+        let reply = |text, reads_only| {
             let outcome = settle(&read(text), Ok(Vec::new()), reads_only).unwrap();
             serde_json::to_string(&outcome).unwrap()
         };
         let warned = r#"{"statement_id":0,"messages":[{"level":"warning","text":"deprecated use of 'CREATE DATABASE viaget' in a read only context, please use a POST request instead"}]}"#;
-        assert_eq!(told("CREATE DATABASE viaget", true), warned);
-        assert_eq!(told("CREATE DATABASE viaget", false), r#"{"statement_id":0}"#);
-        assert_eq!(told("SHOW DATABASES", true), r#"{"statement_id":0}"#);
+        assert_eq!(reply("CREATE DATABASE viaget", true), warned);
+        assert_eq!(reply("CREATE DATABASE viaget", false), r#"{"statement_id":0}"#);
+        assert_eq!(reply("SHOW DATABASES", true), r#"{"statement_id":0}"#);
     }
 
     #[test]
     fn a_failure_that_may_pass_is_that_of_the_request() {
         let failed = |failure| settle(&Statement::ShowDatabases, Err(failure), false);
-        assert!(failed(Failure::Lasting("x".to_owned())).unwrap().failed());
+        assert!(failed(Failure::Permanent("x".to_owned())).unwrap().failed());
         let refusal = failed(Failure::late()).unwrap_err();
         assert_eq!(refusal.status, StatusCode::SERVICE_UNAVAILABLE);
         assert!(refusal.retry_after().is_some());

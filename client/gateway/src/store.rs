@@ -1,8 +1,9 @@
-//! Brings batches into the cluster, and says what became of their points.
+//! Writes batches to the cluster, and reports the results of their points.
 //!
-//! Invariants: a request is a success only when all its points have reached its level, or were refused for good and are
-//! named. If any may still succeed, the whole request is 503: sending it again changes nothing that is there. Requests
-//! with few points share batches through one [`Writer`] for each destination, and each still gets its own outcome.
+//! Invariants: a request succeeds only when each of its points has reached the consistency level, or was refused
+//! permanently and is named. If any point may still succeed, the whole request gets 503, and sending it again does not
+//! change stored points. Requests with few points share batches through one [`Writer`] for each destination, and each
+//! request still gets its own outcome.
 
 use std::{
     borrow::Cow,
@@ -26,31 +27,31 @@ pub(crate) use reasons::{Rejected, quoted};
 
 /// Memory of points that wait in one shared writer, in bytes.
 const WRITER_BYTES: usize = 16 << 20;
-/// Batches that take more memory are not shared, however few points they have: others would wait for their bytes.
+/// Larger batches are not shared, however few points they have, because other requests would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
-/// The same for their rows as single points: many rows may share one long series key.
+/// The same limit for a batch's rows as single points, each of which has its own copy of the series key.
 const POINT_BYTES: usize = 2 * SHARED_BYTES;
-/// How often the rows of a batch are still divided when half of the time of its request is over. Dividing until the deadline
-/// would end in 503, and the sender would come back with the same rows for ever.
+/// Maximum number of times that a batch is split after half of its request's time is over. Splitting until the deadline
+/// would end in 503, and the sender would repeat the same rows for ever.
 const LATE_DIVISIONS: usize = 64;
-/// What a measurement, a column and a field of a single point take in memory beside their names and values, in bytes.
+/// The memory in bytes of a measurement, a column, and a field of a single point, apart from names and values.
 const MEASUREMENT_BYTES: usize = 1 << 10;
 const COLUMN_BYTES: usize = 256;
 const FIELD_BYTES: usize = 72;
-/// What clients of InfluxDB call the policy that a database begins with.
+/// InfluxDB's name for the policy that a new database has.
 const FIRST_POLICY: &str = "autogen";
 
 /// Where points go.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Destination {
     pub(crate) database: String,
-    /// None for the default one.
+    /// None for the default policy.
     pub(crate) policy: Option<String>,
     pub(crate) level: Level,
 }
 
 impl Destination {
-    /// For a write that may take so long.
+    /// The options for a write that may take `time`, including retries.
     fn options(&self, time: Duration) -> WriteOptions {
         WriteOptions {
             timeout: time,
@@ -61,7 +62,7 @@ impl Destination {
     }
 }
 
-/// What became of the points of a batch. A point that is in neither count may still succeed.
+/// The results of a batch's points. A point that is in neither count may still succeed.
 #[derive(Debug, Default)]
 pub(crate) struct Written {
     /// Points that have reached the level.
@@ -70,7 +71,7 @@ pub(crate) struct Written {
 }
 
 impl Written {
-    /// Counts the stored and the expired rows of a write of so many rows.
+    /// Counts the stored and the expired rows of a write of `rows` rows.
     pub(crate) fn add(&mut self, rows: usize, outcome: &Result<Receipt, WriteError>) {
         let (dropped, failed) = match outcome {
             Ok(receipt) => (receipt.dropped, 0),
@@ -83,11 +84,11 @@ impl Written {
     }
 }
 
-/// The cluster, as endpoints write into it.
+/// The endpoints' access to the cluster.
 pub(crate) struct Store {
     client: Client,
     config: GatewayConfig,
-    /// What each is for, and when it was last used.
+    /// The shared writer of each destination, and when it was last used.
     writers: Mutex<HashMap<Destination, (Writer, Instant)>>,
 }
 
@@ -100,7 +101,7 @@ impl Store {
         &self.client
     }
 
-    /// The destination as the cluster has it: its database is there, and its policy has a name that the cluster knows.
+    /// Resolves a destination, so that its database exists and the cluster knows the name of its policy.
     pub(crate) async fn find(
         &self,
         to: Destination,
@@ -108,15 +109,16 @@ impl Store {
     ) -> Result<Destination, Refusal> {
         let mut found = find(&self.client.map(), &to);
         if found.is_err() {
-            // Somebody may just have made it.
+            // Another client may just have created the database or the policy.
             let fresh = timeout_at(deadline, self.client.databases()).await;
             fresh.map_err(|_| late())?.map_err(|error| refused(&error))?;
             found = find(&self.client.map(), &to);
         }
         if found.is_err() {
-            // An old map lacks it, too, and Telegraf throws a batch away if its database is missing and cannot be created.
-            let patience = deadline.saturating_duration_since(Instant::now()) / 2;
-            let map = timeout_at(deadline, self.client.current_map(patience)).await.ok();
+            // The map may be out of date, and a wrong 404 loses data: Telegraf discards a batch if it cannot create the
+            // database.
+            let timeout = deadline.saturating_duration_since(Instant::now()) / 2;
+            let map = timeout_at(deadline, self.client.current_map(timeout)).await.ok();
             let map =
                 map.and_then(Result::ok).ok_or_else(|| Refusal::passing(Code::NoLeader.text()))?;
             found = find(&map, &to);
@@ -129,8 +131,8 @@ impl Store {
         found
     }
 
-    /// Writes a batch to where [`Self::find`] has found, with the points of other requests if it is small. Points that were
-    /// refused for good are no error.
+    /// Writes a batch to a destination from [`Self::find`], together with the points of other requests if it is small.
+    /// Points that are refused permanently are not an error.
     pub(crate) async fn write(
         &self,
         to: &Destination,
@@ -146,14 +148,14 @@ impl Store {
         self.alone(to, batch, deadline, written).await
     }
 
-    /// Begins to write a batch, which is free again at once. Nothing is tried twice.
+    /// Starts to write a batch, which the caller may reuse at once. Failed rows are not retried.
     pub(crate) async fn send(&self, to: &Destination, batch: &Batch, deadline: Instant) -> Sent {
         let options = to.options(deadline.saturating_duration_since(Instant::now()));
         self.client.send(&to.database, batch, &options).await
     }
 
-    /// Writes a batch that is nobody else's. Where one row costs its neighbours the place, the rows are divided until only
-    /// those are left out that cannot be stored.
+    /// Writes a batch without sharing it. If one row makes a node refuse other rows, the batch is split until only the
+    /// rows that cannot be stored are left out.
     pub(crate) async fn alone(
         &self,
         to: &Destination,
@@ -173,7 +175,7 @@ impl Store {
             passing(&error)?;
             version = Some(error.receipt.version);
             for failed in &error.failed {
-                let divides = costs_neighbours(failed.code) && failed.shard.is_some();
+                let divides = fails_whole_part(failed.code) && failed.shard.is_some();
                 if divides
                     && divisions > 0
                     && let Some(halves) = halves(&batch, &failed.rows)
@@ -182,8 +184,8 @@ impl Store {
                     left.extend(halves.map(Cow::Owned));
                     continue;
                 }
-                // The others have one reason together.
-                let named = if costs_neighbours(failed.code) { failed.rows.len() } else { 1 };
+                // With any other code all rows have the same reason, so only the first row is named.
+                let named = if fails_whole_part(failed.code) { failed.rows.len() } else { 1 };
                 for row in failed.rows.iter().take(named) {
                     written.rejected.refuse(1, || {
                         let point = batch.point(row.measurement as usize, row.row);
@@ -213,10 +215,10 @@ impl Store {
             }
         };
         let mut result = timeout_at(deadline, pushing).await.map_err(|_| late());
-        // Refused because of a point that shared their batch, perhaps of another sender.
+        // Points that may have been refused only because of another point in their shared batch.
         let mut again = Batch::new();
         let mut over = pin!(sleep_until(deadline));
-        // One late point does not end this loop: the points behind it may be stored, and must be counted.
+        // One late point does not end this loop: later points may be stored, and must be counted.
         for (point, pushed) in points.iter().zip(pending) {
             let outcome = tokio::select! {
                 biased;
@@ -226,7 +228,7 @@ impl Store {
             match outcome {
                 Some(Ok(Pushed::Dropped)) => written.rejected.add_old(point.time()),
                 Some(Ok(_)) => written.stored += 1,
-                Some(Err(error)) if costs_neighbours(error.code) => again.push(point),
+                Some(Err(error)) if fails_whole_part(error.code) => again.push(point),
                 Some(Err(error)) if crate::refusal::stays(error.code) => {
                     let reason = || self.reason(to, error.code, &error.detail, Some(point));
                     written.rejected.refuse(1, reason);
@@ -239,8 +241,8 @@ impl Store {
         if again.is_empty() { Ok(()) } else { self.alone(to, &again, deadline, written).await }
     }
 
-    /// The shared writer of a destination; none if there are too many others, all of them busy, or if much waits in it:
-    /// that may be for one slow shard, which others need not wait for.
+    /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large
+    /// backlog. That backlog may be for one slow shard, for which other requests need not wait.
     fn writer(&self, to: &Destination) -> Option<Writer> {
         let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((writer, used)) = writers.get_mut(to) {
@@ -259,7 +261,7 @@ impl Store {
         Some(writer)
     }
 
-    /// Why a point was refused for good.
+    /// The reason why a point was refused permanently.
     fn reason(&self, to: &Destination, code: Code, detail: &str, point: Option<&Point>) -> String {
         let map = self.client.map();
         let known = map.database_named(&to.database);
@@ -270,7 +272,7 @@ impl Store {
     }
 }
 
-/// A destination as a map has it. Where no policy is called as InfluxDB calls its first one, that means the default one.
+/// Looks up a destination in a map. `autogen` means the default policy, unless a policy has that name.
 fn find(map: &ClusterMap, to: &Destination) -> Result<Destination, Refusal> {
     let database = map.database_named(&to.database);
     let database = database
@@ -312,7 +314,7 @@ fn point_bytes(batch: &Batch) -> Option<usize> {
     Some(bytes)
 }
 
-/// Whether the points of a batch travel with those of others.
+/// Whether a batch is small enough to share a writer with other requests.
 fn is_small(batch: &Batch, points: u32) -> bool {
     batch.rows() <= points as usize
         && batch.approximate_bytes() <= SHARED_BYTES
@@ -333,12 +335,12 @@ pub(crate) fn passing(error: &WriteError) -> Result<(), Refusal> {
 }
 
 /// Whether nodes refuse all rows of a part because of one such row.
-const fn costs_neighbours(code: Code) -> bool {
+const fn fails_whole_part(code: Code) -> bool {
     matches!(code, Code::SeriesLimit | Code::FutureTime)
 }
 
-/// Some rows of a batch as two batches; none if they cannot be divided. Rows of one series and time stay together and in
-/// their order, so that the later one wins.
+/// Splits the given rows of a batch into two batches; none if they cannot be split. Rows of one series and time stay
+/// together and in their order, so that the later row wins.
 fn halves(batch: &Batch, rows: &[RowId]) -> Option<[Batch; 2]> {
     let wanted: HashSet<_> = rows.iter().map(|it| (it.measurement as usize, it.row)).collect();
     let rows = batch.rows_iter().filter(|(at, row, ..)| wanted.contains(&(*at, *row)));
@@ -369,7 +371,7 @@ mod tests {
 
     use super::*;
 
-    /// A map with the database `metrics` and these policies, of which the first is the default one.
+    /// A map with the database `metrics` and these policies, of which the first is the default.
     fn map(policies: &[&str]) -> ClusterMap {
         let policy = |(id, name): (u32, &&str)| {
             Arc::new(Policy {
@@ -437,7 +439,7 @@ mod tests {
         assert_eq!((lines(&[0, 2]), lines(&[3])), (None, None));
     }
 
-    /// What a map has, no node is asked for.
+    /// The lookup succeeds without asking a node.
     #[test]
     fn autogen_is_found_in_every_map() {
         let found = |policies: &[&str], policy| find(&map(policies), &to("metrics", policy));

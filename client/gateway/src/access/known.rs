@@ -1,10 +1,9 @@
-//! The tokens that this gateway knows, and how it hears of others.
+//! The gateway's copy of the cluster's tokens, and the task that keeps it current.
 //!
-//! Invariants: while a node answers, a token counts within a second after it was made, and counts no more within a
-//! second after it was revoked. While none answers, the tokens that are known go on to count. A node that is behind
-//! brings none back, and is not believed at the start, when nothing is known yet: it may have been away while tokens were
-//! made and revoked. Whatever changes tokens moves the index of the map, which the client follows anyway: so nobody is
-//! asked while nothing changes, and then seldom enough.
+//! Invariants: while a node answers, the creation or revocation of a token takes effect within a second. While no node
+//! answers, the known tokens stay valid. An answer from a node that is behind never restores a revoked token. Such a
+//! node is not trusted at the start either, because it may have been away while tokens changed. Every change of tokens
+//! raises the index of the map, which the client follows anyway, so the gateway seldom asks while nothing changes.
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 
@@ -15,19 +14,19 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-/// The least time between two questions.
+/// Minimum time between two requests for tokens.
 const PAUSE: Duration = Duration::from_millis(200);
-/// Time between two questions while nothing changes: the gateway itself may have come to have other rights.
+/// Time between two requests while the map is unchanged. They are needed because the gateway's own rights may change.
 const REFRESH: Duration = Duration::from_secs(60);
 /// How long a node may take to answer.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long the first tokens wait for a majority to confirm them. A cluster that has no majority for so long
-/// goes on with the tokens that its nodes know.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the start waits for a majority to confirm the map. After that, the gateway uses the tokens that a node
+/// knows.
 const LEADERLESS: Duration = Duration::from_secs(30);
-/// Between two questions meanwhile.
-const SHORT: Duration = Duration::from_millis(50);
+/// The pause between two attempts to confirm the map.
+const CONFIRM_PAUSE: Duration = Duration::from_millis(50);
 
-/// What the cluster has told.
+/// The tokens as the cluster last reported them.
 #[derive(Clone, Default)]
 pub(super) struct Known {
     /// Whether the cluster has any token, even if none of them concerns this gateway.
@@ -38,7 +37,7 @@ pub(super) struct Known {
 }
 
 impl Known {
-    /// Takes news that are not older than what is known.
+    /// Applies a report, unless it is older than the present state.
     pub(super) fn take(&mut self, news: TokenNews) {
         if news.index < self.index {
             return;
@@ -51,37 +50,37 @@ impl Known {
     }
 }
 
-/// Returns once the client has a current map, or when it has got none for long. No node is asked for tokens that
-/// are older than the client's map.
-async fn settle(client: &Client) {
-    while client.connected(PATIENCE).await.is_err() {
+/// Returns when the client has a current map, or after [`LEADERLESS`]. The client asks only nodes whose tokens are at
+/// least as new as its map.
+async fn wait_for_current_map(client: &Client) {
+    while client.connected(TIMEOUT).await.is_err() {
         sleep(PAUSE).await;
     }
     let end = Instant::now() + LEADERLESS;
-    while client.current_map(PATIENCE).await.is_err() && Instant::now() < end {
-        sleep(SHORT).await;
+    while client.current_map(TIMEOUT).await.is_err() && Instant::now() < end {
+        sleep(CONFIRM_PAUSE).await;
     }
 }
 
 /// Asks for the tokens whenever they may have changed, and never ends.
-pub(super) async fn follow(client: Client, tell: watch::Sender<Option<Known>>) {
-    settle(&client).await;
+pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>) {
+    wait_for_current_map(&client).await;
     let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
     loop {
-        match client.newer_tokens(known.edition, PATIENCE).await {
+        match client.newer_tokens(known.edition, TIMEOUT).await {
             Ok(news) => {
                 failing = false;
                 // The names of a new token's databases come with the map.
                 let _ = timeout(PAUSE, map.wait_for(|map| map.index >= news.index)).await;
                 known.take(news);
-                tell.send_replace(Some(known.clone()));
+                publish.send_replace(Some(known.clone()));
                 sleep(PAUSE).await;
                 let _ = timeout(REFRESH, map.wait_for(|map| map.index > known.index)).await;
                 continue;
             }
             // With a node of an earlier version in it, a cluster can have no tokens.
             Err(error) if error.code() == Code::Unsupported && known.edition == 0 => {
-                tell.send_replace(Some(Known::default()));
+                publish.send_replace(Some(Known::default()));
             }
             Err(error) if !replace(&mut failing, true) => {
                 tracing::warn!(%error, "cannot ask for tokens; the known ones go on to count");

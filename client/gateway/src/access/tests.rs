@@ -1,4 +1,4 @@
-//! What a gateway lets whom do, by what the cluster has told it.
+//! Tests of what callers may do, given the tokens that the cluster has reported.
 
 use std::{fmt::Debug, marker::PhantomData};
 
@@ -59,7 +59,7 @@ fn admit(access: &Access, from: &str, header: Option<(&str, &str)>) -> Result<Ca
     access.admit(from.parse().unwrap(), &Method::GET, &headers, &Parameters::default())
 }
 
-/// Whether somebody with this secret is let in, and if not why.
+/// Whether a caller with this secret is admitted, and the reason if not.
 fn shows(access: &Access, from: &str, secret: &str) -> Result<Caller, Refusal> {
     admit(access, from, Some((AUTHORIZATION.as_str(), &format!("Token {secret}"))))
 }
@@ -69,7 +69,7 @@ fn refusal(admitted: Result<Caller, Refusal>) -> (StatusCode, String) {
     (refusal.status, refusal.text)
 }
 
-/// What a caller may do: write to `mine`, `theirs` and a database that there is not, see them, and create.
+/// What a caller may do: write to `mine`, `theirs` and a missing database, see them, and create databases.
 fn may(caller: &Caller) -> [bool; 7] {
     let [mine, theirs, new] = ["mine", "theirs", "new"];
     [
@@ -235,7 +235,7 @@ fn what_may_have_a_secret_cannot_be_printed_and_no_answer_has_one() {
     let printable = [
         Printable::<Token>::IS,
         Printable::<Parameters>::IS,
-        Printable::<crate::exchange::Request>::IS,
+        Printable::<crate::request::Request>::IS,
     ];
     assert_eq!(printable, [true, false, false]);
     let access = access(false, Some(vec![token("tel", false, Rights::NONE, &[])]));

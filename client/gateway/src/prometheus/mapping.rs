@@ -14,13 +14,13 @@ use quorate_protocol::{
 };
 
 use super::{
-    known::{Known, Learnt, Place},
     labels::Labels,
     message::{Message, Sample, Samples},
 };
 use crate::{
     escape,
     intake::{self, Batches, Intake},
+    known_series::{CachedBatch, SeriesIndex, SeriesSlot},
     wire::Malformed,
 };
 
@@ -32,18 +32,18 @@ const NS_PER_MS: i64 = 1_000_000;
 #[derive(Debug)]
 pub(super) struct Mapping<'a> {
     message: Message<'a>,
-    /// The labels of the series that is being read, as the wire has them, if it can be found again by them.
-    spelling: Option<&'a [u8]>,
-    /// The same while they are not in `labels`: a series whose place is known seldom needs them.
+    /// The raw labels of the current series, if the cache can use them as a key.
+    raw_labels: Option<&'a [u8]>,
+    /// The raw labels while they have not been parsed into `labels`. A cached series seldom needs them parsed.
     unread: Option<&'a [u8]>,
     labels: Labels<'a>,
     samples: Samples<'a>,
-    /// None until its first sample.
-    place: Option<Place>,
+    /// The slot of the current series; none until its first sample, unless the series is cached.
+    slot: Option<SeriesSlot>,
     /// The series of the batch that is being filled.
-    known: Known,
-    /// Those of the batch that is being written.
-    lent: Known,
+    known: SeriesIndex,
+    /// The series of the batch that is being written.
+    lent: SeriesIndex,
     /// Native histograms, all of them refused.
     pub(super) histograms: usize,
     /// Exemplars of version 2.0, all of them dropped.
@@ -52,37 +52,37 @@ pub(super) struct Mapping<'a> {
 }
 
 impl<'a> Mapping<'a> {
-    pub(super) fn new(message: Message<'a>, learnt: Learnt) -> Self {
+    pub(super) fn new(message: Message<'a>, cached: CachedBatch) -> Self {
         Self {
             message,
-            spelling: None,
+            raw_labels: None,
             unread: None,
             labels: Labels::default(),
             samples: Samples::default(),
-            place: None,
-            known: learnt.known,
-            lent: Known::default(),
+            slot: None,
+            known: cached.known,
+            lent: SeriesIndex::default(),
             histograms: 0,
             exemplars: 0,
-            intake: Intake::with(learnt.batch),
+            intake: Intake::with(cached.batch),
         }
     }
 
-    /// What the next request need not read again.
-    pub(super) fn take_learnt(&mut self) -> Learnt {
-        Learnt { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
+    /// Takes the batch and its index for the cache.
+    pub(super) fn take_cached(&mut self) -> CachedBatch {
+        CachedBatch { batch: self.intake.take(), known: std::mem::take(&mut self.known) }
     }
 
-    /// Adds series for as long as they are the usual kind: the expected one, with one sample that can be stored. Returns the
-    /// first other one, which may be missing because the batch is full or the request has ended.
+    /// The fast path: adds series as long as each is the expected series and has one storable sample. Returns the first
+    /// other series, or none if the batch is full or the request has ended.
     fn add_usual(&mut self) -> Result<Option<&'a [u8]>, Malformed> {
         let Self { message, known, intake, .. } = self;
         while !intake.is_full()
             && let Some(series) = message.next_series()?
         {
-            let Some((place, labels)) = known.expected(series) else { return Ok(Some(series)) };
+            let Some((slot, labels)) = known.expected(series) else { return Ok(Some(series)) };
             let sample = Sample::lone(&series[labels..]);
-            if sample.is_none_or(|sample| add(&mut intake.batch, place, sample).is_err()) {
+            if sample.is_none_or(|sample| add(&mut intake.batch, slot, sample).is_err()) {
                 return Ok(Some(series));
             }
             known.take_expected();
@@ -92,19 +92,19 @@ impl<'a> Mapping<'a> {
         Ok(None)
     }
 
-    /// Begins with a series.
+    /// Makes a series the current series.
     fn begin(&mut self, message: &'a [u8]) -> Result<(), Malformed> {
         let expected = self.known.expected(message).map(|(_, labels)| labels);
         let split = self.message.split(message, expected.unwrap_or(0));
-        (self.spelling, self.unread, self.place) = (split.map(|(labels, _)| labels), None, None);
+        (self.raw_labels, self.unread, self.slot) = (split.map(|(labels, _)| labels), None, None);
         if let Some((labels, samples)) = split
-            && let Some(place) = match expected == Some(labels.len()) {
+            && let Some(slot) = match expected == Some(labels.len()) {
                 true => self.known.take_expected(),
                 false => self.known.find(labels),
             }
         {
             self.intake.spend(intake::SERIES + labels.len());
-            (self.samples, self.unread, self.place) = (samples, Some(labels), Some(place));
+            (self.samples, self.unread, self.slot) = (samples, Some(labels), Some(slot));
             return Ok(());
         }
         let series = self.message.read_series(message, &mut self.labels)?;
@@ -127,19 +127,19 @@ impl<'a> Mapping<'a> {
 
     /// Adds samples of the series until there are no more or the batch is full.
     fn add_samples(&mut self) -> Result<(), Malformed> {
-        let Self { spelling, labels, samples, place, known, intake, .. } = self;
+        let Self { raw_labels, labels, samples, slot, known, intake, .. } = self;
         let (mut seen, mut refused, mut reason) = (0, 0, None);
         let mut samples = samples.by_ref().take(intake.room()).peekable();
         if samples.peek().is_some() {
-            let found = place.map_or_else(|| find(&mut intake.batch, labels), Ok);
-            if let (None, Ok(found), Some(spelling)) = (&place, &found, spelling) {
-                known.learn(spelling, *found);
+            let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
+            if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, raw_labels) {
+                known.learn(raw_labels, *found);
             }
-            *place = found.as_ref().ok().copied();
+            *slot = found.as_ref().ok().copied();
             for sample in samples {
                 seen += 1;
                 let sample = sample?;
-                match found.as_ref().map(|place| add(&mut intake.batch, *place, sample)) {
+                match found.as_ref().map(|slot| add(&mut intake.batch, *slot, sample)) {
                     Ok(Ok(())) => continue,
                     Ok(Err(why)) => reason.get_or_insert(why),
                     Err(why) => reason.get_or_insert_with(|| why.clone()),
@@ -156,13 +156,13 @@ impl<'a> Mapping<'a> {
     }
 
     fn read_labels(&mut self) -> Result<(), Malformed> {
-        let Some(spelling) = self.unread.take() else { return Ok(()) };
-        self.message.read_series(spelling, &mut self.labels).map(drop)
+        let Some(raw_labels) = self.unread.take() else { return Ok(()) };
+        self.message.read_series(raw_labels, &mut self.labels).map(drop)
     }
 
-    /// The batch as it is. The series that is being read goes on in another one, perhaps.
+    /// Hands out the batch. The current series may continue in another batch.
     fn lend(&mut self) -> Result<Batch, Malformed> {
-        self.place = None;
+        self.slot = None;
         self.read_labels()?;
         self.lent = std::mem::take(&mut self.known);
         Ok(self.intake.take())
@@ -196,42 +196,42 @@ impl Batches for Mapping<'_> {
         if lent.fits(&batch) {
             (self.intake.batch, self.known) = (batch, lent);
         } else {
-            self.known = lent.anew();
+            self.known = lent.emptied();
         }
     }
 }
 
-/// Where the samples of a series with these labels go.
-fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<Place, PointError> {
+/// Finds or creates the slot of the series with these labels.
+fn find(batch: &mut Batch, labels: &Labels<'_>) -> Result<SeriesSlot, PointError> {
     let at = batch.measurement_index(labels.measurement())?;
     let measurement = batch.measurement_mut(at);
     let series = escape::series(measurement, labels.pairs())?;
     check_key_len(measurement.series_key(series).len(), FIELD.len())?;
     let field = measurement.column(FIELD, FieldType::Float)?;
-    Ok(Place { measurement: at, series, field })
+    Ok(SeriesSlot { measurement: at, series, field })
 }
 
 #[inline]
-fn add(batch: &mut Batch, place: Place, sample: Sample) -> Result<(), PointError> {
-    // Beyond the range of nanoseconds it stays beyond the range of points.
+fn add(batch: &mut Batch, slot: SeriesSlot, sample: Sample) -> Result<(), PointError> {
+    // A time that overflows saturates, and is then refused as out of range.
     let time = sample.time.saturating_mul(NS_PER_MS);
-    let measurement = batch.measurement_mut(place.measurement);
+    let measurement = batch.measurement_mut(slot.measurement);
     if !sample.value.is_finite() {
-        return add_bits(measurement, place, time, sample.value.to_bits());
+        return add_bits(measurement, slot, time, sample.value.to_bits());
     }
-    let row = measurement.row(place.series, time)?;
-    measurement.set_float(row, place.field, sample.value)
+    let row = measurement.row(slot.series, time)?;
+    measurement.set_float(row, slot.field, sample.value)
 }
 
 #[cold]
 fn add_bits(
     measurement: &mut MeasurementBuilder,
-    place: Place,
+    slot: SeriesSlot,
     time: i64,
     bits: u64,
 ) -> Result<(), PointError> {
-    check_key_len(measurement.series_key(place.series).len(), BITS_FIELD.len())?;
+    check_key_len(measurement.series_key(slot.series).len(), BITS_FIELD.len())?;
     let field = measurement.column(BITS_FIELD, FieldType::Integer)?;
-    let row = measurement.row(place.series, time)?;
+    let row = measurement.row(slot.series, time)?;
     measurement.set_integer(row, field, bits.cast_signed())
 }

@@ -1,10 +1,11 @@
-//! Requests of both versions, encoded by other code than the one that reads them, against what must become of them.
+//! Tests that requests of both versions give the expected points. The encoder shares no code with the parser.
 
 use proptest::prelude::*;
 use prost::Message as _;
 use quorate_client::Point;
 
-use super::{known::Learnt, mapping::Mapping, message::Message, *};
+use super::{mapping::Mapping, message::Message, *};
+use crate::known_series::KnownSeries;
 use crate::{intake::Batches, wire::Malformed};
 
 mod messages;
@@ -14,7 +15,7 @@ use messages::{Pair, Request1, Request2, Sent, Series1, Series2, series, transla
 /// What Prometheus sends when a series has ended.
 const STALE: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 
-/// What a request becomes.
+/// The points and the refusals that a request gives.
 #[derive(Debug, PartialEq)]
 struct Outcome {
     /// Sorted.
@@ -30,7 +31,7 @@ fn line(point: &Point) -> String {
 }
 
 fn map(version: Version, body: &[u8]) -> Result<Outcome, Malformed> {
-    let mut mapping = Mapping::new(Message::read(version, body), Learnt::default());
+    let mut mapping = Mapping::new(Message::read(version, body), CachedBatch::default());
     read(&mut mapping)
 }
 
@@ -48,7 +49,7 @@ fn read(mapping: &mut Mapping<'_>) -> Result<Outcome, Malformed> {
     Ok(Outcome { lines, batches, refused, histograms: *histograms, reasons })
 }
 
-/// What a request becomes, which is the same in both versions.
+/// The result of a request, which must be the same in both versions.
 fn outcome(request: &Request1) -> Outcome {
     let first = map(Version::V1, &request.encode_to_vec()).unwrap();
     assert_eq!(map(Version::V2, &translated(request).encode_to_vec()).unwrap(), first);
@@ -90,7 +91,7 @@ fn a_scrape_becomes_the_points_of_influxdb() {
     assert_eq!((outcome.refused, outcome.batches), (0, vec![5]));
 }
 
-/// Prometheus sorts labels; not everybody who speaks its protocol does.
+/// Prometheus sorts labels, but some other senders do not.
 #[test]
 fn the_order_of_labels_makes_no_difference() {
     let labels = [("zone", "b"), ("__name__", "up"), ("host", "a")];
@@ -127,7 +128,7 @@ fn a_series_that_cannot_be_stored_is_named_and_costs_no_other() {
     }
 }
 
-/// Two bytes for each series: they take neither memory nor a thread for long.
+/// Each series has two bytes. Such a request must take neither much memory nor much time.
 #[test]
 fn empty_series_are_read_a_batch_at_a_time() {
     let outcome = map(Version::V1, &b"\x0a\x00".repeat(100_000)).unwrap();
@@ -157,7 +158,7 @@ fn samples_without_a_number_are_kept_as_bits_and_bad_times_are_refused_one_by_on
         (3.0, -6),
         (4.0, i64::MIN),
     ];
-    // No name, and an empty label, which is no label.
+    // The series has no name, and an empty label does not count.
     let timeseries = vec![series(&[("a", "1"), ("b", "")], &samples)];
     let outcome = outcome(&Request1 { timeseries, metadata: Vec::new() });
     assert_eq!(
@@ -215,7 +216,7 @@ fn a_long_request_is_cut_into_batches() {
     assert_eq!(outcome.lines.len(), 12_001);
 }
 
-/// Version 2.0 can say a long label in one byte, again and again.
+/// Version 2.0 can refer to a long label with one byte, any number of times.
 #[test]
 fn a_label_that_is_repeated_takes_no_more_memory_than_a_batch_may() {
     let symbols = ["", "__name__", "up", "a", &"x".repeat(60_000), "b"].map(str::to_owned);
@@ -227,7 +228,7 @@ fn a_label_that_is_repeated_takes_no_more_memory_than_a_batch_may() {
     });
     let body = Request2 { symbols, timeseries: timeseries.collect() }.encode_to_vec();
     assert!(body.len() < 70_000);
-    let mut mapping = Mapping::new(Message::read(Version::V2, &body), Learnt::default());
+    let mut mapping = Mapping::new(Message::read(Version::V2, &body), CachedBatch::default());
     let mut rows = 0;
     while let Some(batch) = mapping.next_batch().unwrap() {
         rows += batch.rows();
@@ -256,11 +257,11 @@ fn series_that_were_learnt_become_the_same_points() {
         timeseries.reverse();
         let request = Request1 { timeseries: timeseries.clone(), metadata: Vec::new() };
         let body = request.encode_to_vec();
-        let learnt = kept.take();
-        assert_eq!(learnt.known.is_empty(), round == 0);
-        let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
+        let cached = kept.take();
+        assert_eq!(cached.known.is_empty(), round == 0);
+        let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
         assert_eq!(read(&mut mapping).unwrap(), map(Version::V1, &body).unwrap());
-        kept.keep(mapping.take_learnt());
+        kept.keep(mapping.take_cached());
     }
 }
 
@@ -275,15 +276,15 @@ fn what_is_learnt_is_bounded() {
     let mut forgotten = 0;
     for from in 0..30 {
         let body = request(2_000 * from, 2_000);
-        let learnt = kept.take();
-        forgotten += usize::from(learnt.known.is_empty());
-        assert!(learnt.batch.approximate_bytes() < 1 << 20);
-        let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
+        let cached = kept.take();
+        forgotten += usize::from(cached.known.is_empty());
+        assert!(cached.batch.approximate_bytes() < 1 << 20);
+        let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
         assert_eq!(read(&mut mapping).unwrap().lines.len(), 2_000);
-        kept.keep(mapping.take_learnt());
+        kept.keep(mapping.take_cached());
     }
     assert!((2..30).contains(&forgotten), "{forgotten}");
-    // Nor does a long request keep all that it has brought.
+    // A long request does not keep all of its series either.
     let body = request(0, 60_000);
     let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());
     while let Some(batch) = mapping.next_batch().unwrap() {
@@ -295,7 +296,7 @@ fn what_is_learnt_is_bounded() {
 #[tokio::test(start_paused = true)]
 async fn further_requests_wait_a_moment_for_what_is_learnt() {
     let (kept, wait) = (KnownSeries::new(4 << 20, 4), Duration::from_millis(50));
-    // Small requests share batches with others, so they must not come with all that is known.
+    // Small requests share batches with other requests, so they do not use the cache.
     assert!(kept.turn(1_000, wait).await.is_none());
     let (begun, mut turns) = (Instant::now(), Vec::new());
     while turns.len() < 10
@@ -335,7 +336,7 @@ fn headers_choose_the_message() {
 
 #[test]
 fn answers_say_what_is_stored() {
-    let mut mapping = Mapping::new(Message::read(Version::V2, &[]), Learnt::default());
+    let mut mapping = Mapping::new(Message::read(Version::V2, &[]), CachedBatch::default());
     mapping.intake.stored = 10;
     let written =
         |answer: &Answer| answer.headers().get(SAMPLES).map(|it| it.to_str().unwrap().to_owned());
@@ -356,7 +357,7 @@ fn answers_say_what_is_stored() {
     );
     let late = answer(&mapping, Version::V2, Err(Refusal::passing("late")));
     assert_eq!((late.status().as_u16(), written(&late).as_deref()), (503, Some("10")));
-    let mut mapping = Mapping::new(Message::read(Version::V1, &[]), Learnt::default());
+    let mut mapping = Mapping::new(Message::read(Version::V1, &[]), CachedBatch::default());
     mapping.histograms = 1;
     assert_eq!(answer(&mapping, Version::V1, Ok(())).status().as_u16(), 400);
 }
@@ -376,7 +377,7 @@ fn a_long_series_of_refused_samples_is_read_once() {
     assert_eq!(outcome.reasons.matches("up: ").count(), 1, "{}", outcome.reasons);
 }
 
-/// What must become of a series, said another way: point by point.
+/// A reference model that computes the expected result of a series point by point.
 fn model(series: &Series1) -> Option<Vec<String>> {
     let labels: Vec<_> = series.labels.iter().filter(|label| !label.value.is_empty()).collect();
     let name = labels.iter().find(|label| label.name == "__name__");
@@ -433,20 +434,20 @@ proptest! {
         requests in prop::collection::vec(prop::collection::vec((0..5_usize, any::<bool>()), 0..9), 1..4),
     ) {
         let labels = [("__name__", "up"), ("a", "1"), ("b", "2"), ("c", "3")];
-        let mut learnt = KnownSeries::new(1 << 24, 4).take();
+        let mut cached = KnownSeries::new(1 << 24, 4).take();
         for request in requests {
             let one = |(time, (count, is_late))| {
                 series(&labels[..count], &[(1.0, if is_late { i64::MAX } else { time })])
             };
             let timeseries = (0..).zip(request).map(one).collect();
             let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
-            let mut mapping = Mapping::new(Message::read(Version::V1, &body), learnt);
+            let mut mapping = Mapping::new(Message::read(Version::V1, &body), cached);
             prop_assert_eq!(read(&mut mapping), map(Version::V1, &body));
-            learnt = mapping.take_learnt();
+            cached = mapping.take_cached();
         }
     }
 
-    /// A known series with one sample is read in a shorter way.
+    /// A cached series with one sample takes the fast path.
     #[test]
     fn any_bytes_behind_known_labels_mean_the_same(
         value in prop_oneof![Just(0.0), Just(STALE), any::<f64>()],
@@ -458,18 +459,18 @@ proptest! {
             Request1 { timeseries, metadata: Vec::new() }.encode_to_vec()
         };
         let (first, mut second) = (body((1.0, 1)), body((value, time)));
-        let learnt = KnownSeries::new(1 << 24, 4).take();
-        let mut mapping = Mapping::new(Message::read(Version::V1, &first), learnt);
+        let cached = KnownSeries::new(1 << 24, 4).take();
+        let mut mapping = Mapping::new(Message::read(Version::V1, &first), cached);
         read(&mut mapping).unwrap();
         if let Some((back, byte)) = change {
             let at = second.len() - back;
             second[at] = byte;
         }
-        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.take_learnt());
+        let mut mapping = Mapping::new(Message::read(Version::V1, &second), mapping.take_cached());
         prop_assert_eq!(read(&mut mapping), map(Version::V1, &second));
     }
 
-    /// A damaged body is an error or another request, and nothing else.
+    /// A damaged body gives an error or other points, and never a panic.
     #[test]
     fn a_damaged_body_does_no_harm(
         timeseries in prop::collection::vec(any_series(), 1..4),

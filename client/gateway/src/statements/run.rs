@@ -1,7 +1,7 @@
 //! Executes statements.
 //!
-//! Invariants: creating what is there changes nothing and is no error, unless it is there with other settings. Databases
-//! that a caller may not see do not exist for them.
+//! Invariants: creating something that exists changes nothing and is not an error, unless its settings differ.
+//! Databases that a caller may not see appear not to exist.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,31 +20,35 @@ const FIRST_POLICY: &str = "autogen";
 /// Why a statement was not executed.
 #[derive(Debug)]
 pub(super) enum Failure {
-    /// It never will be.
-    Lasting(String),
-    /// It may be, if the request is sent again.
-    Passing(Refusal),
+    /// The statement will never succeed.
+    Permanent(String),
+    /// The statement may succeed if the request is sent again.
+    Temporary(Refusal),
 }
 
 impl Failure {
     pub(super) fn late() -> Self {
         let text = "the cluster took longer than timeout_ms; send the query again";
-        Self::Passing(Refusal::passing(text))
+        Self::Temporary(Refusal::passing(text))
     }
 
     fn no_database(name: &str) -> Self {
-        Self::Lasting(format!("database not found: {name}"))
+        Self::Permanent(format!("database not found: {name}"))
     }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let text = error.to_string();
-        if error.retryable() { Self::Passing(Refusal::passing(text)) } else { Self::Lasting(text) }
+        if error.retryable() {
+            Self::Temporary(Refusal::passing(text))
+        } else {
+            Self::Permanent(text)
+        }
     }
 }
 
-/// Who asks, and for what.
+/// Runs the statements of one request for its caller.
 pub(super) struct Runner<'a> {
     pub(super) client: &'a Client,
     pub(super) caller: &'a Caller,
@@ -70,13 +74,13 @@ impl Runner<'_> {
             Statement::ShowPolicies { database } => {
                 let database = database.as_deref().or(self.database);
                 let name = database
-                    .ok_or_else(|| Failure::Lasting("database name required".to_owned()))?;
+                    .ok_or_else(|| Failure::Permanent("database name required".to_owned()))?;
                 let map = self.map().await?;
                 let database = map.database_named(name).filter(|_| self.caller.may_see(name));
                 let database = database.ok_or_else(|| Failure::no_database(name))?;
                 Ok(vec![policies(database, map.active_nodes().count())])
             }
-            Statement::Elsewhere { form, why } => Err(Failure::Lasting(format!("{form}: {why}"))),
+            Statement::Elsewhere { form, why } => Err(Failure::Permanent(format!("{form}: {why}"))),
         }
     }
 
@@ -93,7 +97,7 @@ impl Runner<'_> {
         Ok(self.client.create_database_with(name, options).await?)
     }
 
-    /// Makes sure that there is a database, and that its default policy has this name.
+    /// Creates the database if it is missing, and checks that its default policy has this name.
     async fn create_with_policy(
         &self,
         name: &str,
@@ -103,14 +107,14 @@ impl Runner<'_> {
         if self.map().await?.database_named(name).is_none() {
             let (name, policy) = (name.to_owned(), spec(policy, options));
             match self.client.change(Change::CreateDatabase { name, policy }).await {
-                // Somebody else was faster.
+                // Another client has just created the database.
                 Err(error) if error.code() == Code::AlreadyExists => {}
                 done => return Ok(done.map(drop)?),
             }
         }
         let map = self.map().await?;
         match map.database_named(name).and_then(|database| database.policy_named(None)) {
-            Some(known) if known.name != policy => Err(Failure::Lasting(format!(
+            Some(known) if known.name != policy => Err(Failure::Permanent(format!(
                 "retention policy conflicts with an existing policy: the default policy of {name:?} is {:?}",
                 known.name
             ))),
@@ -136,7 +140,7 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// The map as the cluster has it now.
+    /// Fetches the cluster's present map.
     async fn map(&self) -> Result<Arc<ClusterMap>, Failure> {
         self.client.databases().await?;
         Ok(self.client.map())
@@ -150,8 +154,9 @@ impl Runner<'_> {
     }
 }
 
-/// Clients say `REPLICATION 1` because the syntax wants a number, and InfluxDB's single node gives it no meaning. Points
-/// shall not lose their copies by that, so it means the cluster's default; `quorate rp` makes policies with one copy.
+/// Clients write `REPLICATION 1` because the syntax requires a number, which a single InfluxDB node ignores. Points
+/// must not lose their copies for that reason, so 1 means the cluster's default. `quorate rp` creates policies with one
+/// copy.
 fn copies(options: &PolicyOptions) -> PolicyOptions {
     PolicyOptions {
         replication: options.replication.filter(|copies| *copies > 1),
@@ -163,7 +168,7 @@ fn spec(name: &str, options: &PolicyOptions) -> PolicySpec {
     let ns = |duration: Option<Duration>| {
         u64::try_from(duration.unwrap_or_default().as_nanos()).unwrap_or(u64::MAX)
     };
-    // 0 is the default of each.
+    // For each setting, 0 means the default.
     PolicySpec {
         name: name.to_owned(),
         duration: ns(options.retention),
@@ -238,11 +243,11 @@ mod tests {
         for code in Code::ALL {
             let detail = "why".to_owned();
             match Failure::from(Error::Refused { code: *code, detail }) {
-                Failure::Lasting(text) => {
+                Failure::Permanent(text) => {
                     assert_eq!(code.class(), Class::Never);
                     assert_eq!(text, format!("{code}: why"));
                 }
-                Failure::Passing(refusal) => {
+                Failure::Temporary(refusal) => {
                     assert_ne!(code.class(), Class::Never);
                     assert!(refusal.retry_after().is_some());
                 }
@@ -250,6 +255,6 @@ mod tests {
         }
         let (seeds, reason) = ("n1:7100".to_owned(), "refused".to_owned());
         let unreachable = Failure::from(Error::Unreachable { seeds, reason });
-        assert!(matches!(unreachable, Failure::Passing(_)));
+        assert!(matches!(unreachable, Failure::Temporary(_)));
     }
 }

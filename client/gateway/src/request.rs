@@ -1,0 +1,21 @@
+//! A request as the endpoints see it.
+//!
+//! Invariant: a request cannot be printed, because its headers and parameters contain passwords.
+
+use hyper::{HeaderMap, Method};
+use tokio::time::Instant;
+
+use crate::{access::Caller, body::Body, parameters::Parameters, room::Room};
+
+/// A request whose caller has been admitted and whose body has been read.
+pub(crate) struct Request {
+    pub(crate) headers: HeaderMap,
+    pub(crate) method: Method,
+    /// The parameters of the URL, and of the body if it is a form.
+    pub(crate) parameters: Parameters,
+    pub(crate) body: Body,
+    pub(crate) room: Room,
+    pub(crate) caller: Caller,
+    /// The time by which the request must be answered.
+    pub(crate) deadline: Instant,
+}

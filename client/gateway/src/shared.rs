@@ -1,0 +1,31 @@
+//! The state of a gateway that its endpoints use.
+//!
+//! Invariant: a gateway has one such value, which lives until its last request has ended.
+
+use std::{sync::OnceLock, time::SystemTime};
+
+use tokio::time::Instant;
+
+use crate::{
+    access::Access, config::GatewayConfig, known_series::KnownSeries, room::Room, store::Store,
+};
+
+/// The state that all requests of a gateway share.
+pub(crate) struct Shared {
+    pub(crate) config: GatewayConfig,
+    pub(crate) store: Store,
+    pub(crate) access: Access,
+    pub(crate) room: Room,
+    pub(crate) known_series: KnownSeries,
+    pub(crate) started: (SystemTime, Instant),
+    /// Makes the page of `/metrics`, if the program has one.
+    pub(crate) metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,
+}
+
+impl Shared {
+    /// Extends a deadline after work that grows with the body. Without some time left, a large body would never be
+    /// stored.
+    pub(crate) fn with_time_left(&self, deadline: Instant) -> Instant {
+        deadline.max(Instant::now() + self.config.timeout() / 4)
+    }
+}
