@@ -1,1 +1,79 @@
-//! The file loader as a library.
+//! The file loader as a library, used as an application would use it.
+
+use std::{
+    fs,
+    sync::{Arc, Mutex, OnceLock},
+};
+
+use quorate_client::Query;
+use quorate_loader::{
+    CsvOptions, Error, Event, Interrupter, LoadOptions, Loader, Precision, Source,
+};
+use quorate_tests::harness::{cluster::Cluster, limit::real};
+
+/// The cluster lives in real time, because the loader reads on threads that a paused clock would not wait for.
+#[test]
+fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
+    real(async {
+        let mut cluster = Cluster::real(1).await;
+        let client = cluster.client().await;
+        let directory = tempfile::tempdir().unwrap();
+        let [file, state, rejects] =
+            ["rooms.csv", "state", "rejects.csv"].map(|name| directory.path().join(name));
+        let row = |n| if n == 150 { "never,1,0\n".to_owned() } else { format!("{n},1,{n}.5\n") };
+        let rows: String = (0..200).map(row).collect();
+        fs::write(&file, format!("time,floor,temp\n{rows}")).unwrap();
+
+        // The first progress of the first run interrupts it. The loader is never more than 16 batches ahead of its progress.
+        let interrupter = Arc::new(Mutex::new(None::<Interrupter>));
+        let (resumed, rejected) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
+        let seen = (Arc::clone(&interrupter), Arc::clone(&resumed), Arc::clone(&rejected));
+        let options = LoadOptions::new("rooms")
+            .csv(CsvOptions::new().measurement("room").tags(["floor"]))
+            .precision(Precision::Seconds)
+            .batch(2)
+            .state(&state)
+            .rejects(&rejects)
+            .on_event(move |event| match event {
+                Event::Progress(_) => {
+                    seen.0.lock().unwrap().take().iter().for_each(Interrupter::interrupt)
+                }
+                Event::Resumed { line, points } => seen.1.set((line, points)).unwrap(),
+                Event::Rejected(line) => seen.2.set((line.line, line.text.to_vec())).unwrap(),
+                other => panic!("{other:?}"),
+            });
+        let open = || Loader::open(Source::file(&file), &options);
+
+        let missing = open().unwrap().load(&client).await.unwrap_err();
+        assert!(matches!(missing.cause, Error::DatabaseNotFound(_)), "{missing}");
+        fs::remove_file(&state).unwrap();
+        client.create_database("rooms").await.unwrap();
+
+        let loader = open().unwrap();
+        assert!(matches!(open(), Err(Error::StateInUse(_))));
+        *interrupter.lock().unwrap() = Some(loader.interrupter());
+        let first = loader.load(&client).await.unwrap_err();
+        let Error::Interrupted { line } = first.cause else { panic!("{first}") };
+        assert_eq!(first.report.tally.points, line - 2, "every row before that line is written");
+
+        // The future is `Send`, so an application can spawn it.
+        let (loader, clone) = (open().unwrap(), client.clone());
+        let report = tokio::spawn(async move { loader.load(&clone).await }).await.unwrap().unwrap();
+        assert_eq!(resumed.get(), Some(&(line, line - 2)));
+        assert_eq!((report.tally.points, report.tally.rejected), (199, 1));
+        assert_eq!(rejected.get(), Some(&(152, b"never,1,0".to_vec())));
+        assert!(fs::read_to_string(&rejects).unwrap().ends_with("\nnever,1,0\n"));
+        assert_eq!(open().unwrap().finished().unwrap().tally, report.tally);
+
+        let query = Query::builder("rooms").measurement("room").build().unwrap();
+        let (mut stream, mut times) = (client.query(query).await.unwrap(), Vec::new());
+        while let Some(series) = stream.next().await {
+            times.extend(series.unwrap().1.times);
+        }
+        let expected: Vec<i64> =
+            (0..200).filter(|n| *n != 150).map(|n| n * 1_000_000_000).collect();
+        assert_eq!(times, expected);
+        client.close().await;
+        cluster.finish().await;
+    });
+}

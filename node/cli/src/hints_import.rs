@@ -13,14 +13,10 @@ use std::{
 };
 
 use clap::Args;
-use quorate_client::{Client, Env, WriteOptions};
-use quorate_protocol::{
-    consistency::Level,
-    line::{Options, Precision},
-    map::ClusterMap,
-};
+use indicatif::ProgressBar;
+use quorate_client::{Client, ClusterMap, Env, Level};
+use quorate_loader::{BlockLoader, LoadOptions, Precision, Report};
 use serde_json::{Value, json};
-use tokio::time::Instant;
 
 use super::{
     connect::Connect,
@@ -31,15 +27,11 @@ use super::{
     },
     output::Output,
     table::{Table, bytes, count, grouped},
-    tell,
     time::parse_positive,
-    write::{Chunk, Cutter, Parsed, Patience, Rejects, Sending, Target, verdict},
+    write::{Console, WithFlag, describe, sentence, verdict},
 };
 
-/// A batch is sent when it has so many lines, or bytes of text.
-const BATCH_LINES: usize = 5_000;
-const BATCH_BYTES: usize = 4 << 20;
-/// The largest file that is read; that system made none above 10 MiB.
+/// Maximum size of a segment file. InfluxDB wrote none above 10 MiB.
 const MAX_FILE: u64 = 1 << 30;
 
 const EXAMPLES: &str = "\
@@ -57,7 +49,7 @@ them before you write newer values of the same points.";
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Import {
-    /// The folder 'hh', or the folder of one node in it
+    /// The directory 'hh', or the directory of one node in it
     #[arg(long, value_name = "DIR")]
     legacy: PathBuf,
     /// The database
@@ -101,44 +93,65 @@ pub(crate) async fn run(args: Import, env: Env) -> Result<(), Fail> {
     let found = files::find(&args.legacy).map_err(|error| cannot_read(&args.legacy, &error))?;
     if found.queues.is_empty() {
         return Err(Fail::failed(format!(
-            "{} has no hint segments; give the folder 'hh' of InfluxDB 0.11, or one in it",
+            "{} has no hint segments; give the directory 'hh' of InfluxDB 0.11, or one in it",
             args.legacy.display()
         )));
     }
-    let rejects = Rejects::open(args.rejects.as_deref())?;
-    let client = if args.dry_run {
-        None
-    } else {
-        let (client, map) = args.connect.open_for(&env, &args.database).await?;
-        if let Err(unknown) = check_names(&args.node_map, &map) {
-            client.close().await;
-            return Err(unknown);
-        }
-        Some(client)
-    };
-    let started = Instant::now();
-    let mut import = Importing::new(&args, &env, client.clone(), rejects, &found);
-    let ended = import.all(&found).await;
-    let ended = ended.and(import.sending.rejects.finish());
-    import.sending.bar.finish_and_clear();
-    let seconds = started.elapsed().as_secs_f64();
-    if let Some(client) = client {
-        client.close().await;
+    if args.dry_run {
+        return import(&args, &found, None, &env).await;
     }
-    import.report(seconds)?;
+    let (client, map) = args.connect.open_for(&env, &args.database).await?;
+    let ended = match check_names(&args.node_map, &map) {
+        Ok(()) => import(&args, &found, Some(&client), &env).await,
+        Err(unknown) => Err(unknown),
+    };
+    client.close().await;
+    ended
+}
+
+/// Imports the queues and prints the report. Without a client, nothing is sent.
+async fn import(
+    args: &Import,
+    found: &Found,
+    client: Option<&Client>,
+    env: &Env,
+) -> Result<(), Fail> {
+    let console = Console::new(args.rejects.as_deref(), None);
+    let options = LoadOptions::new(&args.database)
+        .with(args.rp.as_ref(), LoadOptions::retention_policy)
+        .precision(args.precision)
+        .consistency(args.consistency)
+        .timeout(Duration::from_nanos(args.timeout))
+        .with(args.rejects.as_ref(), LoadOptions::rejects)
+        .env(env.clone());
+    let loader = BlockLoader::open(client, &console.follow(options))?;
+    let size = found.queues.iter().flat_map(|queue| &queue.files).map(|file| file.bytes).sum();
+    let mut importer = Importer {
+        args,
+        loader,
+        console: &console,
+        bar: console.start_bar(Some(size), 0),
+        queues: Vec::new(),
+        shards: BTreeMap::new(),
+        unread: 0,
+    };
+    let ended = importer.all(found).await;
+    importer.bar.finish_and_clear();
+    let report = importer.loader.report();
+    importer.print(&report)?;
     ended?;
-    if import.unread > 0 {
-        let places = count(import.unread, "place", "places");
+    if importer.unread > 0 {
+        let places = count(importer.unread, "place", "places");
         return Err(Fail::failed(format!("{places} in {} not read", args.legacy.display())));
     }
-    verdict(&import.sending.tally, &import.sending.rejects)
+    verdict(&report.tally, args.rejects.as_deref())
 }
 
 fn cannot_read(path: &Path, error: &std::io::Error) -> Fail {
     Fail::failed(format!("cannot read {}: {error}", path.display()))
 }
 
-/// A name that no node has is more likely a mistake than a node that is gone.
+/// Refuses a name that no node has, because a typing mistake is more likely than a removed node.
 fn check_names(names: &[(u64, String)], map: &ClusterMap) -> Result<(), Fail> {
     match names.iter().find(|(_, name)| !map.nodes.iter().any(|node| node.name == *name)) {
         Some((id, name)) => Err(Fail::usage(format!(
@@ -153,58 +166,26 @@ fn check_names(names: &[(u64, String)], map: &ClusterMap) -> Result<(), Fail> {
 struct Counts {
     segments: usize,
     blocks: usize,
-    /// Blocks that had been sent, and were passed over.
+    /// Blocks that InfluxDB had already delivered, and that were skipped.
     sent: usize,
     bytes: u64,
     shards: BTreeSet<u64>,
     unread: usize,
 }
 
-struct Importing<'a> {
+struct Importer<'a> {
     args: &'a Import,
-    sending: Sending,
-    /// The batch being filled, and its bytes of text.
-    filling: (Parsed, usize),
+    loader: BlockLoader,
+    console: &'a Console,
+    bar: &'a ProgressBar,
     queues: Vec<(Option<u64>, Counts)>,
-    /// Blocks of every shard of that system.
+    /// The number of imported blocks for each of InfluxDB's shards.
     shards: BTreeMap<u64, usize>,
-    /// Places that were told and not imported.
+    /// The number of files, or ends of files, that could not be imported.
     unread: usize,
 }
 
-impl<'a> Importing<'a> {
-    fn new(
-        args: &'a Import,
-        env: &Env,
-        client: Option<Client>,
-        rejects: Rejects,
-        found: &Found,
-    ) -> Self {
-        let target = Target {
-            client,
-            database: args.database.clone(),
-            options: WriteOptions {
-                timeout: Duration::from_nanos(args.timeout),
-                retention_policy: args.rp.clone(),
-                ..WriteOptions::at(args.consistency)
-            },
-            // The versions of the batches are to be in their order.
-            in_flight: 1,
-            patience: Patience::new(Duration::ZERO, env.clone()),
-        };
-        let now = i64::try_from(env.clock.wall_ns()).unwrap_or(i64::MAX);
-        let parsing = Options { precision: args.precision, default_time: now };
-        let size = found.queues.iter().flat_map(|queue| &queue.files).map(|file| file.bytes).sum();
-        Self {
-            args,
-            sending: Sending::new(target, parsing, rejects, Some(size)),
-            filling: (Parsed::default(), 0),
-            queues: Vec::new(),
-            shards: BTreeMap::new(),
-            unread: 0,
-        }
-    }
-
+impl Importer<'_> {
     async fn all(&mut self, found: &Found) -> Result<(), Fail> {
         for path in &found.strangers {
             self.tell_unread(path, "not a hint segment, ignored");
@@ -212,18 +193,16 @@ impl<'a> Importing<'a> {
         for queue in &found.queues {
             self.queue(queue).await?;
         }
-        self.flush().await?;
-        self.sending.finish().await
+        Ok(self.loader.finish().await?)
     }
 
-    /// Says what is not imported, and counts it.
+    /// Reports and counts a file, or the end of a file, that is not imported.
     fn tell_unread(&mut self, path: &Path, reason: impl std::fmt::Display) {
         self.unread += 1;
         if let Some((_, counts)) = self.queues.last_mut() {
             counts.unread += 1;
         }
-        let line = format!("{}: {reason}", path.display());
-        self.sending.bar.suspend(|| tell(&line));
+        self.console.tell(&format!("{}: {reason}", path.display()));
     }
 
     async fn queue(&mut self, queue: &Queue) -> Result<(), Fail> {
@@ -237,7 +216,7 @@ impl<'a> Importing<'a> {
                 Ok(bytes) => self.segment(file, &name, &bytes).await?,
                 Err(error) => self.tell_unread(&file.path, error),
             }
-            self.sending.bar.inc(file.bytes);
+            self.bar.inc(file.bytes);
         }
         Ok(())
     }
@@ -257,43 +236,9 @@ impl<'a> Importing<'a> {
         }
         for block in segment.blocks.iter().skip(sent) {
             *self.shards.entry(block.shard).or_default() += 1;
-            self.block(format!("{name} byte {}", block.offset), block.text).await?;
+            self.loader.push(&format!("{name} byte {}", block.offset), block.text).await?;
         }
         Ok(())
-    }
-
-    /// Takes the lines of one block. They are cut on their own, so that none can cost another block
-    /// anything; one whose string is never closed ends with its first newline.
-    async fn block(&mut self, source: String, text: &[u8]) -> Result<(), Fail> {
-        let mut cutter = Cutter::of(source.into());
-        cutter.push(text);
-        loop {
-            while let Some(chunk) = cutter.take(BATCH_LINES) {
-                self.add(chunk).await?;
-            }
-            if !cutter.give_up() {
-                break;
-            }
-        }
-        match cutter.rest() {
-            Some(chunk) => self.add(chunk).await,
-            None => Ok(()),
-        }
-    }
-
-    async fn add(&mut self, chunk: Chunk) -> Result<(), Fail> {
-        let (parsed, bytes) = &mut self.filling;
-        *bytes += chunk.text.len();
-        parsed.add(chunk, self.sending.parsing);
-        if parsed.points + parsed.errors.len() >= BATCH_LINES || *bytes >= BATCH_BYTES {
-            self.flush().await?;
-        }
-        Ok(())
-    }
-
-    async fn flush(&mut self) -> Result<(), Fail> {
-        let (parsed, _) = std::mem::take(&mut self.filling);
-        self.sending.send(parsed).await
     }
 
     fn name(&self, node: Option<u64>) -> Option<&str> {
@@ -301,10 +246,10 @@ impl<'a> Importing<'a> {
         named.map(|(_, name)| name.as_str())
     }
 
-    fn report(&self, seconds: f64) -> Result<(), Fail> {
+    fn print(&self, report: &Report) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.args.connect.json {
-            out.json(&self.describe(seconds))?;
+            out.json(&self.describe(report))?;
             return out.flush();
         }
         let header =
@@ -324,12 +269,12 @@ impl<'a> Importing<'a> {
         }
         out.bytes(table.render().as_bytes())?;
         let what = if self.args.dry_run { "dry run: " } else { "" };
-        out.line(&format!("{what}{}", self.sending.tally.sentence(seconds)))?;
+        out.line(&format!("{what}{}", sentence(&report.tally, report.seconds)))?;
         out.flush()
     }
 
-    /// The object of `--json`: that of `write`, and what the points came from.
-    fn describe(&self, seconds: f64) -> Value {
+    /// The object for `--json`: the counts of `write`, and the queues and shards that the points came from.
+    fn describe(&self, report: &Report) -> Value {
         let node = |(node, counts): &(Option<u64>, Counts)| {
             json!({
                 "node": node,
@@ -348,7 +293,7 @@ impl<'a> Importing<'a> {
         let sum = |figure: fn(&Counts) -> usize| -> usize {
             self.queues.iter().map(|(_, counts)| figure(counts)).sum()
         };
-        let mut object = self.sending.tally.describe(seconds);
+        let mut object = describe(&report.tally, report.seconds);
         let more = json!({
             "dry_run": self.args.dry_run,
             "segments": sum(|counts| counts.segments),
@@ -365,7 +310,7 @@ impl<'a> Importing<'a> {
     }
 }
 
-/// All of a file.
+/// Reads a whole file.
 fn read(file: &File) -> Result<Vec<u8>, String> {
     if file.bytes > MAX_FILE {
         return Err(format!("{} are too many for a segment", bytes(file.bytes)));

@@ -1,7 +1,7 @@
 //! `quorate query`: prints rows, or aggregates over windows of time.
 //!
-//! Invariant: rows come in the order of series key and time, and are printed as they come. The client decides by
-//! the consistency level whether it or the nodes compute aggregates; the result is the same.
+//! Invariant: rows come in the order of series key and time, and are printed as they arrive. The consistency level
+//! decides whether the client or the nodes compute aggregates; the result is the same.
 
 mod aggregate;
 mod csv;
@@ -113,7 +113,7 @@ pub(crate) async fn run(args: QueryArgs, env: Env) -> Result<(), Fail> {
 }
 
 async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> {
-    // Nobody must take some of the rows for all of them.
+    // The error must say that the rows printed so far are incomplete.
     let incomplete = |fail| match fail {
         Fail::Failed(text) => Fail::Failed(format!("not all rows could be read: {text}")),
         other => other,
@@ -133,7 +133,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
     Ok(())
 }
 
-/// The query that the arguments mean by this map, and the fields that its rows can have.
+/// Builds the query for these arguments from this map, and lists the fields that its rows can have.
 fn plan(map: &ClusterMap, args: &QueryArgs, now: u64) -> Result<(Query, Vec<Bytes>), Fail> {
     let measurement = database(map, &args.database)?.measurement(args.measurement.as_bytes());
     let measurement = measurement.ok_or_else(|| {
@@ -173,7 +173,7 @@ fn parse_limit(text: &str) -> Result<usize, String> {
     }
 }
 
-/// The fields that rows can have, sorted; those asked for must exist and have the aggregate.
+/// The fields that rows can have, sorted. Fields that the user named must exist and support the aggregate.
 fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Bytes>, Fail> {
     let mut fields = Vec::new();
     for name in &args.field {
@@ -237,7 +237,7 @@ async fn show(
     Ok(most - left)
 }
 
-/// Shows at most `left` rows and counts them off.
+/// Shows at most `left` rows, and subtracts their number from `left`.
 fn show_some(formatter: &mut Formatter, mut piece: Series, left: &mut usize) -> Result<(), Fail> {
     piece.truncate(*left);
     if piece.times.is_empty() {

@@ -1,83 +1,37 @@
 //! `quorate write`: writes line protocol or CSV from a file or standard input into a database.
 //!
-//! Invariants: memory does not grow with the input. A bad line or a failed batch does not affect the others.
-//! Every line counts as written, rejected, dropped or failed.
-//!
-//! Reading order: `input` unpacks and decodes (`decoded`), `cutter` finds the lines by `scan`, `content` says what
-//! they are (`contexts` or `csv`), `parse` makes points of a `chunk`, and `send` brings them to the cluster.
+//! Invariant: `quorate_loader` does the loading. This module has only arguments, signals, messages and the exit code.
 
-mod advice;
-mod attempts;
-mod chunk;
-mod content;
-mod contexts;
-mod csv;
-mod cutter;
-mod decoded;
-mod dry;
-mod input;
-mod keep;
-mod lines;
-mod load;
-mod lock;
-mod pace;
-mod parse;
+mod flags;
 mod progress;
-mod read;
-mod reading;
-mod rejects;
-mod repeats;
-mod scan;
-mod send;
-mod state;
-mod tally;
-mod trace;
-mod unit;
-mod unpack;
+mod report;
 
-use std::{path::PathBuf, time::Duration};
+use std::{
+    io::{self, BufWriter},
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use clap::Args;
 use indicatif::ProgressDrawTarget;
-use quorate_client::{Env, WriteOptions};
-use quorate_protocol::{
-    consistency::Level,
-    line::{Options, Precision},
-};
-use serde_json::Value;
+use quorate_client::{Client, Env, Level};
+use quorate_loader::{LoadError, LoadOptions, Loader, Precision, Report, Source, dry_run};
 use tokio::time::Instant;
 
+use self::flags::{ReadFlags, parse_rate};
+pub(crate) use self::{
+    flags::WithFlag,
+    progress::Console,
+    report::{describe, round, sentence, verdict},
+};
 use super::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    table::count,
+    signals::Signals,
     tell,
     time::{parse_duration, parse_positive},
 };
-pub(crate) use attempts::Patience;
-pub(crate) use chunk::Chunk;
-pub(crate) use csv::own;
-pub(crate) use cutter::Cutter;
-use input::Input;
-use keep::{Begun, Keeper};
-use lines::Lines;
-use pace::Pace;
-pub(crate) use pace::parse_rate;
-pub(crate) use read::Parsed;
-#[cfg(test)]
-pub(crate) use read::tests::points_of;
-use reading::Reading;
-pub(crate) use rejects::Rejects;
-pub(crate) use send::{Sending, Target};
-use state::LoadPlan;
-pub(crate) use tally::{Tally, round};
-use trace::Trace;
-
-/// How long a load with a state waits for a cluster that takes nothing.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Batches under way at the same time.
-const IN_FLIGHT: usize = 4;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -145,7 +99,7 @@ pub(crate) struct Write {
     #[arg(long, value_name = "P", default_value = "ns")]
     precision: Precision,
     #[command(flatten)]
-    reading: Reading,
+    reading: ReadFlags,
     /// Time of lines without one: ns, a date or RFC 3339 [default: now]
     #[arg(long, value_name = "T", value_parser = crate::time::parse_fixed_time, allow_hyphen_values = true)]
     default_time: Option<i64>,
@@ -183,153 +137,110 @@ pub(crate) struct Write {
 }
 
 impl Write {
-    fn options(&self, env: &Env) -> Options {
-        let now = i64::try_from(env.clock.wall_ns()).unwrap_or(i64::MAX);
-        Options { precision: self.precision, default_time: self.default_time.unwrap_or(now) }
-    }
-
-    fn plan(&self) -> LoadPlan {
-        LoadPlan {
-            database: self.database.clone(),
-            policy: self.rp.clone(),
-            unit_ns: self.precision.nanoseconds(),
-            rejects: self.rejects.clone(),
-            reading: self.reading.of(self.file.as_deref()),
+    fn source(&self) -> Source {
+        match self.file.as_deref().filter(|path| *path != Path::new("-")) {
+            Some(path) => Source::file(path),
+            None => Source::reader("standard input", io::stdin()),
         }
     }
 
-    /// The object of `--json`.
-    fn describe(&self, tally: &Tally, seconds: f64) -> Value {
-        let mut object = tally.describe(seconds);
-        if let Some(object) = object.as_object_mut() {
-            let unit = unit::suspect(tally.times, self.precision);
-            object.insert("suggested_precision".to_owned(), unit.into());
-            object.insert("repeated".to_owned(), tally.repeated.into());
-        }
-        object
+    fn options(&self, env: &Env) -> LoadOptions {
+        self.reading
+            .apply(LoadOptions::new(&self.database))
+            .with(self.rp.as_ref(), LoadOptions::retention_policy)
+            .precision(self.precision)
+            .with(self.default_time, LoadOptions::default_time)
+            .consistency(self.consistency)
+            .with(self.batch, LoadOptions::batch)
+            .timeout(Duration::from_nanos(self.timeout))
+            .with(self.retry.map(Duration::from_nanos), LoadOptions::retry)
+            .with(self.rejects.as_ref(), LoadOptions::rejects)
+            .with(self.rate, LoadOptions::rate)
+            .with(self.state.as_ref(), LoadOptions::state)
+            .with(self.trace.map(Duration::from_nanos), LoadOptions::trace)
+            .env(env.clone())
     }
 
-    /// Tells of points that are most likely not what somebody wanted.
-    fn warn(&self, tally: &Tally) {
-        if let Some(warning) = unit::warning(tally.times, self.precision) {
-            tell(&warning);
-        } else if self.plan().reading.guesses_times() {
-            unit::warning_of_1970(tally.times).into_iter().for_each(tell);
+    /// Prints the report. In a dry run it goes to standard error, because standard output has the lines.
+    fn print(&self, report: &Report) -> Result<(), Fail> {
+        report::warnings(report).iter().for_each(|warning| tell(warning));
+        let (object, sentence) =
+            (report::describe_load(report), sentence(&report.tally, report.seconds));
+        let mut out = Output::new();
+        match (self.dry_run, self.connect.json) {
+            (true, true) => tell(&object.to_string()),
+            (true, false) => tell(&format!("dry run: {sentence}")),
+            (false, true) => out.json(&object)?,
+            (false, false) => out.line(&sentence)?,
         }
-        if tally.repeated > 0 {
-            let rows = count(tally.repeated, "row has", "rows have");
-            let least = if tally.points > repeats::REMEMBERED { "at least " } else { "" };
-            tell(&format!(
-                "warning: {least}{rows} the tags and the time of another one, and replaced it; \
-                 --tags names the columns that tell them apart"
-            ));
-        }
+        out.flush()
     }
 
-    fn patience(&self) -> Duration {
-        let otherwise = if self.state.is_some() { PATIENCE } else { Duration::ZERO };
-        self.retry.map_or(otherwise, Duration::from_nanos)
-    }
-
-    fn write_options(&self) -> WriteOptions {
-        let options = WriteOptions {
-            timeout: Duration::from_nanos(self.timeout),
-            retention_policy: self.rp.clone(),
-            ..WriteOptions::at(self.consistency)
-        };
-        if self.trace.is_some() { options.with_history() } else { options }
+    /// Prints the report of a load that read all of its input, and fails unless every line was written.
+    fn conclude(&self, report: &Report) -> Result<(), Fail> {
+        self.print(report)?;
+        verdict(&report.tally, self.rejects.as_deref())
     }
 }
 
 pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
-    let mut input = Input::open(args.file.as_deref(), &args.plan().reading)?;
+    let console = Console::new(args.rejects.as_deref(), args.state.as_deref());
+    let options = console.follow(args.options(&env));
     if args.dry_run {
-        return dry::run(&args, input, &env).await;
+        let out = BufWriter::with_capacity(64 << 10, io::stdout());
+        return args.conclude(&dry_run(args.source(), &options, out).await?);
     }
-    let mut parsing = args.options(&env);
-    let (rejects, keeper) = match &args.state {
-        None => (Rejects::open(args.rejects.as_deref())?, None),
-        Some(path) => {
-            let begun = Keeper::begin(&args, path, parsing, &mut input)?;
-            if begun.finished {
-                return already(&args, &begun);
-            }
-            parsing.default_time = begun.keeper.default_time();
-            (begun.rejects, Some(begun.keeper))
-        }
-    };
-    let patience = Patience::new(args.patience(), env.clone());
-    let (client, map) = args.connect.open_for(&env, &args.database).await?;
-    let known = map.databases.iter().find(|database| database.name == args.database);
-    input.content.set_database(known);
-    let started = Instant::now();
-    let target = Target {
-        client: Some(client.clone()),
-        database: args.database.clone(),
-        options: args.write_options(),
-        in_flight: IN_FLIGHT,
-        patience,
-    };
-    let mut run = Sending::new(target, parsing, rejects, input.size);
-    run.rejects.is_marked = args.reading.needs_mark();
-    run.lines = Lines::new(args.batch);
+    let loader = Loader::open(args.source(), &options)?;
+    if let Some((report, path)) = loader.finished().zip(args.state.as_ref()) {
+        let path = path.display();
+        tell(&format!("{path}: this load is finished; remove that file to load it again"));
+        return args.conclude(&report);
+    }
+    let (client, _) = args.connect.open_for(&env, &args.database).await?;
+    let signals = Signals::new()
+        .map_err(|error| Fail::failed(format!("cannot watch for signals: {error}")))?;
+    let bar = console.start_bar(loader.size(), loader.position());
     if args.connect.json {
-        run.bar.set_draw_target(ProgressDrawTarget::hidden());
+        bar.set_draw_target(ProgressDrawTarget::hidden());
     }
-    run.pace = args.rate.map(Pace::new);
-    run.trace = args.trace.map(|slow| Trace { slow: Duration::from_nanos(slow) });
-    run.mark = input.mark.clone();
-    progress::begin_at(&run.bar, input.stored.bytes());
-    if let Some(keeper) = keeper {
-        run.go_on(keeper);
-    }
-    let ended = load::load(&mut run, input).await;
-    let ended = ended.and(run.rejects.finish());
-    run.bar.finish_and_clear();
+    let mut ended = load(loader, &client, signals).await;
+    bar.finish_and_clear();
+    // Closing waits for the copies beyond the consistency level, so its time belongs to the load.
+    let closing = Instant::now();
     client.close().await;
-    report(&args, &run.tally, run.keeper(), started.elapsed())?;
-    ended?;
-    verdict(&run.tally, &run.rejects)
+    let report = ended.as_mut().unwrap_or_else(|error| &mut error.report);
+    report.seconds += closing.elapsed().as_secs_f64();
+    args.print(report)?;
+    verdict(&ended?.tally, args.rejects.as_deref())
 }
 
-fn report(args: &Write, tally: &Tally, keeper: Option<&Keeper>, run: Duration) -> Result<(), Fail> {
-    let seconds = keeper.map_or(run.as_secs_f64(), |keeper| keeper.seconds(run));
-    args.warn(tally);
-    let mut out = Output::new();
-    if args.connect.json {
-        let mut object = args.describe(tally, seconds);
-        if let (Some(keeper), Some(object)) = (keeper, object.as_object_mut()) {
-            object.insert("state".to_owned(), keeper.describe());
+/// Runs a load, and passes SIGINT and SIGTERM on to it.
+async fn load(loader: Loader, client: &Client, mut signals: Signals) -> Result<Report, LoadError> {
+    let interrupter = loader.interrupter();
+    let mut load = std::pin::pin!(loader.load(client));
+    loop {
+        tokio::select! {
+            ended = &mut load => return ended,
+            () = signals.next() => interrupter.interrupt(),
         }
-        out.json(&object)?;
-    } else {
-        out.line(&tally.sentence(seconds))?;
     }
-    out.flush()
 }
 
-/// The end of a run that found everything done.
-fn already(args: &Write, begun: &Begun) -> Result<(), Fail> {
-    let keeper = &begun.keeper;
-    let path = keeper.path().display();
-    tell(&format!("{path}: this load is finished; remove that file to load it again"));
-    report(args, keeper.tally(), Some(keeper), Duration::ZERO)?;
-    verdict(keeper.tally(), &begun.rejects)
-}
+/// What `quorate write --dry-run` prints with these flags for a text that has no fault.
+#[cfg(test)]
+pub(crate) fn canonical_lines(flags: &[&str], text: &str) -> String {
+    use clap::FromArgMatches;
+    use quorate_loader::Event;
 
-/// The end of a run that read everything.
-pub(crate) fn verdict(tally: &Tally, rejects: &Rejects) -> Result<(), Fail> {
-    if tally.complete() {
-        return Ok(());
-    }
-    let lost = count(tally.rejected + tally.dropped + tally.errors, "line", "lines");
-    let place = match rejects.path() {
-        // What was dropped would be dropped again, so it is not in the file.
-        _ if tally.rejected + tally.errors == 0 => {
-            "the policy does not keep data that old".to_owned()
-        }
-        Some(path) => format!("lines and reasons are in {}", path.display()),
-        None => "--rejects FILE keeps lines and reasons".to_owned(),
-    };
-    Err(Fail::failed(format!("{lost} not written; {place}")))
+    let command = Write::augment_args(clap::Command::new("write"));
+    let matches = command.try_get_matches_from([&["write", "db"], flags].concat()).unwrap();
+    let options = Write::from_arg_matches(&matches).unwrap().options(&Env::system());
+    let options = options.on_event(|event| {
+        assert!(!matches!(event, Event::Warning(_) | Event::Rejected(_)), "{event:?}");
+    });
+    let (source, mut lines) =
+        (Source::reader("text", io::Cursor::new(text.to_owned())), Vec::new());
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(dry_run(source, &options, &mut lines)).unwrap();
+    String::from_utf8(lines).unwrap()
 }

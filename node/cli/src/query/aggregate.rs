@@ -82,7 +82,7 @@ fn rows(
                 let name = String::from_utf8_lossy(&column.name).into_owned();
                 Fail::failed(format!("field {name:?}: {error}"))
             })?;
-            // The type is the column's: it follows from the field's and the function.
+            // The value has the column's type, which follows from the field's type and the function.
             if value.is_some_and(|value| column.values.push(value)) {
                 column.present.push(true);
             } else {

@@ -6,13 +6,14 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use quorate_loader::query_output;
 use quorate_protocol::point::{
     ValueRef,
     key::{measurement_of, unescape_measurement},
 };
 
 use super::format::plain;
-use crate::{series::Series, write::own};
+use crate::series::Series;
 
 /// The writer of one table.
 pub(super) struct Csv {
@@ -33,16 +34,16 @@ impl Csv {
     pub(super) fn header(&mut self) -> String {
         let names = self.fields.clone().into_iter();
         let names: String =
-            names.map(|name| format!(",{}", self.cell(&name, own::name_cell))).collect();
-        format!("{}{names}\n", own::HEADER)
+            names.map(|name| format!(",{}", self.cell(&name, query_output::name_cell))).collect();
+        format!("{}{names}\n", query_output::HEADER)
     }
 
-    /// The rows of a piece, each with its newline.
+    /// The rows of a part of a series, each with its newline.
     pub(super) fn rows(&mut self, series: &Series) -> String {
         let escaped = measurement_of(&series.key);
-        let measurement = self.cell(&unescape_measurement(escaped), own::key_cell);
+        let measurement = self.cell(&unescape_measurement(escaped), query_output::key_cell);
         let tags = series.key.get(escaped.len() + 1..).unwrap_or_default();
-        let tags = self.cell(tags, own::key_cell);
+        let tags = self.cell(tags, query_output::key_cell);
         let column = |field| series.columns.iter().find(|column| column.name == field);
         let columns: Vec<_> = self.fields.iter().map(column).collect();
         let mut out = String::new();
@@ -51,7 +52,9 @@ impl Csv {
             for column in &columns {
                 out.push(',');
                 match column.and_then(|column| column.get(row)) {
-                    Some(ValueRef::String(text)) => out.push_str(&self.cell(text, own::text_cell)),
+                    Some(ValueRef::String(text)) => {
+                        out.push_str(&self.cell(text, query_output::text_cell))
+                    }
                     Some(value) => out.push_str(&plain(value)),
                     None => {}
                 }
@@ -63,8 +66,8 @@ impl Csv {
 
     fn cell(&mut self, text: &[u8], write: fn(&str) -> String) -> String {
         let text = String::from_utf8_lossy(text);
-        let text = if self.guards { own::guard(&text) } else { Cow::Borrowed(&*text) };
-        if self.formula.is_none() && own::is_formula(&text) {
+        let text = if self.guards { query_output::guard(&text) } else { Cow::Borrowed(&*text) };
+        if self.formula.is_none() && query_output::is_formula(&text) {
             self.formula = Some(text.to_string());
         }
         write(&text)

@@ -30,19 +30,19 @@ pub(crate) enum Format {
     Lp,
 }
 
-/// Shows pieces of series.
+/// Prints series, one part at a time.
 pub(crate) struct Formatter {
     format: Format,
     out: Output,
     csv: Csv,
-    /// Whether the warning of formulas was given.
+    /// Whether the warning about formulas has been given.
     has_warned: bool,
     last_key: Bytes,
     buffer: Vec<u8>,
 }
 
 impl Formatter {
-    /// `fields`: all that can occur, sorted bytewise. `guards`: whether CSV guards formulas.
+    /// `fields` lists all fields that can occur, sorted bytewise. `guards` says whether CSV guards formulas.
     pub(crate) fn new(format: Format, fields: Vec<Bytes>, guards: bool) -> Result<Self, Fail> {
         let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
         if format == Format::Csv {
@@ -51,7 +51,7 @@ impl Formatter {
         Ok(Self { format, out, csv, has_warned: false, last_key: Bytes::new(), buffer: Vec::new() })
     }
 
-    /// Shows a piece.
+    /// Prints one part of a series.
     pub(crate) fn show(&mut self, series: &Series) -> Result<(), Fail> {
         match self.format {
             Format::Lp => {
@@ -69,7 +69,7 @@ impl Formatter {
         }
     }
 
-    /// Shows the rest; nothing may follow.
+    /// Prints any buffered output. No rows may follow.
     pub(crate) fn finish(mut self) -> Result<(), Fail> {
         self.warn();
         self.out.flush()
@@ -117,7 +117,7 @@ impl Formatter {
     }
 }
 
-/// The rows of a piece, for people.
+/// The rows of one part of a series, as a table.
 fn table(series: &Series) -> String {
     let names = series.columns.iter().map(|c| format!(">{}", String::from_utf8_lossy(&c.name)));
     let header: Vec<String> = std::iter::once("time".to_owned()).chain(names).collect();
@@ -129,7 +129,7 @@ fn table(series: &Series) -> String {
     if table.natural_width() <= WIDTH {
         return table.render();
     }
-    // Too many fields for columns: each row as a paragraph.
+    // There are too many fields for columns, so each row becomes a paragraph.
     let paragraphs = series.times.iter().enumerate().map(|(row, time)| {
         let fields = series.columns.iter().filter_map(|column| {
             let name = String::from_utf8_lossy(&column.name);

@@ -1,17 +1,116 @@
-//! The progress bar of `write` and `hints import`, on standard error.
+//! Shows the events of `write` and `hints import` on standard error: a progress bar, and messages above it.
 //!
-//! Invariant: it appears only on a terminal. Without a known total it shows how much was done, not how much is
+//! Invariant: the bar appears only on a terminal. Without a known total it shows how much was done, not how much is
 //! left.
 
-use std::time::Duration;
+use std::{
+    path::{Path, PathBuf},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
 
 use indicatif::{ProgressBar, ProgressStyle};
+use quorate_loader::{Event, LoadOptions, RejectedLine};
 
-/// How often it moves by itself, so that a stall does not look like a dead process.
+use crate::{table::grouped, tell, time::format_duration};
+
+/// How often the bar is redrawn without progress, so that a stall does not look like a dead process.
 const TICK: Duration = Duration::from_millis(200);
+/// Maximum number of rejected lines that are shown if there is no rejects file.
+const MAX_SHOWN: usize = 10;
 
-/// For `size` bytes of input as they are stored, where that is known. Fits 80 columns.
-pub(crate) fn bar(size: Option<u64>) -> ProgressBar {
+/// Shows the events of one load.
+pub(crate) struct Console {
+    /// Unset until the load starts, and in a dry run of `write`.
+    bar: OnceLock<ProgressBar>,
+    state: PathBuf,
+    has_rejects_file: bool,
+    rejected: AtomicUsize,
+}
+
+impl Console {
+    pub(crate) fn new(rejects: Option<&Path>, state: Option<&Path>) -> Arc<Self> {
+        Arc::new(Self {
+            bar: OnceLock::new(),
+            state: state.map(Path::to_owned).unwrap_or_default(),
+            has_rejects_file: rejects.is_some(),
+            rejected: AtomicUsize::new(0),
+        })
+    }
+
+    /// Makes a load with these options report to this console.
+    pub(crate) fn follow(self: &Arc<Self>, options: LoadOptions) -> LoadOptions {
+        let console = Arc::clone(self);
+        options.on_event(move |event| console.show(event))
+    }
+
+    /// Shows the bar for an input of `size` bytes, of which earlier runs have read `position`.
+    pub(crate) fn start_bar(&self, size: Option<u64>, position: u64) -> &ProgressBar {
+        let bar = self.bar.get_or_init(|| new_bar(size));
+        bar.set_position(position);
+        // Bytes of earlier runs must not count as speed. The estimate notices a position only when the bar is drawn, and
+        // a reset keeps that position.
+        bar.set_message("");
+        bar.reset_eta();
+        bar
+    }
+
+    /// Prints a line above the bar.
+    pub(crate) fn tell(&self, line: &str) {
+        match self.bar.get() {
+            Some(bar) => bar.suspend(|| tell(line)),
+            None => tell(line),
+        }
+    }
+
+    fn show(&self, event: Event<'_>) {
+        match event {
+            Event::Progress(progress) => {
+                let Some(bar) = self.bar.get().filter(|bar| !bar.is_hidden()) else { return };
+                if let Some(bytes) = progress.bytes {
+                    bar.set_position(bytes);
+                }
+                let points = progress.points as f64;
+                let rate = points / progress.elapsed.as_secs_f64().max(0.001);
+                bar.set_message(format!("{} points {}/s", short(points), short(rate)));
+            }
+            Event::Resumed { line, points } => self.tell(&format!(
+                "{}: going on at line {line}, {} points were written before",
+                self.state.display(),
+                grouped(points as u64),
+            )),
+            Event::Warning(text) => self.tell(text),
+            Event::Rejected(line) if !self.has_rejects_file => self.show_rejected(line),
+            Event::Retrying { error, limit } => {
+                let limit = format_duration(u64::try_from(limit.as_nanos()).unwrap_or(u64::MAX));
+                self.tell(&format!("{error}; trying again for up to {limit}"));
+            }
+            Event::Trace { batch, failed, history } => {
+                let what = if failed { "failed" } else { "was slow" };
+                self.tell(&format!("batch {batch} {what}: {history}"));
+            }
+            _ => {}
+        }
+    }
+
+    fn show_rejected(&self, line: RejectedLine<'_>) {
+        match self.rejected.fetch_add(1, Ordering::Relaxed) {
+            0..MAX_SHOWN => self.tell(&line.to_string()),
+            MAX_SHOWN => {
+                self.tell(
+                    "more lines were not written; --rejects FILE keeps them all, with reasons",
+                );
+            }
+            _ => {}
+        }
+    }
+}
+
+/// A bar that fits 80 columns; a spinner if the size is unknown.
+fn new_bar(size: Option<u64>) -> ProgressBar {
     let (bar, style) = match size {
         Some(size) => (
             ProgressBar::new(size),
@@ -30,23 +129,7 @@ pub(crate) fn bar(size: Option<u64>) -> ProgressBar {
     bar
 }
 
-/// What has been read already, by another run, says nothing about the time that is left.
-pub(crate) fn begin_at(bar: &ProgressBar, position: u64) {
-    bar.set_position(position);
-    // The estimate takes note of the position only when something is drawn, and a reset keeps it.
-    bar.set_message("");
-    bar.reset_eta();
-}
-
-/// So many points have been written in this time.
-pub(crate) fn points(bar: &ProgressBar, points: usize, elapsed: Duration) {
-    if !bar.is_hidden() {
-        let rate = points as f64 / elapsed.as_secs_f64().max(0.001);
-        bar.set_message(format!("{} points {}/s", short(points as f64), short(rate)));
-    }
-}
-
-/// A number in few characters.
+/// A number in at most six characters.
 fn short(number: f64) -> String {
     match number {
         n if n < 1e4 => format!("{n:.0}"),

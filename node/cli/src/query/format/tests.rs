@@ -8,7 +8,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::write::points_of;
+use crate::write::canonical_lines as loaded;
 
 const CSV: [&str; 2] = ["--format", "csv"];
 
@@ -35,10 +35,6 @@ fn lines(series: &Series) -> String {
     let mut lines = Vec::new();
     series.write_lines(&mut lines);
     String::from_utf8(lines).unwrap()
-}
-
-fn loaded(words: &[&str], text: &str) -> String {
-    points_of(words, text.as_bytes()).join("\n") + "\n"
 }
 
 #[test]

@@ -1,0 +1,92 @@
+//! Shows the lines that a load would write.
+//!
+//! Invariant: a dry run reads its input exactly as a load does, but needs no cluster and touches no state file.
+
+use std::io::Write;
+
+use quorate_protocol::{
+    batch::{FieldColumn, MeasurementBuilder},
+    line::Options,
+    point::text,
+};
+use tokio::time::Instant;
+
+use crate::{
+    error::Error,
+    input::{Input, Source},
+    options::LoadOptions,
+    parse::chunk::Chunk,
+    read::{self, BatchSize, parse},
+    rejects::Rejects,
+    report::{Report, Tally},
+};
+
+/// Writes the points of `source` to `out` as canonical line protocol, in the order of the input.
+///
+/// Warnings and rejected lines are reported as in a load, and the rejects file is written. No cluster is asked, so all
+/// fields of CSV are treated as new fields. The options for sending and the state file do not apply.
+///
+/// ```
+/// use quorate_loader::{CsvOptions, Format, LoadOptions, Source, dry_run};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), quorate_loader::Error> {
+/// let table = "time;floor;temp\n2024-01-01;2;21,5\n";
+/// let csv = CsvOptions::new().measurement("room").tags(["floor"]);
+/// let options = LoadOptions::new("metrics").format(Format::Csv).csv(csv);
+/// let mut lines = Vec::new();
+/// dry_run(Source::reader("table", table.as_bytes()), &options, &mut lines).await?;
+/// assert_eq!(lines, b"room,floor=2 temp=21.5 1704067200000000000\n");
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Errors
+/// If an option is invalid, the input is unreadable or ambiguous, or `out` or the rejects file cannot be written.
+pub async fn dry_run(
+    source: Source,
+    options: &LoadOptions,
+    mut out: impl Write,
+) -> Result<Report, Error> {
+    let input = Input::open(source, &options.reading)?;
+    let (started, parsing) = (Instant::now(), options.parsing());
+    let guesses_times = input.reading.guesses_times();
+    let mut rejects = Rejects::open(options)?;
+    let (mut tally, mut next_line, mut canonical) = (Tally::default(), 1, Vec::new());
+    let mut batches = read::start(input, BatchSize::new(options.batch), parsing)?;
+    while let Some(parsed) = batches.recv().await {
+        let parsed = parsed?;
+        rejects.unreadable(&parsed)?;
+        tally.count_parsed(&parsed);
+        tally.count_unsent(parsed.points);
+        next_line = parsed.end.map_or(next_line, |(checkpoint, _)| checkpoint.line);
+        canonical.clear();
+        write_chunks(parsed.chunks, parsing, &mut canonical);
+        out.write_all(&canonical).map_err(Error::Output)?;
+    }
+    out.flush().map_err(Error::Output)?;
+    rejects.finish()?;
+    let seconds = started.elapsed().as_secs_f64();
+    Ok(Report::new(tally, seconds, next_line, options.precision, guesses_times))
+}
+
+/// Parses the chunks again line by line, because a batch does not keep the order of rows across measurements.
+fn write_chunks(chunks: Vec<Chunk>, parsing: Options, out: &mut Vec<u8>) {
+    for line in chunks.into_iter().flat_map(Chunk::into_lines) {
+        for measurement in parse(line, parsing).batch.measurements() {
+            write_lines(measurement, out);
+        }
+    }
+}
+
+fn write_lines(measurement: &MeasurementBuilder, out: &mut Vec<u8>) {
+    let mut columns: Vec<&FieldColumn> = measurement.columns().iter().collect();
+    columns.sort_by(|a, b| a.name().cmp(b.name()));
+    for (row, series, time) in measurement.rows() {
+        let fields = columns
+            .iter()
+            .filter_map(|column| column.get(row).map(|value| (column.name().as_ref(), value)));
+        text::write_line(out, measurement.series_key(series), fields, time);
+        out.push(b'\n');
+    }
+}

@@ -1,0 +1,125 @@
+//! The reasons why a load cannot start, or ends before its input does.
+//!
+//! Invariant: a bad line or a failed batch is not an error, unless a resumable load would lose it by continuing.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use quorate_client::WriteError;
+
+use crate::report::Report;
+
+/// Why a load cannot start or continue.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// An option is invalid, or does not fit the format of the input.
+    #[error("{0}")]
+    Options(String),
+    /// The input or the state file cannot be read, or is damaged.
+    #[error("cannot read {name}: {source}")]
+    Read {
+        /// The name of the input, or the path of the file.
+        name: String,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The input is ambiguous, or does not fit the options.
+    #[error("{name}: {reason}")]
+    Content {
+        /// The name of the input.
+        name: String,
+        /// What is wrong, and which option corrects it.
+        reason: String,
+    },
+    /// The rejects file or the state file cannot be written.
+    #[error("cannot write {}: {source}", path.display())]
+    Write {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// The output of a dry run cannot be written.
+    #[error("cannot write the output: {0}")]
+    Output(#[source] io::Error),
+    /// The lock file beside the state file cannot be created or locked.
+    #[error("cannot lock {} by a file beside it: {source}", path.display())]
+    Lock {
+        /// The state file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// Another load is using this state file.
+    #[error("{} is in use by another load; wait for it, or give another --state", .0.display())]
+    StateInUse(PathBuf),
+    /// The state file belongs to a load with another input or other options.
+    #[error(
+        "{reason}; {} is the state of a load of {input} into {database}: give that command line again, \
+         or another --state",
+        path.display()
+    )]
+    StateMismatch {
+        /// The state file.
+        path: PathBuf,
+        /// What differs.
+        reason: String,
+        /// The input that the state file names.
+        input: String,
+        /// The database that the state file names.
+        database: String,
+    },
+    /// The database does not exist.
+    #[error("database {0:?} not found; create it before the load")]
+    DatabaseNotFound(String),
+    /// The client cannot find out whether the database exists.
+    #[error(transparent)]
+    Client(Box<quorate_client::Error>),
+    /// A load with a state file stopped at a batch that may succeed later.
+    #[error("stopped before line {line}: {source}")]
+    Stopped {
+        /// The line at which the load will resume.
+        line: usize,
+        /// The last failure of the batch.
+        source: WriteError,
+    },
+    /// The load was interrupted, and the batches in flight got their answers.
+    #[error("interrupted before line {line}")]
+    Interrupted {
+        /// The first line that was not sent.
+        line: usize,
+    },
+    /// The load was interrupted while it waited for its last answers. Those batches may or may not be stored.
+    #[error("interrupted twice: some batches have no answer yet")]
+    Abandoned,
+    /// A thread for reading the input cannot be started.
+    #[error("cannot start a thread: {0}")]
+    Thread(#[source] io::Error),
+    /// The task that wrote a batch panicked, or its runtime shut down.
+    #[error(transparent)]
+    Task(tokio::task::JoinError),
+}
+
+impl Error {
+    pub(crate) fn read(path: &Path, source: io::Error) -> Self {
+        Self::Read { name: path.display().to_string(), source }
+    }
+
+    pub(crate) fn write(path: &Path, source: io::Error) -> Self {
+        Self::Write { path: path.to_owned(), source }
+    }
+}
+
+/// A load that ended early, with what it had done by then.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+#[non_exhaustive]
+pub struct LoadError {
+    /// Why the load ended.
+    pub cause: Error,
+    /// The results of the lines before [`Report::next_line`].
+    pub report: Box<Report>,
+}

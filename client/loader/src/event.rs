@@ -1,0 +1,100 @@
+//! What a load tells its caller while it runs.
+//!
+//! Invariant: warnings, rejected lines, traces and progress are reported in the order of their batches.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use quorate_client::{WriteError, WriteHistory};
+
+/// Something that happened during a load; see [`LoadOptions::on_event`](crate::LoadOptions::on_event).
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// The load continues from its state file.
+    Resumed {
+        /// The line at which it continues.
+        line: usize,
+        /// The points that earlier runs have written.
+        points: usize,
+    },
+    /// One or more batches have their results.
+    Progress(Progress),
+    /// Something in the input is suspicious, or was skipped without being rejected. Each warning is reported once. After
+    /// ten warnings, a last one says that there are more.
+    Warning(&'a str),
+    /// A line could not be parsed, or its point was refused or failed.
+    Rejected(RejectedLine<'a>),
+    /// A batch failed and is sent again. This is reported once for each outage, however many batches wait.
+    Retrying {
+        /// The failure.
+        error: &'a WriteError,
+        /// How long the load keeps trying.
+        limit: Duration,
+    },
+    /// A batch failed or was slow; see [`LoadOptions::trace`](crate::LoadOptions::trace).
+    Trace {
+        /// The number of the batch in this run, from 1.
+        batch: u64,
+        /// Whether the batch failed.
+        failed: bool,
+        /// The steps of its last attempt.
+        history: &'a WriteHistory,
+    },
+}
+
+/// How far a load has come.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The bytes of the input that were read for the finished batches, before decompression. Compare this with
+    /// [`Loader::size`](crate::Loader::size). It is none for blocks, and before the header of CSV.
+    pub bytes: Option<u64>,
+    /// The points that this run has written.
+    pub points: usize,
+    /// The time since this run began.
+    pub elapsed: Duration,
+}
+
+/// A line that was not written. It is displayed as its position and the reason.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct RejectedLine<'a> {
+    /// The name of its block, if it came through a [`BlockLoader`](crate::BlockLoader).
+    pub block: Option<&'a str>,
+    /// The line number, from 1.
+    pub line: usize,
+    /// The column of the fault in bytes, from 1.
+    pub column: usize,
+    /// Why the line was not written.
+    pub reason: &'a str,
+    /// The line without its newline; empty if it exceeds the length limit of 8 MiB.
+    pub text: &'a [u8],
+}
+
+impl fmt::Display for RejectedLine<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(block) = self.block {
+            write!(f, "{block} ")?;
+        }
+        let reason = self.reason.replace(['\n', '\r'], " ");
+        write!(f, "line {} column {}: {reason}", self.line, self.column)
+    }
+}
+
+type Callback = dyn Fn(Event<'_>) + Send + Sync;
+
+/// The caller's callback, if there is one.
+#[derive(Clone, Default)]
+pub(crate) struct Observer(Option<Arc<Callback>>);
+
+impl Observer {
+    pub(crate) fn new(callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
+        Self(Some(Arc::new(callback)))
+    }
+
+    pub(crate) fn emit(&self, event: Event<'_>) {
+        if let Some(callback) = &self.0 {
+            callback(event);
+        }
+    }
+}

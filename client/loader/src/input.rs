@@ -1,0 +1,209 @@
+//! The input of a load: a file or a stream, decompressed and decoded, from its beginning or from a checkpoint.
+//!
+//! Invariant: a load resumes only if all text before the checkpoint is the same as last time, which is checked by reading
+//! that text. So a file may be renamed, decompressed or extended between two runs.
+
+mod checkpoint;
+mod decode;
+mod decompress;
+mod options;
+
+use std::{
+    fmt,
+    fs::File,
+    io::{self, Cursor, Read},
+    path::{Path, PathBuf},
+};
+
+use xxhash_rust::xxh3::Xxh3;
+
+pub use self::options::Format;
+pub(crate) use self::{
+    checkpoint::Checkpoint,
+    decompress::{BLOCK, ByteCounter},
+    options::ReadOptions,
+};
+use self::{decode::Decoded, decompress::Decompressor};
+use crate::{error::Error, parse::content::Content};
+
+/// Where a load reads from. The first bytes show whether the data is compressed with gzip or zstd.
+pub struct Source(Origin);
+
+enum Origin {
+    File(PathBuf),
+    Reader(String, Box<dyn Read + Send>),
+}
+
+impl Source {
+    /// A file. Its name decides the format, unless the options do.
+    pub fn file(path: impl Into<PathBuf>) -> Self {
+        Self(Origin::File(path.into()))
+    }
+
+    /// Any stream, such as standard input. Messages call it `name`. It is read on a thread of its own, which ends after
+    /// the load as soon as a pending read returns.
+    pub fn reader(name: impl Into<String>, reader: impl Read + Send + 'static) -> Self {
+        Self(Origin::Reader(name.into(), Box::new(reader)))
+    }
+}
+
+impl fmt::Debug for Source {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.0 {
+            Origin::File(path) => f.debug_tuple("File").field(path).finish(),
+            Origin::Reader(name, _) => f.debug_tuple("Reader").field(name).finish(),
+        }
+    }
+}
+
+/// An open input.
+pub(crate) struct Input {
+    /// The decoded text from the checkpoint on.
+    pub(crate) source: Box<dyn Read + Send>,
+    /// The name for messages.
+    pub(crate) name: String,
+    /// The size in raw bytes, if it is known.
+    pub(crate) size: Option<u64>,
+    /// The raw bytes that have been read.
+    pub(crate) raw_bytes: ByteCounter,
+    /// The position at which reading continues.
+    pub(crate) checkpoint: Checkpoint,
+    /// The hash of all text before the checkpoint.
+    pub(crate) hash: Xxh3,
+    /// The options, with the format decided.
+    pub(crate) reading: ReadOptions,
+    pub(crate) content: Content,
+}
+
+/// Whether any text follows a checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Remainder {
+    Nothing,
+    More,
+}
+
+impl Input {
+    /// Checks the options and opens the source, without reading from it.
+    pub(crate) fn open(source: Source, reading: &ReadOptions) -> Result<Self, Error> {
+        let path = match &source.0 {
+            Origin::File(path) => Some(path.as_path()),
+            Origin::Reader(..) => None,
+        };
+        let reading = reading.for_file(path);
+        let content = reading.content()?;
+        let (source, name, size) = match source.0 {
+            Origin::Reader(name, reader) => (reader, name, None),
+            Origin::File(path) => {
+                let (file, size) = open_file(&path).map_err(|error| Error::read(&path, error))?;
+                (Box::new(file) as Box<dyn Read + Send>, path.display().to_string(), size)
+            }
+        };
+        let (source, raw_bytes) = Decompressor::new(source);
+        let source = Box::new(Decoded::new(source, reading.decoder(), reading.returns()));
+        let (checkpoint, hash) = (Checkpoint::start(), Xxh3::new());
+        Ok(Self { source, name, size, raw_bytes, checkpoint, hash, reading, content })
+    }
+
+    /// Reads and verifies the text before a checkpoint, and finds out whether more text follows.
+    pub(crate) fn skip(&mut self, to: &Checkpoint) -> Result<Remainder, String> {
+        let failed = |error: io::Error| format!("cannot read {}: {error}", self.name);
+        let mut block = vec![0; BLOCK];
+        let mut left = to.offset;
+        while left > 0 {
+            let most = usize::try_from(left).unwrap_or(BLOCK).min(BLOCK);
+            let some = read(&mut self.source, block.get_mut(..most).unwrap_or_default());
+            match some.map_err(failed)? {
+                0 => return Err(format!("{} has fewer lines than were loaded", self.name)),
+                length => {
+                    self.hash.update(block.get(..length).unwrap_or_default());
+                    left -= length as u64;
+                }
+            }
+        }
+        if self.hash.digest() != to.hash {
+            return Err(format!("{} is not what was loaded", self.name));
+        }
+        self.checkpoint = to.clone();
+        let mut next = [0];
+        if read(&mut self.source, &mut next).map_err(failed)? == 0 {
+            return Ok(Remainder::Nothing);
+        }
+        if to.open {
+            // The last line that was loaded had no newline, and has become longer.
+            return Err(format!("{} has grown within the line that was its last", self.name));
+        }
+        let source = std::mem::replace(&mut self.source, Box::new(io::empty()));
+        self.source = Box::new(Cursor::new(next).chain(source));
+        Ok(Remainder::More)
+    }
+}
+
+/// Opens a file, and returns its size if it is a regular file.
+fn open_file(path: &Path) -> io::Result<(File, Option<u64>)> {
+    let file = File::open(path)?;
+    let metadata = file.metadata()?;
+    if metadata.is_dir() {
+        return Err(io::Error::new(io::ErrorKind::IsADirectory, "it is a directory"));
+    }
+    Ok((file, metadata.is_file().then_some(metadata.len())))
+}
+
+/// Reads some bytes, and tries again if a signal interrupts the call.
+pub(crate) fn read(source: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {
+    loop {
+        match source.read(buffer) {
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            ended => return ended,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn input(text: &str) -> Input {
+        let source = Source::reader("x", Cursor::new(text.to_owned()));
+        Input::open(source, &ReadOptions::default()).unwrap()
+    }
+
+    fn checkpoint(text: &str) -> Checkpoint {
+        let hash = xxhash_rust::xxh3::xxh3_64(text.as_bytes());
+        let line = text.lines().count() + 1;
+        Checkpoint {
+            offset: text.len() as u64,
+            line,
+            hash,
+            open: !text.is_empty() && !text.ends_with('\n'),
+            before: None,
+        }
+    }
+
+    #[test]
+    fn the_same_input_resumes_at_the_checkpoint() {
+        let mut same = input("a v=1\nb v=2\n");
+        assert_eq!(same.skip(&checkpoint("a v=1\n")), Ok(Remainder::More));
+        let mut rest = String::new();
+        same.source.read_to_string(&mut rest).unwrap();
+        assert_eq!((rest.as_str(), same.checkpoint.line), ("b v=2\n", 2));
+        assert_eq!(input("a v=1\n").skip(&checkpoint("a v=1\n")), Ok(Remainder::Nothing));
+        assert_eq!(input("a v=1").skip(&checkpoint("a v=1")), Ok(Remainder::Nothing));
+        assert_eq!(input("").skip(&Checkpoint::start()), Ok(Remainder::Nothing));
+        assert_eq!(input("a").skip(&Checkpoint::start()), Ok(Remainder::More));
+    }
+
+    /// A byte-order mark and Windows line endings do not change the text.
+    #[test]
+    fn an_input_that_was_saved_again_goes_on() {
+        let mut windows = input("\u{feff}a v=1\r\nb v=2\r\n");
+        assert_eq!(windows.skip(&checkpoint("a v=1\n")), Ok(Remainder::More));
+    }
+
+    #[test]
+    fn another_input_is_refused() {
+        let refused = |text: &str, loaded: &str| input(text).skip(&checkpoint(loaded)).unwrap_err();
+        assert_eq!(refused("a v=2\nb v=2\n", "a v=1\n"), "x is not what was loaded");
+        assert_eq!(refused("a v=", "a v=1\n"), "x has fewer lines than were loaded");
+        assert!(refused("a v=12\n", "a v=1").contains("has grown within"));
+    }
+}

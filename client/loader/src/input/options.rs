@@ -1,0 +1,172 @@
+//! The options that decide how an input is read: format, encoding, context and CSV.
+//!
+//! Invariant: all of a load is read in the same way. So the state file stores these options, by their field names.
+
+use std::path::Path;
+
+use quorate_protocol::text::{Decoder, Encoding};
+use serde::{Deserialize, Serialize};
+
+use super::decode::CarriageReturns;
+use crate::{
+    error::Error,
+    parse::{
+        chunk::Form,
+        content::Content,
+        contexts::Contexts,
+        csv::{CsvOptions, Settings, Tables},
+    },
+};
+
+/// The format of an input.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum Format {
+    /// InfluxDB's line protocol, including exports by `influx_inspect`.
+    #[serde(rename = "lp")]
+    LineProtocol,
+    /// A table with a header, including InfluxDB's annotated CSV.
+    #[serde(rename = "csv")]
+    Csv,
+}
+
+/// How an input is read.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct ReadOptions {
+    pub(crate) format: Option<Format>,
+    pub(crate) encoding: Encoding,
+    pub(crate) context: Option<String>,
+    pub(crate) csv: CsvOptions,
+}
+
+impl ReadOptions {
+    /// Decides the format by the name of the file, unless it was given. Line protocol becomes none, so that a state file
+    /// matches whether that format was given or not.
+    pub(crate) fn for_file(&self, file: Option<&Path>) -> Self {
+        let format = self.format.or_else(|| file.is_some_and(is_csv).then_some(Format::Csv));
+        Self { format: format.filter(|format| *format == Format::Csv), ..self.clone() }
+    }
+
+    fn is_csv(&self) -> bool {
+        self.format == Some(Format::Csv)
+    }
+
+    /// Whether these options read UTF-8 correctly only if it begins with a byte-order mark.
+    pub(crate) fn needs_bom(&self) -> bool {
+        matches!(self.encoding, Encoding::Latin1 | Encoding::Utf16)
+    }
+
+    pub(crate) fn decoder(&self) -> Decoder {
+        Decoder::new(self.encoding)
+    }
+
+    /// What a carriage return without a newline may mean.
+    pub(crate) fn returns(&self) -> CarriageReturns {
+        match self.encoding {
+            _ if self.is_csv() => CarriageReturns::MayEndRows,
+            Encoding::Bytes => CarriageReturns::AreText,
+            _ => CarriageReturns::MayEndLines,
+        }
+    }
+
+    /// Whether the input is CSV and no time format was given.
+    pub(crate) fn guesses_times(&self) -> bool {
+        self.is_csv() && self.csv.time_format.is_none()
+    }
+
+    /// Checks the options, and returns the selector for their format.
+    pub(crate) fn content(&self) -> Result<Content, Error> {
+        if !self.is_csv() {
+            if self.csv != CsvOptions::default() {
+                return Err(Error::Options(
+                    "the flags for CSV need --format csv, or a FILE whose name ends in .csv"
+                        .to_owned(),
+                ));
+            }
+            let mut contexts = Contexts::new(self.context.clone());
+            if self.encoding == Encoding::Bytes {
+                contexts.form = Form::Bytes;
+            }
+            return Ok(Content::Lines(contexts));
+        }
+        if self.context.is_some() {
+            return Err(Error::Options(
+                "--context is for exports in line protocol, not for CSV".to_owned(),
+            ));
+        }
+        let settings = Settings::new(self.csv.clone()).map_err(Error::Options)?;
+        Ok(Content::Rows(Tables::new(settings)))
+    }
+}
+
+/// Whether the name of a file ends in `.csv` or `.tsv`, before any extension of a compressed file.
+fn is_csv(file: &Path) -> bool {
+    let name = file.file_name().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let name = [".gz", ".zst"].iter().find_map(|end| name.strip_suffix(end)).unwrap_or(&name);
+    name.ends_with(".csv") || name.ends_with(".tsv")
+}
+
+#[cfg(test)]
+impl ReadOptions {
+    /// The options that these flags of `quorate write` stand for. Flags keep tables of test cases short.
+    pub(crate) fn by(words: &[&str]) -> Self {
+        let mut reading = Self::default();
+        for pair in words.chunks(2) {
+            let (csv, value) = (reading.csv.clone(), pair[1]);
+            let list = value.split(',');
+            match pair[0] {
+                "--format" => reading.format = serde_json::from_value(value.into()).unwrap(),
+                "--encoding" => reading.encoding = value.parse().unwrap(),
+                "--context" => reading.context = Some(value.to_owned()),
+                "--measurement" => reading.csv = csv.measurement(value),
+                "--tags" => reading.csv = csv.tags(list),
+                "--time" => reading.csv = csv.time(list),
+                "--time-format" => reading.csv = csv.time_format(value),
+                "--timezone" => reading.csv = csv.timezone(value),
+                "--repeated-hour" => {
+                    reading.csv = csv.repeated_hour(serde_json::from_value(value.into()).unwrap());
+                }
+                "--header" => reading.csv = csv.header(list),
+                "--columns" => reading.csv = csv.columns(list),
+                "--delimiter" => reading.csv = csv.delimiter(value),
+                "--decimal" => reading.csv = csv.decimal(value),
+                other => panic!("unknown flag {other}"),
+            }
+        }
+        reading
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_of_a_file_says_its_format_unless_a_flag_does() {
+        for (name, csv) in [
+            ("a.csv", true),
+            ("dir/A.CSV.gz", true),
+            ("a.tsv.zst", true),
+            ("a.lp", false),
+            ("csv", false),
+        ] {
+            assert_eq!(
+                ReadOptions::default().for_file(Some(Path::new(name))).is_csv(),
+                csv,
+                "{name}"
+            );
+        }
+        let lp = ReadOptions { format: Some(Format::LineProtocol), ..ReadOptions::default() };
+        assert_eq!(lp.for_file(Some(Path::new("a.csv"))), ReadOptions::default());
+        let csv = ReadOptions { format: Some(Format::Csv), ..ReadOptions::default() };
+        assert!(csv.for_file(None).is_csv());
+    }
+
+    #[test]
+    fn flags_of_another_format_are_refused() {
+        let context = Some("a:b".to_owned());
+        let csv = ReadOptions { format: Some(Format::Csv), context, ..ReadOptions::default() };
+        assert!(matches!(csv.content(), Err(Error::Options(_))));
+    }
+}

@@ -1,0 +1,188 @@
+//! One run of a load, from its input to the last answer.
+//!
+//! Invariants: the next batches are read while earlier batches are in flight. After an interruption nothing new is sent,
+//! and the batches in flight still get their answers.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use quorate_client::{Client, Database};
+use tokio::sync::Notify;
+
+use crate::{
+    error::{Error, LoadError},
+    input::{Input, Source},
+    options::LoadOptions,
+    read,
+    rejects::Rejects,
+    report::Report,
+    send::Sender,
+    state::{Checkpointer, Opened},
+};
+
+/// Maximum number of batches in flight.
+const IN_FLIGHT: usize = 4;
+
+/// A load whose files are open. [`Self::load`] runs it.
+///
+/// Opening needs no cluster, so a program can report a wrong path or option before it connects.
+pub struct Loader {
+    options: LoadOptions,
+    input: Input,
+    sender: Sender,
+    finished: bool,
+    interrupter: Interrupter,
+}
+
+/// Interrupts a load from another task or thread, for example on Ctrl-C.
+#[derive(Clone, Debug)]
+pub struct Interrupter(Arc<Notify>);
+
+impl Interrupter {
+    /// Makes the load stop sending, wait for the batches in flight, and end with [`Error::Interrupted`]. If the load is
+    /// already waiting for its last answers, it ends at once with [`Error::Abandoned`].
+    pub fn interrupt(&self) {
+        self.0.notify_one();
+    }
+}
+
+impl Loader {
+    /// Checks the options, and opens the input, the state file and the rejects file.
+    ///
+    /// This call blocks. To resume a load, it reads all of the input that earlier runs have loaded.
+    ///
+    /// # Errors
+    /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to another load.
+    pub fn open(source: Source, options: &LoadOptions) -> Result<Self, Error> {
+        let mut input = Input::open(source, &options.reading)?;
+        let parsing = options.parsing();
+        let (checkpointer, rejects, finished) = match &options.state {
+            None => (None, Rejects::open(options)?, false),
+            Some(path) => {
+                let Opened { checkpointer, rejects, finished } =
+                    Checkpointer::open(path, options, parsing, &mut input)?;
+                (Some(checkpointer), rejects, finished)
+            }
+        };
+        let mut sender = Sender::new(options, parsing, rejects, IN_FLIGHT);
+        if let Some(checkpointer) = checkpointer {
+            sender.resume(checkpointer);
+        }
+        let interrupter = Interrupter(Arc::default());
+        Ok(Self { options: options.clone(), input, sender, finished, interrupter })
+    }
+
+    /// The size of the input in bytes, before decompression; none unless it is a regular file.
+    #[must_use]
+    pub const fn size(&self) -> Option<u64> {
+        self.input.size
+    }
+
+    /// The bytes of [`Self::size`] that were read to reach the checkpoint of the state file.
+    #[must_use]
+    pub fn position(&self) -> u64 {
+        self.input.raw_bytes.bytes()
+    }
+
+    /// The report of the earlier runs, if the state file shows that they have loaded all of the input.
+    #[must_use]
+    pub fn finished(&self) -> Option<Report> {
+        self.finished.then(|| self.sender.report(self.input.reading.guesses_times()))
+    }
+
+    /// A handle that interrupts [`Self::load`].
+    #[must_use]
+    pub fn interrupter(&self) -> Interrupter {
+        self.interrupter.clone()
+    }
+
+    /// Writes the input through `client`, which stays open. A finished load sends nothing and returns its report again.
+    ///
+    /// Success does not mean that every line was written: see [`Tally::is_complete`](crate::Tally::is_complete). The state
+    /// file and the rejects file are written on the calling task. If the future is dropped, the load can resume from its
+    /// state file as after a crash.
+    ///
+    /// # Errors
+    /// If the database does not exist, or the load ends before its input does. The error includes the report so far.
+    pub async fn load(self, client: &Client) -> Result<Report, LoadError> {
+        if let Some(report) = self.finished() {
+            return Ok(report);
+        }
+        let Self { options, mut input, mut sender, interrupter, .. } = self;
+        let guesses_times = input.reading.guesses_times();
+        let ended = async {
+            let database = find_database(client, &options.database, options.write.timeout).await?;
+            input.content.set_database(Some(&database));
+            sender.start(Some(client));
+            run(&mut sender, input, &interrupter.0).await
+        };
+        let ended = ended.await.and(sender.rejects.finish());
+        let report = sender.report(guesses_times);
+        match ended {
+            Ok(()) => Ok(report),
+            Err(cause) => Err(LoadError { cause, report: Box::new(report) }),
+        }
+    }
+}
+
+impl fmt::Debug for Loader {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Loader")
+            .field("input", &self.input.name)
+            .field("options", &self.options)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Looks up the database, whose field types decide how CSV is read. It counts as missing only in a current map.
+async fn find_database(
+    client: &Client,
+    name: &str,
+    timeout: Duration,
+) -> Result<Arc<Database>, Error> {
+    let find = || client.map().databases.iter().find(|database| database.name == name).cloned();
+    if let Some(database) = find() {
+        return Ok(database);
+    }
+    client.current_map(timeout).await.map_err(|error| Error::Client(Box::new(error)))?;
+    find().ok_or_else(|| Error::DatabaseNotFound(name.to_owned()))
+}
+
+/// Sends the input until it ends or the load is interrupted, and waits for the answers.
+async fn run(sender: &mut Sender, input: Input, interrupts: &Notify) -> Result<(), Error> {
+    let mut batches = read::start(input, sender.batch_size.clone(), sender.parsing)?;
+    let (mut read_error, mut interrupted) = (None, false);
+    while !interrupted {
+        let next = tokio::select! {
+            next = batches.recv() => next,
+            () = interrupts.notified() => {
+                interrupted = true;
+                None
+            }
+        };
+        let parsed = match next {
+            Some(Ok(parsed)) => parsed,
+            Some(Err(error)) => {
+                read_error = Some(error);
+                break;
+            }
+            None => break,
+        };
+        tokio::select! {
+            sent = sender.send(parsed) => sent?,
+            () = interrupts.notified() => interrupted = true,
+        }
+    }
+    if interrupted {
+        sender.stop_retrying();
+    }
+    // The batches in flight get their answers within the timeout. A user who cannot wait interrupts again.
+    tokio::select! {
+        drained = sender.drain() => drained?,
+        () = interrupts.notified() => return Err(Error::Abandoned),
+    }
+    match read_error {
+        Some(error) => Err(error),
+        None if interrupted => Err(Error::Interrupted { line: sender.next_line() }),
+        None => sender.mark_finished(),
+    }
+}

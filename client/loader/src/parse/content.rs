@@ -1,0 +1,118 @@
+//! Selects the lines of an input that are loaded, for line protocol and for CSV.
+//!
+//! Invariant: the selection depends only on the input and the options. A checkpoint stores what earlier lines have shown
+//! about later lines, so that a load can resume there.
+
+use std::sync::Arc;
+
+use quorate_protocol::{line::Precision, map::Database};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    chunk::{Chunk, Form},
+    contexts::{Contexts, Position},
+    csv::{TableContext, Tables},
+    cutter::Cutter,
+    scan::Scan,
+};
+
+/// The selector for the format of an input.
+#[derive(Clone, Debug)]
+pub(crate) enum Content {
+    Lines(Contexts),
+    Rows(Tables),
+}
+
+/// What the lines before a checkpoint have shown about the lines after it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum ParserContext {
+    Context(Position),
+    Heading(TableContext),
+}
+
+/// The result of selecting from one chunk.
+#[derive(Debug, Default)]
+pub(crate) struct Selection {
+    /// The lines to parse.
+    pub(crate) chunks: Vec<Chunk>,
+    /// Warnings about the other lines.
+    pub(crate) notes: Vec<String>,
+    pub(crate) stop: Option<Stop>,
+}
+
+/// The position at which a load must end, and the reason.
+#[derive(Debug)]
+pub(crate) struct Stop {
+    /// The text of the chunk before that position.
+    pub(crate) before: Vec<u8>,
+    pub(crate) line: usize,
+    pub(crate) reason: String,
+}
+
+impl Selection {
+    /// Selects all lines of a chunk.
+    pub(crate) fn all(chunk: Chunk) -> Self {
+        Self { chunks: vec![chunk], ..Self::default() }
+    }
+}
+
+impl Content {
+    /// Sets the target database, whose existing fields keep their types.
+    pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
+        if let Self::Rows(tables) = self {
+            tables.set_database(database);
+        }
+    }
+
+    /// Sets the unit of numeric times.
+    pub(crate) fn set_precision(&mut self, precision: Precision) {
+        if let Self::Rows(tables) = self {
+            tables.set_precision(precision);
+        }
+    }
+
+    /// A cutter for the rest of the input, which begins with line `line`.
+    pub(crate) fn cutter(&self, line: usize) -> Cutter {
+        match self {
+            Self::Lines(contexts) => Cutter::new(Scan::default()).at(line, contexts.form.clone()),
+            Self::Rows(tables) => Cutter::new(tables.form().scan()).at(line, tables.form()),
+        }
+    }
+
+    /// Restores the context of a checkpoint.
+    pub(crate) fn resume(&mut self, before: Option<&ParserContext>) {
+        match (self, before) {
+            (Self::Lines(contexts), Some(ParserContext::Context(position))) => {
+                contexts.resume(position)
+            }
+            (Self::Rows(tables), Some(ParserContext::Heading(heading))) => tables.resume(heading),
+            _ => {}
+        }
+    }
+
+    /// The context for a checkpoint after the last chunk.
+    pub(crate) fn before(&self) -> Option<ParserContext> {
+        match self {
+            Self::Lines(contexts) => contexts.position().cloned().map(ParserContext::Context),
+            Self::Rows(tables) => tables.heading().cloned().map(ParserContext::Heading),
+        }
+    }
+
+    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
+        match (self, &chunk.form) {
+            // Only the last piece of an overlong line is left, so it cannot be examined. It is passed on to be rejected.
+            (_, Form::OverlongEnd(_)) => Selection::all(chunk),
+            (Self::Lines(contexts), _) => contexts.select(chunk),
+            (Self::Rows(tables), _) => tables.select(chunk),
+        }
+    }
+
+    /// At the end of the input: the error message if the chosen context or a header was never found.
+    pub(crate) fn missing(&self) -> Option<String> {
+        match self {
+            Self::Lines(contexts) => contexts.missing(),
+            Self::Rows(tables) => tables.missing(),
+        }
+    }
+}

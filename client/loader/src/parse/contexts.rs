@@ -1,0 +1,317 @@
+//! Follows the headers of `influx_inspect export`, which name the context (database and policy) of its points.
+//!
+//! Invariant: points of two contexts never go into one database unless the user asked for it. If no context is chosen,
+//! the points of the first context are loaded, and the load ends at the first point of another context.
+
+use memchr::memmem;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    chunk::{Chunk, Form},
+    content::{Selection, Stop},
+};
+
+const DATABASE: &[u8] = b"# CONTEXT-DATABASE:";
+const POLICY: &[u8] = b"# CONTEXT-RETENTION-POLICY:";
+/// The common prefix of both headers.
+const HEADER: &[u8] = b"# CONTEXT-";
+/// The database of InfluxDB's own statistics, which is part of every complete export.
+const INTERNAL: &str = "_internal";
+/// Maximum number of skipped contexts that messages name.
+const MAX_NAMED: usize = 20;
+
+/// A database, and a policy if there is a header for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Context {
+    database: String,
+    policy: Option<String>,
+    /// The line of its header.
+    line: usize,
+}
+
+impl Context {
+    fn name(&self) -> String {
+        match &self.policy {
+            Some(policy) => format!("{}:{policy}", self.database),
+            None => self.database.clone(),
+        }
+    }
+
+    /// Whether `chosen`, written as DB or DB:POLICY, names this context.
+    fn is(&self, chosen: &str) -> bool {
+        self.database == chosen || self.name() == chosen
+    }
+}
+
+/// What the headers up to some line have shown. Checkpoints store it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Position {
+    /// The context of the next points.
+    now: Option<Context>,
+    /// The name of the context whose points are being loaded.
+    loaded: Option<String>,
+    /// Whether points of a wanted context have been found.
+    found: bool,
+    /// The names of the contexts that were skipped.
+    others: Vec<String>,
+}
+
+/// Keeps the contexts of one input apart.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Contexts {
+    /// The context that the user chose, as DB or DB:POLICY.
+    chosen: Option<String>,
+    position: Position,
+    /// How the lines of the input are parsed.
+    pub(crate) form: Form,
+}
+
+enum Verdict {
+    Load,
+    Skip,
+    Stop(String),
+}
+
+/// A line that names a database or a policy.
+enum Header {
+    Database(String),
+    Policy(String),
+}
+
+impl Contexts {
+    pub(crate) fn new(chosen: Option<String>) -> Self {
+        Self { chosen, position: Position::default(), form: Form::Text }
+    }
+
+    pub(crate) fn resume(&mut self, position: &Position) {
+        self.position = position.clone();
+    }
+
+    /// The position for a checkpoint; none before the first header.
+    pub(crate) fn position(&self) -> Option<&Position> {
+        self.position.now.is_some().then_some(&self.position)
+    }
+
+    /// The lines of a chunk that are to be loaded.
+    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
+        if memmem::find(&chunk.text, HEADER).is_some() {
+            self.divide(&chunk)
+        } else {
+            self.judge(chunk)
+        }
+    }
+
+    /// Loads, skips or refuses a chunk that belongs to one context.
+    fn judge(&mut self, chunk: Chunk) -> Selection {
+        let is_point = |line: &[u8]| !matches!(line.trim_ascii_start().first(), None | Some(b'#'));
+        if !chunk.text.split(|byte| *byte == b'\n').any(is_point) {
+            return Selection::default();
+        }
+        let mut selection = Selection::default();
+        match self.verdict(&mut selection.notes) {
+            Verdict::Load => selection.chunks.push(chunk),
+            Verdict::Skip => {}
+            Verdict::Stop(reason) => {
+                selection.stop = Some(Stop { before: Vec::new(), line: chunk.first_line, reason });
+            }
+        }
+        selection
+    }
+
+    /// Splits a chunk at its headers, and judges each part.
+    fn divide(&mut self, chunk: &Chunk) -> Selection {
+        let mut selection = Selection::default();
+        let lines: Vec<_> = chunk.lines().collect();
+        let header = |(range, _): &(std::ops::Range<usize>, usize)| {
+            header(chunk.text.get(range.clone()).unwrap_or_default())
+        };
+        for group in lines.chunk_by(|a, b| header(a).is_none() && header(b).is_none()) {
+            let [(first, line), ..] = group else { continue };
+            match group.first().and_then(header) {
+                Some(Header::Database(database)) => {
+                    self.position.now = Some(Context { database, policy: None, line: *line });
+                }
+                Some(Header::Policy(policy)) => {
+                    if let Some(now) = &mut self.position.now {
+                        now.policy = Some(policy);
+                    }
+                }
+                None => {
+                    let end = group.last().map_or(first.end, |(last, _)| last.end);
+                    let part = self.judge(chunk.part(first.start..end, *line));
+                    selection.chunks.extend(part.chunks);
+                    selection.notes.extend(part.notes);
+                    if let Some(stop) = part.stop {
+                        let before = chunk.text.get(..first.start).unwrap_or_default().to_vec();
+                        selection.stop = Some(Stop { before, ..stop });
+                        break;
+                    }
+                }
+            }
+        }
+        selection
+    }
+
+    /// Decides what happens to the points of the current context.
+    fn verdict(&mut self, notes: &mut Vec<String>) -> Verdict {
+        let Position { now, loaded, found, others } = &mut self.position;
+        let Some(now) = now else {
+            return if self.chosen.is_some() { Verdict::Skip } else { Verdict::Load };
+        };
+        let wanted = match &self.chosen {
+            Some(chosen) => now.is(chosen),
+            None => now.database != INTERNAL,
+        };
+        if !wanted {
+            let (name, line) = (now.name(), now.line);
+            if !others.contains(&name) && others.len() < MAX_NAMED {
+                let how = format!("--context {name} loads them");
+                notes.push(format!("the points of {name} (line {line}) are passed over; {how}"));
+                others.push(name);
+            }
+            return Verdict::Skip;
+        }
+        *found = true;
+        let name = now.name();
+        let other = loaded.as_ref().filter(|other| self.chosen.is_none() && **other != name);
+        if let Some(other) = other {
+            return Verdict::Stop(format!(
+                "the points from line {} on are of {name}, those before it of {other}; load \
+                 --context {other} and --context {name} one by one, each into its own database or \
+                 --rp",
+                now.line
+            ));
+        }
+        *loaded = Some(name);
+        Verdict::Load
+    }
+
+    /// At the end of the input: the error message if the chosen context was not found.
+    pub(crate) fn missing(&self) -> Option<String> {
+        let chosen = self.chosen.as_ref().filter(|_| !self.position.found)?;
+        let others = self.position.others.join(", ");
+        Some(match others.as_str() {
+            "" => format!(
+                "there are no points behind a '# CONTEXT-DATABASE:' line for --context {chosen}"
+            ),
+            others => format!("there are no points of --context {chosen}, only of {others}"),
+        })
+    }
+}
+
+fn header(line: &[u8]) -> Option<Header> {
+    let text = |name: &[u8]| String::from_utf8_lossy(name.trim_ascii()).into_owned();
+    if let Some(name) = line.strip_prefix(DATABASE) {
+        return Some(Header::Database(text(name)));
+    }
+    line.strip_prefix(POLICY).map(|name| Header::Policy(text(name)))
+}
+
+/// Whether a line that could not be parsed is a statement, such as an export has below `# DDL`.
+pub(crate) fn is_statement(line: &[u8]) -> bool {
+    const BEGINNINGS: [&[u8]; 5] = [
+        b"CREATE DATABASE ",
+        b"CREATE RETENTION ",
+        b"CREATE USER ",
+        b"ALTER RETENTION ",
+        b"GRANT ",
+    ];
+    BEGINNINGS.iter().any(|beginning| line.starts_with(beginning))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EXPORT: &str = "\
+# INFLUXDB EXPORT: 1677-09-21T00:12:43Z - 2262-04-11T23:47:16Z
+# DDL
+CREATE DATABASE shop WITH NAME autogen
+# DML
+# CONTEXT-DATABASE:_internal
+# CONTEXT-RETENTION-POLICY:monitor
+runtime Alloc=1i 1
+# CONTEXT-DATABASE:shop
+# CONTEXT-RETENTION-POLICY:autogen
+# writing tsm data
+till,no=1 sum=20.5 1
+till,no=2 sum=21 1
+# CONTEXT-DATABASE:shop
+# CONTEXT-RETENTION-POLICY:autogen
+# writing wal data
+till,no=1 sum=22 2
+# CONTEXT-DATABASE:empty
+# CONTEXT-RETENTION-POLICY:autogen
+# CONTEXT-DATABASE:shop
+# CONTEXT-RETENTION-POLICY:year
+till,no=1 sum=99 1
+";
+
+    /// Loads the export in chunks of `lines` lines. Returns the loaded sums, all notes, and the error, if any.
+    fn load(chosen: Option<&str>, lines: usize) -> (Vec<String>, Vec<String>, Option<String>) {
+        let mut contexts = Contexts::new(chosen.map(str::to_owned));
+        let all: Vec<&str> = EXPORT.split_inclusive('\n').collect();
+        let (mut sums, mut notes) = (Vec::new(), Vec::new());
+        for (number, piece) in all.chunks(lines).enumerate() {
+            let text = piece.concat();
+            let first_line = number * lines + 1;
+            let chunk =
+                Chunk { text: text.clone().into(), first_line, form: Form::Text, source: None };
+            let selection = contexts.select(chunk);
+            for chunk in selection.chunks {
+                let text = String::from_utf8(chunk.text).unwrap();
+                let values =
+                    text.lines().filter_map(|line| line.split_once("sum=")?.1.split_once(' '));
+                sums.extend(values.map(|(sum, _)| sum.to_owned()));
+            }
+            notes.extend(selection.notes);
+            if let Some(stop) = selection.stop {
+                assert!(text.as_bytes().starts_with(&stop.before));
+                assert_eq!(all[stop.line - 1], "till,no=1 sum=99 1\n");
+                return (sums, notes, Some(stop.reason));
+            }
+            // Simulates a load that is resumed after every chunk.
+            let position = contexts.position().cloned();
+            contexts = Contexts::new(chosen.map(str::to_owned));
+            position.iter().for_each(|position| contexts.resume(position));
+        }
+        (sums, notes, contexts.missing())
+    }
+
+    #[test]
+    fn contexts_are_never_mixed() {
+        for lines in [1, 2, 5, 100] {
+            let (sums, notes, stopped) = load(None, lines);
+            assert_eq!(sums, ["20.5", "21", "22"]);
+            let stopped = stopped.unwrap();
+            for part in ["--context shop:autogen", "--context shop:year", "line 19"] {
+                assert!(stopped.contains(part), "{stopped}");
+            }
+            assert_eq!(notes.len(), 1, "{notes:?}");
+            assert!(notes[0].contains("_internal:monitor"), "{notes:?}");
+        }
+    }
+
+    #[test]
+    fn one_of_them_can_be_chosen() {
+        for lines in [1, 3, 100] {
+            for (chosen, expected) in [
+                ("shop:year", &["99"][..]),
+                ("shop:autogen", &["20.5", "21", "22"][..]),
+                ("shop", &["20.5", "21", "22", "99"][..]),
+                ("_internal", &[][..]),
+            ] {
+                let (sums, _, missing) = load(Some(chosen), lines);
+                assert_eq!(
+                    (sums, missing),
+                    (expected.iter().map(|s| (*s).to_owned()).collect(), None)
+                );
+            }
+            let missing = load(Some("other"), lines).2.unwrap();
+            assert!(
+                missing.contains("only of _internal:monitor, shop:autogen, shop:year"),
+                "{missing}"
+            );
+        }
+    }
+}

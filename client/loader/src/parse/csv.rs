@@ -1,0 +1,30 @@
+//! CSV: tables with a header, as spreadsheets, loggers and InfluxDB write them.
+//!
+//! Invariants: a row gives at most one point, and a bad row does not affect other rows. If a table can be read in more
+//! than one way, nothing is guessed: the load ends before the first row and names the option that decides it. This
+//! module uses no files and no network: it turns bytes into the points of a batch.
+//!
+//! Reading order: `tables` finds headers, `header` and `annotations` give columns their roles, `guess` infers their
+//! types, and `rows` turns `cells` into points with the help of `number` and `time`. `query_output` is the dialect that
+//! `quorate query` writes.
+
+mod annotations;
+mod cells;
+mod guess;
+mod header;
+mod number;
+mod options;
+mod order;
+mod pattern;
+pub mod query_output;
+mod rows;
+mod settings;
+mod tables;
+mod time;
+mod value;
+mod zone;
+
+pub use options::{CsvOptions, RepeatedHour};
+pub(crate) use rows::Rows;
+pub(crate) use settings::Settings;
+pub(crate) use tables::{TableContext, Tables};

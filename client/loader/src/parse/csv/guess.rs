@@ -1,0 +1,278 @@
+//! Infers column types and the decimal mark from the first rows of a table, unless they are declared.
+//!
+//! Invariant: numbers are floats, because a column of whole numbers may have decimals later. If the first rows are
+//! ambiguous, nothing is guessed: the load ends before them and names the option that decides it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{line::Precision, schema::FieldType};
+
+use super::{
+    cells::cells,
+    header::{Column, Role, TIMES},
+    number::{DecimalMark, Number, has_leading_zero, is_too_long, number, shows_comma},
+    rows::{Entry, RowError, Rows, Table},
+    settings::Settings,
+    time::is_plain_date,
+    value::{ambiguity, is_boolean},
+};
+use crate::parse::{chunk::Chunk, precision::YEAR};
+
+/// The first cells of each kind in a column, with their lines.
+#[derive(Debug, Default)]
+struct ColumnSamples {
+    number: Option<(String, usize)>,
+    boolean: Option<(String, usize)>,
+    text: Option<(String, usize)>,
+    /// A cell that can be read as two different numbers.
+    ambiguous: Option<(String, usize)>,
+    /// A cell with digits that a float would lose.
+    long: Option<(String, usize)>,
+    /// Whether some number is not a valid signed integer, and whether some number is not a valid unsigned integer.
+    not_integer: bool,
+    not_unsigned: bool,
+    /// The type that the field has in the database, for the measurement of some row.
+    known: Option<FieldType>,
+}
+
+/// Returns the table with what the rows of `chunk` show about it; none if there is nothing to infer.
+pub(super) fn complete(rows: &Rows, chunk: &Chunk) -> Result<Option<Table>, String> {
+    let Rows { table, settings, .. } = rows;
+    let open: Vec<usize> = table
+        .columns
+        .iter()
+        .enumerate()
+        .filter(|(_, column)| needs_type(column, settings))
+        .map(|(at, _)| at)
+        .collect();
+    if open.is_empty() && table.comma.is_some() {
+        return Ok(None);
+    }
+    let is_row = |row: &str| {
+        !table.is_blank(row) && (!row.contains('"') || cells(row, table.separator).is_some())
+    };
+    let all: Vec<(&str, usize)> = chunk.rows().filter(|(row, _)| is_row(row)).collect();
+    if all.is_empty() {
+        return Ok(None);
+    }
+    let mut table = Table::clone(table);
+    if table.comma.is_none() {
+        check_numbers(rows, &all)?;
+        check_times(rows, &all)?;
+        table.comma = Some(settings.comma.unwrap_or_else(|| has_comma(&table, &all)));
+        if table.separator == b';' && table.comma == Some(false) && settings.comma.is_none() {
+            check_points(&table, &all)?;
+        }
+    }
+    let mut seen: Vec<ColumnSamples> = open.iter().map(|_| ColumnSamples::default()).collect();
+    let marks = settings.marks(table.comma);
+    for (row, line) in all {
+        // A row that cannot be split into cells is skipped here, and rejected later.
+        let _ = rows.with_entries(row, |entries| {
+            let measurement = rows.measurement(entries).unwrap_or_default();
+            for (entry, seen) in open.iter().filter_map(|at| entries.get(*at)).zip(&mut seen) {
+                match settings.type_of_field(measurement, &entry.column.name) {
+                    Some(kind) => seen.known = Some(kind),
+                    None => seen.note(entry, line, marks),
+                }
+            }
+            Ok(())
+        });
+    }
+    for (at, seen) in open.into_iter().zip(seen) {
+        if let Some(column) = table.columns.get_mut(at) {
+            column.guess = seen.kind(&column.name, marks, table.is_query_output)?.or(seen.known);
+        }
+    }
+    Ok(Some(table))
+}
+
+/// Whether the type of a field column is still unknown.
+fn needs_type(column: &Column, settings: &Settings) -> bool {
+    let known = || {
+        settings.measurement().and_then(|name| settings.type_of_field(name, &column.name)).is_some()
+    };
+    column.role == Role::Field(None) && column.guess.is_none() && !known()
+}
+
+/// Fails if no row has a readable time, so that the rows are not rejected one by one.
+fn check_times(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
+    let mut first = None;
+    for (row, line) in all {
+        match rows.check_time(row) {
+            Ok(()) => return Ok(()),
+            Err(RowError { reason, .. }) => {
+                first = first.or(Some(format!("line {line}: {reason}")))
+            }
+        }
+    }
+    let times: Vec<&Column> = rows.table.columns.iter().filter(|c| c.role == Role::Time).collect();
+    let hint = match times[..] {
+        [a, b] if rows.settings.times().is_empty() => {
+            Some(format!("; it joins {:?} and {:?}, and --time takes one of them", a.name, b.name))
+        }
+        _ => {
+            other_time_column(rows, all).map(|name| format!("; or --time {name} takes that column"))
+        }
+    };
+    first.map_or(Ok(()), |message| Err(message + &hint.unwrap_or_default()))
+}
+
+/// Refuses a time column whose numbers would all lie in 1970, if the table shows that they mean something else. Without
+/// such evidence, the load only warns at its end.
+fn check_numbers(rows: &Rows, all: &[(&str, usize)]) -> Result<(), String> {
+    let Rows { table, settings, .. } = rows;
+    let mut times = table.columns.iter().enumerate().filter(|(_, c)| c.role == Role::Time);
+    let (Some((at, column)), None) = (times.next(), times.next()) else { return Ok(()) };
+    if table.is_query_output || settings.times.has_format() || !column.format.is_empty() {
+        return Ok(());
+    }
+    let read =
+        |row: &str| cells(row, table.separator)?.get(at)?.text.replace(',', ".").parse().ok();
+    let numbers: Vec<f64> = all.iter().filter_map(|(row, _)| read(row)).collect();
+    let are = |from: f64, to: f64| numbers.iter().all(|number| (from..to).contains(number));
+    let year = (YEAR / settings.precision.nanoseconds()) as f64;
+    let Some(first) = numbers.first().filter(|_| are(-year, year)) else { return Ok(()) };
+    let advice = match other_time_column(rows, all) {
+        Some(name) => format!("--time {name} takes the time from that column"),
+        None if settings.precision != Precision::Nanoseconds => return Ok(()),
+        None if are(1678.0, 2262.0) => "--time-format '%Y' reads years".to_owned(),
+        None if are(190_001.0, 210_013.0) => "--time-format '%Y%m' reads months".to_owned(),
+        None if are(20_000.0, 80_000.0) => {
+            "--time-format spreadsheet reads days as spreadsheets count them".to_owned()
+        }
+        None if numbers.iter().all(|number| number.fract() == 0.0) => return Ok(()),
+        None => "nanoseconds have no decimals".to_owned(),
+    };
+    Err(format!(
+        "column {:?} has numbers such as {first}, which would be times in 1970; {advice}, and \
+         --time-format s, ms, us or ns gives the unit of a count since 1970",
+        column.name
+    ))
+}
+
+/// Another column whose name or first cell suggests a time; none if `--time` has chosen the column.
+fn other_time_column<'r>(rows: &'r Rows, all: &[(&str, usize)]) -> Option<&'r str> {
+    let (row, _) = all.first().filter(|_| rows.settings.times().is_empty())?;
+    let cells = cells(row, rows.table.separator)?;
+    let mut others = rows.table.columns.iter().zip(&cells);
+    let other_time_column = others.find(|(column, cell)| {
+        let is_usual = TIMES.iter().any(|name| column.name.eq_ignore_ascii_case(name));
+        column.role == Role::Field(None) && (is_usual || is_plain_date(&cell.text))
+    });
+    other_time_column.map(|(column, _)| column.name.as_str())
+}
+
+/// Whether a column may contain numbers whose format no annotation gives.
+fn is_number(column: &Column) -> bool {
+    match column.role {
+        Role::Field(kind) | Role::Value(kind) => {
+            kind != Some(FieldType::String) && column.format.is_empty()
+        }
+        _ => false,
+    }
+}
+
+/// Refuses a column with both `1.250` and `980` in a table with semicolons, unless another number shows a decimal
+/// point. Spreadsheets use semicolons in the locales where a point separates thousands.
+fn check_points(table: &Table, all: &[(&str, usize)]) -> Result<(), String> {
+    let (mut grouped, mut small) = (BTreeMap::new(), BTreeSet::new());
+    let reads =
+        |text, comma| matches!(number(text, DecimalMark { comma, is_given: true }), Number::Is(_));
+    let rows: Vec<_> = all.iter().filter_map(|(row, _)| cells(row, table.separator)).collect();
+    for (column, cell) in rows.iter().flat_map(|cells| table.columns.iter().zip(cells)) {
+        match &*cell.text {
+            text if !is_number(column) || !reads(text, false) => {}
+            text if !text.contains('.') => small.extend((text.len() <= 3).then_some(&column.name)),
+            text if reads(text, true) => {
+                grouped.entry(&column.name).or_insert(text);
+            }
+            _ => return Ok(()),
+        }
+    }
+    match grouped.iter().find(|(name, _)| small.contains(*name)) {
+        Some((name, text)) => Err(format!(
+            "column {name:?} has {text:?}, which {}",
+            ambiguity(DecimalMark::default())
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Whether a cell shows that the decimal mark is a comma. That is never inferred if commas also separate the cells,
+/// because such tables are too rare.
+fn has_comma(table: &Table, all: &[(&str, usize)]) -> bool {
+    table.separator != b','
+        && all.iter().any(|(row, _)| {
+            let cells = cells(row, table.separator).unwrap_or_default();
+            let mut numbers =
+                table.columns.iter().zip(&cells).filter(|(column, _)| is_number(column));
+            numbers.any(|(_, cell)| shows_comma(&cell.text))
+        })
+}
+
+impl ColumnSamples {
+    fn note(&mut self, entry: &Entry<'_>, line: usize, marks: DecimalMark) {
+        let text = entry.text;
+        // Telephone numbers have spaces too.
+        let is_spaced = || text.contains(' ') && !text.contains(marks.chars().0) && !marks.is_given;
+        let number = if entry.is_text { Number::Not } else { number(text, marks) };
+        if let Number::Is(_) = number {
+            self.not_integer |= has_leading_zero(text) || text.parse::<i64>().is_err();
+            self.not_unsigned |= has_leading_zero(text) || text.parse::<u64>().is_err();
+        }
+        let sample = match number {
+            Number::Missing => return,
+            Number::Is(_) if is_spaced() => &mut self.text,
+            Number::Is(value) if has_leading_zero(text) || is_too_long(text, value, marks) => {
+                &mut self.long
+            }
+            Number::Is(_) => &mut self.number,
+            Number::Ambiguous => &mut self.ambiguous,
+            Number::Not if is_boolean(text) && !entry.is_text => &mut self.boolean,
+            Number::Not => &mut self.text,
+        };
+        if sample.is_none() {
+            *sample = Some((text.to_owned(), line));
+        }
+    }
+
+    /// The type that fits all sampled cells; none if no cell had a value.
+    fn kind(
+        &self,
+        name: &str,
+        marks: DecimalMark,
+        is_query_output: bool,
+    ) -> Result<Option<FieldType>, String> {
+        let numbers = self.number.as_ref().or(self.ambiguous.as_ref()).or(self.long.as_ref());
+        let others = self.text.as_ref().or(self.boolean.as_ref());
+        match (numbers, others) {
+            (Some((number, line)), Some((text, other))) => Err(format!(
+                "column {name:?} has {number:?} in line {line} and {text:?} in line {other}; \
+                 --columns {name}=string takes both as text, --columns {name}=float refuses rows \
+                 without a number"
+            )),
+            (None, Some(_)) if self.text.is_some() => Ok(Some(FieldType::String)),
+            (None, Some(_)) => Ok(Some(FieldType::Boolean)),
+            (None, None) => Ok(None),
+            (Some(_), None) => match (&self.ambiguous, &self.long) {
+                (Some((text, line)), _) => Err(format!(
+                    "column {name:?} has {text:?} in line {line}, which {}",
+                    ambiguity(marks)
+                )),
+                // `quorate query` writes no float with digits that a float would lose.
+                (None, Some(_)) if is_query_output && !self.not_integer => {
+                    Ok(Some(FieldType::Integer))
+                }
+                (None, Some(_)) if is_query_output && !self.not_unsigned => {
+                    Ok(Some(FieldType::Unsigned))
+                }
+                (None, Some((text, line))) => Err(format!(
+                    "column {name:?} has {text:?} in line {line}, and as a float it would lose \
+                     digits; --columns {name}=string or --columns {name}=integer keeps them"
+                )),
+                (None, None) => Ok(Some(FieldType::Float)),
+            },
+        }
+    }
+}

@@ -1,0 +1,258 @@
+//! Gives each column its role, from the header, the annotations and the options.
+//!
+//! Invariant: the options override the header, and the header overrides the convention for a column's name. A row
+//! without a time column is not a header.
+
+use std::collections::BTreeSet;
+
+use quorate_protocol::schema::FieldType;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    annotations::{Annotations, ColumnType, HeaderCell},
+    cells::{cells, quote},
+    query_output,
+    settings::Settings,
+    time::is_plain_date,
+};
+
+/// The usual names of a time column. Unless a column is chosen, the first of these names that the header has is used.
+pub(super) const TIMES: [&str; 6] = ["_time", "time", "timestamp", "datetime", "date", "ts"];
+
+/// What a column contributes to a point.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Role {
+    Ignored,
+    /// The time or a part of it: date and clock time may have columns of their own.
+    Time,
+    Measurement,
+    Tag,
+    /// All tags, as `quorate query --format csv` writes them.
+    Tags,
+    /// Values of one field, with their type if it was declared.
+    Field(Option<FieldType>),
+    /// Names of the fields whose values [`Role::Value`] has.
+    Name,
+    Value(Option<FieldType>),
+}
+
+/// A column of a table.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Column {
+    pub(super) name: String,
+    pub(super) role: Role,
+    /// The type inferred from the first values, if none was declared.
+    pub(super) guess: Option<FieldType>,
+    /// The text that replaces an empty cell.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) default: String,
+    /// The format from an annotation, or empty: the pattern of a time, the separators of a number, or the words of a
+    /// boolean.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(super) format: String,
+    /// The index of this column among the time columns.
+    #[serde(default)]
+    pub(super) part: usize,
+}
+
+/// The columns that a row names; none if the row is not a header.
+pub(super) fn columns(
+    row: &str,
+    separator: u8,
+    annotations: &Annotations,
+    settings: &Settings,
+) -> Result<Option<Vec<Column>>, String> {
+    let heads = heads(row, separator, annotations, settings);
+    let is_query_output = query_output::is_header(row);
+    let times = times(&heads, is_query_output, settings);
+    if times.is_empty() {
+        return Ok(None);
+    }
+    let has = |name: &str| heads.iter().any(|head| head.name == name);
+    let long = has("_field") && has("_value");
+    let influx = !is_query_output && has("_time") && (long || has("_measurement") || has("_start"));
+    let mut columns = Vec::with_capacity(heads.len());
+    for (at, HeaderCell { name, kind, default }) in heads.iter().enumerate() {
+        let annotated = annotations.types.get(at).filter(|text| !text.is_empty());
+        if let (None, Some(text)) = (kind, annotated) {
+            return Err(format!(
+                "#datatype gives column {name:?} the unknown type {text:?}; --columns {name}=KIND \
+                 says what it is"
+            ));
+        }
+        let part = times.iter().position(|time| *time == at);
+        let declared = kind.as_ref().map(|kind| kind.role);
+        let is_group = annotations.groups.get(at).is_some_and(|group| group == "true");
+        let role = match declared {
+            _ if part.is_some() => Role::Time,
+            Some(role) if role != Role::Time && settings.kind(name).is_some() && !long => role,
+            _ if influx => influx_role(name, declared, long, is_group),
+            None | Some(Role::Field(_)) if is_group => Role::Tag,
+            Some(role) => role,
+            None if is_query_output && at > 2 && !name.is_empty() => Role::Field(None),
+            None => usual_role(name, at, &heads, settings),
+        };
+        // A further time column is not part of the point's time, and is stored as a string.
+        let is_further = role == Role::Time && part.is_none();
+        let role = if is_further { Role::Field(Some(FieldType::String)) } else { role };
+        let fits = |kind: &&ColumnType| (kind.role == Role::Time) == (role == Role::Time);
+        columns.push(Column {
+            name: name.clone(),
+            role,
+            guess: None,
+            default: default.clone().unwrap_or_default(),
+            format: kind.as_ref().filter(fits).map(|kind| kind.format.clone()).unwrap_or_default(),
+            part: part.unwrap_or_default(),
+        });
+    }
+    check(&columns, settings)?;
+    Ok(Some(columns))
+}
+
+/// The cells of a header, merged with the options and the annotations.
+fn heads(
+    row: &str,
+    separator: u8,
+    annotations: &Annotations,
+    settings: &Settings,
+) -> Vec<HeaderCell> {
+    let cells = cells(row, separator).unwrap_or_default();
+    let heads = cells.iter().enumerate().map(|(at, cell)| {
+        // Some programs write a number sign before the first name.
+        let text = if at == 0 { cell.text.trim_start_matches(['#', ' ']) } else { &cell.text };
+        let HeaderCell { name, kind, default } = HeaderCell::read(text);
+        let name = settings.unguarded(&name).to_owned();
+        let written = kind.or_else(|| ColumnType::read(annotations.types.get(at)?));
+        let asked = settings.kind(&name).filter(|asked| {
+            // An option that only repeats the header's type must not remove the header's format.
+            !asked.format.is_empty() || written.as_ref().is_none_or(|kind| kind.role != asked.role)
+        });
+        let default = default.or_else(|| annotations.defaults.get(at).cloned());
+        HeaderCell { kind: asked.cloned().or(written), name, default }
+    });
+    heads.collect()
+}
+
+/// The indexes of the time columns, in the order in which they are joined.
+fn times(heads: &[HeaderCell], is_query_output: bool, settings: &Settings) -> Vec<usize> {
+    let named = |wanted: &str| heads.iter().position(|head| head.name.eq_ignore_ascii_case(wanted));
+    let asked = settings.times();
+    if !asked.is_empty() {
+        return asked.iter().map(|name| named(name)).collect::<Option<_>>().unwrap_or_default();
+    }
+    let is_time = |at: &usize| heads[*at].kind.as_ref().is_some_and(|kind| kind.role == Role::Time);
+    let declared: Vec<usize> = (0..heads.len()).filter(is_time).collect();
+    let usual = TIMES.iter().find_map(|name| named(name));
+    match usual {
+        _ if is_query_output && declared.is_empty() => vec![0],
+        // InfluxDB also annotates `_start` and `_stop` as times.
+        Some(at) if heads[at].name == "_time" => vec![at],
+        _ if !declared.is_empty() => declared,
+        _ => match (named("date"), named("time")) {
+            (Some(date), Some(time)) => vec![date.min(time), date.max(time)],
+            _ => usual.into_iter().collect(),
+        },
+    }
+}
+
+/// The role of a column in a table from a query of InfluxDB 2. `long`: each row has one field.
+fn influx_role(name: &str, declared: Option<Role>, long: bool, is_group: bool) -> Role {
+    let kind = match declared {
+        Some(Role::Field(kind)) => kind,
+        _ => None,
+    };
+    match name {
+        "" | "result" | "table" | "_start" | "_stop" => Role::Ignored,
+        "_measurement" => Role::Measurement,
+        "_field" if long => Role::Name,
+        "_value" if long => Role::Value(kind),
+        _ if declared == Some(Role::Ignored) => Role::Ignored,
+        _ if long || is_group => Role::Tag,
+        _ => declared.unwrap_or(Role::Field(None)),
+    }
+}
+
+fn usual_role(name: &str, at: usize, heads: &[HeaderCell], settings: &Settings) -> Role {
+    let is = |at: usize, wanted: &str| {
+        heads.get(at).is_some_and(|head| head.name.eq_ignore_ascii_case(wanted))
+    };
+    // The client of InfluxDB 1 and `quorate query` write such headers.
+    let from_query = is(0, "name") && (is(1, "tags") || is(1, "time"));
+    let has_measurement = (0..heads.len()).any(|at| is(at, "measurement"));
+    let named = settings.measurement().is_some();
+    match name.to_ascii_lowercase().as_str() {
+        "" => Role::Ignored,
+        "measurement" if !named => Role::Measurement,
+        "name" if !named && at == 0 && from_query && !has_measurement => Role::Measurement,
+        "tags" if !named && (from_query || has_measurement) => Role::Tags,
+        _ => Role::Field(None),
+    }
+}
+
+/// Refuses columns that would give no points, or other points than the user intends.
+fn check(columns: &[Column], settings: &Settings) -> Result<(), String> {
+    let names = || {
+        let names: Vec<&str> = columns.iter().map(|column| column.name.as_str()).collect();
+        names.join(", ")
+    };
+    if columns.iter().any(|column| column.name.contains(char::REPLACEMENT_CHARACTER)) {
+        return Err(
+            "the header is not UTF-8; if it is Latin-1, --encoding latin1 reads it".to_owned()
+        );
+    }
+    let is_value = |name: &str| {
+        is_plain_date(name)
+            || name.len() > 4
+                && name.starts_with(|c: char| c.is_ascii_digit())
+                && !name.contains(char::is_alphabetic)
+    };
+    if let Some(time) = columns.iter().find(|c| c.role == Role::Time && is_value(&c.name)) {
+        return Err(format!(
+            "{:?} is a time and not the name of a column, so the table has no header; --header \
+             time,NAME,... names its columns",
+            time.name
+        ));
+    }
+    if let Some(name) = settings.unknown(columns) {
+        return Err(format!("there is no column {name:?}; the columns are {}", names()));
+    }
+    let has = |role: fn(Role) -> bool| columns.iter().any(|column| role(column.role));
+    if settings.measurement().is_none() && !has(|role| role == Role::Measurement) {
+        let message =
+            "the measurement is missing; --measurement NAME gives it, or a column 'measurement'";
+        return Err(message.to_owned());
+    }
+    if !has(|role| matches!(role, Role::Field(_) | Role::Value(_))) {
+        return Err(format!("no column is a field; the columns are {}", names()));
+    }
+    let mut seen = BTreeSet::new();
+    let named = columns.iter().filter(|column| matches!(column.role, Role::Tag | Role::Field(_)));
+    match named.map(|column| &column.name).find(|name| !seen.insert(*name)) {
+        Some(name) => Err(format!("two columns have the name {name:?}")),
+        None => Ok(()),
+    }
+}
+
+/// Writes a header that declares these columns by itself, without annotations or options.
+pub(super) fn describe(columns: &[Column], separator: u8) -> String {
+    let cell = |column: &Column| {
+        let kind = |kind: Option<FieldType>| kind.or(column.guess).map_or("field", FieldType::name);
+        let role = match column.role {
+            Role::Ignored => "ignore",
+            Role::Time => "time",
+            Role::Measurement => "measurement",
+            Role::Tag => "tag",
+            Role::Field(declared) | Role::Value(declared) => kind(declared),
+            Role::Tags | Role::Name => return quote(&column.name, separator),
+        };
+        let before = |mark: char, text: &str| match text {
+            "" => String::new(),
+            text => format!("{mark}{text}"),
+        };
+        let (format, default) = (before(':', &column.format), before('|', &column.default));
+        quote(&format!("{}|{role}{format}{default}", column.name), separator)
+    };
+    let cells: Vec<String> = columns.iter().map(cell).collect();
+    cells.join(&char::from(separator).to_string())
+}

@@ -1,0 +1,56 @@
+//! `--repeated-hour order`: uses the order of the rows to place times in the hour that clocks repeat in autumn.
+//!
+//! Invariants: within that hour the times of a series keep rising or keep falling, and a row that would reverse the
+//! direction gets no time. The chosen times are stored with the chunk, so that each row can still be parsed by itself.
+//! Memory is bounded.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+
+use crate::parse::chunk::{Chunk, Form};
+
+/// Maximum number of series that are tracked. The state file of a load has room for this many.
+pub(super) const MAX_SERIES: usize = 100_000;
+
+/// For the hash of each series: its last time, and within the repeated hour whether the newest row comes first.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Order(BTreeMap<u64, (i64, Option<bool>)>);
+
+impl Order {
+    /// Chooses the times of a chunk's rows in the repeated hour, and stores them in the chunk.
+    pub(super) fn follow(&mut self, chunk: &mut Chunk) {
+        let Form::Rows(rows) = &chunk.form else { return };
+        let mut chosen = BTreeMap::new();
+        for (row, line) in chunk.rows() {
+            let Some((series, instants)) = rows.series_and_time(row) else { continue };
+            chosen.extend(self.choose(series, instants).map(|time| (line, time)));
+        }
+        if let Form::Rows(rows) = &mut chunk.form {
+            rows.chosen = Arc::new(chosen);
+        }
+    }
+
+    /// For the next row of a series, picks the instant that keeps the order. None if the time is unambiguous or neither
+    /// fits.
+    fn choose(&mut self, series: u64, [first, second]: [i64; 2]) -> Option<i64> {
+        if self.0.len() >= MAX_SERIES && !self.0.contains_key(&series) {
+            return None;
+        }
+        let (last, direction) = self.0.entry(series).or_insert((i64::MIN, None));
+        if first == second {
+            (*last, *direction) = (first, None);
+            return None;
+        }
+        // A series may have no row between the repeated hours of two years.
+        if last.abs_diff(first) > 2 * first.abs_diff(second) {
+            *direction = None;
+        }
+        *last = if *direction.get_or_insert(*last > second) {
+            [second, first].into_iter().find(|time| time < last)?
+        } else {
+            [first, second].into_iter().find(|time| time > last)?
+        };
+        Some(*last)
+    }
+}

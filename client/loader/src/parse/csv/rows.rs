@@ -1,0 +1,416 @@
+//! Turns rows of CSV into points.
+//!
+//! Invariant: a value has the type that the options or the header declare, otherwise the type of its field in the
+//! database, otherwise the type that the first rows show. The type never depends on the row alone, so a column causes
+//! no type conflicts.
+
+use std::{
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use quorate_protocol::{
+    batch::Batch,
+    line::{Options, Precision},
+    point::{Point, PointBuilder, Value, key::unescape_tag},
+    schema::FieldType,
+};
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{
+    cells::cells,
+    header::{Column, Role, describe},
+    number::{DecimalMark, has_leading_zero, is_too_long},
+    options::RepeatedHour,
+    order::MAX_SERIES,
+    settings::Settings,
+    value::{by_format, type_of, value},
+};
+use crate::parse::{
+    chunk::Chunk,
+    lines::{BadLine, ParseOutcome},
+    scan::Scan,
+};
+
+/// The layout of a table.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Table {
+    pub(super) separator: u8,
+    pub(super) columns: Vec<Column>,
+    /// Whether the decimal mark is a comma; none before the first row.
+    pub(super) comma: Option<bool>,
+    /// Whether the table has the header that `quorate query` writes.
+    #[serde(default, rename = "is_own")]
+    pub(super) is_query_output: bool,
+}
+
+/// Describes how the rows of a chunk are parsed. The table has no columns until `Tables` has seen the chunk.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Rows {
+    pub(super) table: Arc<Table>,
+    pub(super) settings: Arc<Settings>,
+    /// For `--repeated-hour order`: the times of the rows in that hour, by the numbers of their lines.
+    pub(super) chosen: Arc<BTreeMap<usize, i64>>,
+}
+
+/// The reason why a row is rejected, and the byte offset of the fault.
+#[derive(Debug)]
+pub(super) struct RowError {
+    pub(super) at: usize,
+    pub(super) reason: String,
+}
+
+/// The content of one column in one row. An empty cell is replaced by the column's default.
+#[derive(Clone, Copy)]
+pub(super) struct Entry<'r> {
+    pub(super) column: &'r Column,
+    pub(super) text: &'r str,
+    /// Whether quotes say that the cell is text, even if it is empty or looks like a number.
+    pub(super) is_text: bool,
+    at: usize,
+}
+
+/// Collects the oddities of a chunk that cause a warning but reject no row.
+#[derive(Default)]
+struct RowWarnings {
+    /// The indexes of columns that have values but no name.
+    unnamed: BTreeSet<usize>,
+    /// Whether a row has no value in any field.
+    empty: bool,
+    /// The first row with a quoted cell whose lines look like rows.
+    swallowing: Option<usize>,
+}
+
+impl RowWarnings {
+    fn notes(self) -> impl Iterator<Item = String> {
+        let unnamed = self.unnamed.into_iter().map(|at| {
+            format!(
+                "warning: column {} has no name in the header, so its values are left out",
+                at + 1
+            )
+        });
+        let empty =
+            self.empty.then(|| "rows without a value in any field give no point".to_owned());
+        let swallowing = self.swallowing.map(|line| {
+            format!(
+                "warning: a quote in line {line} makes one cell of several lines that look like \
+                 rows; if they are rows, remove the quote and load the file again"
+            )
+        });
+        unnamed.chain(empty).chain(swallowing)
+    }
+}
+
+impl Table {
+    /// Whether a header describes the same table, apart from inferred types.
+    pub(super) fn has_same(&self, separator: u8, columns: &[Column]) -> bool {
+        let declared = |column: &Column| Column { guess: None, ..column.clone() };
+        self.separator == separator
+            && self.columns.iter().map(declared).eq(columns.iter().map(declared))
+    }
+
+    /// Whether all cells of a row are empty.
+    pub(super) fn is_blank(&self, row: &str) -> bool {
+        let separator = char::from(self.separator);
+        row.chars().all(|c| c == separator || c == '"' || c.is_whitespace())
+    }
+}
+
+impl Rows {
+    pub(super) fn new(table: Arc<Table>, settings: &Arc<Settings>) -> Self {
+        Self { table, settings: Arc::clone(settings), chosen: Arc::default() }
+    }
+
+    /// A scanner that finds the same row ends as the scanner that cut the input.
+    pub(crate) fn scan(&self) -> Scan {
+        Scan::rows(self.settings.separator)
+    }
+
+    pub(crate) fn has_table_of(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.table, &other.table)
+    }
+
+    /// The header for the rejects file.
+    pub(crate) fn header(&self) -> String {
+        describe(&self.table.columns, self.table.separator)
+    }
+
+    /// Whether the table is in long format: each row has one field, and several rows make a point.
+    pub(crate) fn is_long(&self) -> bool {
+        self.table.columns.iter().any(|column| column.role == Role::Name)
+    }
+
+    /// Adds the points of a chunk to a batch.
+    pub(crate) fn read(
+        &self,
+        chunk: &Chunk,
+        batch: &mut Batch,
+        options: Options,
+        found: &mut ParseOutcome,
+    ) {
+        let mut warnings = RowWarnings::default();
+        for (range, line) in chunk.lines() {
+            let range = chunk.without_newline(range);
+            let row = match std::str::from_utf8(chunk.text.get(range.clone()).unwrap_or_default()) {
+                Ok(row) => row,
+                Err(error) => {
+                    found.errors.push(chunk.not_utf8(range, line, error.valid_up_to()));
+                    continue;
+                }
+            };
+            match self.point(row, line, options.precision, &mut warnings) {
+                Ok(None) => {}
+                Ok(Some(point)) => {
+                    batch.push(&point);
+                    found.points += 1;
+                    if warnings.swallowing.is_none() && self.swallows_rows(row) {
+                        warnings.swallowing = Some(line);
+                    }
+                }
+                Err(RowError { at, reason }) => {
+                    found.errors.push(BadLine { line, column: at + 1, range, reason });
+                }
+            }
+        }
+        found.notes.extend(warnings.notes());
+    }
+
+    /// Whether a later line of a row looks like a row itself. Two stray quotes cause that, and the result is valid CSV.
+    fn swallows_rows(&self, row: &str) -> bool {
+        let is_row = |line: &str| {
+            let width = line.split(char::from(self.table.separator)).count();
+            width == self.table.columns.len() && self.check_time(&line.replace('"', "")).is_ok()
+        };
+        !self.table.is_query_output
+            && row.split_once('\n').is_some_and(|(_, later)| later.split('\n').any(is_row))
+    }
+
+    /// The point of a row; none if it has no value.
+    fn point(
+        &self,
+        row: &str,
+        line: usize,
+        unit: Precision,
+        warnings: &mut RowWarnings,
+    ) -> Result<Option<Point>, RowError> {
+        if self.table.is_blank(row) {
+            return Ok(None);
+        }
+        self.with_entries(row, |entries| {
+            let measurement = self.measurement(entries)?;
+            let mut builder = Point::builder(measurement);
+            let mut fields = 0;
+            for (at, entry) in entries.iter().enumerate() {
+                let (name, declared) = match entry.column.role {
+                    _ if entry.text.is_empty() && !entry.is_text => continue,
+                    Role::Field(declared) => (entry.column.name.as_str(), declared),
+                    Role::Value(declared) => (named(entries, Role::Name, "field")?, declared),
+                    Role::Tag => {
+                        builder = builder.tag(&entry.column.name, entry.text);
+                        continue;
+                    }
+                    Role::Tags => {
+                        builder = with_tags(builder, entry)?;
+                        continue;
+                    }
+                    Role::Ignored if entry.column.name.is_empty() => {
+                        warnings.unnamed.insert(at);
+                        continue;
+                    }
+                    Role::Ignored | Role::Time | Role::Measurement | Role::Name => continue,
+                };
+                let known = || self.settings.type_of_field(measurement, name);
+                if let Some(value) = self.value(entry, declared, declared.or_else(known))? {
+                    builder = builder.field(name, value);
+                    fields += 1;
+                }
+            }
+            if fields == 0 {
+                warnings.empty = true;
+                return Ok(None);
+            }
+            let time = self.time(entries, line, unit)?;
+            builder
+                .at(time)
+                .map(Some)
+                .map_err(|error| RowError { at: 0, reason: error.to_string() })
+        })
+    }
+
+    pub(super) fn measurement<'r>(&'r self, entries: &[Entry<'r>]) -> Result<&'r str, RowError> {
+        match self.settings.measurement() {
+            Some(name) => Ok(name),
+            None => named(entries, Role::Measurement, "measurement"),
+        }
+    }
+
+    /// Reads a value. `declared` is the type from the options or the header; `known` falls back to the database's type.
+    fn value(
+        &self,
+        entry: &Entry<'_>,
+        declared: Option<FieldType>,
+        known: Option<FieldType>,
+    ) -> Result<Option<Value>, RowError> {
+        let Entry { column, text, .. } = *entry;
+        let marks = self.settings.marks(self.table.comma);
+        let infer = || if entry.is_text { FieldType::String } else { type_of(text, marks) };
+        let kind = known.or(column.guess).unwrap_or_else(infer);
+        let read = match column.format.as_str() {
+            "" => value(text, kind, marks),
+            format => value(&by_format(text, kind, format), kind, DecimalMark::default()),
+        };
+        let loses_digits = |value| {
+            declared.is_none() && is_too_long(text, value, marks)
+                || known.is_none() && has_leading_zero(text)
+        };
+        let name = &column.name;
+        let reason = match read {
+            Ok(Some(Value::Float(value))) if loses_digits(value) => format!(
+                "would lose digits as a float; --columns {name}=float accepts that, and in a new \
+                 field --columns {name}=string or --columns {name}=integer keeps them"
+            ),
+            Ok(value) => return Ok(value),
+            Err(reason) => reason,
+        };
+        Err(RowError { at: entry.at, reason: format!("{text:?} in column {name:?} {reason}") })
+    }
+
+    /// Whether the time of a row can be read.
+    pub(super) fn check_time(&self, row: &str) -> Result<(), RowError> {
+        self.with_entries(row, |entries| self.instants(entries, Precision::Nanoseconds).map(drop))
+    }
+
+    /// A hash of the cells that identify a row's series, and the two instants that its time may mean.
+    pub(super) fn series_and_time(&self, row: &str) -> Option<(u64, [i64; 2])> {
+        let read = self.with_entries(row, |entries| {
+            let key = entries.iter().filter(|entry| {
+                matches!(entry.column.role, Role::Measurement | Role::Tag | Role::Tags | Role::Name)
+            });
+            let hash = key.fold(0, |hash, entry| xxh3_64_with_seed(entry.text.as_bytes(), hash));
+            Ok((hash, self.instants(entries, self.settings.precision)?))
+        });
+        read.ok()
+    }
+
+    /// Splits a row into one entry for each column, and passes the entries to `read`.
+    pub(super) fn with_entries<T>(
+        &self,
+        row: &str,
+        read: impl FnOnce(&[Entry<'_>]) -> Result<T, RowError>,
+    ) -> Result<T, RowError> {
+        let Table { separator, columns, is_query_output, .. } = &*self.table;
+        let unclosed = || {
+            let reason = "a quote is never closed, or text stands behind the closing one; a quote \
+                          within a quoted cell is written twice";
+            RowError { at: 0, reason: reason.to_owned() }
+        };
+        let cells = cells(row, *separator).ok_or_else(unclosed)?;
+        if let Some(more) = cells.iter().skip(columns.len()).find(|cell| !cell.text.is_empty()) {
+            let reason = format!(
+                "{} cells, but the table has {} columns; a cell with a {:?} in it needs double quotes",
+                cells.len(),
+                columns.len(),
+                char::from(*separator)
+            );
+            return Err(RowError { at: more.at, reason });
+        }
+        // Spreadsheets leave out empty cells at the end.
+        let entries = columns.iter().enumerate().map(|(at, column)| {
+            let is_string = *is_query_output && matches!(column.role, Role::Field(_));
+            let is_text = is_string && cells.get(at).is_some_and(|cell| cell.is_quoted);
+            let cell = cells.get(at).filter(|cell| !cell.text.is_empty());
+            let text = cell.map_or(&*column.default, |cell| self.settings.unguarded(&cell.text));
+            Entry { column, text, is_text, at: cell.map_or(row.len(), |cell| cell.at) }
+        });
+        read(&entries.collect::<Vec<_>>())
+    }
+
+    fn time(&self, entries: &[Entry<'_>], line: usize, unit: Precision) -> Result<i64, RowError> {
+        let [first, second] = self.instants(entries, unit)?;
+        let advice = match (self.settings.repeated_hour(), &*self.chosen) {
+            _ if first == second => return Ok(first),
+            (Some(RepeatedHour::First), _) => return Ok(first),
+            (Some(RepeatedHour::Second), _) => return Ok(second),
+            (Some(RepeatedHour::Order), chosen) => match chosen.get(&line) {
+                Some(time) => return Ok(*time),
+                None => format!(
+                    "the rows of its series are not in the order of time, or there are more than \
+                     {MAX_SERIES} series; --tags names the columns that tell series apart"
+                ),
+            },
+            (None, _) => "--repeated-hour order tells the two apart by the order of the rows, and \
+                          --repeated-hour first or second takes one of them"
+                .to_owned(),
+        };
+        let at = entries.iter().find(|entry| entry.column.role == Role::Time).map_or(0, |p| p.at);
+        Err(RowError { at, reason: format!("clocks showed this time twice that day; {advice}") })
+    }
+
+    /// The earlier and the later instant that a row's time may mean.
+    fn instants(&self, entries: &[Entry<'_>], unit: Precision) -> Result<[i64; 2], RowError> {
+        let all = entries.iter().filter(|entry| entry.column.role == Role::Time);
+        let at = all.clone().next().map_or(0, |entry| entry.at);
+        let mut parts: Vec<&Entry<'_>> = all.filter(|entry| !entry.text.is_empty()).collect();
+        if parts.is_empty() {
+            return Err(RowError { at, reason: "the row has no time".to_owned() });
+        }
+        let read = |parts: &[&Entry<'_>]| {
+            let layout = joined(parts, |entry| &entry.column.format);
+            self.settings.times.read(&joined(parts, |entry| entry.text), layout.trim(), unit)
+        };
+        // The clock time may come before the date in the row, and a pattern may expect either order.
+        let is_clock = |entry: &Entry<'_>| entry.text.bytes().take(3).any(|byte| byte == b':');
+        let has_format = self.settings.times.has_format();
+        parts.sort_by_key(|entry| (!has_format && is_clock(entry), entry.column.part));
+        let time = read(&parts).or_else(|reason| {
+            parts.sort_by_key(|entry| is_clock(entry));
+            read(&parts).map_err(|_| reason)
+        });
+        time.map_err(|reason| RowError { at, reason })
+    }
+}
+
+/// Joins one text from each time column, with spaces between them.
+fn joined<'r>(parts: &[&Entry<'r>], text: impl Fn(&Entry<'r>) -> &'r str) -> Cow<'r, str> {
+    match parts {
+        [only] => text(only).into(),
+        _ => parts.iter().map(|entry| text(entry)).collect::<Vec<_>>().join(" ").into(),
+    }
+}
+
+/// The text of the first non-empty column with this role.
+fn named<'r>(entries: &[Entry<'r>], role: Role, what: &str) -> Result<&'r str, RowError> {
+    let entry = entries.iter().find(|entry| entry.column.role == role && !entry.text.is_empty());
+    entry
+        .map(|entry| entry.text)
+        .ok_or_else(|| RowError { at: 0, reason: format!("the row names no {what}") })
+}
+
+/// Adds the tags of a cell that is written like a series key. InfluxDB writes absent tags with an empty value.
+fn with_tags(mut builder: PointBuilder, entry: &Entry<'_>) -> Result<PointBuilder, RowError> {
+    let mut rest = entry.text;
+    while !rest.is_empty() {
+        let (pair, behind) = split_unescaped(rest, ',').unwrap_or((rest, ""));
+        let (key, value) = split_unescaped(pair, '=').ok_or_else(|| {
+            let name = &entry.column.name;
+            let reason = format!(
+                "{pair:?} in column {name:?} is not KEY=VALUE; --columns {name}=string takes the \
+                 column as text"
+            );
+            RowError { at: entry.at, reason }
+        })?;
+        if !value.is_empty() {
+            builder = builder.tag(unescape_tag(key.as_bytes()), unescape_tag(value.as_bytes()));
+        }
+        rest = behind;
+    }
+    Ok(builder)
+}
+
+/// Splits at the first `mark` that is neither the first character nor escaped by a backslash.
+fn split_unescaped(text: &str, mark: char) -> Option<(&str, &str)> {
+    let mut marks = text.match_indices(mark).map(|(at, _)| (&text[..at], &text[at + 1..]));
+    marks.find(|(before, _)| !before.is_empty() && !before.ends_with('\\'))
+}

@@ -1,0 +1,158 @@
+//! The options for CSV, validated and combined with the field types of the database.
+//!
+//! Invariant: names of columns are compared without regard to case, because people type them.
+
+use std::sync::Arc;
+
+use quorate_protocol::{line::Precision, map::Database, schema::FieldType};
+
+use super::{
+    annotations::ColumnType,
+    header::{Column, Role},
+    number::DecimalMark,
+    options::{CsvOptions, RepeatedHour},
+    query_output::unguard,
+    time::Times,
+};
+
+/// The parsed form of [`CsvOptions`], and the schema of the database.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(crate) struct Settings {
+    options: CsvOptions,
+    roles: Vec<(String, ColumnType)>,
+    /// The unit of numeric times, unless `times` has its own unit.
+    pub(super) precision: Precision,
+    pub(super) times: Times,
+    pub(super) separator: Option<u8>,
+    /// Whether a comma is the decimal mark.
+    pub(super) comma: Option<bool>,
+    /// The target database, whose existing fields keep their types.
+    pub(super) database: Option<Arc<Database>>,
+}
+
+impl Settings {
+    /// # Errors
+    /// A message that names the invalid option.
+    pub(crate) fn new(options: CsvOptions) -> Result<Self, String> {
+        let times = Times::new(options.time_format.as_deref(), options.timezone.as_deref())?;
+        let separator = options.delimiter.as_deref().map(separator).transpose()?;
+        let comma = options.decimal.as_deref().map(is_comma).transpose()?;
+        let tags = options
+            .tags
+            .iter()
+            .map(|name| Ok((name.clone(), ColumnType { role: Role::Tag, format: String::new() })));
+        let roles = options.columns.iter().map(|text| column(text)).chain(tags);
+        let roles = roles.collect::<Result<_, String>>()?;
+        Ok(Self { options, roles, times, separator, comma, ..Self::default() })
+    }
+
+    pub(super) fn measurement(&self) -> Option<&str> {
+        self.options.measurement.as_deref()
+    }
+
+    /// The columns that were named for the time.
+    pub(super) fn times(&self) -> &[String] {
+        &self.options.time
+    }
+
+    /// The names of the columns, if the table has no header.
+    pub(super) fn header(&self) -> &[String] {
+        &self.options.header
+    }
+
+    pub(super) const fn repeated_hour(&self) -> Option<RepeatedHour> {
+        self.options.repeated_hour
+    }
+
+    /// The decimal mark of a table. `comma` is what its rows have shown, if they have been read.
+    pub(super) fn marks(&self, comma: Option<bool>) -> DecimalMark {
+        DecimalMark { comma: comma.unwrap_or_default(), is_given: self.comma.is_some() }
+    }
+
+    /// The text of a cell, without the guard of `--spreadsheet`.
+    pub(super) fn unguarded<'t>(&self, text: &'t str) -> &'t str {
+        if self.options.spreadsheet { unguard(text) } else { text }
+    }
+
+    pub(super) fn kind(&self, name: &str) -> Option<&ColumnType> {
+        let named = self.roles.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
+        named.map(|(_, kind)| kind)
+    }
+
+    /// The type that a field has in the database.
+    pub(super) fn type_of_field(&self, measurement: &str, field: &str) -> Option<FieldType> {
+        let field = self.database.as_ref()?.field(measurement.as_bytes(), field.as_bytes());
+        field.map(|field| field.kind)
+    }
+
+    /// The name of a column that the options mention and the table lacks.
+    pub(super) fn unknown(&self, columns: &[Column]) -> Option<&str> {
+        let is_there =
+            |name: &str| columns.iter().any(|column| column.name.eq_ignore_ascii_case(name));
+        self.roles.iter().map(|(name, _)| name.as_str()).find(|name| !is_there(name))
+    }
+}
+
+/// Reads `COLUMN=KIND`.
+fn column(text: &str) -> Result<(String, ColumnType), String> {
+    let pair = text.rsplit_once('=');
+    pair.and_then(|(name, kind)| Some((name.to_owned(), ColumnType::read(kind)?))).ok_or_else(
+        || {
+            format!(
+                "--columns {text:?} is not COLUMN=KIND, where KIND is float, integer, unsigned, \
+             boolean, string, tag, measurement, time or ignore"
+            )
+        },
+    )
+}
+
+fn separator(text: &str) -> Result<u8, String> {
+    match text.as_bytes() {
+        b"tab" | b"\\t" => Ok(b'\t'),
+        [byte] if byte.is_ascii() && !matches!(byte, b'"' | b'\n' | b'\r') => Ok(*byte),
+        _ => Err(format!("--delimiter {text:?} is not one character, or tab")),
+    }
+}
+
+fn is_comma(text: &str) -> Result<bool, String> {
+    match text {
+        "," => Ok(true),
+        "." => Ok(false),
+        _ => Err(format!("--decimal {text:?} is neither '.' nor ','")),
+    }
+}
+
+#[cfg(test)]
+impl Settings {
+    /// The settings that these flags of `quorate write` stand for.
+    pub(crate) fn of(words: &[&str]) -> Result<Self, String> {
+        Self::new(crate::input::ReadOptions::by(words).csv)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flags_say_what_columns_are() {
+        let words =
+            ["--tags", "host,az", "--columns", "n=integer,a=b=ignore", "--delimiter", "tab"];
+        let settings = Settings::of(&words).unwrap();
+        let role = |name| settings.kind(name).map(|kind| kind.role);
+        assert_eq!(role("HOST"), Some(Role::Tag));
+        assert_eq!(role("a=b"), Some(Role::Ignored));
+        assert_eq!((role("x"), settings.separator), (None, Some(b'\t')));
+        for wrong in [
+            ["--columns", "n"],
+            ["--columns", "n=number"],
+            ["--delimiter", "ab"],
+            ["--decimal", ";"],
+            ["--timezone", "Mars"],
+            ["--time-format", "european"],
+        ] {
+            let message = Settings::of(&wrong).unwrap_err();
+            assert!(message.contains(wrong[1]), "{message}");
+        }
+    }
+}

@@ -1,0 +1,309 @@
+//! Finds the headers in a stream of rows, and gives every row its table.
+//!
+//! Invariant: the header is the first row with a time column, and the rows above it are not data. A new table begins at
+//! annotations, or where a row repeats the header, as in concatenated files.
+
+use std::{ops::Range, sync::Arc};
+
+use memchr::memmem;
+use quorate_protocol::{line::Precision, map::Database};
+use serde::{Deserialize, Serialize};
+
+use super::{
+    annotations::{Annotations, HeaderCell},
+    cells::{cells, quote},
+    guess::complete,
+    header::{Role, columns},
+    options::RepeatedHour,
+    order::Order,
+    query_output,
+    rows::{Rows, Table},
+    settings::Settings,
+    time::is_plain_date,
+};
+use crate::parse::{
+    chunk::{Chunk, Form},
+    content::{Selection, Stop},
+};
+
+/// Maximum number of rows above a header, such as a title or a program's preamble.
+const MAX_ABOVE_HEADER: usize = 100;
+/// The delimiters that are detected if none is given.
+const SEPARATORS: [u8; 3] = [b',', b';', b'\t'];
+/// The start of a comment with a reason in a rejects file.
+const REASON: &str = "# line ";
+
+/// What earlier rows have shown about the following rows. Checkpoints store it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TableContext {
+    table: Option<Arc<Table>>,
+    annotations: Annotations,
+    /// The delimiter from a first row such as `sep=;`.
+    separator: Option<u8>,
+    #[serde(default)]
+    order: Order,
+}
+
+/// Consecutive rows of one table within a chunk.
+struct Part {
+    range: Range<usize>,
+    /// The line number of the first row.
+    line: usize,
+    table: Arc<Table>,
+}
+
+/// The tables of one input.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Tables {
+    settings: Arc<Settings>,
+    heading: TableContext,
+    /// The number of rows before the first header, and the first of those rows.
+    above: usize,
+    first: Option<String>,
+    /// The first of those rows that begins with a date, until a warning has named it.
+    dated: Option<String>,
+}
+
+impl Tables {
+    pub(crate) fn new(settings: Settings) -> Self {
+        Self { settings: Arc::new(settings), ..Self::default() }
+    }
+
+    /// Fields that the database has keep their types.
+    pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
+        Arc::make_mut(&mut self.settings).database = database.cloned();
+    }
+
+    /// The unit of times that are numbers.
+    pub(crate) fn set_precision(&mut self, precision: Precision) {
+        Arc::make_mut(&mut self.settings).precision = precision;
+    }
+
+    /// The form of rows whose table is not known yet.
+    pub(crate) fn form(&self) -> Form {
+        Form::Rows(Rows::new(Arc::default(), &self.settings))
+    }
+
+    pub(crate) fn resume(&mut self, heading: &TableContext) {
+        self.heading = heading.clone();
+    }
+
+    /// The context for a checkpoint; none while no header or annotation has been read.
+    pub(crate) fn heading(&self) -> Option<&TableContext> {
+        (self.heading != TableContext::default()).then_some(&self.heading)
+    }
+
+    /// At the end of the input: the error message if no header was found.
+    pub(crate) fn missing(&self) -> Option<String> {
+        let first = self.first.as_ref().filter(|_| self.heading.table.is_none())?;
+        Some(format!(
+            "no row is a header with a column for the time; --time COLUMN names that column, and \
+             --header time,NAME,... names the columns of a table without a header; the first row \
+             is {first:?}"
+        ))
+    }
+
+    /// Selects the data rows of a chunk. If anything is ambiguous, none of the chunk is loaded.
+    pub(crate) fn select(&mut self, chunk: Chunk) -> Selection {
+        let before = self.clone();
+        let line = chunk.first_line;
+        match self.divide(chunk) {
+            Ok(mut chunks) => {
+                if self.settings.repeated_hour() == Some(RepeatedHour::Order) {
+                    chunks.iter_mut().for_each(|chunk| self.heading.order.follow(chunk));
+                }
+                let dated = self.dated.take_if(|_| self.heading.table.is_some());
+                let note =
+                    |row| format!("warning: {row:?} stands above the header, and is left out");
+                Selection { chunks, notes: dated.into_iter().map(note).collect(), stop: None }
+            }
+            Err(reason) => {
+                *self = before;
+                Selection {
+                    stop: Some(Stop { before: Vec::new(), line, reason }),
+                    ..Selection::default()
+                }
+            }
+        }
+    }
+
+    fn divide(&mut self, mut chunk: Chunk) -> Result<Vec<Chunk>, String> {
+        let only = self.heading.table.clone().filter(|table| has_only_data(&chunk.text, table));
+        if let Some(table) = only {
+            self.heading.table = Some(self.complete(table, &mut chunk)?);
+            return Ok(vec![chunk]);
+        }
+        let mut chunks = Vec::new();
+        // The previous table as its header declares it, and the same table with the types inferred from its rows.
+        let mut last: Option<(Arc<Table>, Arc<Table>)> = None;
+        for Part { range, line, table } in self.parts(&chunk)? {
+            let same = last.filter(|(declared, _)| Arc::ptr_eq(declared, &table));
+            let known = same.map_or_else(|| Arc::clone(&table), |(_, known)| known);
+            let mut part = chunk.part(range, line);
+            last = Some((table, self.complete(known, &mut part)?));
+            chunks.push(part);
+        }
+        if let Some((declared, known)) = last
+            && self.heading.table.as_ref().is_some_and(|table| Arc::ptr_eq(table, &declared))
+        {
+            self.heading.table = Some(known);
+        }
+        Ok(chunks)
+    }
+
+    /// Finds the runs of data rows in a chunk, row by row.
+    fn parts(&mut self, chunk: &Chunk) -> Result<Vec<Part>, String> {
+        let mut parts: Vec<Part> = Vec::new();
+        for (range, line) in chunk.lines() {
+            let row = String::from_utf8_lossy(chunk.text.get(range.clone()).unwrap_or_default());
+            let is_data = self.is_data(row.trim_end_matches('\n'));
+            if !is_data.map_err(|reason| format!("line {line}: {reason}"))? {
+                continue;
+            }
+            let Some(table) = self.heading.table.clone() else { continue };
+            match parts.last_mut() {
+                Some(last) if last.range.end == range.start && Arc::ptr_eq(&last.table, &table) => {
+                    last.range.end = range.end;
+                }
+                _ => parts.push(Part { range, line, table }),
+            }
+        }
+        Ok(parts)
+    }
+
+    /// Assigns a chunk to this table, and infers the table's unknown types from its rows.
+    fn complete(&self, table: Arc<Table>, chunk: &mut Chunk) -> Result<Arc<Table>, String> {
+        let mut rows = Rows::new(table, &self.settings);
+        chunk.form = Form::Rows(rows.clone());
+        if let Some(table) = complete(&rows, chunk)? {
+            rows.table = Arc::new(table);
+            chunk.form = Form::Rows(rows.clone());
+        }
+        Ok(rows.table)
+    }
+
+    /// Whether a row is data. A header or an annotation is recorded instead.
+    fn is_data(&mut self, row: &str) -> Result<bool, String> {
+        if row.starts_with(REASON) {
+            return Ok(false);
+        }
+        if Annotations::is_annotation(row)? {
+            if self.heading.table.take().is_some() {
+                self.heading.annotations = Annotations::default();
+            }
+            self.heading.annotations.read(row, self.settings.separator.or(self.heading.separator));
+            return Ok(false);
+        }
+        if self.heading.table.is_none() && !self.settings.header().is_empty() {
+            self.take_given_header(row)?;
+        }
+        if let Some(table) = &self.heading.table
+            && !repeats_header(row, table)
+        {
+            return Ok(true);
+        }
+        self.read_header(row)?;
+        Ok(false)
+    }
+
+    /// The characters that may stand between cells.
+    fn separators(&self) -> Vec<u8> {
+        let given = self.settings.separator.or(self.heading.separator);
+        given.map_or_else(|| SEPARATORS.to_vec(), |separator| vec![separator])
+    }
+
+    /// Begins the table that `--header` describes, if this is its first row, which shows the separator.
+    fn take_given_header(&mut self, row: &str) -> Result<(), String> {
+        let names = self.settings.header();
+        let widths = self.separators().into_iter().filter_map(|separator| {
+            let width = cells(row, separator)?.len();
+            (width > 1 && !row.starts_with("sep=")).then_some((width == names.len(), separator))
+        });
+        let Some((_, separator)) = widths.max_by_key(|(fits, _)| *fits) else { return Ok(()) };
+        let names: Vec<String> = names.iter().map(|name| quote(name, separator)).collect();
+        self.read_header(&names.join(&char::from(separator).to_string()))?;
+        match self.heading.table {
+            Some(_) => Ok(()),
+            None => Err("--header has no column for the time; --time COLUMN names it".to_owned()),
+        }
+    }
+
+    /// Reads a row as a header if it can be one, and otherwise skips it.
+    fn read_header(&mut self, row: &str) -> Result<(), String> {
+        if let Some(separator) = row.strip_prefix("sep=").and_then(|rest| rest.bytes().next()) {
+            self.heading.separator = Some(separator);
+            return Ok(());
+        }
+        let headers = self.separators().into_iter().filter_map(|separator| {
+            let width = cells(row, separator)?.len();
+            let annotations = &self.heading.annotations;
+            let columns = columns(row, separator, annotations, &self.settings).transpose()?;
+            (width > 1).then_some((width, separator, columns))
+        });
+        let Some((_, separator, columns)) = headers.max_by_key(|(width, ..)| *width) else {
+            return self.skip_above_header(row);
+        };
+        let columns = columns?;
+        self.heading.annotations = Annotations::default();
+        // If the columns are the same as before, their inferred types are kept.
+        if !self.heading.table.as_ref().is_some_and(|table| table.has_same(separator, &columns)) {
+            let table = Table {
+                separator,
+                columns,
+                comma: None,
+                is_query_output: query_output::is_header(row),
+            };
+            self.heading.table = Some(Arc::new(table));
+        }
+        Ok(())
+    }
+
+    fn skip_above_header(&mut self, row: &str) -> Result<(), String> {
+        if !row.trim().is_empty() {
+            self.above += 1;
+            let beginning = || row.trim_end().chars().take(100).collect();
+            self.first.get_or_insert_with(beginning);
+            let cell = row.split_once(SEPARATORS.map(char::from)).map(|(cell, _)| cell);
+            if cell.is_some_and(|cell| is_plain_date(cell.trim_matches('"'))) {
+                self.dated.get_or_insert_with(beginning);
+            }
+        }
+        match self.missing().filter(|_| self.above > MAX_ABOVE_HEADER) {
+            Some(reason) => Err(reason),
+            None => Ok(()),
+        }
+    }
+}
+
+/// The indexes and names of the time columns.
+fn times(table: &Table) -> impl Iterator<Item = (usize, &str)> + Clone {
+    let columns = table.columns.iter().enumerate();
+    let times = columns.filter(|(_, column)| column.role == Role::Time && !column.name.is_empty());
+    times.map(|(at, column)| (at, column.name.as_str()))
+}
+
+/// A fast check that no row can be an annotation or a header.
+fn has_only_data(text: &[u8], table: &Table) -> bool {
+    !text.starts_with(b"#")
+        && memmem::find(text, b"\n#").is_none()
+        && times(table).all(|(_, name)| memmem::find(text, name.as_bytes()).is_none())
+}
+
+/// Whether a row has the names of the time columns in those columns. In InfluxDB's tables, a new header may also move
+/// `_time` to another column.
+fn repeats_header(row: &str, table: &Table) -> bool {
+    let mut times = times(table);
+    if times.clone().next().is_none() || times.clone().any(|(_, name)| !row.contains(name)) {
+        return false;
+    }
+    let cells = cells(row, table.separator).unwrap_or_default();
+    let says = |at: usize, wanted: &str| {
+        cells.get(at).is_some_and(|cell| HeaderCell::read(&cell.text).name == wanted)
+    };
+    times.all(|(at, time)| {
+        says(at, time) || time == "_time" && (0..cells.len()).any(|at| says(at, "_time"))
+    })
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,269 @@
+use quorate_protocol::{
+    batch::Batch,
+    id::{DatabaseId, FieldId, PolicyId},
+    line::Options,
+    map::{Field, Measurement},
+    schema::FieldType,
+};
+
+use super::*;
+use crate::parse::cutter::Cutter;
+
+/// Reads a table in batches of `lines` rows, and resumes from a checkpoint after each batch. Returns the points in
+/// canonical form, the reasons of rejected rows, and the error that ended the load, if any.
+fn read_in(
+    tables: &Tables,
+    text: &str,
+    lines: usize,
+) -> (Vec<String>, Vec<String>, Option<String>) {
+    let (mut points, mut errors) = (Vec::new(), Vec::new());
+    let mut heading = TableContext::default();
+    let mut cutter = Cutter::new(tables.form().scan()).at(1, tables.form());
+    cutter.push(text.as_bytes());
+    while let Some(chunk) = cutter.take(lines).or_else(|| cutter.rest()) {
+        let mut tables = tables.clone();
+        tables.resume(&heading);
+        let selection = tables.select(chunk);
+        for row in selection.chunks.into_iter().flat_map(Chunk::into_lines) {
+            let mut batch = Batch::new();
+            let found = row.read(&mut batch, Options::default());
+            errors.extend(
+                found.errors.into_iter().map(|bad| format!("{}: {}", bad.line, bad.reason)),
+            );
+            let row = batch.rows_iter().next().and_then(|(at, row, ..)| batch.point(at, row));
+            points.extend(row.map(|point| String::from_utf8(point.to_line()).unwrap()));
+        }
+        if let Some(stop) = selection.stop {
+            return (points, errors, Some(stop.reason));
+        }
+        heading = tables.heading().cloned().unwrap_or_default();
+    }
+    (points, errors, None)
+}
+
+fn tables(words: &[&str]) -> Tables {
+    Tables::new(Settings::of(words).unwrap())
+}
+
+/// The points of a table that has no fault.
+fn points(words: &[&str], text: &str) -> Vec<String> {
+    let (points, errors, stopped) = read_in(&tables(words), text, 100);
+    assert_eq!((&errors, &stopped), (&vec![], &None), "{text}");
+    points
+}
+
+fn stopped(words: &[&str], text: &str) -> String {
+    let (points, _, stopped) = read_in(&tables(words), text, 100);
+    assert_eq!(points, Vec::<String>::new(), "{text}");
+    stopped.unwrap_or_else(|| panic!("{text}"))
+}
+
+const ROOMS: [&str; 2] =
+    ["room,floor=1 open=true,temp=20.5 1000000000", "room,floor=2 temp=21 2000000000"];
+const FLOORS: [&str; 6] = ["--measurement", "room", "--tags", "floor", "--time-format", "s"];
+
+#[test]
+fn a_table_means_the_same_however_it_is_written() {
+    let plain = "time,floor,temp,open\n1,1,20.5,true\n2,2,21,\n";
+    let quoted = plain.trim_end().lines().map(|row| format!("\"{}\"\n", row.replace(',', "\",\"")));
+    let quoted: String = quoted.collect();
+    for (what, text) in [
+        ("plain", plain.to_owned()),
+        ("semicolons", plain.replace(',', ";")),
+        ("tabs", plain.replace(',', "\t")),
+        ("decimal comma", plain.replace(',', ";").replace("20.5", "20,5")),
+        ("spaces", plain.replace(',', ", ")),
+        ("quotes", quoted),
+        ("other case", plain.replace("time", "TIME")),
+        ("a title", format!("Rooms,,,\n,,,\n{plain}")),
+        ("comments", format!("# Exported: today\n# Device: x5\n{plain}")),
+        ("a hint for spreadsheets", format!("sep=;\n{}", plain.replace(',', ";"))),
+        ("empty rows", plain.replace("\n2,", "\n\n,,,\n2,")),
+        ("an empty column", plain.replace('\n', ",\n")),
+        ("joined files", plain.replace("\n2,", "\ntime,floor,temp,open\n2,")),
+        ("a number sign before the header", format!("# {plain}")),
+        ("roles in the header", plain.replace("time,floor,temp", "time|time,floor|tag,temp|float")),
+    ] {
+        assert_eq!(points(&FLOORS, &text), ROOMS, "{what}");
+    }
+}
+
+#[test]
+fn a_load_that_continues_anywhere_reads_the_same() {
+    let text = "a title\ntime,floor,temp,open\n1,1,20.5,true\n2,2,21,\n";
+    for lines in 1..6 {
+        assert_eq!(
+            read_in(&tables(&FLOORS), text, lines),
+            (ROOMS.map(str::to_owned).to_vec(), vec![], None)
+        );
+    }
+}
+
+#[test]
+fn tables_of_influxdb_need_no_word() {
+    let annotations = "\
+#datatype,string,long,dateTime:RFC3339,dateTime:RFC3339,dateTime:RFC3339,TYPE,string,string,string
+#group,false,false,true,true,false,false,true,true,true
+#default,_result,,,,,,,,
+,result,table,_start,_stop,_time,_value,_field,_measurement,host
+";
+    let row = |value: &str, field: &str| {
+        format!(
+            ",,0,1970-01-01T00:00:00Z,1970-01-02T00:00:00Z,1970-01-01T00:00:01Z,{value},{field},cpu,a\n"
+        )
+    };
+    let text = format!(
+        "{}{}\n{}{}",
+        annotations.replace("TYPE", "double"),
+        row("5", "usage"),
+        annotations.replace("TYPE", "long"),
+        row("5", "procs"),
+    );
+    let expected = ["cpu,host=a usage=5 1000000000", "cpu,host=a procs=5i 1000000000"];
+    assert_eq!(points(&[], &text), expected);
+    // Without annotations, each table has a header of its own.
+    let normalised: String = text
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .map(|line| format!("{line}\n"))
+        .collect();
+    assert_eq!(points(&[], &normalised), expected.map(|line| line.replace("5i", "5")));
+
+    let pivoted = "#datatype measurement,tag,double,long,dateTime:number\n\
+                   m,host,usage,procs,time\ncpu,a,5,5,1\n";
+    assert_eq!(points(&[], pivoted), ["cpu,host=a procs=5i,usage=5 1"]);
+}
+
+#[test]
+fn what_queries_print_can_be_written_back() {
+    for text in [
+        "time,measurement,tags,temp\n5,room,\"floor=1,wing=a\\,b\",20.5\n",
+        "name,tags,time,temp\nroom,\"floor=1,wing=a\\,b\",5,20.5\n",
+    ] {
+        assert_eq!(points(&[], text), ["room,floor=1,wing=a\\,b temp=20.5 5"]);
+    }
+    assert_eq!(points(&[], "name,time,temp\nroom,5,20.5\n"), ["room temp=20.5 5"]);
+}
+
+#[test]
+fn whole_numbers_are_floats_unless_somebody_says_otherwise() {
+    let text = "time,n\n1,5\n2,5.5\n";
+    assert_eq!(points(&["--measurement", "m"], text), ["m n=5 1", "m n=5.5 2"]);
+    let words = ["--measurement", "m", "--columns", "n=integer"];
+    let (points, errors, _) = read_in(&tables(&words), text, 100);
+    assert_eq!((points, errors.len()), (vec!["m n=5i 1".to_owned()], 1));
+    assert!(errors[0].contains("\"5.5\" in column \"n\" is no integer"), "{errors:?}");
+}
+
+#[test]
+fn fields_keep_the_types_that_the_database_has() {
+    let field = |name: &str, kind| Field { id: FieldId(1), name: name.to_owned().into(), kind };
+    let fields = vec![field("n", FieldType::Integer), field("s", FieldType::String)];
+    let database = Database {
+        id: DatabaseId(1),
+        name: "db".to_owned(),
+        default_policy: PolicyId(1),
+        policies: Vec::new(),
+        measurements: vec![Arc::new(Measurement { name: "m".into(), fields })],
+    };
+    let mut tables = tables(&["--measurement", "m"]);
+    tables.set_database(Some(&Arc::new(database)));
+    let (points, errors, stopped) = read_in(&tables, "time,n,s,x\n1,5,7,9\n", 100);
+    assert_eq!((points, errors, stopped), (vec!["m n=5i,s=\"7\",x=9 1".to_owned()], vec![], None));
+
+    // The same holds where a column names the measurement.
+    let mut by_column = self::tables(&[]);
+    by_column.set_database(tables.settings.database.as_ref());
+    let text = "time,measurement,n,s\n1,m,9007199254740993,007\n2,m,1,x\n3,other,2.5,y\n";
+    let expected =
+        ["m n=9007199254740993i,s=\"007\" 1", "m n=1i,s=\"x\" 2", "other n=2.5,s=\"y\" 3"];
+    assert_eq!(read_in(&by_column, text, 100), (expected.map(str::to_owned).into(), vec![], None));
+}
+
+#[test]
+fn date_and_clock_time_may_have_columns_of_their_own() {
+    let expected = ["m v=1 1000000000"];
+    assert_eq!(points(&["--measurement", "m"], "date,time,v\n1970-01-01,00:00:01,1\n"), expected);
+    let words = ["--measurement", "m", "--time", "Uhrzeit,Datum"];
+    assert_eq!(points(&words, "Uhrzeit;Datum;v\n00:00:01;01.01.1970;1\n"), expected);
+}
+
+#[test]
+fn what_is_in_doubt_ends_the_load_before_its_first_row() {
+    let m = &["--measurement", "m"][..];
+    for (words, text, message) in [
+        (&[][..], "time,v\n1,5\n", "--measurement NAME"),
+        (m, "time,v\n1,5\n2,about 6\n", "--columns v=string"),
+        (m, "time;v\n1;1,234\n", "--decimal"),
+        (m, "time,v\n1,00042\n", "lose digits"),
+        (m, "time,v\n01/02/2024,5\n", "--time-format"),
+        (m, "time,v,v\n1,5,6\n", "two columns have the name \"v\""),
+        (
+            &["--measurement", "m", "--tags", "hots"][..],
+            "time,host,v\n1,a,5\n",
+            "no column \"hots\"",
+        ),
+        (m, "#constant measurement,cpu\ntime,v\n1,5\n", "#constant"),
+    ] {
+        let stopped = stopped(words, text);
+        assert!(stopped.contains(message), "{text}: {stopped}");
+    }
+    let select = |tables: &mut Tables, text: &[u8]| {
+        let form = tables.form();
+        tables.select(Chunk { text: text.to_vec(), first_line: 1, form, source: None })
+    };
+    let mut none = tables(m);
+    assert!(select(&mut none, b"a,b\n1,2\n").chunks.is_empty());
+    assert!(none.missing().unwrap().contains("--time COLUMN"));
+    let latin1 = select(&mut tables(m), b"time;H\xf6he\n1;5\n").stop.unwrap().reason;
+    assert!(latin1.contains("--encoding latin1"), "{latin1}");
+}
+
+#[test]
+fn a_row_is_refused_alone() {
+    let text = "\
+time,host,temp,note
+1,a,20.5,\"two
+lines\"
+2,a,21,x,more
+yesterday,a,22,x
+3,C:\\,23,x
+,a,24,x
+4,a,,
+5,a,25,x
+6,a,-,x
+";
+    let words = ["--measurement", "m", "--tags", "host"];
+    let (points, errors, stopped) = read_in(&tables(&words), text, 100);
+    let expected = [
+        "m,host=a note=\"two\nlines\",temp=20.5 1",
+        "m,host=a note=\"x\",temp=25 5",
+        "m,host=a note=\"x\" 6",
+    ];
+    assert_eq!((&points[..], stopped), (&expected.map(str::to_owned)[..], None));
+    for (error, message) in errors.iter().zip([
+        "4: 5 cells, but the table has 4 columns",
+        "5: the time \"yesterday\"",
+        "6: a tag value must not end with a backslash",
+        "7: the row has no time",
+    ]) {
+        assert!(error.starts_with(message), "{error}");
+    }
+    assert_eq!(errors.len(), 4, "{errors:?}");
+}
+
+/// The input has the form of a rejects file.
+#[test]
+fn rejected_rows_can_be_written_again_with_their_header() {
+    let mut tables = tables(&FLOORS);
+    let text = b"time,floor,temp\n1,1,20.5\n2,2,x\n3,2,y\n".to_vec();
+    let chunk =
+        Chunk { text: text[..25].to_vec(), first_line: 1, form: tables.form(), source: None };
+    let selection = tables.select(chunk);
+    let [Chunk { form: Form::Rows(rows), .. }] = &selection.chunks[..] else {
+        panic!("{selection:?}")
+    };
+    assert_eq!(rows.header(), "time|time,floor|tag,temp|float");
+    let again = format!("{}\n# line 3 column 5: no float\n2,2,21\n", rows.header());
+    assert_eq!(points(&["--measurement", "room", "--time-format", "s"], &again), ROOMS[1..]);
+}

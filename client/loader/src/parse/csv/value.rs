@@ -1,0 +1,134 @@
+//! Turns the text of a cell into a value.
+//!
+//! Invariant: a text becomes a value of the type that its field has, or is refused. It is never cut or rounded to
+//! fit.
+
+use quorate_protocol::{point::Value, schema::FieldType};
+
+use super::number::{DecimalMark, EXACT, Number, normalised, number, whole};
+
+/// The type of a cell whose column has no known type.
+pub(super) fn type_of(text: &str, marks: DecimalMark) -> FieldType {
+    match number(text, marks) {
+        Number::Is(_) | Number::Missing => FieldType::Float,
+        _ if is_boolean(text) => FieldType::Boolean,
+        Number::Ambiguous | Number::Not => FieldType::String,
+    }
+}
+
+pub(super) fn is_boolean(text: &str) -> bool {
+    ["true", "false"].iter().any(|word| text.eq_ignore_ascii_case(word))
+}
+
+/// Normalises a cell by the format in an annotation. The format of a boolean is `TRUE,...:FALSE,...`, where an empty
+/// list stands for all other words. The format of a number is its decimal mark, then the characters to remove.
+pub(super) fn by_format(text: &str, kind: FieldType, format: &str) -> String {
+    if let Some((yes, no)) = format.split_once(':').filter(|_| kind == FieldType::Boolean) {
+        let has = |words: &str| words.split(',').any(|word| word == text);
+        let is = |words: &str, others: &str| has(words) || words.is_empty() && !has(others);
+        return match (is(yes, no), is(no, yes)) {
+            (true, false) => "true".to_owned(),
+            (false, true) => "false".to_owned(),
+            _ => text.to_owned(),
+        };
+    }
+    let mut others = format.chars();
+    let mark = others.next();
+    let kept = text.chars().filter(|c| Some(*c) == mark || !others.as_str().contains(*c));
+    kept.map(|c| if Some(c) == mark { '.' } else { c }).collect()
+}
+
+/// Reads a text as a value of this type; none if the text stands for a missing value.
+///
+/// # Errors
+/// What is wrong with the text, as the end of a sentence about it.
+pub(super) fn value(
+    text: &str,
+    kind: FieldType,
+    marks: DecimalMark,
+) -> Result<Option<Value>, String> {
+    let wrong = || Err(format!("is no {}", kind.name()));
+    if kind == FieldType::String {
+        return Ok(Some(Value::from(text)));
+    }
+    let number = number(text, marks);
+    if number == Number::Missing {
+        return Ok(None);
+    }
+    let value = match (kind, number) {
+        (FieldType::Boolean, _) => boolean(text).map(Value::Boolean),
+        (_, Number::Ambiguous) => return Err(ambiguity(marks).to_owned()),
+        (FieldType::Float, Number::Is(value)) => Some(Value::Float(value)),
+        (FieldType::Integer, Number::Is(value)) => integer(text, value, marks).map(Value::Integer),
+        (FieldType::Unsigned, Number::Is(value)) => {
+            integer(text, value, marks).map(Value::Unsigned)
+        }
+        _ => None,
+    };
+    value.map_or_else(wrong, |value| Ok(Some(value)))
+}
+
+/// Why a number is ambiguous, as the end of a sentence about it.
+pub(super) const fn ambiguity(marks: DecimalMark) -> &'static str {
+    if marks.is_given {
+        "has a mark that is not the one of --decimal, and does not stand between thousands"
+    } else {
+        "may be read in two ways; --decimal ',' or --decimal '.' says which mark comes before the \
+         decimals"
+    }
+}
+
+/// Reads a whole number, even if it is written as a float. Programs write integer columns with gaps that way.
+fn integer<T: TryFrom<i128>>(text: &str, value: f64, marks: DecimalMark) -> Option<T> {
+    let exact: i128 = if value.abs() < EXACT {
+        (value.fract() == 0.0).then_some(value as i128)?
+    } else {
+        text.parse().ok().or_else(|| whole(&normalised(text, marks))?.parse().ok())?
+    };
+    exact.try_into().ok()
+}
+
+/// Reads a cell of a boolean column: `true` and `false` in any case, their first letters, 1 and 0.
+fn boolean(text: &str) -> Option<bool> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "t" | "1" => Some(true),
+        "false" | "f" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_text_fits_its_type_or_is_refused() {
+        use FieldType::{Boolean, Float, Integer, String, Unsigned};
+        for (text, kind, expected) in [
+            ("20.5", Float, Some(Value::Float(20.5))),
+            ("20", Float, Some(Value::Float(20.0))),
+            ("NaN", Float, None),
+            ("20", Integer, Some(Value::Integer(20))),
+            ("20.0", Integer, Some(Value::Integer(20))),
+            ("9223372036854775807", Integer, Some(Value::Integer(i64::MAX))),
+            ("18446744073709551615", Unsigned, Some(Value::Unsigned(u64::MAX))),
+            ("9007199254740993.0", Integer, Some(Value::Integer(9_007_199_254_740_993))),
+            ("9,007,199,254,740,993", Unsigned, Some(Value::Unsigned(9_007_199_254_740_993))),
+            ("TRUE", Boolean, Some(Value::Boolean(true))),
+            ("0", Boolean, Some(Value::Boolean(false))),
+            ("null", Boolean, None),
+            ("00042", String, Some(Value::from("00042"))),
+        ] {
+            assert_eq!(value(text, kind, DecimalMark::default()), Ok(expected), "{text}");
+        }
+        for (text, kind) in [
+            ("about 5", Float),
+            ("20.5", Integer),
+            ("-1", Unsigned),
+            ("maybe", Boolean),
+            ("1,234", Float),
+        ] {
+            assert!(value(text, kind, DecimalMark::default()).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,313 @@
+//! Cuts a stream of bytes into chunks of whole lines.
+//!
+//! Invariants: the chunks together are the stream. A chunk ends after a newline that is not in a string. The exceptions
+//! are the end of the stream, a quote that is never closed, and a line that exceeds the length limit. Such a line comes
+//! in pieces, of which only the last counts as a line, so the limit also bounds memory.
+
+use std::sync::Arc;
+
+use super::{
+    chunk::{Chunk, Form, newlines},
+    scan::Scan,
+};
+
+/// The maximum length of a line, in bytes. If a longer line has a newline in a string, it is cut there, because a
+/// closing quote is probably missing.
+pub(crate) const MAX_LINE: usize = 8 << 20;
+/// The maximum size in bytes of a chunk with more than one line.
+const MAX_CHUNK: usize = 4 << 20;
+/// Number of bytes of an overlong line that are kept for the error message.
+const BEGINNING: usize = 60;
+
+/// Collects bytes and gives whole lines.
+#[derive(Debug)]
+pub(crate) struct Cutter {
+    buffer: Vec<u8>,
+    scanned: usize,
+    scan: Scan,
+    /// The offset after each newline that ends a line.
+    ends: Vec<usize>,
+    /// The ends of lines that need a chunk of their own, with the form of that chunk. The form is none for a line with
+    /// an unclosed string, which would swallow the following lines if the parser saw them together.
+    alone: Vec<(usize, Option<Form>)>,
+    /// The first bytes of the current line, if that line exceeds the length limit.
+    overlong: Option<Vec<u8>>,
+    line: usize,
+    source: Option<Arc<str>>,
+    form: Form,
+}
+
+impl Default for Cutter {
+    fn default() -> Self {
+        Self::new(Scan::default())
+    }
+}
+
+impl Cutter {
+    pub(crate) const fn new(scan: Scan) -> Self {
+        Self {
+            buffer: Vec::new(),
+            scanned: 0,
+            scan,
+            ends: Vec::new(),
+            alone: Vec::new(),
+            overlong: None,
+            line: 1,
+            source: None,
+            form: Form::Bytes,
+        }
+    }
+
+    /// A cutter whose chunks carry the name of their stream.
+    pub(crate) fn of(source: Arc<str>) -> Self {
+        Self { source: Some(source), ..Self::default() }
+    }
+
+    /// Sets the number of the next line, and the form of the chunks.
+    pub(crate) fn at(self, line: usize, form: Form) -> Self {
+        Self { line, form, ..self }
+    }
+
+    /// Takes the next bytes of the stream.
+    pub(crate) fn push(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(bytes);
+        self.scan();
+    }
+
+    /// The line ends in the text of a chunk that was cut before.
+    pub(crate) fn ends_of(mut self, text: &[u8]) -> Vec<usize> {
+        self.push(text);
+        self.ends
+    }
+
+    fn scan(&mut self) {
+        self.skip_overlong();
+        while let Some(byte) = self.buffer.get(self.scanned) {
+            self.scanned += 1;
+            if self.scan.ends(*byte) {
+                self.ends.push(self.scanned);
+            }
+            let begin = self.ends.last().copied().unwrap_or(0);
+            if self.scanned - begin > MAX_LINE || self.scan.is_stray() {
+                self.end_unclosed_line(begin);
+            }
+        }
+    }
+
+    /// Ends the line that began at `begin` at its first newline. A line without a newline is overlong.
+    fn end_unclosed_line(&mut self, begin: usize) {
+        let line = self.buffer.get(begin..self.scanned).unwrap_or_default();
+        self.scan.restart();
+        if let Some(newline) = line.iter().position(|byte| *byte == b'\n') {
+            self.scanned = begin + newline + 1;
+            self.ends.push(self.scanned);
+            self.alone.push((self.scanned, None));
+        } else {
+            self.overlong = Some(line.get(..BEGINNING).unwrap_or(line).to_vec());
+            self.scanned = begin;
+            self.skip_overlong();
+        }
+    }
+
+    /// Skips to the end of an overlong line, or to the end of the buffer if the line continues.
+    fn skip_overlong(&mut self) {
+        let Some(beginning) = self.overlong.take() else { return };
+        let rest = self.buffer.get(self.scanned..).unwrap_or_default();
+        let newline = rest.iter().position(|byte| *byte == b'\n');
+        let length = newline.map_or(rest.len(), |newline| newline + 1);
+        self.scanned += length;
+        let form = if newline.is_some() {
+            Form::OverlongEnd(beginning)
+        } else {
+            self.overlong = Some(beginning);
+            Form::OverlongPiece
+        };
+        if length > 0 {
+            self.ends.push(self.scanned);
+            self.alone.push((self.scanned, Some(form)));
+        }
+    }
+
+    /// Ends a line whose string is never closed at its first newline. Call this at the end of the stream, after all
+    /// whole lines were taken. Returns true if there was such a line; then there are lines to take again.
+    pub(crate) fn end_unclosed(&mut self) -> bool {
+        let open = self.ends.is_empty() && self.scan.is_quoted() && self.buffer.contains(&b'\n');
+        if open {
+            self.end_unclosed_line(0);
+            self.scan();
+        }
+        open
+    }
+
+    /// The number of the line that comes next.
+    pub(crate) const fn line(&self) -> usize {
+        self.line
+    }
+
+    /// Whether `lines` whole lines are ready, or enough bytes for a full chunk.
+    pub(crate) fn is_full(&self, lines: usize) -> bool {
+        self.ends.len() >= lines || self.ends.last().is_some_and(|end| *end > MAX_CHUNK)
+    }
+
+    /// Takes a chunk of at most `lines` lines; none if there is no whole line.
+    pub(crate) fn take(&mut self, lines: usize) -> Option<Chunk> {
+        let mut count = self.ends.partition_point(|end| *end <= MAX_CHUNK).min(lines);
+        if let Some((alone, _)) = self.alone.first() {
+            count = count.min(self.ends.partition_point(|end| end < alone));
+        }
+        // The first line is always taken, however long or broken it is.
+        let end = *self.ends.get(count.max(1) - 1)?;
+        self.ends.drain(..count.max(1));
+        let alone = self.alone.first().is_some_and(|(position, _)| *position == end);
+        let form = if alone { self.alone.remove(0).1 } else { None };
+        for position in self.ends.iter_mut().chain(self.alone.iter_mut().map(|(at, _)| at)) {
+            *position -= end;
+        }
+        self.scanned -= end;
+        Some(self.cut(end, form))
+    }
+
+    /// Takes the last line of the stream if it has no newline.
+    pub(crate) fn rest(&mut self) -> Option<Chunk> {
+        let end = self.buffer.len();
+        self.ends.clear();
+        self.alone.clear();
+        self.scanned = 0;
+        self.scan.restart();
+        let form = self.overlong.take().map(Form::OverlongEnd);
+        (end > 0 || form.is_some()).then(|| self.cut(end, form))
+    }
+
+    fn cut(&mut self, end: usize, form: Option<Form>) -> Chunk {
+        let rest = self.buffer.split_off(end);
+        let text = std::mem::replace(&mut self.buffer, rest);
+        let first_line = self.line;
+        self.line += newlines(&text);
+        let form = form.unwrap_or_else(|| self.form.clone());
+        Chunk { text, first_line, source: self.source.clone(), form }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use quorate_protocol::{
+        batch::Batch,
+        line::{Options, parse_into},
+    };
+
+    use super::*;
+
+    fn chunk(text: &[u8], first_line: usize) -> Chunk {
+        Chunk { text: text.to_vec(), first_line, ..Chunk::default() }
+    }
+
+    #[test]
+    fn a_missing_quote_does_not_swallow_the_stream() {
+        let mut cutter = Cutter::default();
+        cutter.push(b"a s=\"x\nb v=1\n");
+        assert!(!cutter.is_full(1));
+        let filler = "c v=1\n".repeat(MAX_LINE / 6 + 1);
+        cutter.push(filler.as_bytes());
+        assert_eq!(cutter.take(1).unwrap(), chunk(b"a s=\"x\n", 1));
+        assert_eq!(cutter.take(1).unwrap().text, b"b v=1\n");
+        assert!(cutter.is_full(MAX_LINE / 6));
+    }
+
+    /// A line with an unclosed string gets its own chunk, however many lines are taken at once.
+    #[test]
+    fn a_missing_quote_costs_its_own_line_only() {
+        let parse = |chunk: &Chunk| {
+            let mut batch = Batch::new();
+            let outcome = parse_into(&mut batch, &chunk.text, Options::default());
+            (outcome.points, outcome.errors.len())
+        };
+        let mut cutter = Cutter::default();
+        cutter.push(b"a v=1\nb s=\"x\nc v=1\nd s=\"y\"\n");
+        let (mut points, mut errors) = (0, 0);
+        loop {
+            while let Some(chunk) = cutter.take(100) {
+                let (good, bad) = parse(&chunk);
+                points += good;
+                errors += bad;
+            }
+            if !cutter.end_unclosed() {
+                break;
+            }
+        }
+        assert_eq!((points, errors, cutter.rest()), (3, 1, None));
+
+        let mut cutter = Cutter::default();
+        cutter.push(b"a v=1\nb s=\"x\n");
+        cutter.push("c v=1\n".repeat(MAX_LINE / 6 + 1).as_bytes());
+        let taken: Vec<Chunk> = (0..3).filter_map(|_| cutter.take(100)).collect();
+        let lengths: Vec<usize> = taken.iter().map(|chunk| chunk.text.len()).collect();
+        assert_eq!(lengths, [6, 7, 600]);
+        assert_eq!(taken.iter().map(|chunk| chunk.first_line).collect::<Vec<_>>(), [1, 2, 3]);
+    }
+
+    /// Only the last piece of an overlong line counts as a line, however the bytes arrive.
+    #[test]
+    fn a_line_beyond_the_limit_is_one_line() {
+        let overlong = "x".repeat(2 * MAX_LINE + 5);
+        for (end, piece) in [("\nb v=1\n", 1 << 20), ("\nb v=1\n", 3 * MAX_LINE), ("", 1 << 20)] {
+            let text = format!("a v=1\n{overlong}{end}");
+            let (mut cutter, mut taken) = (Cutter::default(), Vec::new());
+            for piece in text.as_bytes().chunks(piece) {
+                cutter.push(piece);
+                while cutter.is_full(2) {
+                    taken.extend(cutter.take(2));
+                }
+            }
+            taken.extend(std::iter::from_fn(|| cutter.take(2)));
+            taken.extend(cutter.rest());
+            let whole: Vec<u8> = taken.iter().flat_map(|chunk| chunk.text.clone()).collect();
+            assert!(whole == text.as_bytes());
+            taken.retain(|chunk| chunk.form != Form::OverlongPiece);
+            let lines: Vec<usize> = taken.iter().map(|chunk| chunk.first_line).collect();
+            assert_eq!(lines, if end.is_empty() { vec![1, 2] } else { vec![1, 2, 3] });
+            let beginning = "x".repeat(BEGINNING).into_bytes();
+            assert_eq!(taken.get(1).map(|chunk| &chunk.form), Some(&Form::OverlongEnd(beginning)));
+        }
+    }
+
+    #[test]
+    fn long_lines_make_pieces_of_fewer_lines() {
+        let mut cutter = Cutter::default();
+        let line = format!("a s=\"{}\"\n", "x".repeat(MAX_CHUNK / 4));
+        cutter.push(line.repeat(9).as_bytes());
+        let counts: Vec<usize> = std::iter::from_fn(|| cutter.take(100))
+            .map(|chunk| chunk.text.len() / line.len())
+            .collect();
+        assert_eq!(counts, [3, 3, 3]);
+    }
+
+    proptest! {
+        #[test]
+        fn nothing_is_lost_however_it_comes(
+            text in "([a#][ ,=\\\\\"a1\n]{0,8}\n?){0,8}",
+            cuts in prop::collection::vec(1usize..9, 1..9),
+            take in 1usize..4,
+        ) {
+            let expected: Vec<Chunk> = chunk(text.as_bytes(), 1).into_lines().collect();
+            let (mut cutter, mut rest, mut out) = (Cutter::default(), text.as_bytes(), Vec::new());
+            for cut in cuts.iter().cycle() {
+                if rest.is_empty() {
+                    break;
+                }
+                let (now, later) = rest.split_at((*cut).min(rest.len()));
+                cutter.push(now);
+                rest = later;
+                if cutter.is_full(take) {
+                    out.extend(cutter.take(take).into_iter().flat_map(Chunk::into_lines));
+                }
+            }
+            while let Some(chunk) = cutter.take(take) {
+                out.extend(chunk.into_lines());
+            }
+            out.extend(cutter.rest());
+            prop_assert_eq!(out.iter().flat_map(|c| c.text.clone()).collect::<Vec<_>>(), text.into_bytes());
+            prop_assert_eq!(out, expected);
+        }
+    }
+}

@@ -1,0 +1,87 @@
+//! Notices times that are written in another unit than the load's precision.
+//!
+//! Invariant: a unit is suggested only if all times of a load point to it, because single points in 1970 may be intended.
+
+use quorate_protocol::{
+    batch::Batch,
+    line::{Options, Precision},
+};
+
+/// Seconds since the Unix epoch between which nearly all measured times lie: from 1990 to 2100.
+const USUAL: (i64, i64) = (631_152_000, 4_102_444_800);
+/// The length of the year 1970, in nanoseconds.
+pub(crate) const YEAR: i64 = 365 * 86_400 * 1_000_000_000;
+const UNITS: [Precision; 4] =
+    [Precision::Seconds, Precision::Milliseconds, Precision::Microseconds, Precision::Nanoseconds];
+
+/// The first and the last time.
+pub(crate) type Span = (i64, i64);
+
+/// The range of the times in a batch, without the default time.
+pub(crate) fn span(batch: &Batch, options: Options) -> Option<Span> {
+    let unit = options.precision.nanoseconds();
+    let default = options.default_time.div_euclid(unit).saturating_mul(unit);
+    let rows = batch.measurements().iter().flat_map(|measurement| measurement.rows());
+    let times = rows.map(|(_, _, time)| time).filter(|time| *time != default);
+    times.map(|time| (time, time)).reduce(join)
+}
+
+pub(crate) fn join(a: Span, b: Span) -> Span {
+    (a.0.min(b.0), a.1.max(b.1))
+}
+
+/// The unit that the times of a load most likely have, if it differs from `given`.
+pub(crate) fn suggest(times: Option<Span>, given: Precision) -> Option<Precision> {
+    let (first, last) = times?;
+    let is_usual = |unit: Precision| {
+        let per_second = 1_000_000_000 / unit.nanoseconds();
+        let count = |time: i64| time / given.nanoseconds();
+        let from = USUAL.0.saturating_mul(per_second);
+        count(first) >= from && count(last) <= USUAL.1.saturating_mul(per_second)
+    };
+    UNITS.into_iter().find(|unit| is_usual(*unit)).filter(|unit| *unit != given)
+}
+
+/// Whether all times lie within a year of the Unix epoch, so that the numbers are probably not times in any unit.
+pub(crate) fn is_near_epoch(times: Option<Span>) -> bool {
+    times.is_some_and(|(first, last)| -YEAR < first && last < YEAR)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::line::parse_into;
+
+    use super::*;
+
+    fn suggested(text: &str, precision: Precision) -> Option<Precision> {
+        let options = Options { precision, default_time: 1_790_000_000_000_000_007 };
+        let mut batch = Batch::new();
+        assert!(parse_into(&mut batch, text.as_bytes(), options).errors.is_empty());
+        suggest(span(&batch, options), precision)
+    }
+
+    #[test]
+    fn a_wrong_unit_is_noticed_only_where_all_times_show_it() {
+        use Precision::{Microseconds, Milliseconds, Nanoseconds, Seconds};
+        for (text, given, expected) in [
+            ("m v=1 1533441720\nm v=2 1533441780", Nanoseconds, Some(Seconds)),
+            ("m v=1 1533441720000", Nanoseconds, Some(Milliseconds)),
+            ("m v=1 1533441720000000\nm v=1", Nanoseconds, Some(Microseconds)),
+            ("m v=1 1533441720", Milliseconds, Some(Seconds)),
+            ("m v=1 1533441720000000000", Nanoseconds, None),
+            ("m v=1 1533441720", Seconds, None),
+            ("m v=1 1533441720\nm v=2 1533441720000000000", Nanoseconds, None),
+            ("m v=1 0\nm v=2 1533441720", Nanoseconds, None),
+            ("m v=1 5\nm v=1 5000", Nanoseconds, None),
+            ("m v=1", Nanoseconds, None),
+        ] {
+            assert_eq!(suggested(text, given), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_table_with_all_its_times_in_1970_gets_a_warning() {
+        assert!(is_near_epoch(Some((-35, 47))));
+        assert!(!is_near_epoch(Some((35, YEAR))) && !is_near_epoch(None));
+    }
+}

@@ -1,0 +1,258 @@
+//! Reads and parses the input on two threads of their own, so that neither delays the network.
+//!
+//! Invariants: memory is bounded by two raw blocks, one batch that is being filled, two batches that wait, and the
+//! hashes of [`Repeats`]. If the input pauses, lines that have arrived wait at most [`LINGER`]. A line that an input
+//! error has cut off is not parsed as if it were complete.
+
+mod batch_size;
+mod repeats;
+
+use std::{
+    io::{self, Read},
+    sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel},
+    thread,
+    time::Duration,
+};
+
+use quorate_protocol::{batch::Batch, line::Options};
+use tokio::sync::mpsc;
+use xxhash_rust::xxh3::Xxh3;
+
+use self::repeats::Repeats;
+pub(crate) use self::{batch_size::BatchSize, repeats::REMEMBERED};
+use crate::{
+    error::Error,
+    input::{self, BLOCK, ByteCounter, Checkpoint, Input},
+    parse::{
+        chunk::{Chunk, Form},
+        content::{Content, Selection, Stop},
+        cutter::Cutter,
+        lines::BadLine,
+        precision::{Span, span},
+    },
+};
+
+/// How long a partly filled batch waits for more input.
+const LINGER: Duration = Duration::from_secs(1);
+/// Maximum number of parsed batches that wait for the network.
+const MAX_WAITING: usize = 2;
+
+/// Parsed chunks that make one batch.
+#[derive(Debug, Default)]
+pub(crate) struct ParsedBatch {
+    pub(crate) chunks: Vec<Chunk>,
+    pub(crate) batch: Batch,
+    pub(crate) points: usize,
+    /// Lines that could not be parsed, each with the index of its chunk in `chunks`.
+    pub(crate) errors: Vec<(usize, BadLine)>,
+    /// Warnings about lines that give no points.
+    pub(crate) notes: Vec<String>,
+    /// The range of the times that the lines state.
+    pub(crate) times: Option<Span>,
+    /// Number of CSV rows that replace an earlier row with the same tags and time.
+    pub(crate) repeated: usize,
+    /// The checkpoint after this batch, and the raw bytes read by then. None if the load cannot resume there.
+    pub(crate) end: Option<(Checkpoint, u64)>,
+}
+
+impl ParsedBatch {
+    /// Parses one more chunk into the batch. No line continues into the next chunk, even if its string is still open.
+    pub(crate) fn add(&mut self, chunk: Chunk, options: Options) {
+        let found = chunk.read(&mut self.batch, options);
+        let at = self.chunks.len();
+        self.points += found.points;
+        self.errors.extend(found.errors.into_iter().map(|error| (at, error)));
+        self.notes.extend(found.notes);
+        self.chunks.push(chunk);
+    }
+
+    /// Whether each row is a whole point of a table, so that no two should have the same series and time.
+    fn has_whole_rows(&self) -> bool {
+        self.chunks.iter().any(|chunk| matches!(&chunk.form, Form::Rows(rows) if !rows.is_long()))
+    }
+}
+
+/// Decoded bytes, and the number of raw bytes read so far.
+type Block = io::Result<(Vec<u8>, u64)>;
+
+/// Starts reading. The channel delivers the batches, and then an error if reading failed.
+pub(crate) fn start(
+    input: Input,
+    lines: BatchSize,
+    options: Options,
+) -> Result<mpsc::Receiver<Result<ParsedBatch, Error>>, Error> {
+    let (blocks, received) = sync_channel(2);
+    let (parsed, out) = mpsc::channel(MAX_WAITING);
+    let Input { mut source, name, raw_bytes, checkpoint, hash, mut content, .. } = input;
+    content.set_precision(options.precision);
+    content.resume(checkpoint.before.as_ref());
+    let cutter = content.cutter(checkpoint.line);
+    let repeats = Repeats::new(REMEMBERED);
+    let mut parser = Parser {
+        name,
+        cutter,
+        content,
+        repeats,
+        checkpoint,
+        hash,
+        read: 0,
+        lines,
+        options,
+        out: parsed,
+    };
+    // These threads end with the input, or when the receiver of their output is dropped.
+    thread::Builder::new()
+        .name("read".to_owned())
+        .spawn(move || read(&mut *source, &raw_bytes, &blocks))
+        .map_err(Error::Thread)?;
+    thread::Builder::new()
+        .name("parse".to_owned())
+        .spawn(move || {
+            loop {
+                let taken = match received.recv_timeout(LINGER) {
+                    Ok(Ok((block, read))) => parser.block(&block, read),
+                    Ok(Err(error)) => return parser.failed(error),
+                    Err(RecvTimeoutError::Timeout) => parser.linger(),
+                    Err(RecvTimeoutError::Disconnected) => {
+                        parser.ended();
+                        return;
+                    }
+                };
+                if taken.is_none() {
+                    return;
+                }
+            }
+        })
+        .map_err(Error::Thread)?;
+    Ok(out)
+}
+
+fn read(mut source: &mut (dyn Read + Send), raw_bytes: &ByteCounter, blocks: &SyncSender<Block>) {
+    loop {
+        let mut block = vec![0; BLOCK];
+        let next = match input::read(&mut source, &mut block) {
+            Ok(0) => return,
+            Ok(length) => {
+                block.truncate(length);
+                Ok((block, raw_bytes.bytes()))
+            }
+            Err(error) => Err(error),
+        };
+        let failed = next.is_err();
+        if blocks.send(next).is_err() || failed {
+            return;
+        }
+    }
+}
+
+/// Turns blocks into batches. Its methods return none when the thread should end.
+struct Parser {
+    /// The name of the input, for errors.
+    name: String,
+    cutter: Cutter,
+    content: Content,
+    repeats: Repeats,
+    /// The checkpoint after the last chunk.
+    checkpoint: Checkpoint,
+    hash: Xxh3,
+    /// Raw bytes read up to the last block.
+    read: u64,
+    lines: BatchSize,
+    options: Options,
+    out: mpsc::Sender<Result<ParsedBatch, Error>>,
+}
+
+impl Parser {
+    /// Adds a block, and sends the batches that are full.
+    fn block(&mut self, block: &[u8], read: u64) -> Option<()> {
+        self.read = read;
+        self.cutter.push(block);
+        while self.cutter.is_full(self.lines.get()) {
+            self.take()?;
+        }
+        Some(())
+    }
+
+    /// Sends a partly filled batch, because the input has paused.
+    fn linger(&mut self) -> Option<()> {
+        if self.cutter.is_full(1) { self.take() } else { Some(()) }
+    }
+
+    /// Handles the end of the input. The last line needs no newline, and an unclosed string loses only its own line.
+    fn ended(&mut self) -> Option<()> {
+        loop {
+            while self.cutter.is_full(1) {
+                self.take()?;
+            }
+            if !self.cutter.end_unclosed() {
+                break;
+            }
+        }
+        if let Some(chunk) = self.cutter.rest() {
+            self.send(chunk, true)?;
+        }
+        let reason = self.content.missing()?;
+        self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason })).ok()
+    }
+
+    fn failed(&mut self, error: io::Error) {
+        while self.cutter.is_full(1) {
+            if self.take().is_none() {
+                return;
+            }
+        }
+        let _ = self.out.blocking_send(Err(Error::Read { name: self.name.clone(), source: error }));
+    }
+
+    fn take(&mut self) -> Option<()> {
+        let chunk = self.cutter.take(self.lines.get())?;
+        self.send(chunk, false)
+    }
+
+    fn send(&mut self, chunk: Chunk, open: bool) -> Option<()> {
+        let start = (self.checkpoint.offset, self.hash.clone());
+        self.advance(&chunk.text, self.cutter.line(), open);
+        if matches!(chunk.form, Form::OverlongPiece) {
+            return Some(());
+        }
+        let Selection { chunks, notes, stop } = self.content.select(chunk);
+        if let Some(Stop { before, line, .. }) = &stop {
+            (self.checkpoint.offset, self.hash) = start;
+            self.advance(before, *line, false);
+        }
+        self.checkpoint.before = self.content.before();
+        let mut parsed = ParsedBatch { notes, ..ParsedBatch::default() };
+        chunks.into_iter().for_each(|chunk| parsed.add(chunk, self.options));
+        parsed.times = span(&parsed.batch, self.options);
+        if parsed.has_whole_rows() {
+            parsed.repeated = self.repeats.count(&parsed.batch);
+        }
+        // No checkpoint is saved before the header, so that a load of CSV without a header never counts as finished.
+        let is_headless =
+            matches!(&self.content, Content::Rows(tables) if tables.missing().is_some());
+        parsed.end = (!is_headless).then(|| (self.checkpoint.clone(), self.read));
+        self.out.blocking_send(Ok(parsed)).ok()?;
+        let Some(Stop { reason, .. }) = stop else { return Some(()) };
+        let _ = self.out.blocking_send(Err(Error::Content { name: self.name.clone(), reason }));
+        None
+    }
+
+    /// Moves the checkpoint past `text`, to the start of line `line`.
+    fn advance(&mut self, text: &[u8], line: usize, open: bool) {
+        self.hash.update(text);
+        self.checkpoint.offset += text.len() as u64;
+        self.checkpoint.line = line;
+        self.checkpoint.hash = self.hash.digest();
+        self.checkpoint.open = open;
+    }
+}
+
+/// Parses a chunk into a batch of its own.
+pub(crate) fn parse(chunk: Chunk, options: Options) -> ParsedBatch {
+    let mut parsed = ParsedBatch::default();
+    parsed.add(chunk, options);
+    parsed
+}
+
+#[cfg(test)]
+mod tests;

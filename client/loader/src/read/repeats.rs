@@ -1,0 +1,112 @@
+//! Finds rows of a table that have the series and the time of an earlier row, and so replace its values.
+//!
+//! Invariant: memory is bounded. Every repeat within a batch is found, and every repeat among the first [`REMEMBERED`]
+//! rows. After that, only a sample chosen by hash is remembered. A row and its repeat have the same hash, so a
+//! forgotten tag still shows in a file of any length.
+
+use std::{
+    collections::HashSet,
+    hash::{BuildHasherDefault, Hasher},
+};
+
+use quorate_protocol::batch::Batch;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Maximum number of rows that are remembered. Their hashes take 9 MiB.
+pub(crate) const REMEMBERED: usize = 900_000;
+
+type Hashes = HashSet<u64, BuildHasherDefault<IdentityHasher>>;
+
+/// The hashes of the rows that a load has read.
+#[derive(Debug)]
+pub(crate) struct Repeats {
+    sample: Hashes,
+    /// How often the sample was halved.
+    halved: u32,
+    most: usize,
+}
+
+impl Repeats {
+    /// Remembers at most `most` rows.
+    pub(crate) fn new(most: usize) -> Self {
+        Self { sample: Hashes::default(), halved: 0, most }
+    }
+
+    /// Counts the rows of the next batch that are known to repeat another row.
+    pub(crate) fn count(&mut self, batch: &Batch) -> usize {
+        let (mut others, mut repeats) = (Hashes::default(), 0);
+        for (_, _, series, time) in batch.rows_iter() {
+            if self.sample.len() >= self.most {
+                self.halved += 1;
+                let (kept, left): (Hashes, Hashes) =
+                    self.sample.iter().partition(|hash| is_sampled(**hash, self.halved));
+                self.sample = kept;
+                others.extend(left);
+            }
+            let hash = xxh3_64([series.to_le_bytes(), time.to_le_bytes()].as_flattened());
+            let seen = if is_sampled(hash, self.halved) { &mut self.sample } else { &mut others };
+            repeats += usize::from(!seen.insert(hash));
+        }
+        repeats
+    }
+}
+
+/// Whether a hash belongs to the sample. This uses the middle bits, because the hash set uses the bits at both ends.
+const fn is_sampled(hash: u64, halved: u32) -> bool {
+    (hash >> 24).trailing_zeros() >= halved
+}
+
+/// The hasher for keys that are hashes already.
+#[derive(Default)]
+struct IdentityHasher(u64);
+
+impl Hasher for IdentityHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        self.0 = xxh3_64(bytes);
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::Range;
+
+    use quorate_protocol::line::{Options, parse_into};
+
+    use super::*;
+
+    fn batch(key: &str, times: Range<usize>) -> Batch {
+        let text: String = times.map(|time| format!("{key} v=1 {time}\n")).collect();
+        let mut batch = Batch::new();
+        parse_into(&mut batch, text.as_bytes(), Options::default());
+        batch
+    }
+
+    #[test]
+    fn a_repeat_is_found_in_a_later_batch() {
+        let mut repeats = Repeats::new(1000);
+        for (key, times, expected) in
+            [("m", 0..100, 0), ("n", 0..100, 0), ("m,site=b", 0..100, 0), ("m", 99..200, 1)]
+        {
+            assert_eq!(repeats.count(&batch(key, times)), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn a_long_input_is_sampled_in_bounded_memory() {
+        let mut repeats = Repeats::new(100);
+        let mut pass = || -> usize {
+            (0..20).map(|at| repeats.count(&batch("m", at * 500..(at + 1) * 500))).sum()
+        };
+        assert_eq!(pass(), 0);
+        assert!((25..=100).contains(&pass()));
+        assert!(repeats.sample.len() <= 100);
+    }
+}

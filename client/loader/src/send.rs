@@ -1,0 +1,292 @@
+//! Sends parsed batches and counts their results.
+//!
+//! Invariants: the number of batches in flight is limited. Every line counts as written, rejected, dropped or failed, and
+//! is reported if it was rejected or failed. Results count in the order of the input, so there is always a checkpoint
+//! before which everything has been counted and after which nothing has. Of two lines for one point, the later one wins.
+
+mod rate;
+mod retry;
+
+use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
+
+use quorate_client::{Client, WriteOptions};
+use quorate_protocol::line::Options;
+use tokio::{
+    task::{JoinError, JoinSet},
+    time::{Instant, sleep_until},
+};
+
+use self::{
+    rate::RateLimiter,
+    retry::{RetryPolicy, Sent},
+};
+use crate::{
+    error::Error,
+    event::{Event, Observer, Progress},
+    input::Checkpoint,
+    options::LoadOptions,
+    read::{BatchSize, ParsedBatch},
+    rejects::Rejects,
+    report::{Report, Tally},
+    state::Checkpointer,
+};
+
+/// Limits the batches that have begun but are not counted yet, as a multiple of the batches in flight.
+const AHEAD: u64 = 4;
+
+/// A batch that has its answer. Its rows have been freed.
+struct Answered {
+    number: u64,
+    parsed: ParsedBatch,
+    /// None if nothing was sent.
+    sent: Option<Sent>,
+}
+
+/// Writes the batches of one run of a load.
+pub(crate) struct Sender {
+    /// Without a client nothing is sent, and parsed points count as written.
+    client: Option<Client>,
+    database: String,
+    options: Arc<WriteOptions>,
+    /// Maximum number of batches in flight.
+    in_flight: usize,
+    retry: RetryPolicy,
+    limiter: Option<RateLimiter>,
+    /// Batches that take at least this long are traced, and so are failed batches.
+    trace: Option<Duration>,
+    observer: Observer,
+    /// How the text is parsed. The lines of failed points are found by parsing it again.
+    pub(crate) parsing: Options,
+    /// The number of lines in the next batches.
+    pub(crate) batch_size: BatchSize,
+    pub(crate) rejects: Rejects,
+    tally: Tally,
+    checkpointer: Option<Checkpointer>,
+    /// Points that earlier runs have written.
+    points_before: usize,
+    /// Everything before this checkpoint has been counted. It does not move for blocks.
+    checkpoint: Checkpoint,
+    /// Raw bytes that had been read at the checkpoint.
+    raw_bytes: Option<u64>,
+    started: Option<Instant>,
+    tasks: JoinSet<Answered>,
+    /// Number of batches that have begun.
+    begun: u64,
+    /// Number of batches that have been counted, which are always the first batches.
+    counted: u64,
+    /// Answered batches that wait for an earlier batch to be counted.
+    held: BTreeMap<u64, Answered>,
+}
+
+impl Sender {
+    pub(crate) fn new(
+        options: &LoadOptions,
+        parsing: Options,
+        rejects: Rejects,
+        in_flight: usize,
+    ) -> Self {
+        let write = options.write.clone();
+        let limiter = options.rate.map(RateLimiter::new);
+        let mut batch_size = BatchSize::new(options.batch);
+        if let Some(limiter) = limiter {
+            let lines = limiter.lines(batch_size.get());
+            batch_size = batch_size.limited(lines);
+        }
+        Self {
+            client: None,
+            database: options.database.clone(),
+            options: Arc::new(if options.trace.is_some() { write.with_history() } else { write }),
+            in_flight,
+            retry: RetryPolicy::new(options),
+            limiter,
+            trace: options.trace,
+            observer: options.observer.clone(),
+            parsing,
+            batch_size,
+            rejects,
+            tally: Tally::default(),
+            checkpointer: None,
+            points_before: 0,
+            checkpoint: Checkpoint::start(),
+            raw_bytes: None,
+            started: None,
+            tasks: JoinSet::new(),
+            begun: 0,
+            counted: 0,
+            held: BTreeMap::new(),
+        }
+    }
+
+    /// Continues from the counts and the checkpoint of a state file, and keeps that file up to date.
+    pub(crate) fn resume(&mut self, checkpointer: Checkpointer) {
+        let state = checkpointer.state();
+        self.tally = state.tally.clone();
+        self.checkpoint = state.checkpoint.clone();
+        self.parsing.default_time = state.default_time;
+        self.points_before = self.tally.points;
+        self.checkpointer = Some(checkpointer);
+    }
+
+    /// Sets the client, and starts the clock of this run.
+    pub(crate) fn start(&mut self, client: Option<&Client>) {
+        self.client = client.cloned();
+        self.started = Some(Instant::now());
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.started.map_or(Duration::ZERO, |started| started.elapsed())
+    }
+
+    /// The number of the first line that has not been counted.
+    pub(crate) const fn next_line(&self) -> usize {
+        self.checkpoint.line
+    }
+
+    /// The results so far. `guesses_times` says whether the input is CSV without a time format.
+    pub(crate) fn report(&self, guesses_times: bool) -> Report {
+        let (saved, elapsed) = (self.checkpointer.as_ref(), self.elapsed());
+        let seconds = saved.map_or(elapsed.as_secs_f64(), |saved| saved.seconds(elapsed));
+        let (tally, precision) = (self.tally.clone(), self.parsing.precision);
+        Report {
+            state: saved.map(Checkpointer::describe),
+            ..Report::new(tally, seconds, self.next_line(), precision, guesses_times)
+        }
+    }
+
+    /// Records in the state file that all of the input has been sent and answered.
+    pub(crate) fn mark_finished(&mut self) -> Result<(), Error> {
+        self.checkpointer.as_mut().map_or(Ok(()), Checkpointer::finish)
+    }
+
+    /// Waits until another batch may be in flight, and sends it. If this is cancelled, the batch was not sent.
+    pub(crate) async fn send(&mut self, parsed: ParsedBatch) -> Result<(), Error> {
+        let max_uncounted = self.in_flight as u64 * AHEAD;
+        while self.tasks.len() >= self.in_flight || self.begun - self.counted >= max_uncounted {
+            let answered = self.tasks.join_next().await;
+            self.answered(answered)?;
+        }
+        while let Some(then) = self.limiter.and_then(|limiter| limiter.wait(Instant::now())) {
+            tokio::select! {
+                () = sleep_until(then) => {}
+                answered = self.tasks.join_next(), if !self.tasks.is_empty() => {
+                    self.answered(answered)?;
+                }
+            }
+        }
+        if let Some(limiter) = &mut self.limiter {
+            limiter.record(parsed.points, Instant::now());
+        }
+        let number = self.begun;
+        self.begun += 1;
+        let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
+            return self.answered(Some(Ok(Answered { number, parsed, sent: None })));
+        };
+        let (database, options) = (self.database.clone(), Arc::clone(&self.options));
+        let retry = self.retry.clone();
+        let mut write = Box::pin(async move {
+            let mut parsed = parsed;
+            let batch = std::mem::take(&mut parsed.batch);
+            let sent = Some(retry.send(&client, &database, &batch, &options).await);
+            Answered { number, parsed, sent }
+        });
+        // A write gets its version when it is first polled, so the first poll happens here, in the order of the
+        // input. Tasks may start in any order, and then an earlier line could win over a later line.
+        match poll_fn(|context| Poll::Ready(write.as_mut().poll(context))).await {
+            Poll::Ready(answered) => self.answered(Some(Ok(answered))),
+            Poll::Pending => {
+                self.tasks.spawn(write);
+                Ok(())
+            }
+        }
+    }
+
+    /// Ends all retries: batches that fail from now on are not sent again.
+    pub(crate) fn stop_retrying(&self) {
+        self.retry.stop.cancel();
+    }
+
+    /// Waits until every batch has its answer.
+    pub(crate) async fn drain(&mut self) -> Result<(), Error> {
+        while !self.tasks.is_empty() {
+            let answered = self.tasks.join_next().await;
+            self.answered(answered)?;
+        }
+        Ok(())
+    }
+
+    /// Records an answer, and counts all batches whose turn has come. This is not async, so that a cancelled caller
+    /// cannot lose an answer.
+    fn answered(&mut self, next: Option<Result<Answered, JoinError>>) -> Result<(), Error> {
+        let Some(next) = next else { return Ok(()) };
+        let next = next.map_err(Error::Task)?;
+        self.held.insert(next.number, next);
+        let before = self.counted;
+        let mut stopped = None;
+        while let Some(mut next) = self.held.remove(&self.counted) {
+            stopped = self.stop_at(&mut next);
+            if stopped.is_some() {
+                break;
+            }
+            self.counted += 1;
+            self.count(next)?;
+        }
+        if self.counted > before {
+            let (points, elapsed) = (self.tally.points - self.points_before, self.elapsed());
+            self.observer.emit(Event::Progress(Progress {
+                bytes: self.raw_bytes,
+                points,
+                elapsed,
+            }));
+            if let Some(checkpointer) = &mut self.checkpointer {
+                checkpointer.advance(&self.checkpoint, &self.tally, &mut self.rejects, elapsed)?;
+            }
+        }
+        stopped.map_or(Ok(()), Err)
+    }
+
+    /// A load that can resume ends at the first batch that may succeed later, because skipping the batch would lose it.
+    fn stop_at(&self, answered: &mut Answered) -> Option<Error> {
+        let can_resume = self.checkpointer.is_some() && !self.retry.limit.is_zero();
+        let source =
+            answered.sent.as_mut()?.error.take_if(|error| can_resume && error.retryable())?;
+        Some(Error::Stopped { line: self.next_line(), source })
+    }
+
+    fn count(&mut self, answered: Answered) -> Result<(), Error> {
+        let Answered { number, parsed, sent } = answered;
+        if let Some(event) =
+            self.trace.zip(sent.as_ref()).and_then(|(slow, sent)| trace(number, sent, slow))
+        {
+            self.observer.emit(event);
+        }
+        self.rejects.unreadable(&parsed)?;
+        self.tally.count_parsed(&parsed);
+        match sent {
+            None => self.tally.count_unsent(parsed.points),
+            Some(Sent { receipts, error }) => {
+                let parts = receipts.first().map_or(0, |receipt| receipt.parts.len());
+                self.batch_size.adapt(parsed.points, parts);
+                self.tally.count_sent(parsed.points, &receipts, error.as_ref());
+                if let Some(error) = error {
+                    self.rejects.failed(parsed.chunks, self.parsing, &error.failed)?;
+                }
+            }
+        }
+        if let Some((checkpoint, raw_bytes)) = parsed.end {
+            self.checkpoint = checkpoint;
+            self.raw_bytes = Some(raw_bytes);
+        }
+        Ok(())
+    }
+}
+
+/// The trace of a batch's last attempt, if that attempt failed or took at least `slow`.
+fn trace(number: u64, sent: &Sent, slow: Duration) -> Option<Event<'_>> {
+    let history = match &sent.error {
+        Some(error) => error.history()?,
+        None => sent.receipts.last()?.history.as_ref()?,
+    };
+    let failed = sent.error.is_some();
+    let is_slow = history.took().is_none_or(|took| took >= slow);
+    (failed || is_slow).then_some(Event::Trace { batch: number + 1, failed, history })
+}

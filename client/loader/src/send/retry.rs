@@ -1,0 +1,130 @@
+//! Sends one batch until it is written, is refused for good, or the time is up.
+//!
+//! Invariants: a resend contains only the rows that failed, with their first version, so that it does not
+//! overwrite newer values. Waiting ends at once when the load is interrupted. If a part of the batch was
+//! written, or shard groups were created for it, the batch has not failed, and the rest is sent again.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use quorate_client::{Client, Env, Receipt, WriteError, WriteOptions, backoff::Backoff};
+use quorate_protocol::{batch::Batch, code::Class};
+use tokio::time::{Instant, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use crate::{
+    event::{Event, Observer},
+    options::LoadOptions,
+};
+
+/// The pause between two attempts starts at the first value, and doubles up to the second.
+const FIRST_PAUSE: Duration = Duration::from_millis(100);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// Decides how long failed batches are sent again. The batches of a load share clones of one policy.
+#[derive(Clone)]
+pub(crate) struct RetryPolicy {
+    /// How long a batch is sent again after it last made progress; zero for no retries.
+    pub(crate) limit: Duration,
+    env: Env,
+    observer: Observer,
+    /// Cancelled when the load is interrupted, which ends all retries.
+    pub(crate) stop: CancellationToken,
+    /// Whether an outage has been reported, and no batch has been written since.
+    reported: Arc<AtomicBool>,
+}
+
+/// The result of all attempts to write a batch.
+pub(crate) struct Sent {
+    /// The receipts of all attempts, except a last attempt that ended in `error`.
+    pub(crate) receipts: Vec<Receipt>,
+    /// The rows that were not written in the end.
+    pub(crate) error: Option<WriteError>,
+}
+
+impl RetryPolicy {
+    pub(crate) fn new(options: &LoadOptions) -> Self {
+        Self {
+            limit: options.retry_limit(),
+            env: options.env.clone(),
+            observer: options.observer.clone(),
+            stop: CancellationToken::new(),
+            reported: Arc::default(),
+        }
+    }
+
+    /// Sends a batch. The first attempt begins, and takes its version, when this is first polled.
+    pub(crate) async fn send(
+        &self,
+        client: &Client,
+        database: &str,
+        batch: &Batch,
+        options: &WriteOptions,
+    ) -> Sent {
+        let mut receipts = Vec::new();
+        let mut known = metadata_counters(client);
+        let mut left = batch.rows();
+        let mut result = client.write(database, batch, options).await;
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        let mut until = self.deadline();
+        loop {
+            let error = match result {
+                Ok(receipt) => {
+                    self.reported.store(false, Ordering::Relaxed);
+                    receipts.push(receipt);
+                    return Sent { receipts, error: None };
+                }
+                Err(error) => error,
+            };
+            let before = std::mem::replace(&mut known, metadata_counters(client));
+            let failed = error.rows().count();
+            let wrote_some = std::mem::replace(&mut left, failed) > failed;
+            if (wrote_some || known > before && waits_for_metadata(&error))
+                && error.retryable()
+                && !self.stop.is_cancelled()
+            {
+                result = client.resend(database, batch, &error, options).await;
+                receipts.push(*error.receipt);
+                until = self.deadline();
+                continue;
+            }
+            let next = Instant::now() + backoff.failed(&*self.env.entropy);
+            if !error.retryable()
+                || until.is_some_and(|until| next > until)
+                || self.stop.is_cancelled()
+            {
+                return Sent { receipts, error: Some(error) };
+            }
+            if !self.reported.swap(true, Ordering::Relaxed) {
+                self.observer.emit(Event::Retrying { error: &error, limit: self.limit });
+            }
+            tokio::select! {
+                () = self.stop.cancelled() => return Sent { receipts, error: Some(error) },
+                () = sleep_until(next) => {}
+            }
+            result = client.resend(database, batch, &error, options).await;
+            receipts.push(*error.receipt);
+        }
+    }
+
+    /// When retries that begin now must end; none if the limit is too large for the clock.
+    fn deadline(&self) -> Option<Instant> {
+        Instant::now().checked_add(self.limit)
+    }
+}
+
+/// The next ids of shard groups and fields. They grow whenever the cluster creates either.
+fn metadata_counters(client: &Client) -> (u64, u32) {
+    let next = client.map().next;
+    (next.group, next.field)
+}
+
+/// Whether all failed rows were still waiting for their shard at the timeout.
+fn waits_for_metadata(error: &WriteError) -> bool {
+    error.failed.iter().all(|rows| rows.shard.is_none() && rows.code.class() != Class::Never)
+}

@@ -1,0 +1,114 @@
+//! Ensures that only one load uses a state file.
+//!
+//! Invariants: a lock counts only if the locked file is still the one at the path. So a file that its holder has
+//! removed neither blocks nor admits another load. The system releases the lock when the process ends.
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::MetadataExt,
+    path::{Path, PathBuf},
+};
+
+use rustix::fs::{FlockOperation, flock};
+
+/// An exclusive lock, held until this value is dropped.
+#[derive(Debug)]
+pub(crate) struct Lock {
+    path: PathBuf,
+    _file: File,
+}
+
+impl Lock {
+    /// Locks the file `PATH.lock`; none if another load holds that lock.
+    pub(crate) fn take(path: &Path) -> io::Result<Option<Self>> {
+        let mut name = path.as_os_str().to_owned();
+        name.push(".lock");
+        let path = PathBuf::from(name);
+        loop {
+            let file = File::options().write(true).create(true).truncate(false).open(&path)?;
+            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) => {}
+                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
+                Err(error) => return Err(error.into()),
+            }
+            // The previous holder may have removed the file since it was opened here. Then the loop tries again.
+            if has_name(&file, &path)? {
+                return Ok(Some(Self { path, _file: file }));
+            }
+        }
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // The file is removed while it is still locked. A file that stays behind blocks no later load.
+        let _ = std::fs::remove_file(&self.path);
+    }
+}
+
+/// Whether `file` is still the file at `path`.
+fn has_name(file: &File, path: &Path) -> io::Result<bool> {
+    match std::fs::metadata(path) {
+        Ok(named) => {
+            let own = file.metadata()?;
+            Ok((named.dev(), named.ino()) == (own.dev(), own.ino()))
+        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_holder_at_a_time_and_no_file_stays() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state");
+        for _ in 0..2 {
+            let held = Lock::take(&path).unwrap().unwrap();
+            assert!(Lock::take(&path).unwrap().is_none());
+            drop(held);
+            assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
+        }
+        // A killed holder leaves its file behind.
+        std::fs::write(directory.path().join("state.lock"), "").unwrap();
+        assert!(Lock::take(&path).unwrap().is_some());
+    }
+
+    #[test]
+    fn a_file_that_lost_its_name_is_no_lock() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state.lock");
+        let old = File::create(&path).unwrap();
+        assert!(has_name(&old, &path).unwrap());
+        std::fs::remove_file(&path).unwrap();
+        assert!(!has_name(&old, &path).unwrap());
+        let new = File::create(&path).unwrap();
+        assert!(has_name(&new, &path).unwrap() && !has_name(&old, &path).unwrap());
+    }
+
+    /// Threads take and release the lock in any order, and no two hold it at once.
+    #[test]
+    fn removing_the_file_lets_nobody_in() {
+        use std::sync::atomic::{AtomicUsize, Ordering};
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("state");
+        let (inside, taken) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        std::thread::scope(|scope| {
+            for _ in 0..4 {
+                scope.spawn(|| {
+                    while taken.load(Ordering::SeqCst) < 2_000 {
+                        let Some(lock) = Lock::take(&path).unwrap() else { continue };
+                        assert_eq!(inside.fetch_add(1, Ordering::SeqCst), 0);
+                        taken.fetch_add(1, Ordering::SeqCst);
+                        inside.fetch_sub(1, Ordering::SeqCst);
+                        drop(lock);
+                    }
+                });
+            }
+        });
+    }
+}

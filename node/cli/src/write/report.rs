@@ -1,0 +1,210 @@
+//! The final report of `write` and `hints import`: a sentence or JSON, warnings, and the exit code.
+//!
+//! Invariant: the command succeeds only if every line was written.
+
+use std::path::Path;
+
+use quorate_loader::{Error, LoadError, Precision, Report, Tally};
+use serde_json::{Value, json};
+
+use crate::{
+    fail::Fail,
+    table::{count, grouped},
+    time::format_time,
+};
+
+/// The counts for `--json`.
+pub(crate) fn describe(tally: &Tally, seconds: f64) -> Value {
+    json!({
+        "points": tally.points,
+        "batches": tally.batches,
+        "rejected": tally.rejected,
+        "dropped": tally.dropped,
+        "errors": tally.failed,
+        "hints": tally.hints,
+        "seconds": round(seconds, 6),
+        "points_per_s": rate(tally, seconds),
+    })
+}
+
+/// The counts as a sentence.
+pub(crate) fn sentence(tally: &Tally, seconds: f64) -> String {
+    let number = |count: usize| grouped(count as u64);
+    let mut text = format!(
+        "{} in {}, {seconds:.1} s, {} points/s",
+        count(tally.points, "point", "points"),
+        count(tally.batches, "batch", "batches"),
+        grouped(rate(tally, seconds)),
+    );
+    if tally.hints > 0 {
+        text.push_str(&format!("; {} hints for nodes that are down", number(tally.hints)));
+    }
+    if tally.buffered > 0 {
+        let copies = count(tally.buffered, "copy", "copies");
+        text.push_str(&format!("; {copies} buffered, their nodes sync at intervals"));
+    }
+    if tally.rejected > 0 {
+        text.push_str(&format!("; {} rejected", number(tally.rejected)));
+    }
+    if let Some((min, max)) = tally.dropped_times {
+        let (min, max) = (format_time(min), format_time(max));
+        text.push_str(&format!(
+            "; {} dropped, their policy does not keep data that old ({min} to {max})",
+            number(tally.dropped)
+        ));
+    }
+    if tally.failed > 0 {
+        text.push_str(&format!("; {} failed, write them again", number(tally.failed)));
+    }
+    text
+}
+
+fn rate(tally: &Tally, seconds: f64) -> u64 {
+    if seconds > 0.0 { (tally.points as f64 / seconds).round() as u64 } else { 0 }
+}
+
+/// Rounds a number to `digits` decimal places.
+pub(crate) fn round(value: f64, digits: i32) -> f64 {
+    let factor = 10f64.powi(digits);
+    (value * factor).round() / factor
+}
+
+/// The JSON object of `quorate write`.
+pub(super) fn describe_load(report: &Report) -> Value {
+    let mut object = describe(&report.tally, report.seconds);
+    object["suggested_precision"] = report.suggested_precision.map(unit_name).into();
+    object["repeated"] = report.tally.repeated.into();
+    if let Some(state) = report.state {
+        object["state"] = json!({
+            "finished": state.finished,
+            "line": state.line,
+            "offset": state.offset,
+            "resumed_at_line": state.resumed_at_line,
+        });
+    }
+    object
+}
+
+/// The value of `--precision` for a unit.
+const fn unit_name(precision: Precision) -> &'static str {
+    match precision {
+        Precision::Nanoseconds => "ns",
+        Precision::Microseconds => "us",
+        Precision::Milliseconds => "ms",
+        Precision::Seconds => "s",
+        Precision::Minutes => "m",
+        Precision::Hours => "h",
+    }
+}
+
+/// Warnings about points that were written, but probably not as the user intended.
+pub(super) fn warnings(report: &Report) -> Vec<String> {
+    let (tally, mut warnings) = (&report.tally, Vec::new());
+    if let Some((unit, times)) = report.suggested_precision.zip(tally.times) {
+        warnings.push(wrong_unit(unit, times));
+    } else if report.times_near_epoch {
+        warnings.push(
+            "warning: all times lie within a year of 1970-01-01; if the column has durations or \
+             counts, --time names another one, and --time-format says how it is written"
+                .to_owned(),
+        );
+    }
+    if tally.repeated > 0 {
+        let rows = count(tally.repeated, "row has", "rows have");
+        let least = if tally.repeats_are_sampled() { "at least " } else { "" };
+        warnings.push(format!(
+            "warning: {least}{rows} the tags and the time of another one, and replaced it; \
+             --tags names the columns that tell them apart"
+        ));
+    }
+    warnings
+}
+
+fn wrong_unit(unit: Precision, (first, last): (i64, i64)) -> String {
+    let (first, last, name) = (format_time(first), format_time(last), unit_name(unit));
+    format!("warning: all times lie between {first} and {last}; did you mean --precision {name}?")
+}
+
+/// The result of a command that read all of its input. `rejects` is the rejects file, if there is one.
+pub(crate) fn verdict(tally: &Tally, rejects: Option<&Path>) -> Result<(), Fail> {
+    if tally.is_complete() {
+        return Ok(());
+    }
+    let lost = count(tally.rejected + tally.dropped + tally.failed, "line", "lines");
+    let advice = match rejects {
+        // Dropped points would be dropped again, so they are not in the rejects file.
+        _ if tally.rejected + tally.failed == 0 => {
+            "the policy does not keep data that old".to_owned()
+        }
+        Some(path) => format!("lines and reasons are in {}", path.display()),
+        None => "--rejects FILE keeps lines and reasons".to_owned(),
+    };
+    Err(Fail::failed(format!("{lost} not written; {advice}")))
+}
+
+impl From<Error> for Fail {
+    fn from(error: Error) -> Self {
+        match error {
+            Error::Options(text) => Self::Usage(text),
+            Error::Output(error) => Self::output(error),
+            Error::Client(error) => (*error).into(),
+            other => Self::failed(other),
+        }
+    }
+}
+
+impl From<LoadError> for Fail {
+    /// Adds how far the load came, or how to continue it.
+    fn from(LoadError { cause, report, .. }: LoadError) -> Self {
+        let advice = match cause {
+            Error::Content { .. } if report.tally.points == 0 => return cause.into(),
+            Error::Content { .. } | Error::Read { .. } => {
+                &format!("what is before line {} was read and sent", report.next_line)
+            }
+            Error::Interrupted { .. } if report.state.is_none() => {
+                "with --state FILE a load can go on where it was interrupted"
+            }
+            Error::Interrupted { .. } | Error::Stopped { .. } => {
+                "the same command line goes on there"
+            }
+            _ => return cause.into(),
+        };
+        Self::failed(format!("{cause}; {advice}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_object_has_the_keys_of_the_contract() {
+        let mut tally = Tally::default();
+        (tally.points, tally.batches) = (10, 2);
+        let object = describe(&tally, 0.5);
+        let keys: Vec<&str> = object.as_object().unwrap().keys().map(String::as_str).collect();
+        let expected = [
+            "points",
+            "batches",
+            "rejected",
+            "dropped",
+            "errors",
+            "hints",
+            "seconds",
+            "points_per_s",
+        ];
+        assert_eq!(keys, expected);
+        assert_eq!(object["points_per_s"], 20);
+        assert!(verdict(&tally, None).is_ok());
+        assert_eq!(sentence(&tally, 0.5), "10 points in 2 batches, 0.5 s, 20 points/s");
+        tally.buffered = 4;
+        let buffered = sentence(&tally, 0.5);
+        assert!(buffered.ends_with("; 4 copies buffered, their nodes sync at intervals"));
+    }
+
+    #[test]
+    fn the_warning_about_a_wrong_unit_shows_the_times_and_the_flag() {
+        let warning = wrong_unit(Precision::Seconds, (1_533_441_720, 1_533_441_780));
+        assert!(warning.contains("1970-01-01") && warning.contains("--precision s?"), "{warning}");
+    }
+}
