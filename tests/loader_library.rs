@@ -47,7 +47,7 @@ fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
         let missing = open().unwrap().load(&client).await.unwrap_err();
         assert!(matches!(missing.cause, Error::DatabaseNotFound(_)), "{missing}");
         fs::remove_file(&state).unwrap();
-        client.create_database("rooms").await.unwrap();
+        client.admin().create_database("rooms").await.unwrap();
 
         let loader = open().unwrap();
         assert!(matches!(open(), Err(Error::StateInUse(_))));

@@ -144,7 +144,7 @@ impl Gateway {
     /// Checks at once for renewed certificates, of the client and for HTTPS, without waiting for the next periodic
     /// check.
     pub fn look_at_certificates(&self) {
-        self.service.shared.store.client().look_at_certificates();
+        self.service.shared.store.client().admin().reload_certificates();
         if let Some(tls) = &self.service.tls {
             tls.look();
         }

@@ -110,7 +110,7 @@ impl Store {
         let mut found = find(&self.client.map(), &to);
         if found.is_err() {
             // Another client may just have created the database or the policy.
-            let fresh = timeout_at(deadline, self.client.databases()).await;
+            let fresh = timeout_at(deadline, self.client.admin().databases()).await;
             fresh.map_err(|_| late())?.map_err(|error| refused(&error))?;
             found = find(&self.client.map(), &to);
         }
@@ -123,7 +123,8 @@ impl Store {
                 map.and_then(Result::ok).ok_or_else(|| Refusal::passing(Code::NoLeader.text()))?;
             found = find(&map, &to);
             if self.config.create_databases && map.database_named(&to.database).is_none() {
-                let made = timeout_at(deadline, self.client.create_database(&to.database)).await;
+                let made =
+                    timeout_at(deadline, self.client.admin().create_database(&to.database)).await;
                 made.map_err(|_| late())?.map_err(|error| refused(&error))?;
                 found = find(&self.client.map(), &to);
             }

@@ -267,7 +267,7 @@ impl Importer<'_> {
                 grouped(counts.unread as u64),
             ]);
         }
-        out.bytes(table.render().as_bytes())?;
+        out.table(&table)?;
         let what = if self.args.dry_run { "dry run: " } else { "" };
         out.line(&format!("{what}{}", sentence(&report.tally, report.seconds)))?;
         out.flush()

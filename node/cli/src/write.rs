@@ -18,9 +18,9 @@ use quorate_client::{Client, Env, Level};
 use quorate_loader::{LoadError, LoadOptions, Loader, Precision, Report, Source, dry_run};
 use tokio::time::Instant;
 
-use self::flags::{ReadFlags, parse_rate};
+use self::flags::ReadFlags;
 pub(crate) use self::{
-    flags::WithFlag,
+    flags::{WithFlag, parse_rate},
     progress::Console,
     report::{describe, round, sentence, verdict},
 };
@@ -196,7 +196,7 @@ pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
         tell(&format!("{path}: this load is finished; remove that file to load it again"));
         return args.conclude(&report);
     }
-    let (client, _) = args.connect.open_for(&env, &args.database).await?;
+    let (client, _) = args.connect.open_for_write(&env, &args.database).await?;
     let signals = Signals::new()
         .map_err(|error| Fail::failed(format!("cannot watch for signals: {error}")))?;
     let bar = console.start_bar(loader.size(), loader.position());

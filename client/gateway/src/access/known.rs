@@ -67,7 +67,7 @@ pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>
     wait_for_current_map(&client).await;
     let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
     loop {
-        match client.newer_tokens(known.edition, TIMEOUT).await {
+        match client.admin().tokens_if_changed(known.edition, TIMEOUT).await {
             Ok(news) => {
                 failing = false;
                 // The names of a new token's databases come with the map.

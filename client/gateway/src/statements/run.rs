@@ -94,7 +94,7 @@ impl Runner<'_> {
         if let Some(policy) = policy.filter(|policy| *policy != FIRST_POLICY) {
             self.create_with_policy(name, policy, options).await?;
         }
-        Ok(self.client.create_database_with(name, options).await?)
+        Ok(self.client.admin().create_database_with(name, options).await?)
     }
 
     /// Creates the database if it is missing, and checks that its default policy has this name.
@@ -106,7 +106,8 @@ impl Runner<'_> {
     ) -> Result<(), Failure> {
         if self.map().await?.database_named(name).is_none() {
             let (name, policy) = (name.to_owned(), spec(policy, options));
-            match self.client.change(Change::CreateDatabase { name, policy }).await {
+            match self.client.admin().change_metadata(Change::CreateDatabase { name, policy }).await
+            {
                 // Another client has just created the database.
                 Err(error) if error.code() == Code::AlreadyExists => {}
                 done => return Ok(done.map(drop)?),
@@ -129,20 +130,20 @@ impl Runner<'_> {
         options: &PolicyOptions,
         default: bool,
     ) -> Result<(), Failure> {
-        let made = self.client.create_policy(database, policy, &copies(options)).await;
+        let made = self.client.admin().create_policy(database, policy, &copies(options)).await;
         made.map_err(|error| match error.code() {
             Code::DatabaseNotFound => Failure::no_database(database),
             _ => error.into(),
         })?;
         if default {
-            self.client.set_default_policy(database, policy).await?;
+            self.client.admin().set_default_policy(database, policy).await?;
         }
         Ok(())
     }
 
     /// Fetches the cluster's present map.
     async fn map(&self) -> Result<Arc<ClusterMap>, Failure> {
-        self.client.databases().await?;
+        self.client.admin().databases().await?;
         Ok(self.client.map())
     }
 

@@ -122,7 +122,7 @@ impl CsvFlags {
 }
 
 /// Reads `500`, `20k` or `1.5M`: points per second.
-pub(super) fn parse_rate(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_rate(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("{text:?} is not a rate: use points per second, such as 500, 20k or 1.5M");
     let (number, unit) = match text.strip_suffix(['k', 'M']) {
