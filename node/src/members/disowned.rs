@@ -1,7 +1,7 @@
 //! Refuses a recovery that was made from the directory of a node which the cluster has replaced or removed.
 //!
 //! Such a directory is an old copy: a cluster that followed it would lose everything since. The id of a recovered
-//! cluster names its founder in its last bits ([`tail`]). Invariants: a node follows no successor whose founder its map
+//! cluster names its founder in its last bits (`ClusterId::founder_tail`). Invariants: a node follows no successor whose founder its map
 //! has as a former member. A node of such a successor goes back to the cluster that refuses it, unless the successor
 //! has created a database, policy, shard or field, which would be lost.
 
@@ -14,8 +14,8 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     hello::Hello,
-    id::{ClusterId, MetaIndex, NodeId},
-    map::{ClusterMap, NextIds, apply_updates},
+    id::{MetaIndex, NodeId},
+    map::{ClusterMap, NextIds, Node, apply_updates},
     message::{MetaGet, Notice},
     succession::Kin,
 };
@@ -43,23 +43,6 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The last 16 bits of the id of a cluster that `founder` has recovered, whatever they are in `cluster`.
-pub(super) fn tail(cluster: ClusterId, founder: NodeId) -> u16 {
-    let bytes = [&(cluster.0 >> 16).to_le_bytes()[..], &founder.0.to_le_bytes()].concat();
-    crc32fast::hash(&bytes) as u16
-}
-
-/// The name and id of the former member that has founded `successor`, if one has.
-pub(super) fn founder(map: &ClusterMap, successor: ClusterId) -> Option<(&str, NodeId)> {
-    if map.cluster.kin(successor) != Kin::Successor {
-        return None;
-    }
-    let named = map.nodes.iter().filter(|node| tail(successor, node.id) == successor.0 as u16);
-    // If two ids have the same tail, a member is believed.
-    let founder = named.max_by_key(|node| node.is_member())?;
-    (!founder.is_member()).then_some((&founder.name, founder.id))
-}
-
 impl Membership {
     /// Takes note of the cluster of a node that dials this one. Refuses the node if its cluster is not to be followed.
     pub(crate) fn meet_relative(&self, hello: &Hello, addr: SocketAddr) -> Result<(), String> {
@@ -67,7 +50,7 @@ impl Membership {
             *locked(&self.relatives.predecessor) = Some(addr);
         }
         let map = self.cx.meta.map();
-        let Some((name, id)) = founder(&map, hello.cluster) else { return Ok(()) };
+        let Some(Node { name, id, .. }) = map.former_founder(hello.cluster) else { return Ok(()) };
         let why = format!(
             "the node at {addr} belongs to a cluster that was recovered from an old data directory of {name} (id \
              {id}, which was replaced or removed), and this cluster does not follow it; if this stays, export what \
@@ -91,7 +74,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
         let Some(addr) = locked(&membership.relatives.predecessor).take() else { continue };
         let Some(map) = map_at(&membership.cx, addr).await else { continue };
         let is_known = map.node(membership.cx.node).is_some();
-        if founder(&map, membership.cx.cluster).is_none()
+        if map.former_founder(membership.cx.cluster).is_none()
             || !is_known
             || has_created_something(&membership.cx)
         {

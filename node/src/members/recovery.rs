@@ -28,7 +28,6 @@ use tokio::{
 use super::Membership;
 use crate::{
     context::{Context, reach},
-    members::disowned,
     notice::notice,
 };
 
@@ -162,7 +161,7 @@ impl Membership {
     fn go_on_alone(&self) -> Result<ClusterId, Failure> {
         let seconds = self.cx.env.clock.wall_ns() / 1_000_000_000;
         let since = u32::try_from(seconds).unwrap_or(u32::MAX);
-        let tail = disowned::tail(self.cx.cluster.successor(since, 0), self.cx.node);
+        let tail = self.cx.cluster.successor(since, 0).founder_tail(self.cx.node);
         let cluster = self.cx.cluster.successor(since, tail);
         let begun = self.found_successor(cluster);
         begun.map_err(|error| self.cx.failure(Code::Io, error.to_string()))?;

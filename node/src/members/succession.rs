@@ -11,10 +11,7 @@ use quorate_protocol::id::{ClusterId, NodeId};
 use tokio::time::sleep;
 
 use super::Membership;
-use crate::{
-    data::{DataError, Succession},
-    members::disowned,
-};
+use crate::data::{DataError, Succession};
 
 /// The pause before a decision that could not be saved is saved again.
 const PAUSE: Duration = Duration::from_secs(1);
@@ -64,11 +61,11 @@ impl Membership {
     }
 }
 
-/// Follows the first successor cluster that this node hears of, unless a former member has founded it ([`disowned`]).
+/// Follows the first successor cluster that this node hears of, unless a former member has founded it ([`super::disowned`]).
 pub(crate) async fn watch(membership: Arc<Membership>) {
     let mut told = membership.cx.pool.dialer().successor();
     let is_rightful = |told: &Option<ClusterId>| {
-        told.is_some_and(|cluster| disowned::founder(&membership.cx.meta.map(), cluster).is_none())
+        told.is_some_and(|cluster| membership.cx.meta.map().former_founder(cluster).is_none())
     };
     let Ok(Some(cluster)) = told.wait_for(is_rightful).await.map(|told| *told) else { return };
     while !membership.is_outlived() {

@@ -1,37 +1,30 @@
 //! `quorate node-ctl leave`: removes a running node for good.
 //!
-//! Other owners of its shards first copy what only the node has, and it hands its hints to others, while it is still a
-//! member. Then one command removes it from the owners and the members. Before the node stops, it hands on the hints
-//! that have arrived in between.
+//! The node hands its hints to others while it is still a member. Then one change of the metadata removes it from the
+//! owners and the members. The cluster refuses that change until other owners have the points that only this node has,
+//! so the command asks again and shows the progress. Before the node stops, it hands on the hints that arrived meanwhile.
+
+mod released;
 
 use std::{collections::BTreeSet, time::Duration};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Client, Env, RepairRange};
+use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::Change,
     code::Code,
     id::{NodeId, ShardId},
-    map::ClusterMap,
-    message::Repaired,
 };
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    connect::Connect,
-    export::node_id,
-    fail::Fail,
-    output::Output,
-    repair::{progress_bar, so_far},
-    survey::{PATIENCE, Survey},
-    table::grouped,
+    connect::Connect, export::node_id, fail::Fail, output::Output, survey::PATIENCE, table::grouped,
 };
 
-/// How often the other owners of a shard are asked to copy what only the node has, and the pause in between.
-const TRIES: u32 = 3;
-const PAUSE: Duration = Duration::from_secs(1);
+/// The pause before the command asks again while the cluster copies the node's points.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// How long the command waits for the shards to get new owners.
 const NEW_OWNERS: Duration = Duration::from_secs(5);
 
@@ -84,7 +77,7 @@ pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
 async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     let map = client.map();
     let node = node_id(&map, &args.node)?;
-    // Told before any hint is moved; decided when it is applied.
+    // The metadata decides this too, but only after the hints have moved.
     let only = map.sole_shards(node).count();
     if only > 0 {
         return Err(Fail::failed(format!(
@@ -99,9 +92,7 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
         ))
     };
     client.node_status(node, PATIENCE).await.map_err(down)?;
-    if !args.yes {
-        spread(client, &map, node, &args.node).await?;
-    }
+    let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
     let handed = client.hand_on(node, args.timeout).await.map_err(down)?;
     if handed.pending > 0 {
         return Err(Fail::failed(format!(
@@ -110,15 +101,67 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
             args.node
         )));
     }
-    take_out(client, node).await?;
+    take_out(client, node, compare).await?;
     Ok((node, handed.moved))
+}
+
+/// Does the copying from here if a member may be too old to do it. Returns whether it did.
+async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> Result<bool, Fail> {
+    let members = client.survey(PATIENCE).await?.members;
+    let up = || members.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref().ok()?)));
+    // Only nodes of protocol 1.3 and later report comparisons. A member that is down may be older.
+    if up().filter(|(_, answer)| answer.comparisons.is_some()).count() == members.len() {
+        return Ok(false);
+    }
+    released::spread(client, node, name, &up().map(|(id, _)| id).collect()).await?;
+    Ok(true)
+}
+
+/// Removes a node once other owners have its points.
+async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> {
+    let bar = ProgressBar::new_spinner();
+    let result = loop {
+        match client.change(Change::LeaveNode { node }).await {
+            // The cluster would take a node that has died meanwhile for one that is being removed.
+            Err(error)
+                if error.code() == Code::NotReady
+                    && client.node_status(node, PATIENCE).await.is_ok() =>
+            {
+                bar.set_message(error.to_string());
+            }
+            result => break result,
+        }
+        sleep(RETRY_PAUSE).await;
+    };
+    bar.finish_and_clear();
+    Ok(result.map(drop)?)
+}
+
+/// Removes a node without a comparison.
+async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Fail> {
+    match client.change(Change::Leave { node }).await {
+        // A cluster that may have members of protocol 1.0 knows only `LeaveNode`, and compares nothing for it.
+        Err(error)
+            if matches!(error.code(), Code::Unsupported | Code::Malformed | Code::NotReady) =>
+        {
+            client.change(Change::LeaveNode { node }).await?
+        }
+        result => result?,
+    };
+    Ok(())
 }
 
 /// Takes a node out of the cluster, and waits briefly for the new owners of its shards, so that the next write has all
 /// its copies. If they cannot be added now, the leader adds them later, and `status` shows the missing copies.
-pub(super) async fn take_out(client: &Client, node: NodeId) -> Result<(), Fail> {
-    let owned: BTreeSet<ShardId> = shared(&client.map(), node).into_iter().map(|it| it.0).collect();
-    client.change(Change::LeaveNode { node }).await?;
+pub(super) async fn take_out(client: &Client, node: NodeId, compare: bool) -> Result<(), Fail> {
+    let map = client.map();
+    let owned = map.shards().filter(|place| place.shard.owners.contains(&node));
+    let owned: BTreeSet<ShardId> = owned.map(|place| place.shard.id).collect();
+    if compare {
+        leave_after_copying(client, node).await?;
+    } else {
+        leave_at_once(client, node).await?;
+    }
     let deadline = Instant::now() + NEW_OWNERS;
     while Instant::now() < deadline {
         let map = client.map();
@@ -130,113 +173,4 @@ pub(super) async fn take_out(client: &Client, node: NodeId) -> Result<(), Fail> 
         sleep(Duration::from_millis(20)).await;
     }
     Ok(())
-}
-
-/// Has the other owners of a node's shards fetch what only the node has.
-async fn spread(client: &Client, map: &ClusterMap, node: NodeId, name: &str) -> Result<(), Fail> {
-    let (survey, shards) = (Survey::take(client).await, shared(map, node));
-    let bar = progress_bar(shards.len());
-    for (shard, mut others) in shards {
-        others.retain(|other| survey.answer(*other).is_some());
-        if let Err(why) = fetch(client, shard, node, &others, &bar).await {
-            bar.finish_and_clear();
-            return Err(Fail::failed(format!(
-                "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
-                 ('quorate status') and run this command again, or use --yes to let the node leave anyway"
-            )));
-        }
-        bar.inc(1);
-    }
-    bar.finish_and_clear();
-    Ok(())
-}
-
-/// The shards that a node has together with others, and these.
-fn shared(map: &ClusterMap, node: NodeId) -> Vec<(ShardId, Vec<NodeId>)> {
-    let own = map.shards().filter(|place| place.shard.owners.contains(&node));
-    let others = own.map(|place| {
-        let others = place.shard.owners.iter().copied().filter(|owner| *owner != node);
-        (place.shard.id, others.collect())
-    });
-    others.collect()
-}
-
-/// Has all of these owners fetch what `from` has; one that has everything is enough, since the others get it from there.
-async fn fetch(
-    client: &Client,
-    shard: ShardId,
-    from: NodeId,
-    others: &[NodeId],
-    bar: &ProgressBar,
-) -> Result<(), String> {
-    if others.is_empty() {
-        return Err("no other owner of it is up".to_owned());
-    }
-    let range = RepairRange { with: Some(from), ..RepairRange::default() };
-    let mut why = String::new();
-    for attempt in 0..TRIES {
-        if attempt > 0 {
-            sleep(PAUSE).await;
-        }
-        let mut fetched = false;
-        for other in others {
-            let told = |far: &Repaired| bar.set_message(so_far(far));
-            match client.repair(shard, *other, range, told).await {
-                Ok(report) => match report.unheard.into_iter().next() {
-                    None => fetched = true,
-                    Some((_, reason)) => why = reason,
-                },
-                // Nobody needs it any more.
-                Err(error) if error.code() == Code::ShardGone => fetched = true,
-                Err(error) => why = error.to_string(),
-            }
-        }
-        if fetched {
-            return Ok(());
-        }
-    }
-    Err(why)
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_protocol::{
-        id::{DatabaseId, Epoch, GroupId, PolicyId},
-        map::{Database, Group, Policy, Shard},
-    };
-
-    use super::*;
-
-    #[test]
-    fn the_other_owners_of_its_own_shards_are_asked() {
-        let shard = |id, owners: &[u64]| Shard {
-            id: ShardId(id),
-            epoch: Epoch(1),
-            owners: owners.iter().copied().map(NodeId).collect(),
-        };
-        let (id, shards) = (GroupId(1), vec![shard(4, &[1, 2]), shard(5, &[3, 1, 2])]);
-        let group = Group { id, start: 0, end: 1, shards, truncation: None };
-        let policy = Policy {
-            id: PolicyId(1),
-            name: "p".to_owned(),
-            duration: 0,
-            group_duration: 1,
-            replication: 2,
-            groups: vec![group.into()],
-            deleted: Vec::new(),
-        };
-        let database = Database {
-            id: DatabaseId(1),
-            name: "d".to_owned(),
-            default_policy: policy.id,
-            policies: vec![policy.into()],
-            measurements: Vec::new(),
-        };
-        let map = ClusterMap { databases: vec![database.into()], ..ClusterMap::default() };
-        let all = |node| shared(&map, NodeId(node));
-        let others = [(ShardId(4), vec![NodeId(2)]), (ShardId(5), vec![NodeId(3), NodeId(2)])];
-        assert_eq!(all(1), others);
-        assert_eq!(all(3), [(ShardId(5), vec![NodeId(1), NodeId(2)])]);
-        assert!(all(9).is_empty());
-    }
 }

@@ -66,6 +66,6 @@ async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
             args.node
         )));
     }
-    super::leave::take_out(client, node).await?;
+    super::leave::take_out(client, node, false).await?;
     Ok(node)
 }
