@@ -12,7 +12,11 @@ use std::{
     time::Duration,
 };
 
-use quorate_tests::harness::{limit::real, observe::wait_for, process::Ended};
+use quorate_tests::harness::{
+    limit::real,
+    observe::wait_for,
+    process::{Ended, isolated},
+};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -54,9 +58,9 @@ impl User {
 
     fn shell(&self, line: &str) -> Command {
         let path = format!("{}:{}", self.path("bin").display(), std::env::var("PATH").unwrap());
-        let mut command = Command::new("sh");
+        let mut command = isolated("sh");
         command.args(["-c", line]).env_clear().env("PATH", path).env("HOME", self.home.path());
-        command.current_dir(self.home.path()).stdin(Stdio::null()).kill_on_drop(true);
+        command.current_dir(self.home.path()).stdin(Stdio::null());
         command
     }
 

@@ -72,7 +72,7 @@ impl Connect {
         // A long command can outlive its certificate, so the client watches the directory.
         let client = Client::builder().seeds(seeds).certificates(certs);
         let client = client.config(config).env(env.clone()).connect().await?;
-        if let foreign @ [_, ..] = client.foreign_seeds() {
+        if let foreign @ [_, ..] = client.admin().foreign_seeds() {
             tell(&format!(
                 "warning: {} belongs to another cluster of the same name and is not used; 'quorate status \
                  --connect' with that address alone tells more",
@@ -111,7 +111,7 @@ impl Connect {
         let client = self.open(env).await?;
         let map = async {
             if creates && client.map().database_named(database).is_none() {
-                client.create_database(database).await?;
+                client.admin().create_database(database).await?;
             }
             map_with(&client, database).await
         };

@@ -92,7 +92,10 @@ async fn create_database(args: Create, env: Env) -> Result<(), Fail> {
         replication: args.replication,
     };
     let change = Change::CreateDatabase { name: args.name.clone(), policy };
-    let outcome = args.connect.with(&env, async |client| Ok(client.change(change).await?)).await?;
+    let outcome = args
+        .connect
+        .with(&env, async |client| Ok(client.admin().change_metadata(change).await?))
+        .await?;
     let id = match outcome {
         Outcome::Database(id) => json!(id),
         _ => json!(null),
@@ -112,7 +115,8 @@ async fn drop_database(args: Drop, env: Env) -> Result<(), Fail> {
         let groups = database(&map, &args.name)?.policies.iter().flat_map(|policy| &policy.groups);
         let data = Sizes::ask(client).await.describe(groups);
         let effect = format!("dropping database '{}' deletes {data}", args.name);
-        delete(&effect, args.yes, async { Ok(client.drop_database(&args.name).await?) }).await
+        delete(&effect, args.yes, async { Ok(client.admin().drop_database(&args.name).await?) })
+            .await
     });
     drop.await?;
     let mut out = Output::new();

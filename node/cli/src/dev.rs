@@ -169,7 +169,7 @@ async fn wait_for_leader(client: &Client, running: usize) -> Result<(), String> 
     loop {
         let survey = Survey::take(client).await;
         let led = survey.answers().filter(|node| node.leader.is_some()).count();
-        let is_settled = led >= running && client.up().len() >= running;
+        let is_settled = led >= running && client.admin().connected_nodes().len() >= running;
         if survey.leader().is_some() && is_settled && survey.joining.is_empty() {
             return Ok(());
         }
@@ -190,7 +190,7 @@ async fn report_ready(
     client: &Client,
 ) -> Result<(), Fail> {
     dir.publish(&cluster.seeds())?;
-    let tokens = client.tokens(LEADER_TIMEOUT).await?;
+    let tokens = client.admin().tokens(LEADER_TIMEOUT).await?;
     let needs_token = !args.open && !tokens.is_empty();
     let banner = Banner { dir, cluster, gateway: gateway.addr(), needs_token };
     if args.json { announce(&banner.json()) } else { banner.print() }

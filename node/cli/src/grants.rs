@@ -92,9 +92,9 @@ async fn change(
 
 async fn make(client: &Client, changes: Vec<Change>) -> Result<Vec<ClientGrants>, Fail> {
     for change in changes {
-        client.change(change).await?;
+        client.admin().change_metadata(change).await?;
     }
-    Ok(client.grants(TIMEOUT).await?)
+    Ok(client.admin().grants(TIMEOUT).await?)
 }
 
 /// An entry as `--json` shows it.

@@ -142,7 +142,7 @@ async fn accept(client: &Client, args: &RepairArgs, range: RepairRange) -> Resul
         let mut done = false;
         for owner in &shard.owners {
             let on_progress = |progress: &Repaired| bar.set_message(so_far(progress));
-            match client.repair(shard.id, *owner, range, on_progress).await {
+            match client.admin().repair_shard(shard.id, *owner, range, on_progress).await {
                 Ok(_) => done = true,
                 Err(error) => why = Some(error),
             }
@@ -189,7 +189,7 @@ async fn owners(
                 // The receiver is gone if the command was interrupted.
                 let _ = sender.send((owner, *progress));
             };
-            (owner, client.repair(id, owner, range, progress).await)
+            (owner, client.admin().repair_shard(id, owner, range, progress).await)
         });
     }
     drop(sender);
@@ -215,7 +215,8 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
             let (client, id) = (client.clone(), shard.id);
             noted.spawn(async move {
                 matches!(
-                    timeout(MARK_TIMEOUT, client.repair(id, owner, later, |_| {})).await,
+                    timeout(MARK_TIMEOUT, client.admin().repair_shard(id, owner, later, |_| {}))
+                        .await,
                     Ok(Ok(_))
                 )
             });

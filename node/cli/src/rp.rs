@@ -111,7 +111,7 @@ fn report(connect: &Connect, database: &str, (what, name): (&str, &str)) -> Resu
 async fn make(client: &Client, database: &str, changes: Vec<Change>) -> Result<(), Fail> {
     map_with(client, database).await?;
     for change in changes {
-        client.change(change).await?;
+        client.admin().change_metadata(change).await?;
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ impl Survey {
 
     /// Asks all active members for their status and their replicas.
     pub(crate) async fn with_replicas(client: &Client, timeout: Duration) -> (Self, Replicas) {
-        match client.survey(timeout).await {
+        match client.admin().cluster_status(timeout).await {
             Ok(report) => {
                 let map = caught_up(client, report.meta_index, timeout).await;
                 Self::of_report(map, report)
@@ -110,7 +110,7 @@ impl Survey {
         let mut asked = JoinSet::new();
         for node in map.active_nodes().filter(|node| wanted(node.id)) {
             let (client, id) = (client.clone(), node.id);
-            asked.spawn(async move { (id, client.node_status(id, PATIENCE).await.ok()) });
+            asked.spawn(async move { (id, client.admin().node_status(id, PATIENCE).await.ok()) });
         }
         let nodes = asked.join_all().await.into_iter().collect();
         Self { map, nodes, ..Self::default() }

@@ -15,7 +15,7 @@ use quorate_protocol::{
 };
 use quorate_transport::env::{BoxFuture, Env};
 
-/// Makes clients for nodes.
+/// Creates the clients through which a node writes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clients;
 
@@ -41,7 +41,7 @@ impl Writer for NodeClient {
     }
 
     fn change(&self, change: Change) -> BoxFuture<'_, Result<(), WriterError>> {
-        Box::pin(async move { Ok(self.0.change(change).await.map(drop)?) })
+        Box::pin(async move { Ok(self.0.admin().change_metadata(change).await.map(drop)?) })
     }
 
     fn write<'a>(

@@ -152,7 +152,10 @@ impl Story<'_> {
             group_duration: 0,
             replication: 3,
         };
-        admin.change(Change::CreateDatabase { name: DATABASE.to_owned(), policy }).await?;
+        admin
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: DATABASE.to_owned(), policy })
+            .await?;
         self.screen.say("three nodes vote, one leads; database 'demo' keeps three copies");
         Ok(())
     }

@@ -67,7 +67,7 @@ async fn online(client: &Client, args: &ExportArgs) -> Result<(), Fail> {
     for (holder, target) in holders.pairs() {
         let origin = format!("on {} for {}", holders.name(holder), holders.name(target));
         let request = Hints { target, quarantined: args.quarantined, content: true, limit: 0 };
-        let mut stream = client.hints(holder, request, PATIENCE).await?;
+        let mut stream = client.admin().hints(holder, request, PATIENCE).await?;
         while let Some(hint) = stream.next().await {
             let (info, batch) = hint?;
             let named = info.batch.as_ref().and_then(|batch| policy_names(holders.map(), batch));

@@ -33,7 +33,7 @@ pub(crate) struct HandOnArgs {
 pub(super) async fn run(args: HandOnArgs, env: Env) -> Result<(), Fail> {
     let hand_on = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
-        let handed = client.hand_on(node, args.timeout).await?;
+        let handed = client.admin().transfer_hints(node, args.timeout).await?;
         Ok((node, handed))
     });
     let (node, handed) = hand_on.await?;

@@ -69,7 +69,7 @@ impl Holders {
         let (mut all, mut failed) = (Vec::new(), None);
         for (node, target) in self.pairs() {
             let request = HintsDo { target, action, shard: shard.map(ShardId), force_any };
-            match client.hints_do(node, request, ACTION_TIMEOUT).await {
+            match client.admin().retry_or_drop_hints(node, request, ACTION_TIMEOUT).await {
                 Ok(done) => all.push((node, target, done)),
                 Err(error) => failed = failed.or(Some(error)),
             }

@@ -121,7 +121,7 @@ async fn marks(client: &Client, survey: &Survey) -> Result<Vec<(NodeId, MarkInfo
     let mut asked = JoinSet::new();
     for id in survey.answers().map(|node| node.node) {
         let client = client.clone();
-        asked.spawn(async move { (id, client.marks(id, PATIENCE).await) });
+        asked.spawn(async move { (id, client.admin().repair_marks(id, PATIENCE).await) });
     }
     let mut all = Vec::new();
     for (node, marks) in asked.join_all().await {

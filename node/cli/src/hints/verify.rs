@@ -58,7 +58,7 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
     let mut asked = JoinSet::new();
     for node in map.active_nodes() {
         let (client, id) = (client.clone(), node.id);
-        asked.spawn(async move { (id, client.hints_verify(id, TIMEOUT).await) });
+        asked.spawn(async move { (id, client.admin().verify_hints(id, TIMEOUT).await) });
     }
     let mut findings = Findings::new(args.connect.json, asked.len(), &HEADER);
     let mut answers = Vec::new();

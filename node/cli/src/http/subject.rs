@@ -43,7 +43,7 @@ fn told(health: &Health) -> (bool, String) {
 }
 
 fn of_client(client: &Client, level: Level) -> Value {
-    let (up, map) = (client.up(), client.map());
+    let (up, map) = (client.admin().connected_nodes(), client.map());
     let trouble = |reason: &str, detail: String| json!([{ "reason": reason, "detail": detail }]);
     let down: Vec<&str> =
         map.active_nodes().filter(|node| !up.contains(&node.id)).map(|node| &*node.name).collect();

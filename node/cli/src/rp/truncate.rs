@@ -88,7 +88,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
     let at = now.saturating_add(delay);
     let change =
         Change::TruncateGroups { database: args.database.clone(), name: policy.name.clone(), at };
-    client.change(change).await?;
+    client.admin().change_metadata(change).await?;
     let before: Vec<Arc<Group>> =
         policy.groups.iter().filter(|group| group.end > at).cloned().collect();
     let is_open = |map: &Arc<ClusterMap>| {

@@ -121,7 +121,8 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
 
 /// Advises how to make these shards equal. Waiting helps only if hints for their owners are pending.
 async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> String {
-    let members = client.survey(survey::PATIENCE).await.map(|report| report.members);
+    let members =
+        client.admin().cluster_status(survey::PATIENCE).await.map(|report| report.members);
     let reports = members.into_iter().flatten().filter_map(|(_, said)| said.ok());
     let is_awaited = |lacking: Lacking| {
         // Hints whose shard has not been looked up are listed under shard 0.
@@ -169,10 +170,10 @@ async fn read(
     range: DigestRange,
 ) -> Result<Vec<BucketDigest>, Error> {
     if range.bucket > 0 {
-        return client.shard_digest(shard, owner, range, TIMEOUT).await;
+        return client.admin().shard_digest(shard, owner, range, TIMEOUT).await;
     }
     let range = DigestRange { bucket: u64::MAX, ..range };
-    let buckets = client.shard_digest(shard, owner, range, TIMEOUT).await?;
+    let buckets = client.admin().shard_digest(shard, owner, range, TIMEOUT).await?;
     let sum = buckets.into_iter().reduce(|a, b| BucketDigest {
         values: a.values.saturating_add(b.values),
         digest: a.digest.wrapping_add(b.digest),

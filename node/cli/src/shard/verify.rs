@@ -85,7 +85,9 @@ async fn online(client: &Client, args: &VerifyArgs) -> Result<(), Fail> {
         let mut asked = JoinSet::new();
         for owner in owners {
             let client = client.clone();
-            asked.spawn(async move { (owner, client.shard_verify(shard, owner, TIMEOUT).await) });
+            asked.spawn(async move {
+                (owner, client.admin().verify_shard(shard, owner, TIMEOUT).await)
+            });
         }
         let mut answers = asked.join_all().await;
         answers.sort_by_key(|(owner, _)| *owner);

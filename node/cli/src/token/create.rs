@@ -54,8 +54,9 @@ pub(super) enum Role {
 pub(super) async fn run(args: Create, env: Env) -> Result<(), Fail> {
     let Create { name, databases, all_databases, role, connect } = args;
     let rights = rights(databases, all_databases, &role)?;
-    let secret =
-        connect.with(&env, async |client| Ok(client.create_token(&name, &rights).await?)).await?;
+    let secret = connect
+        .with(&env, async |client| Ok(client.admin().create_token(&name, &rights).await?))
+        .await?;
     let mut out = Output::new();
     if connect.json {
         out.json(&json!({"token": name, "secret": secret.reveal()}))?;

@@ -50,7 +50,7 @@ pub(super) async fn run(args: Grant, env: Env) -> Result<(), Fail> {
     }
     let rights = rights(databases, all_databases, &role)?;
     connect
-        .with(&env, async |client| client.grant_token(&name, &rights).await.map_err(fail))
+        .with(&env, async |client| client.admin().grant_token(&name, &rights).await.map_err(fail))
         .await?;
     let mut out = Output::new();
     if connect.json {

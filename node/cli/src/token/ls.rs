@@ -31,7 +31,7 @@ pub(crate) struct Ls {
 
 pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
     let listed = connect.with(&env, async |client| {
-        let tokens = client.tokens(TIMEOUT).await?;
+        let tokens = client.admin().tokens(TIMEOUT).await?;
         Ok((client.map(), tokens))
     });
     let (map, tokens) = listed.await?;

@@ -23,9 +23,9 @@ pub(crate) struct Revoke {
 
 pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<(), Fail> {
     let last = connect.with(&env, async |client| {
-        client.revoke_token(&name).await.map_err(fail)?;
+        client.admin().revoke_token(&name).await.map_err(fail)?;
         // It is revoked, whether this can be told or not.
-        Ok(client.tokens(TIMEOUT).await.is_ok_and(|left| left.is_empty()))
+        Ok(client.admin().tokens(TIMEOUT).await.is_ok_and(|left| left.is_empty()))
     });
     let last = last.await?;
     let mut out = Output::new();

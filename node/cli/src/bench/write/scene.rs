@@ -100,7 +100,7 @@ impl Scene {
             .connect()
             .await?;
         let end = Instant::now() + START_TIMEOUT;
-        while client.up().len() < nodes {
+        while client.admin().connected_nodes().len() < nodes {
             if Instant::now() > end {
                 return Err(Fail::failed("the nodes did not find each other in time"));
             }
@@ -133,7 +133,10 @@ impl Scene {
             group_duration: spread.shard_duration.unwrap_or(ALL),
             replication: u32::try_from(copies).unwrap_or(1),
         };
-        client.change(Change::CreateDatabase { name: database.clone(), policy }).await?;
+        client
+            .admin()
+            .change_metadata(Change::CreateDatabase { name: database.clone(), policy })
+            .await?;
         Ok(Self { client, database, copies, own })
     }
 
@@ -181,7 +184,7 @@ impl Scene {
 
     /// The totals of all hint queues.
     pub(super) async fn hints(client: &Client) -> Result<Hints, Fail> {
-        let report = client.survey(STATUS_TIMEOUT).await?;
+        let report = client.admin().cluster_status(STATUS_TIMEOUT).await?;
         if report.meta_index < client.map().index {
             return Err(Fail::failed(format!("node {} has not caught up", report.node)));
         }
@@ -203,7 +206,7 @@ impl Scene {
             Some(_) => Ok(()),
             None => {
                 let name = self.database;
-                self.client.change(Change::DropDatabase { name }).await.map(|_| ())
+                self.client.admin().change_metadata(Change::DropDatabase { name }).await.map(|_| ())
             }
         };
         self.client.close().await;

@@ -49,7 +49,7 @@ pub(super) async fn verify(
         let key = series_key(MEASUREMENT.as_bytes(), &tags(shape.seed, host));
         hosts.insert(Bytes::from(key.map_err(Fail::failed)?), host);
     }
-    let all = scene.client.up().len() == scene.nodes();
+    let all = scene.client.admin().connected_nodes().len() == scene.nodes();
     let most = [if all { Level::All } else { Level::Quorum }];
     let wanted = driven.distinct(plan);
     let is_acked = |row| wanted == plan.distinct || driven.acked(plan, row);

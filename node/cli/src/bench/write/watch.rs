@@ -167,7 +167,7 @@ fn lock(state: &Mutex<WatchState>) -> MutexGuard<'_, WatchState> {
 }
 
 fn sample(state: &Mutex<WatchState>, client: &Client) {
-    let traffic = client.traffic();
+    let traffic = client.admin().traffic();
     let mut state = lock(state);
     state.own.sample();
     state.nodes.values_mut().flatten().for_each(Process::sample);
