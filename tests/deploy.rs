@@ -1,5 +1,6 @@
-//! What `node/DEPLOY.md` says is done here: keys that stay on their hosts, the settings' file, a service manager
-//! that is told, a stop in time, copies of running nodes that bring a cluster back.
+//! Follows `docs/operating/deploy.md` and `docs/operating/backups.md` with real processes.
+//!
+//! Invariant: the backup and restore scripts are read from the page, so the test runs what operators run.
 
 use std::{
     ffi::OsString,
@@ -31,7 +32,7 @@ fn words(words: &[&str]) -> Vec<OsString> {
     words.iter().map(Into::into).collect()
 }
 
-/// What a service manager hears next.
+/// The next notification that the service manager receives.
 fn heard(manager: &UnixDatagram) -> String {
     let mut bytes = [0; 256];
     let length = manager.recv(&mut bytes).unwrap();
@@ -92,14 +93,14 @@ fn a_hangup_before_a_node_serves_does_not_end_it() {
         let cluster = Processes::start(BINARY, 1).await;
         cluster.issue_node("early");
         let data = cluster.root().join("early");
-        // A port that nobody has: it waits to join.
+        // No node answers on this port, so the new node keeps waiting to join.
         let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let nobody = nobody.local_addr().unwrap().to_string();
         let args = cluster.node_args("early", "127.0.0.1:0", &data, &["--join", &nobody]);
         let mut command = Command::new(BINARY);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         let mut node = command.kill_on_drop(true).spawn().unwrap();
-        wait_for("its folder", Duration::from_secs(40), async || {
+        wait_for("its directory", Duration::from_secs(40), async || {
             let is_there = data.join("identity.json").exists();
             if is_there { Ok(()) } else { Err("there is none".to_owned()) }
         })
@@ -126,7 +127,7 @@ fn a_file_that_the_node_may_not_use_is_named() {
             std::fs::set_permissions(path, std::fs::Permissions::from_mode(mode)).unwrap();
         };
         let args = cluster.node_args("n1", "127.0.0.1:0", &data, &[]);
-        // Root may use everything, so that the node runs as somebody else then, from where that one may read.
+        // Root can open every file, so under root the node runs as another user, from a copy that this user can read.
         let is_root = rustix::process::getuid().is_root();
         let binary = cluster.root().join("quorate");
         let mut command = if is_root {
@@ -151,7 +152,7 @@ fn a_file_that_the_node_may_not_use_is_named() {
     });
 }
 
-/// The limit is the contract's: what is longer makes service managers kill.
+/// Service managers kill a process that takes longer than ten seconds to stop.
 #[test]
 fn a_node_stops_within_ten_seconds_whatever_its_peers_do() {
     real(async {
@@ -182,53 +183,92 @@ fn a_node_stops_within_ten_seconds_whatever_its_peers_do() {
     });
 }
 
-async fn copy(from: &Path, to: &Path) {
-    let mut command = Command::new("cp");
-    command.arg("-a").arg(from).arg(to);
-    assert!(command.status().await.unwrap().success());
+const BACKUPS: &str = include_str!("../docs/operating/backups.md");
+
+/// Stands in for the hosts. `ssh` runs its command here, with the paths of that host's node, and `systemctl` freezes
+/// and thaws that node's process. The test stops and starts the nodes itself. `date` is `$NIGHT` days ahead.
+const HOSTS: &str = r#"
+date() { command date -d "$NIGHT days" "$@"; }
+running() { grep -hs ^State /proc/"$pid"/task/*/status | grep -qv stopped; }
+systemctl() {
+  case $1 in
+    freeze) kill -STOP "$pid"; while running; do sleep 0.01; done ;;
+    thaw) kill -CONT "$pid" ;;
+  esac
+}
+ssh() (
+  eval "data=\${DATA_$1:?} pid=\${PID_$1:-}"
+  backup=$ROOT/backup-$1
+  shift
+  mkdir -p "$backup"
+  eval "$(printf '%s' "$*" | sed -e "s|/backup/|$backup/|g" -e "s|/var/lib/quorate|$data|g")"
+)
+"#;
+
+/// The script of the page that has this name, ready to run against the cluster's nodes.
+fn script(name: &str, cluster: &Processes) -> Command {
+    let title = format!("\n# {name}");
+    let block = BACKUPS.split("```").find(|block| block.contains(&title));
+    let text = block.and_then(|block| block.strip_prefix("sh\n")).expect("the page has the script");
+    let mut command = Command::new("sh");
+    command.arg("-c").arg(format!("{HOSTS}{text}")).arg(name).env("ROOT", cluster.root());
+    for id in cluster.ids() {
+        command.env(format!("DATA_n{}", id.0), cluster.data(id));
+    }
+    command.stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+/// Runs a script to its end, and returns what it printed.
+async fn succeed(script: &mut Command) -> String {
+    let ended = script.output().await.unwrap();
+    let errors = String::from_utf8_lossy(&ended.stderr);
+    assert!(ended.status.success() && errors.is_empty(), "{}: {errors}", ended.status);
+    String::from_utf8(ended.stdout).unwrap().trim().to_owned()
 }
 
 #[test]
-fn copies_of_nodes_that_were_stopped_for_a_moment_bring_the_cluster_back() {
+fn the_backup_of_the_third_night_restores_the_data_of_the_third_night() {
     real(async {
         let mut cluster = Processes::start(BINARY, 3).await;
+        let ids = cluster.ids();
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         create_database(&client, "load", 3).await;
         let options = WriteOptions::default();
         let (ledger, other) = (Arc::new(Ledger::new()), Arc::new(Ledger::new()));
-        let first = [sample(0, 0)];
-        write(&client, "load", &first, &options, &other).await.unwrap();
+        write(&client, "load", &[sample(0, 0)], &options, &other).await.unwrap();
+        // Every backup is taken in the middle of these writes.
         let pause = Duration::from_millis(1);
         let busy = Writer::start(&client, "load", 1, 50, pause, options.clone(), &other);
-        for n in 0..200 {
-            write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
+        let mut copy = String::new();
+        for night in 0..3 {
+            for n in 0..20 {
+                write(&client, "db", &[sample(1, night * 20 + n)], &options, &ledger)
+                    .await
+                    .unwrap();
+            }
+            let mut backup = script("quorate-backup", &cluster);
+            for id in &ids {
+                backup.env(format!("PID_n{}", id.0), cluster.pid(*id).to_string());
+            }
+            copy = succeed(backup.env("NIGHT", night.to_string())).await;
+            busy.acked(10).await;
         }
-        busy.acked(50).await;
-        // In the middle of writes, as a snapshot of their file systems would be.
-        let ids = cluster.ids();
-        ids.iter().for_each(|id| cluster.freeze(*id));
-        for id in &ids {
-            copy(&cluster.data(*id), &cluster.root().join(format!("copy-{id}"))).await;
-        }
-        ids.iter().for_each(|id| cluster.thaw(*id));
-        busy.acked(50).await;
         busy.stop().await;
+        assert_eq!(std::fs::read_dir(cluster.root().join("backup-n1")).unwrap().count(), 3);
         write(&client, "db", &[sample(2, 0)], &options, &Ledger::new()).await.unwrap();
         client.close().await;
         cluster.kill_all(&ids).await;
 
-        for id in &ids {
-            std::fs::remove_dir_all(cluster.data(*id)).unwrap();
-            copy(&cluster.root().join(format!("copy-{id}")), &cluster.data(*id)).await;
-            cluster.respawn(*id);
-        }
+        succeed(script("quorate-restore", &cluster).arg(&copy)).await;
+        ids.iter().for_each(|id| cluster.respawn(*id));
         for id in &ids {
             cluster.wait_ready(*id).await;
         }
         let client = cluster.client().await;
         wait_healthy(&client, &ids).await;
-        // All that was acknowledged before the copy, and nothing of what came afterwards.
+        // The ledger has all that was acknowledged before the last backup, and nothing from after it.
         ledger.check(&exports(&client, "db", &ids).await).assert_whole();
         write(&client, "db", &[sample(3, 0)], &options, &ledger).await.unwrap();
         assert!(client.settle(Duration::from_secs(60)).await);

@@ -3,3 +3,4 @@
 //! Invariant: nothing in here sleeps to wait for something; tests wait for conditions.
 
 pub mod harness;
+mod pages;
