@@ -87,10 +87,6 @@ impl Client {
         self.admin().create_token(name, rights).await
     }
 
-    pub async fn grant_token(&self, name: &str, rights: &TokenRights) -> Result<(), Error> {
-        self.admin().grant_token(name, rights).await
-    }
-
     pub async fn revoke_token(&self, name: &str) -> Result<(), Error> {
         self.admin().revoke_token(name).await
     }
