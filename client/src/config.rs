@@ -12,6 +12,21 @@ pub use quorate_transport::config::{CertificatesConfig, TransportConfig};
 /// Longer than any process runs; unlike [`Duration::MAX`], it can be added to a time.
 pub(crate) const FOREVER: Duration = Duration::from_secs(30 * 365 * 86_400);
 
+/// Gives an options struct one chainable setter per field. A setter of an `Option` takes the plain value.
+macro_rules! setters {
+    ($options:ident { $($field:ident $(in $inner:ident)?: $type:ty),* $(,)? }) => {
+        impl $options {$(
+            #[doc = concat!("Sets the field `", $(stringify!($inner), ".",)? stringify!($field), "`.")]
+            #[must_use]
+            pub fn $field(mut self, $field: $type) -> Self {
+                self$(.$inner)?.$field = $field.into();
+                self
+            }
+        )*}
+    };
+}
+pub(crate) use setters;
+
 /// How a client behaves. `Default` suits a service in the cluster's own network.
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
@@ -64,6 +79,23 @@ pub struct ClientConfig {
     pub transport: TransportConfig,
 }
 
+setters!(ClientConfig {
+    budget_bytes: usize,
+    node_budget_bytes: usize,
+    max_part_rows: usize,
+    max_clock_skew: Duration,
+    connect_timeout: Duration,
+    settle: Duration,
+    abandon_after: Duration,
+    close_timeout: Duration,
+    query_bytes: usize,
+    read_ahead_bytes: usize,
+    meta_timeout: Duration,
+    write: WriteOptions,
+    certificates: CertificatesConfig,
+    transport: TransportConfig,
+});
+
 impl Default for ClientConfig {
     fn default() -> Self {
         Self {
@@ -108,6 +140,15 @@ pub struct WriteOptions {
     pub history_bytes: usize,
 }
 
+setters!(WriteOptions {
+    consistency: Level,
+    timeout: Duration,
+    retry_for: Duration,
+    hint_copies: usize,
+    version: Version,
+    history_bytes: usize,
+});
+
 impl Default for WriteOptions {
     fn default() -> Self {
         Self {
@@ -129,13 +170,19 @@ impl WriteOptions {
         Self { consistency, ..Self::default() }
     }
 
+    /// Sets the field `retention_policy`.
+    #[must_use]
+    pub fn retention_policy(self, name: impl Into<String>) -> Self {
+        Self { retention_policy: Some(name.into()), ..self }
+    }
+
     /// These options, with a history of 64 KiB.
     #[must_use]
     pub fn with_history(self) -> Self {
         Self { history_bytes: 64 << 10, ..self }
     }
 
-    pub(crate) fn hint_copies(&self) -> usize {
+    pub(crate) fn effective_hint_copies(&self) -> usize {
         match (self.hint_copies, self.consistency) {
             (0, Level::Any) => 2,
             (0, _) => 1,

@@ -199,7 +199,7 @@ pub struct HistoryEntry {
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct Entries {
     entries: Vec<HistoryEntry>,
     bytes: usize,
     left_out: usize,
@@ -215,11 +215,11 @@ struct Recorder {
     names: ClusterMap,
     started: Instant,
     most_bytes: usize,
-    kept: Mutex<Kept>,
+    kept: Mutex<Entries>,
 }
 
 impl Recorder {
-    fn kept(&self) -> MutexGuard<'_, Kept> {
+    fn kept(&self) -> MutexGuard<'_, Entries> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    config::WriteOptions,
+    config::{WriteOptions, setters},
     core::Core,
     error::LinesError,
     receipt::Receipt,
@@ -38,6 +38,8 @@ impl LineOptions {
         Self { default_time: Some(unix_ns(time)), ..self }
     }
 }
+
+setters!(LineOptions { precision: Precision, default_time: i64, write: WriteOptions });
 
 impl From<&WriteOptions> for LineOptions {
     /// Times in nanoseconds, lines without one get the time of the call.

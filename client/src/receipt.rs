@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{BatchId, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
-use self::copy_progress::Later;
+use self::copy_progress::CopyTracker;
 use crate::history::WriteHistory;
 
 /// Where one owner's copy of one part is, as far as the client knew when it returned the receipt.
@@ -91,7 +91,7 @@ pub struct PartReceipt {
     /// One per owner of the shard.
     pub copies: Vec<OwnerCopy>,
     /// What became of the copies after the receipt was returned.
-    pub(crate) later: Later,
+    pub(crate) tracker: CopyTracker,
 }
 
 /// Points that the client left out because they were already past their policy's retention.
@@ -218,7 +218,7 @@ mod tests {
             rows: 10,
             reached,
             copies: vec![stored(1), stored(2), OwnerCopy { owner: NodeId(3), state: hinted }],
-            later: Record::new(3).later((0, 0)),
+            tracker: Record::new(3).tracker((0, 0)),
         };
         let mut receipt = Receipt {
             version: Version(7),

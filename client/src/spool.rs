@@ -28,11 +28,11 @@
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
 
+mod catalog;
+mod directory;
 mod drain;
 mod entry;
-mod folder;
 mod log;
-mod shelf;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -46,7 +46,7 @@ use quorate_segment::{
     executor::Executor,
 };
 
-pub(crate) use self::{drain::Drain, entry::Entry, folder::Owner, store::Store};
+pub(crate) use self::{directory::Owner, drain::Drain, entry::Entry, store::Store};
 #[doc(hidden)]
 pub use crate::error::SpoolError;
 use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
@@ -57,31 +57,31 @@ use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
 #[derive(Clone, Debug)]
 #[must_use = "nothing is kept before Client::spooled_writer"]
 pub struct Spool {
-    folder: PathBuf,
+    directory: PathBuf,
     max_bytes: u64,
-    patience: Duration,
+    cluster_timeout: Duration,
     close_timeout: Duration,
     pub(crate) writer: WriterConfig,
     pub(crate) create_database: Option<PolicyOptions>,
     disk: Arc<dyn Disk>,
     executor: Executor,
     /// Whether the disk is the system's.
-    is_real: bool,
+    is_system_disk: bool,
 }
 
 impl Spool {
     /// A spool in this folder, which is created if it is missing.
-    pub fn at(folder: impl Into<PathBuf>) -> Self {
+    pub fn at(directory: impl Into<PathBuf>) -> Self {
         Self {
-            folder: folder.into(),
+            directory: directory.into(),
             max_bytes: 1 << 30,
-            patience: Duration::from_millis(500),
+            cluster_timeout: Duration::from_millis(500),
             close_timeout: Duration::from_secs(5),
             writer: WriterConfig::default(),
             create_database: None,
             disk: Arc::new(SystemDisk),
             executor: Executor::Thread,
-            is_real: true,
+            is_system_disk: true,
         }
     }
 
@@ -96,8 +96,8 @@ impl Spool {
     /// Sets how long a push waits for a slow cluster before its point goes to the disk. Default 500 ms. Less answers
     /// sooner, more writes less to the disk. A push does not wait if the cluster is known to be down, or if an earlier
     /// push has waited in vain and the cluster has taken nothing since. So an outage costs this time once.
-    pub fn patience(self, patience: Duration) -> Self {
-        Self { patience: patience.min(FOREVER), ..self }
+    pub fn patience(self, timeout: Duration) -> Self {
+        Self { cluster_timeout: timeout.min(FOREVER), ..self }
     }
 
     /// Sets how long [`Writer::close`](crate::Writer::close) goes on to send what is in the folder. Default 5 s.
@@ -120,7 +120,7 @@ impl Spool {
 
     /// Sets what the files are made with and where blocking work runs, for simulations. The folder is not locked then.
     pub fn files(self, disk: Arc<dyn Disk>, executor: Executor) -> Self {
-        Self { disk, executor, is_real: false, ..self }
+        Self { disk, executor, is_system_disk: false, ..self }
     }
 }
 

@@ -59,11 +59,15 @@ mod shards;
 mod stream;
 
 use std::{
+    future::poll_fn,
+    pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll},
     time::Duration,
 };
 
 use bytes::Bytes;
+use futures_core::Stream;
 use quorate_protocol::{
     code::Code,
     id::{DatabaseId, PolicyId},
@@ -79,7 +83,7 @@ pub use self::{
     events::{Event, Gap, GapReason},
 };
 use self::{events::Events, filter::Filter, shards::Shards};
-use crate::{cluster, core::Core, error::Error};
+use crate::{cluster, config::setters, core::Core, error::Error};
 
 /// What a subscription brings, and its limits.
 ///
@@ -114,6 +118,15 @@ pub struct SubscribeOptions {
     /// is mute after the transport's `mute_after`. Less detects dead nodes sooner.
     pub silence: Duration,
 }
+
+setters!(SubscribeOptions {
+    buffer_bytes: usize,
+    remembered: usize,
+    pending: usize,
+    patience: Duration,
+    start_timeout: Duration,
+    silence: Duration,
+});
 
 impl Default for SubscribeOptions {
     fn default() -> Self {
@@ -155,12 +168,7 @@ impl Subscription {
     /// [`Error::Refused`] with [`Code::DatabaseNotFound`] or [`Code::PolicyNotFound`] when it was dropped;
     /// with [`Code::Unauthorised`] and the like if all owners of a shard refuse for good.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
-        loop {
-            if let Some(next) = self.shared.events().next() {
-                return next;
-            }
-            self.shared.came.notified().await;
-        }
+        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
     /// The next event if it is already here.
@@ -169,6 +177,21 @@ impl Subscription {
     /// As [`Self::next`].
     pub fn try_next(&mut self) -> Option<Result<Event, Error>> {
         self.shared.events().next().flatten()
+    }
+}
+
+impl Stream for Subscription {
+    type Item = Result<Event, Error>;
+
+    fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut events = self.shared.events();
+        events.next().map_or_else(
+            || {
+                events.consumer = Some(context.waker().clone());
+                Poll::Pending
+            },
+            Poll::Ready,
+        )
     }
 }
 
@@ -181,8 +204,6 @@ struct Shared {
     filter: Filter,
     shards: Mutex<Shards>,
     events: Mutex<Events>,
-    /// Something has come.
-    came: Notify,
     /// Something is to be decided again.
     changed: Notify,
     /// A shard has begun, or a node has failed.
@@ -201,7 +222,14 @@ impl Shared {
     /// Nothing more comes.
     fn end(&self, why: Option<Error>) {
         self.events().end(why);
-        self.came.notify_one();
+        self.wake_consumer();
+    }
+
+    fn wake_consumer(&self) {
+        let consumer = self.events().consumer.take();
+        if let Some(consumer) = consumer {
+            consumer.wake();
+        }
     }
 }
 
@@ -243,7 +271,6 @@ pub(crate) async fn start(
         events: Mutex::new(Events::new(options.buffer_bytes)),
         filter: Filter::of(&options.measurements),
         options,
-        came: Notify::new(),
         changed: Notify::new(),
         progress: Notify::new(),
     });
@@ -280,7 +307,7 @@ async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
         if let Some(end) = shared.events().ended() {
             return Err(end);
         }
-        if waits.hopeless || timeout_at(deadline, progress).await.is_err() {
+        if waits.all_refuse || timeout_at(deadline, progress).await.is_err() {
             return match waits.refused() {
                 Some(error) => Err(error),
                 // Only by name: whoever is late then counts as late.

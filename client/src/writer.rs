@@ -9,6 +9,8 @@
 
 mod close;
 mod config;
+#[cfg(feature = "recorder")]
+mod feed;
 mod key;
 mod lane;
 mod open;
@@ -16,8 +18,10 @@ mod send;
 mod spooled;
 mod state;
 mod stats;
+mod writable;
 
 use std::{
+    borrow::Cow,
     fmt,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
@@ -41,13 +45,14 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 use tokio_util::sync::DropGuard;
+pub use writable::Writable;
 
 use self::{
     lane::Lane,
     open::{Opening, linger, open},
     send::{Points, Push},
     spooled::Stall,
-    state::{Job, State},
+    state::{Job, Lanes},
     stats::Counters,
 };
 #[doc(hidden)]
@@ -109,7 +114,7 @@ struct Shared {
     config: WriterConfig,
     /// Bytes of points that may still be taken in.
     budget: Arc<Semaphore>,
-    state: Mutex<State>,
+    state: Mutex<Lanes>,
     counters: Counters,
     closed_at: OnceLock<Instant>,
     /// Where points go that the cluster does not take, if there is such a place.
@@ -185,7 +190,8 @@ impl Writer {
     /// # Errors
     /// [`Code::Busy`] if there is no room within the timeout of a write, [`Code::ShuttingDown`] after
     /// [`Self::close`].
-    pub async fn push(&self, point: &Point) -> Result<Pending, PushError> {
+    pub async fn push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
+        let point = &*self.point(value)?;
         let begun = Instant::now();
         let deadline = begun + self.shared.config.options.timeout;
         let budget = Arc::clone(&self.shared.budget);
@@ -200,8 +206,9 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Self::push`].
-    pub fn try_push(&self, point: &Point) -> Result<Pending, PushError> {
+    pub fn try_push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
         use tokio::sync::TryAcquireError;
+        let point = &*self.point(value)?;
         let budget = Arc::clone(&self.shared.budget);
         match budget.try_acquire_many_owned(self.shared.cost(point)) {
             Ok(share) => self.shared.add(point, Instant::now(), share),
@@ -214,8 +221,21 @@ impl Writer {
     ///
     /// # Errors
     /// As [`Self::push`], or why it did not reach its level.
-    pub async fn write(&self, point: &Point) -> Result<Pushed, PushError> {
-        self.push(point).await?.await
+    pub async fn write<Via>(&self, value: &impl Writable<Via>) -> Result<Pushed, PushError> {
+        self.push(value).await?.await
+    }
+
+    pub(crate) fn point<'a, Via>(
+        &self,
+        value: &'a impl Writable<Via>,
+    ) -> Result<Cow<'a, Point>, PushError> {
+        let point = value.writable_point(|| self.now());
+        point.map_err(|error| PushError::definite(Code::Invalid, &error.to_string()))
+    }
+
+    /// The client's wall clock, in nanoseconds since the Unix epoch.
+    pub(crate) fn now(&self) -> i64 {
+        i64::try_from(self.shared.core.env.clock.wall_ns()).unwrap_or(i64::MAX)
     }
 
     /// Sends all points that wait, and returns when everything that was pushed before has a result.
@@ -259,7 +279,7 @@ impl fmt::Debug for Writer {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, Lanes> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -328,7 +348,7 @@ impl Shared {
         let name = "quorate_client_writer_given_up_points_total";
         if Counters::add(&self.counters.given_up, name, points) == 0 {
             // Once, for all batches: each of them comes here.
-            let points = stats.under_way();
+            let points = stats.in_flight();
             tracing::warn!(
                 points,
                 db = self.target.database,
@@ -339,10 +359,10 @@ impl Shared {
 
     /// Never under the lock: a runtime that has stopped drops a task here.
     fn start(&self, jobs: Vec<Job>) {
-        for (place, points) in jobs {
+        for (slot, points) in jobs {
             match &self.store {
-                Some(store) => self.spawn(spooled::send(place, points, Arc::clone(store))),
-                None => self.spawn(send::send(place, points)),
+                Some(store) => self.spawn(spooled::send(slot, points, Arc::clone(store))),
+                None => self.spawn(send::send(slot, points)),
             }
         }
     }

@@ -38,14 +38,14 @@ impl Record {
         self.0.send_modify(|copies| copies.get_mut(owner).map_or((), change));
     }
 
-    pub(crate) fn later(&self, (from, to): (i64, i64)) -> Later {
-        Later { copies: self.0.subscribe(), from, to }
+    pub(crate) fn tracker(&self, (from, to): (i64, i64)) -> CopyTracker {
+        CopyTracker { copies: self.0.subscribe(), from, to }
     }
 }
 
 /// A receipt's end.
 #[derive(Clone, Debug)]
-pub(crate) struct Later {
+pub(crate) struct CopyTracker {
     copies: watch::Receiver<Vec<Progress>>,
     /// The part's first time, in ns.
     pub(crate) from: i64,
@@ -53,7 +53,7 @@ pub(crate) struct Later {
     pub(crate) to: i64,
 }
 
-impl Later {
+impl CopyTracker {
     /// How the copy of the owner at this place stands, and whether the client still works on it.
     pub(crate) fn copy(&self, owner: usize) -> (Progress, bool) {
         // First whether it is over: what was noted before that is there then.
@@ -65,10 +65,10 @@ impl Later {
 }
 
 /// Receipts that say the same are equal, whatever comes later.
-impl PartialEq for Later {
+impl PartialEq for CopyTracker {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Later {}
+impl Eq for CopyTracker {}

@@ -21,31 +21,31 @@ use tokio_util::sync::DropGuard;
 
 use self::{
     refused::Refusals,
-    send::{Sent, Way, send},
+    send::{Delivery, Sender, send},
 };
 use super::{
-    shelf::{Cursor, Handed},
+    catalog::{Cursor, StoredEntry},
     store::{Found, Store},
 };
 use crate::{config::WriteOptions, write::target::Target};
 
 /// Records that may be under way at once.
-const MOST: usize = 64;
+const MAX_IN_FLIGHT: usize = 64;
 /// Bytes of lines that may be under way at once, the last record apart.
-const MOST_BYTES: usize = 8 << 20;
+const MAX_BYTES: usize = 8 << 20;
 /// The wait after the disk could not be read.
-const REST: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The task of a spool.
 pub(crate) struct Drain {
-    way: Arc<Way>,
+    sender: Arc<Sender>,
     cursor: Cursor,
-    ready: VecDeque<Handed>,
+    ready: VecDeque<StoredEntry>,
     /// Records that were read and have not ended.
     open: BTreeSet<u64>,
     /// What the folder was told last.
     floor: u64,
-    under_way: JoinSet<Sent>,
+    in_flight: JoinSet<Delivery>,
     /// Of lines under way.
     bytes: usize,
     refusals: Refusals,
@@ -64,12 +64,12 @@ impl Drain {
     ) -> Self {
         let _drained = store.drained.clone().drop_guard();
         Self {
-            way: Arc::new(Way::new(target, options, store)),
+            sender: Arc::new(Sender::new(target, options, store)),
             cursor: found.cursor,
-            open: found.first.iter().map(|handed| handed.sequence).collect(),
+            open: found.first.iter().map(|stored| stored.sequence).collect(),
             ready: found.first.into(),
             floor: 0,
-            under_way: JoinSet::new(),
+            in_flight: JoinSet::new(),
             bytes: 0,
             refusals: Refusals::default(),
             is_over: false,
@@ -79,16 +79,16 @@ impl Drain {
 
     /// Ends when the client or the writer is closed, or nobody has the writer any more.
     pub(crate) async fn run(mut self) {
-        let way = Arc::clone(&self.way);
-        let (core, store) = (way.core(), &way.store);
+        let sender = Arc::clone(&self.sender);
+        let (core, store) = (sender.core(), &sender.store);
         loop {
             self.send_more().await;
-            let is_idle = self.under_way.is_empty();
+            let is_idle = self.in_flight.is_empty();
             if is_idle && store.closing.is_cancelled() {
                 return self.keep_refused().await;
             }
             if self.open.is_empty() {
-                way.all_sent();
+                sender.all_sent();
                 self.end([]).await;
             }
             let due = self.refusals.due();
@@ -96,7 +96,7 @@ impl Drain {
                 biased;
                 () = store.stopped.cancelled() => return,
                 () = core.cancel.cancelled() => return,
-                Some(sent) = self.under_way.join_next() => match sent {
+                Some(sent) = self.in_flight.join_next() => match sent {
                     Ok(sent) => self.note(sent).await,
                     Err(error) => {
                         // A defect. Whoever opens the folder next goes on.
@@ -105,8 +105,8 @@ impl Drain {
                     }
                 },
                 () = store.closing.cancelled(), if is_idle => {}
-                () = store.shelf.more.notified(), if self.has_room() && self.cursor.failures == 0 => {}
-                () = sleep(REST), if self.cursor.failures > 0 => {}
+                () = store.catalog.more.notified(), if self.has_room() && self.cursor.failures == 0 => {}
+                () = sleep(RETRY_DELAY), if self.cursor.failures > 0 => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {
                     self.keep_refused().await;
                 }
@@ -116,26 +116,26 @@ impl Drain {
 
     fn has_room(&self) -> bool {
         let bytes = self.bytes + self.refusals.bytes();
-        !self.is_over && self.under_way.len() < MOST && bytes < MOST_BYTES
+        !self.is_over && self.in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_BYTES
     }
 
     /// Begins with as many records as may be under way.
     async fn send_more(&mut self) {
         while self.has_room() {
             if self.ready.is_empty() {
-                let (cursor, handed) = self.way.store.read(self.cursor).await;
+                let (cursor, stored) = self.sender.store.read(self.cursor).await;
                 self.cursor = cursor;
-                self.open.extend(handed.iter().map(|handed| handed.sequence));
-                self.ready = handed.into();
+                self.open.extend(stored.iter().map(|stored| stored.sequence));
+                self.ready = stored.into();
             }
             let Some(next) = self.ready.pop_front() else { return };
             self.bytes += next.entry.lines.len();
-            self.under_way.spawn(send(Arc::clone(&self.way), next));
+            self.in_flight.spawn(send(Arc::clone(&self.sender), next));
         }
     }
 
     /// Takes note of what has become of a record.
-    async fn note(&mut self, sent: Sent) {
+    async fn note(&mut self, sent: Delivery) {
         self.bytes -= sent.bytes;
         if !sent.has_ended {
             self.is_over = true;
@@ -147,10 +147,10 @@ impl Drain {
     }
 
     /// These records leave the folder.
-    async fn end(&mut self, records: impl IntoIterator<Item = Sent>) {
-        for Sent { sequence, points, refused, .. } in records {
+    async fn end(&mut self, records: impl IntoIterator<Item = Delivery>) {
+        for Delivery { sequence, points, refused, .. } in records {
             self.open.remove(&sequence);
-            self.way.store.shelf.ended(points, refused.points);
+            self.sender.store.catalog.ended(points, refused.points);
             let (sent, refused) = (points.saturating_sub(refused.points), refused.points);
             metrics::counter!("quorate_client_spool_sent_points_total").increment(sent.into());
             metrics::counter!("quorate_client_spool_refused_points_total")
@@ -159,7 +159,7 @@ impl Drain {
         let floor = self.open.first().copied().unwrap_or(self.cursor.sequence);
         if floor > self.floor {
             self.floor = floor;
-            self.way.store.ended(floor).await;
+            self.sender.store.ended(floor).await;
         }
     }
 
@@ -168,7 +168,7 @@ impl Drain {
         if self.refusals.is_empty() {
             return;
         }
-        match self.way.store.keep_refused(self.refusals.lines()).await {
+        match self.sender.store.keep_refused(self.refusals.lines()).await {
             Ok(()) => {
                 let records = self.refusals.take();
                 self.end(records).await;

@@ -31,12 +31,12 @@ pub(crate) struct Entry {
 
 /// What the records of a spool amount to, from the first one on.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sum {
+pub(super) struct Totals {
     pub(super) highest: Version,
     pub(super) points: u64,
 }
 
-impl Sum {
+impl Totals {
     pub(super) fn with(self, entry: &Entry) -> Self {
         Self {
             highest: self.highest.max(entry.version),
@@ -71,7 +71,7 @@ impl Entry {
     }
 
     /// The payload of its record; `before` is what the records before it amount to.
-    pub(super) fn encode(&self, before: Sum) -> Vec<u8> {
+    pub(super) fn encode(&self, before: Totals) -> Vec<u8> {
         let policy = self.policy.as_deref().unwrap_or_default().as_bytes();
         let mut out = Vec::with_capacity(self.encoded_len());
         out.extend_from_slice(&self.version.0.to_le_bytes());
@@ -87,11 +87,11 @@ impl Entry {
     }
 
     /// Reads a payload; none if it is not one.
-    pub(super) fn decode(payload: &Bytes) -> Option<(Self, Sum)> {
+    pub(super) fn decode(payload: &Bytes) -> Option<(Self, Totals)> {
         let mut rest: &[u8] = payload;
         let version = Version(u64::from_le_bytes(take(&mut rest)?));
         let highest = Version(u64::from_le_bytes(take(&mut rest)?));
-        let before = Sum { highest, points: u64::from_le_bytes(take(&mut rest)?) };
+        let before = Totals { highest, points: u64::from_le_bytes(take(&mut rest)?) };
         let points = u32::from_le_bytes(take(&mut rest)?);
         let length = usize::from(u16::from_le_bytes(take(&mut rest)?));
         let (policy, lines) = rest.split_at_checked(length)?;
@@ -167,7 +167,7 @@ mod tests {
         }
         let entry = Entry::new(&batch, &all(&batch), Version(7), Some("weekly"));
         assert_eq!(entry.points, 15);
-        let before = Sum { highest: Version(9), points: 3 };
+        let before = Totals { highest: Version(9), points: 3 };
         let payload = Bytes::from(entry.encode(before));
         assert_eq!(payload.len(), entry.encoded_len());
         assert_eq!(Entry::decode(&payload), Some((entry.clone(), before)));
@@ -175,7 +175,7 @@ mod tests {
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(again.rows(), 15);
         assert_eq!(lines_of(&again), entry.lines);
-        assert_eq!(before.with(&entry), Sum { highest: Version(9), points: 18 });
+        assert_eq!(before.with(&entry), Totals { highest: Version(9), points: 18 });
         for length in 0..HEAD + "weekly".len() {
             assert_eq!(Entry::decode(&payload.slice(..length)), None, "{length}");
         }

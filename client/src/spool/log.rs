@@ -13,9 +13,9 @@ use quorate_segment::{
 };
 
 use super::{
-    entry::{Entry, Sum},
-    folder::{Folder, Opened},
-    shelf::{Shelf, Written},
+    catalog::{Catalog, Written},
+    directory::{Directory, Opened},
+    entry::{Entry, Totals},
 };
 
 /// Bytes after which a new segment is begun, so that room can be given back.
@@ -30,8 +30,8 @@ const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum KeepError {
     /// As many bytes are there as may be.
-    #[error("the spool {} is full: {bytes} of {most} bytes; raise max_bytes, or free what is in 'refused'", .folder.display())]
-    Full { folder: PathBuf, bytes: u64, most: u64 },
+    #[error("the spool {} is full: {bytes} of {limit} bytes; raise max_bytes, or free what is in 'refused'", .directory.display())]
+    Full { directory: PathBuf, bytes: u64, limit: u64 },
     /// The file system has no room.
     #[error("too little space on the disk of the spool {}; free some, for example in 'refused'", .0.display())]
     DiskFull(PathBuf),
@@ -57,7 +57,7 @@ impl KeepError {
 /// What callers submit.
 pub(super) enum Item {
     /// Keep these points. If they are on their way without the folder, it is told there whether they arrive.
-    Keep { entry: Entry, under_way: Option<Written> },
+    Keep { entry: Entry, in_flight: Option<Written> },
     /// Nothing before this sequence is needed any more.
     Ended(u64),
     /// Keep these lines for people.
@@ -69,13 +69,13 @@ struct Pushed {
     /// Its place in the group.
     index: usize,
     sequence: u64,
-    before: Sum,
-    under_way: Option<Written>,
+    before: Totals,
+    in_flight: Option<Written>,
 }
 
 pub(super) struct SpoolLog {
-    folder: Arc<Folder>,
-    shelf: Arc<Shelf>,
+    directory: Arc<Directory>,
+    catalog: Arc<Catalog>,
     max_bytes: u64,
     salt: u64,
     /// None until there is something to append.
@@ -83,7 +83,7 @@ pub(super) struct SpoolLog {
     next_number: u64,
     next_sequence: u64,
     next_refused: u64,
-    sum: Sum,
+    sum: Totals,
     /// Goes when nothing is written any more.
     _lock: Option<Lock>,
 }
@@ -98,10 +98,10 @@ impl Log for SpoolLog {
         let mut ended = None;
         for (index, item) in group.into_iter().enumerate() {
             let output = match item {
-                Item::Keep { entry, under_way } => {
+                Item::Keep { entry, in_flight } => {
                     let room = self.make_room(&entry, &mut pushed, &mut outputs);
                     let record = room.and_then(|()| {
-                        self.push(index, &entry, under_way).ok_or(KeepError::Closed)
+                        self.push(index, &entry, in_flight).ok_or(KeepError::Closed)
                     });
                     record.map(|record| pushed.push(record))
                 }
@@ -123,16 +123,16 @@ impl Log for SpoolLog {
 
 impl SpoolLog {
     pub(super) fn new(
-        folder: Arc<Folder>,
-        shelf: Arc<Shelf>,
+        directory: Arc<Directory>,
+        catalog: Arc<Catalog>,
         opened: Opened,
         max_bytes: u64,
         salt: u64,
     ) -> Self {
         let Opened { lock, next_number, next_sequence, next_refused, sum, .. } = opened;
         Self {
-            folder,
-            shelf,
+            directory,
+            catalog,
             max_bytes,
             salt,
             writer: None,
@@ -145,12 +145,12 @@ impl SpoolLog {
     }
 
     fn failed(&self, error: io::Error) -> KeepError {
-        let folder = self.folder.path.clone();
+        let directory = self.directory.path.clone();
         if is_full(&error) {
-            return KeepError::DiskFull(folder);
+            return KeepError::DiskFull(directory);
         }
-        tracing::error!(%error, folder = %folder.display(), "a spool cannot be written");
-        KeepError::Io(folder, Arc::new(error))
+        tracing::error!(%error, directory = %directory.display(), "a spool cannot be written");
+        KeepError::Io(directory, Arc::new(error))
     }
 
     /// Makes sure that there is a segment to append to, and room for one more record.
@@ -161,35 +161,35 @@ impl SpoolLog {
         outputs: &mut [<Self as Log>::Output],
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
-        let mut bytes = self.shelf.bytes() + waiting;
+        let mut bytes = self.catalog.bytes() + waiting;
         // It may be the first one of a segment.
         let needed = header::LENGTH + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
-            && let Ok(aside) = self.folder.aside()
+            && let Ok(aside) = self.directory.aside()
         {
             // People may have freed something.
-            self.shelf.set_aside(aside);
-            bytes = self.shelf.bytes() + waiting;
+            self.catalog.set_aside(aside);
+            bytes = self.catalog.bytes() + waiting;
         }
         if bytes + needed > self.max_bytes {
-            let (folder, most) = (self.folder.path.clone(), self.max_bytes);
-            return Err(KeepError::Full { folder, bytes, most });
+            let (directory, limit) = (self.directory.path.clone(), self.max_bytes);
+            return Err(KeepError::Full { directory, bytes, limit });
         }
-        let most = SEGMENT_BYTES.min(self.max_bytes / SEGMENTS);
-        let has_room = |writer: &Writer| writer.position() + (writer.pushed() as u64) < most;
+        let limit = SEGMENT_BYTES.min(self.max_bytes / SEGMENTS);
+        let has_room = |writer: &Writer| writer.position() + (writer.pushed() as u64) < limit;
         if self.writer.as_ref().is_some_and(has_room) {
             return Ok(());
         }
         self.flush(pushed, outputs);
-        if self.lacks_space(most) {
-            return Err(KeepError::DiskFull(self.folder.path.clone()));
+        if self.lacks_space(limit) {
+            return Err(KeepError::DiskFull(self.directory.path.clone()));
         }
         self.begin_segment().map_err(|error| self.failed(error))
     }
 
     /// Whether the disk has no room for one more segment of this length, as far as it says.
     fn lacks_space(&self, segment: u64) -> bool {
-        let Folder { path, disk, .. } = &*self.folder;
+        let Directory { path, disk, .. } = &*self.directory;
         let needed = segment + LEFT_FREE.min(self.max_bytes);
         disk.available(path).is_ok_and(|free| free < needed)
     }
@@ -208,21 +208,21 @@ impl SpoolLog {
             capacity: 0,
             salt: self.salt,
         };
-        let Folder { path, disk, .. } = &*self.folder;
+        let Directory { path, disk, .. } = &*self.directory;
         let writer = Writer::create(&**disk, &path.join(name::of(number)), header)?;
         disk.sync_directory(path)?;
-        self.shelf.add(header);
+        self.catalog.add(header);
         self.writer = Some(writer);
         Ok(())
     }
 
-    fn push(&mut self, index: usize, entry: &Entry, under_way: Option<Written>) -> Option<Pushed> {
+    fn push(&mut self, index: usize, entry: &Entry, in_flight: Option<Written>) -> Option<Pushed> {
         let writer = self.writer.as_mut()?;
         let (sequence, before) = (self.next_sequence, self.sum);
         writer.push(&RecordMeta { sequence, ..RecordMeta::default() }, &entry.encode(before));
         self.next_sequence += 1;
         self.sum = before.with(entry);
-        Some(Pushed { index, sequence, before, under_way })
+        Some(Pushed { index, sequence, before, in_flight })
     }
 
     /// Syncs what was pushed and shows it to readers; or answers with what went wrong.
@@ -231,9 +231,9 @@ impl SpoolLog {
         let (sequence, before) = (first.sequence, first.before);
         let error = match writer.flush() {
             Ok(()) => {
-                let under_way = pushed.drain(..);
-                let under_way = under_way.filter_map(|one| Some((one.sequence, one.under_way?)));
-                self.shelf.synced(writer.position(), self.next_sequence, self.sum, under_way);
+                let in_flight = pushed.drain(..);
+                let in_flight = in_flight.filter_map(|one| Some((one.sequence, one.in_flight?)));
+                self.catalog.synced(writer.position(), self.next_sequence, self.sum, in_flight);
                 return;
             }
             Err(FlushError::Full) => io::ErrorKind::StorageFull.into(),
@@ -254,26 +254,26 @@ impl SpoolLog {
 
     /// Removes the segments that nothing needs, and notes how far the first one that stays is done.
     fn release(&mut self, floor: u64) {
-        let (gone, first) = self.shelf.release(floor);
+        let (gone, first) = self.catalog.release(floor);
         for segment in gone {
             let number = segment.header.number;
             if self.writer.as_ref().is_some_and(|writer| writer.header().number == number) {
                 self.writer = None;
             }
-            let Folder { path, disk, .. } = &*self.folder;
+            let Directory { path, disk, .. } = &*self.directory;
             let removed = if segment.damaged {
-                self.shelf.kept(segment.end);
-                self.folder.keep_damaged(number)
+                self.catalog.kept(segment.end);
+                self.directory.keep_damaged(number)
             } else {
                 disk.remove(&path.join(name::of(number)))
             };
             if let Err(error) = removed {
                 // It is found again at the next start, and its points are written once more.
-                tracing::warn!(%error, folder = %path.display(), "a file of a spool cannot be removed");
+                tracing::warn!(%error, directory = %path.display(), "a file of a spool cannot be removed");
             }
         }
         if let Some(first) = first
-            && let Err(error) = self.folder.note(&first.header, floor)
+            && let Err(error) = self.directory.note(&first.header, floor)
         {
             tracing::debug!(%error, "how far a spool was sent is not noted");
         }
@@ -282,9 +282,9 @@ impl SpoolLog {
     fn keep_refused(&mut self, text: &[u8]) -> Result<(), KeepError> {
         let number = self.next_refused;
         self.next_refused += 1;
-        let path = self.folder.keep_refused(number, text).map_err(|error| self.failed(error))?;
-        self.shelf.kept(text.len() as u64);
-        let (file, database) = (path.display(), &self.folder.database);
+        let path = self.directory.keep_refused(number, text).map_err(|error| self.failed(error))?;
+        self.catalog.kept(text.len() as u64);
+        let (file, database) = (path.display(), &self.directory.database);
         tracing::warn!(
             "the cluster refuses points of a spool; they are in {file} with the reasons: once those are mended, \
              'quorate write {database} {file}' writes them"

@@ -12,10 +12,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Spool, SpoolError, SpoolStats,
+    catalog::{Catalog, Cursor, StoredEntry, Written},
+    directory::{Directory, Owner},
     entry::Entry,
-    folder::{Folder, Owner},
     log::{Item, KeepError, SpoolLog},
-    shelf::{Cursor, Handed, Shelf, Written},
 };
 
 /// Bytes that one sync may bring to the disk, its last record apart, and that may wait for it.
@@ -25,11 +25,11 @@ const READ_BYTES: usize = 1 << 20;
 
 /// An open spool.
 pub(crate) struct Store {
-    folder: Arc<Folder>,
-    pub(super) shelf: Arc<Shelf>,
+    directory: Arc<Directory>,
+    pub(super) catalog: Arc<Catalog>,
     committer: Committer<SpoolLog>,
     /// How long the cluster may take before points go to the disk.
-    pub(crate) patience: Duration,
+    pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
     /// Nothing more comes: what can be sent is sent, and nothing is waited for.
     pub(super) closing: CancellationToken,
@@ -44,7 +44,7 @@ pub(crate) struct Found {
     /// The highest version of its points.
     pub(crate) highest: Version,
     pub(super) cursor: Cursor,
-    pub(super) first: Vec<Handed>,
+    pub(super) first: Vec<StoredEntry>,
 }
 
 impl Store {
@@ -54,30 +54,31 @@ impl Store {
         owner: &Owner,
         salt: u64,
     ) -> Result<(Self, Found), SpoolError> {
-        let folder = Arc::new(Folder {
-            path: spool.folder.clone(),
+        let directory = Arc::new(Directory {
+            path: spool.directory.clone(),
             database: owner.database.clone(),
             disk: Arc::clone(&spool.disk),
             executor: spool.executor,
-            is_real: spool.is_real,
+            is_system_disk: spool.is_system_disk,
         });
-        let mut opened = folder.open(owner)?;
+        let mut opened = directory.open(owner)?;
         let segments = std::mem::take(&mut opened.segments);
-        let shelf = Shelf::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
-        let (shelf, highest) = (Arc::new(shelf), opened.sum.highest);
+        let catalog = Catalog::new(segments, opened.next_sequence, opened.sum.points, opened.aside);
+        let (catalog, highest) = (Arc::new(catalog), opened.sum.highest);
         // The first record tells how many points wait.
         let mut cursor = Cursor::new(opened.floor);
-        let first = shelf.read(&folder, &mut cursor, 1);
+        let first = catalog.read(&directory, &mut cursor, 1);
         let max_bytes = spool.max_bytes;
-        let log = SpoolLog::new(Arc::clone(&folder), Arc::clone(&shelf), opened, max_bytes, salt);
+        let log =
+            SpoolLog::new(Arc::clone(&directory), Arc::clone(&catalog), opened, max_bytes, salt);
         let committer = Committer::start(log, spool.executor, "quorate-spool", LIMITS);
-        let committer =
-            committer.map_err(|source| SpoolError::Io { folder: spool.folder.clone(), source })?;
+        let committer = committer
+            .map_err(|source| SpoolError::Io { folder: spool.directory.clone(), source })?;
         let store = Self {
-            folder,
-            shelf,
+            directory,
+            catalog,
             committer,
-            patience: spool.patience,
+            cluster_timeout: spool.cluster_timeout,
             close_timeout: spool.close_timeout,
             closing: CancellationToken::new(),
             stopped: CancellationToken::new(),
@@ -92,10 +93,10 @@ impl Store {
     pub(crate) async fn keep(
         &self,
         entry: Entry,
-        under_way: Option<Written>,
+        in_flight: Option<Written>,
     ) -> Result<(), KeepError> {
         let bytes = entry.encoded_len();
-        self.submit(Item::Keep { entry, under_way }, bytes).await
+        self.submit(Item::Keep { entry, in_flight }, bytes).await
     }
 
     /// Nothing before this sequence is needed any more.
@@ -117,12 +118,12 @@ impl Store {
     }
 
     /// The next records; none if there are none yet.
-    pub(super) async fn read(&self, mut cursor: Cursor) -> (Cursor, Vec<Handed>) {
-        let (shelf, folder) = (Arc::clone(&self.shelf), Arc::clone(&self.folder));
+    pub(super) async fn read(&self, mut cursor: Cursor) -> (Cursor, Vec<StoredEntry>) {
+        let (catalog, directory) = (Arc::clone(&self.catalog), Arc::clone(&self.directory));
         let before = cursor;
-        let read = self.folder.executor.run(move || {
-            let handed = shelf.read(&folder, &mut cursor, READ_BYTES);
-            (cursor, handed)
+        let read = self.directory.executor.run(move || {
+            let stored = catalog.read(&directory, &mut cursor, READ_BYTES);
+            (cursor, stored)
         });
         // Only a runtime that stops says nothing.
         read.await.unwrap_or((before, Vec::new()))
@@ -143,8 +144,8 @@ impl Store {
         self.committer.close().await;
         let SpoolStats { points, .. } = self.stats();
         if points > 0 && is_first {
-            let folder = self.folder.path.display();
-            tracing::warn!(points, %folder, "points stay in the spool; the next writer that opens it sends them");
+            let directory = self.directory.path.display();
+            tracing::warn!(points, %directory, "points stay in the spool; the next writer that opens it sends them");
         }
     }
 
@@ -154,13 +155,13 @@ impl Store {
     }
 
     pub(crate) fn stats(&self) -> SpoolStats {
-        self.shelf.stats()
+        self.catalog.stats()
     }
 
     fn publish(&self) {
         let SpoolStats { points, bytes, .. } = self.stats();
-        let folder = || self.folder.path.display().to_string();
-        metrics::gauge!("quorate_client_spool_points", "folder" => folder()).set(points as f64);
-        metrics::gauge!("quorate_client_spool_bytes", "folder" => folder()).set(bytes as f64);
+        let directory = || self.directory.path.display().to_string();
+        metrics::gauge!("quorate_client_spool_points", "folder" => directory()).set(points as f64);
+        metrics::gauge!("quorate_client_spool_bytes", "folder" => directory()).set(bytes as f64);
     }
 }

@@ -15,8 +15,8 @@ use quorate_segment::disk::{Disk, FaultDisk, Keep, MemoryDisk};
 
 use super::{
     Entry, Executor, Owner, Spool, SpoolError, Store,
+    catalog::{Cursor, StoredEntry},
     log::KeepError,
-    shelf::{Cursor, Handed},
     store::Found,
 };
 
@@ -49,7 +49,7 @@ fn number(entry: &Entry) -> i64 {
 /// Takes records out as the drain does.
 struct Reading {
     cursor: Cursor,
-    ready: VecDeque<Handed>,
+    ready: VecDeque<StoredEntry>,
 }
 
 impl Reading {
@@ -59,11 +59,11 @@ impl Reading {
 
     async fn next(&mut self, store: &Store) -> Option<i64> {
         if self.ready.is_empty() {
-            let (cursor, handed) = store.read(self.cursor).await;
-            (self.cursor, self.ready) = (cursor, handed.into());
+            let (cursor, stored) = store.read(self.cursor).await;
+            (self.cursor, self.ready) = (cursor, stored.into());
         }
-        let Handed { entry, .. } = self.ready.pop_front()?;
-        store.shelf.ended(entry.points, 0);
+        let StoredEntry { entry, .. } = self.ready.pop_front()?;
+        store.catalog.ended(entry.points, 0);
         Some(number(&entry))
     }
 
@@ -234,7 +234,7 @@ async fn a_spool_leaves_room_to_set_refused_points_aside() {
 }
 
 #[tokio::test]
-async fn only_its_owner_may_use_a_folder() {
+async fn only_its_owner_may_use_a_directory() {
     let memory = MemoryDisk::new();
     let (store, _) = open(memory.clone()).unwrap();
     store.keep(entry(1), None).await.unwrap();

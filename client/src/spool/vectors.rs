@@ -13,8 +13,8 @@ use quorate_segment::{
 };
 
 use super::{
-    entry::{Entry, Sum},
-    folder::{note, noted},
+    directory::{note, noted},
+    entry::{Entry, Totals},
 };
 
 #[path = "../../../protocol/tests/spec/mod.rs"]
@@ -28,7 +28,7 @@ fn header_of(bytes: &[u8]) -> Header {
 }
 
 /// The record of these lines of a vector: what it says of itself, then its points.
-fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Sum) {
+fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Totals) {
     let numbers = spec::numbers(about);
     let [sequence, version, highest, before, points] = numbers[..] else { panic!("{about}") };
     let policy = about.split_once("policy=").unwrap().1;
@@ -38,7 +38,7 @@ fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Sum) {
         points: u32::try_from(points).unwrap(),
         lines: lines.iter().map(|line| format!("{line}\n")).collect::<String>().into(),
     };
-    (sequence, entry, Sum { highest: Version(highest), points: before })
+    (sequence, entry, Totals { highest: Version(highest), points: before })
 }
 
 #[test]

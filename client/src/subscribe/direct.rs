@@ -16,7 +16,7 @@ use super::{Shared, shards::Wanted, stream};
 use crate::error::Error;
 
 /// How often it is looked for batches that do not come, at most, times four.
-const MIN_LOOK: Duration = Duration::from_millis(40);
+const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
 /// Ends when the policy is gone.
 pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
@@ -86,6 +86,6 @@ fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
     let now = Instant::now();
     let (wanted, again) = shared.shards().plan(shards, up, now);
     // Names that wait for too long make no noise.
-    let look = now + shared.options.patience.max(MIN_LOOK) / 4;
-    Ok((wanted, again.map_or(look, |again| again.min(look))))
+    let next_check = now + shared.options.patience.max(MIN_LAG_TIMEOUT) / 4;
+    Ok((wanted, again.map_or(next_check, |again| again.min(next_check))))
 }

@@ -7,6 +7,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     fmt,
+    task::Waker,
 };
 
 use quorate_protocol::id::ShardId;
@@ -81,11 +82,20 @@ pub(super) struct Events {
     lost: BTreeMap<ShardId, Lost>,
     /// Set when nothing more comes; the error until it is taken.
     end: Option<Option<Error>>,
+    /// Wakes the consumer if it is waiting for an event.
+    pub(super) consumer: Option<Waker>,
 }
 
 impl Events {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { waiting: VecDeque::new(), bytes: 0, limit, lost: BTreeMap::new(), end: None }
+        Self {
+            waiting: VecDeque::new(),
+            bytes: 0,
+            limit,
+            lost: BTreeMap::new(),
+            end: None,
+            consumer: None,
+        }
     }
 
     pub(super) fn batch(&mut self, batch: StoredBatch) {
@@ -95,12 +105,12 @@ impl Events {
             self.lost.entry(shard).or_default().slow += 1;
             return;
         }
-        self.tell(shard);
+        self.queue_gaps(shard);
         self.bytes += cost;
         self.waiting.push_back(Event::Batch(batch));
     }
 
-    fn tell(&mut self, shard: ShardId) {
+    fn queue_gaps(&mut self, shard: ShardId) {
         let lost = self.lost.remove(&shard).unwrap_or_default();
         self.waiting.extend(lost.gaps(shard).map(Event::Gap));
     }
@@ -127,7 +137,7 @@ impl Events {
         if self.waiting.is_empty()
             && let Some(shard) = self.lost.keys().next().copied()
         {
-            self.tell(shard);
+            self.queue_gaps(shard);
         }
         let Some(event) = self.waiting.pop_front() else {
             return self.end.as_mut().map(|error| error.take().map(Err));

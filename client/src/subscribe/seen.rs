@@ -17,8 +17,8 @@ pub(super) struct Name {
 }
 
 impl From<&Followed> for Name {
-    fn from(told: &Followed) -> Self {
-        Self { batch: told.batch, checksum: told.checksum, length: told.length }
+    fn from(notice: &Followed) -> Self {
+        Self { batch: notice.batch, checksum: notice.checksum, length: notice.length }
     }
 }
 
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     fn name(batch: u128, checksum: u32) -> Name {
-        let told = Followed {
+        let notice = Followed {
             batch: BatchId(batch),
             checksum,
             length: 7,
@@ -69,7 +69,7 @@ mod tests {
             gap: false,
             ended: None,
         };
-        Name::from(&told)
+        Name::from(&notice)
     }
 
     #[test]

@@ -32,7 +32,7 @@ pub(super) struct Shards {
     failed: BTreeMap<NodeId, Failed>,
     seen: Seen,
     pending: usize,
-    patience: Duration,
+    lag_timeout: Duration,
     /// The first shards are not all followed yet.
     starting: bool,
     /// It is known which shards there are.
@@ -44,7 +44,7 @@ struct Shard {
     source: Option<NodeId>,
     owners: BTreeMap<NodeId, Owner>,
     /// It came into being while it could have been followed from its beginning.
-    newborn: bool,
+    is_new: bool,
 }
 
 /// One owner of one shard.
@@ -71,7 +71,7 @@ struct Failed {
 
 /// What is to be done with an answer.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Taken {
+pub(super) struct Actions {
     /// To be told before the batch.
     pub(super) gap: Option<Gap>,
     /// The batch is new.
@@ -83,13 +83,13 @@ pub(super) struct Taken {
 }
 
 /// What a start waits for.
-pub(super) struct Waits {
+pub(super) struct StartStatus {
     /// All owners of a shard refuse for good.
-    pub(super) hopeless: bool,
+    pub(super) all_refuse: bool,
     refused: Option<(Code, String)>,
 }
 
-impl Waits {
+impl StartStatus {
     /// Why a shard has nobody to send it; none if all have somebody.
     pub(super) fn refused(self) -> Option<Error> {
         self.refused.map(|(code, detail)| Error::refused(code, detail))
@@ -129,7 +129,7 @@ impl Shards {
             failed: BTreeMap::new(),
             seen: Seen::new(options.remembered),
             pending: options.pending,
-            patience: options.patience,
+            lag_timeout: options.patience,
             starting: true,
             planned: false,
         }
@@ -152,12 +152,12 @@ impl Shards {
         for (id, owners) in shards {
             let mut shard = before
                 .remove(&id)
-                .unwrap_or_else(|| Shard { newborn: !self.starting, ..Shard::default() });
+                .unwrap_or_else(|| Shard { is_new: !self.starting, ..Shard::default() });
             shard.owners.retain(|node, _| owners.contains(node));
             for node in owners {
                 shard.owners.entry(*node).or_default();
             }
-            let from_start = self.starting || shard.newborn;
+            let from_start = self.starting || shard.is_new;
             if !shard.source.is_some_and(|node| owners.contains(&node) && usable(&node)) {
                 // Shards begin with different owners, so that none has all of them to send.
                 let turn = usize::try_from(id.0).unwrap_or(0) % owners.len().max(1);
@@ -172,7 +172,7 @@ impl Shards {
             let waiting = owners.iter().filter(|node| usable(node)).filter_map(|node| {
                 let owner = shard.owners.get(node)?;
                 let (_, _, since) = owner.pending.front()?;
-                (!owner.whole && *since + self.patience <= now).then_some((*since, *node))
+                (!owner.whole && *since + self.lag_timeout <= now).then_some((*since, *node))
             });
             if let Some((_, ahead)) = waiting.min() {
                 shard.source = Some(ahead);
@@ -197,7 +197,7 @@ impl Shards {
             (owner.begun, owner.whole) = (false, *whole);
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
-                (true, _) if shard.newborn => (Some(Sequence(0)), Bodies::All),
+                (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
                 // What it has already is had by name, so that others' names of it find it.
                 (true, true) if self.starting => (Some(Sequence(0)), Bodies::New),
                 _ => (owner.floor, Bodies::All),
@@ -212,48 +212,48 @@ impl Shards {
     pub(super) fn take(
         &mut self,
         node: NodeId,
-        told: &Followed,
+        notice: &Followed,
         body: bool,
         now: Instant,
-    ) -> Taken {
-        let mut taken = Taken::default();
-        let Some(shard) = self.shards.get_mut(&told.shard) else { return taken };
-        let from_start = self.starting || shard.newborn;
+    ) -> Actions {
+        let mut taken = Actions::default();
+        let Some(shard) = self.shards.get_mut(&notice.shard) else { return taken };
+        let from_start = self.starting || shard.is_new;
         let Some(owner) = shard.owners.get_mut(&node) else { return taken };
-        if told.ended.is_some() {
+        if notice.ended.is_some() {
             // The map says so too, or will.
             owner.begun = false;
             return taken;
         }
-        if told.length == 0 {
+        if notice.length == 0 {
             let first = owner.floor.is_none();
             // Those from before the start are not asked for.
-            let gap = told.gap && (!first || shard.newborn);
+            let gap = notice.gap && (!first || shard.is_new);
             owner.unproven |= gap || (first && !from_start);
-            owner.floor = owner.floor.max(Some(told.sequence));
+            owner.floor = owner.floor.max(Some(notice.sequence));
             (owner.begun, taken.begun) = (true, true);
             self.failed.remove(&node);
             if owner.whole && owner.unproven {
-                let (shard_id, reason) = (told.shard, GapReason::Unknown);
+                let (shard_id, reason) = (notice.shard, GapReason::Unknown);
                 taken.gap = Some(Gap { shard: shard_id, reason, missed: None });
                 // What others may have had before now is covered by it.
                 shard.owners.values_mut().for_each(|owner| owner.unproven = false);
             }
             return taken;
         }
-        if told.missed > 0 {
+        if notice.missed > 0 {
             if !owner.whole {
                 taken.again = true;
                 return taken;
             }
-            let (reason, missed) = (GapReason::Slow, Some(told.missed));
-            taken.gap = Some(Gap { shard: told.shard, reason, missed });
+            let (reason, missed) = (GapReason::Slow, Some(notice.missed));
+            taken.gap = Some(Gap { shard: notice.shard, reason, missed });
         }
-        let name = Name::from(told);
+        let name = Name::from(notice);
         if owner.whole {
             taken.deliver = self.seen.insert(name) && body;
         }
-        owner.pending.push_back((told.sequence, name, now));
+        owner.pending.push_back((notice.sequence, name, now));
         for owner in shard.owners.values_mut() {
             owner.drop_seen(&self.seen);
             owner.limit(self.pending);
@@ -274,8 +274,8 @@ impl Shards {
     }
 
     /// What the start still waits for; none if nothing.
-    pub(super) fn waits(&self, up: impl Fn(NodeId) -> bool) -> Option<Waits> {
-        let mut waits = Waits { hopeless: false, refused: None };
+    pub(super) fn waits(&self, up: impl Fn(NodeId) -> bool) -> Option<StartStatus> {
+        let mut waits = StartStatus { all_refuse: false, refused: None };
         let mut any = !self.planned;
         for (id, shard) in &self.shards {
             let begun = |node: &NodeId| shard.owners.get(node).is_some_and(|owner| owner.begun);
@@ -289,7 +289,7 @@ impl Shards {
             }
             let mut why = owners().filter_map(|node| self.failed.get(node));
             let never = why.clone().filter(|failed| failed.code.class() == Class::Never);
-            waits.hopeless |= never.count() == shard.owners.len();
+            waits.all_refuse |= never.count() == shard.owners.len();
             let last = why.next_back().map(|failed| (failed.code, failed.detail.clone()));
             let nobody = || (Code::Unavailable, format!("no owner of shard {id} is up"));
             waits.refused = Some(last.unwrap_or_else(nobody));

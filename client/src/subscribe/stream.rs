@@ -25,12 +25,12 @@ use crate::connection::{Connection, RequestError};
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
     loop {
         let now = wanted.borrow_and_update().clone();
-        let heard = async {
+        let following = async {
             if now.is_empty() {
                 return std::future::pending().await;
             }
-            let Err(why) = hear(&shared, node, &now).await else { return };
-            tracing::debug!(%node, %why, "its shards are followed elsewhere");
+            let Err(why) = follow_node(&shared, node, &now).await else { return };
+            tracing::debug!(node = shared.core.name_of(node), %why, "its shards are followed elsewhere");
             let reason = why.of(&shared.core.name_of(node));
             shared.shards().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
@@ -41,14 +41,14 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
         tokio::select! {
             biased;
             changed = wanted.changed() => if changed.is_err() { return },
-            () = heard => {}
+            () = following => {}
         }
     }
 }
 
 /// Why a node is not followed any more.
 #[derive(Debug, thiserror::Error)]
-enum Unheard {
+enum FollowError {
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("it is down")]
@@ -59,7 +59,7 @@ enum Unheard {
     Wrong,
 }
 
-impl Unheard {
+impl FollowError {
     /// What people are told.
     fn of(&self, node: &str) -> String {
         match self.code() {
@@ -78,24 +78,28 @@ impl Unheard {
 }
 
 /// Takes what a node tells, until it has to be asked again.
-async fn hear(shared: &Arc<Shared>, node: NodeId, wanted: &Wanted) -> Result<(), Unheard> {
+async fn follow_node(
+    shared: &Arc<Shared>,
+    node: NodeId,
+    wanted: &Wanted,
+) -> Result<(), FollowError> {
     let core = &shared.core;
-    let connection = core.connection(node).ok_or(Unheard::Down)?;
+    let connection = core.connection(node).ok_or(FollowError::Down)?;
     let meta_index = core.topology.map().index;
     let shards = shared.shards().request(node, wanted);
     let request = Follow { meta_index, shards };
     let deadline = Instant::now() + core.config.connect_timeout;
     let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
     loop {
-        let (told, body) = tokio::select! {
+        let (notice, body) = tokio::select! {
             biased;
-            next = stream.next() => next?.ok_or(Unheard::Ended)?,
+            next = stream.next() => next?.ok_or(FollowError::Ended)?,
             () = sleep(shared.options.silence) => {
                 probe(shared, &connection);
                 continue;
             }
         };
-        if take(shared, node, &told, body)? {
+        if take(shared, node, &notice, body)? {
             return Ok(());
         }
     }
@@ -111,14 +115,19 @@ pub(super) fn probe(shared: &Shared, connection: &Arc<Connection>) {
 }
 
 /// Takes an answer; whether to ask again.
-fn take(shared: &Shared, node: NodeId, told: &Followed, body: Bytes) -> Result<bool, Unheard> {
+fn take(
+    shared: &Shared,
+    node: NodeId,
+    notice: &Followed,
+    body: Bytes,
+) -> Result<bool, FollowError> {
     let batch = match body.is_empty() {
         true => None,
         // Of its own memory: what waits must not hold whatever was received with it.
-        false => Some(parse(shared, node, told, Bytes::copy_from_slice(&body))?),
+        false => Some(parse(shared, node, notice, Bytes::copy_from_slice(&body))?),
     };
     let mut shards = shared.shards();
-    let taken = shards.take(node, told, batch.is_some(), Instant::now());
+    let taken = shards.take(node, notice, batch.is_some(), Instant::now());
     // Under the same lock, so that what two nodes send comes in the order in which it was taken.
     let mut events = shared.events();
     if let Some(gap) = taken.gap {
@@ -129,7 +138,7 @@ fn take(shared: &Shared, node: NodeId, told: &Followed, body: Bytes) -> Result<b
     }
     drop((events, shards));
     if taken.gap.is_some() || taken.deliver {
-        shared.came.notify_one();
+        shared.wake_consumer();
     }
     if taken.begun {
         shared.progress.notify_one();
@@ -140,18 +149,18 @@ fn take(shared: &Shared, node: NodeId, told: &Followed, body: Bytes) -> Result<b
 fn parse(
     shared: &Shared,
     node: NodeId,
-    told: &Followed,
+    notice: &Followed,
     body: Bytes,
-) -> Result<StoredBatch, Unheard> {
-    let encoded = EncodedBatch::parse(body).map_err(|_| Unheard::Wrong)?;
+) -> Result<StoredBatch, FollowError> {
+    let encoded = EncodedBatch::parse(body).map_err(|_| FollowError::Wrong)?;
     let part = encoded.header().part;
     let length = u32::try_from(encoded.bytes().len()).ok();
-    if (part.batch, part.shard, Some(told.length)) != (told.batch, told.shard, length)
-        || encoded.checksum() != told.checksum
+    if (part.batch, part.shard, Some(notice.length)) != (notice.batch, notice.shard, length)
+        || encoded.checksum() != notice.checksum
     {
-        return Err(Unheard::Wrong);
+        return Err(FollowError::Wrong);
     }
-    Ok(StoredBatch { encoded, node, sequence: told.sequence, filter: shared.filter.clone() })
+    Ok(StoredBatch { encoded, node, sequence: notice.sequence, filter: shared.filter.clone() })
 }
 
 #[cfg(test)]
@@ -168,7 +177,7 @@ mod tests {
             meta_index: MetaIndex(0),
             detail: "op 0x0036".to_owned(),
         };
-        let why = |code| Unheard::from(RequestError::Failure(failure(code)));
+        let why = |code| FollowError::from(RequestError::Failure(failure(code)));
         assert_eq!(why(Code::Unsupported).code(), Code::Unsupported);
         assert!(why(Code::Unsupported).of("n3").contains("node n3 knows no subscriptions"));
         assert!(why(Code::Busy).of("n3").contains("op 0x0036"));

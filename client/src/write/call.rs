@@ -124,7 +124,7 @@ impl<'a> Call<'a> {
         Self {
             core,
             batch,
-            goal: Goal { level, hint_copies: options.hint_copies(), deadline },
+            goal: Goal { level, hint_copies: options.effective_hint_copies(), deadline },
             retries,
             full,
             create: None,
@@ -246,9 +246,9 @@ impl<'a> Call<'a> {
             if rows == 0 {
                 return;
             }
-            let unmade = self.complete(&mut rest).await;
-            if !unmade.is_empty() || rest.count() >= rows {
-                return self.give_up(&rest, unmade);
+            let not_created = self.complete(&mut rest).await;
+            if !not_created.is_empty() || rest.count() >= rows {
+                return self.give_up(&rest, not_created);
             }
         }
     }
@@ -275,7 +275,7 @@ impl<'a> Call<'a> {
     /// Waits for the first dials of nodes, for some time. Whether all have come to something.
     async fn first_dials(&self) -> bool {
         let begun = Instant::now();
-        let all_tried = self.core.first_dials(self.patience()).await;
+        let all_tried = self.core.first_dials(self.halfway_deadline()).await;
         let took = begun.elapsed();
         self.notes.note(None, || (!took.is_zero()).then_some(Step::NodesAwaited { took }));
         all_tried
@@ -302,7 +302,7 @@ impl<'a> Call<'a> {
         self.stamped = true;
         if !all_tried {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
-            self.core.heard(&owners, self.patience()).await;
+            self.core.heard(&owners, self.halfway_deadline()).await;
         }
         let version = self.turn.take().map_or(self.version, Turn::send);
         if version == self.version {
@@ -321,7 +321,7 @@ impl<'a> Call<'a> {
 
     /// How long the first dials of nodes may hold this write up: half of its time, so that a node
     /// that swallows everything leaves the others enough.
-    pub(super) fn patience(&self) -> Instant {
+    pub(super) fn halfway_deadline(&self) -> Instant {
         let now = Instant::now();
         now + self.goal.deadline.saturating_duration_since(now) / 2
     }

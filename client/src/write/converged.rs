@@ -26,13 +26,13 @@ use crate::{
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LAST_PAUSE: Duration = Duration::from_millis(500);
 /// How long one node may take to answer.
-const ASK: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Copies that are looked at at the same time, and hints of each.
-const AT_ONCE: usize = 16;
+const CONCURRENCY: usize = 16;
 
 /// One look at a copy.
-enum Look {
-    There,
+enum CopyStatus {
+    Stored,
     /// For this reason, so far.
     NotYet(Lacking),
     Never(Lacking),
@@ -49,18 +49,18 @@ pub(crate) async fn converged(
     let mut left: Vec<(&PartReceipt, NodeId)> =
         receipt.parts.iter().flat_map(|part| owners(core, part)).collect();
     loop {
-        let looks = left.iter().enumerate().map(|(at, (part, owner))| {
-            let look = look(core, part, *owner, deadline);
-            async move { (at, look.await) }
+        let checks = left.iter().enumerate().map(|(at, (part, owner))| {
+            let status = check(core, part, *owner, deadline);
+            async move { (at, status.await) }
         });
-        let (mut looks, mut still) = (Concurrent::new(looks, AT_ONCE), Vec::new());
-        while let Some((at, look)) = looks.next().await {
+        let (mut checks, mut still) = (Concurrent::new(checks, CONCURRENCY), Vec::new());
+        while let Some((at, status)) = checks.next().await {
             let (part, owner) = left[at];
             let no = |reason| NotConverged { owner, shard: part.shard, reason };
-            match look {
-                Look::There => {}
-                Look::Never(reason) => return Err(no(reason)),
-                Look::NotYet(reason) => still.push((at, no(reason))),
+            match status {
+                CopyStatus::Stored => {}
+                CopyStatus::Never(reason) => return Err(no(reason)),
+                CopyStatus::NotYet(reason) => still.push((at, no(reason))),
             }
         }
         still.sort_by_key(|(at, _)| *at);
@@ -79,38 +79,41 @@ fn owners<'p>(core: &Core, part: &'p PartReceipt) -> Vec<(&'p PartReceipt, NodeI
     let map = core.topology.map();
     let sent = || part.copies.iter().map(|copy| copy.owner).collect();
     let owners: Vec<NodeId> =
-        map.shard(part.shard).map_or_else(sent, |place| place.shard.owners.clone());
+        map.shard(part.shard).map_or_else(sent, |found| found.shard.owners.clone());
     owners.into_iter().map(|owner| (part, owner)).collect()
 }
 
-async fn look(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant) -> Look {
+async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant) -> CopyStatus {
     let Some(at) = part.copies.iter().position(|copy| copy.owner == owner) else {
         return compare(core, part, owner, Lacking::NewOwner, deadline).await;
     };
-    let (copy, working) = part.later.copy(at);
+    let (copy, working) = part.tracker.copy(at);
     if copy.held {
-        return Look::There;
+        return CopyStatus::Stored;
     }
     if let Some(holder) = copy.marked {
-        return Look::Never(Lacking::Marked { holder });
+        return CopyStatus::Never(Lacking::Marked { holder });
     }
     if copy.refused {
-        return Look::Never(Lacking::Refused);
+        return CopyStatus::Never(Lacking::Refused);
     }
-    let mut look =
-        if working { Look::NotYet(Lacking::UnderWay) } else { Look::Never(Lacking::Abandoned) };
+    let mut status = if working {
+        CopyStatus::NotYet(Lacking::UnderWay)
+    } else {
+        CopyStatus::Never(Lacking::Abandoned)
+    };
     // The copy is lost when no hint of it can be delivered any more and none is being placed; one that
     // can be is enough.
     let hints = copy.hints.into_iter().map(|hint| follow(core, part, owner, hint, deadline));
-    let mut hints = Concurrent::new(hints, AT_ONCE);
+    let mut hints = Concurrent::new(hints, CONCURRENCY);
     while let Some(found) = hints.next().await {
-        match (found, &look) {
-            (Look::There, _) => return Look::There,
-            (found @ Look::NotYet(_), _) | (found, Look::Never(_)) => look = found,
-            (Look::Never(_), _) => {}
+        match (found, &status) {
+            (CopyStatus::Stored, _) => return CopyStatus::Stored,
+            (found @ CopyStatus::NotYet(_), _) | (found, CopyStatus::Never(_)) => status = found,
+            (CopyStatus::Never(_), _) => {}
         }
     }
-    look
+    status
 }
 
 /// What has become of one hint.
@@ -120,28 +123,28 @@ async fn follow(
     owner: NodeId,
     (holder, sequence): (NodeId, Sequence),
     deadline: Instant,
-) -> Look {
-    match Admin::new(core).hint_fate(holder, owner, sequence, patience(deadline)).await {
+) -> CopyStatus {
+    match Admin::new(core).hint_fate(holder, owner, sequence, request_timeout(deadline)).await {
         Ok(Fate::Delivered) => {
             // So it lives.
             core.pool.nudge(owner);
-            Look::There
+            CopyStatus::Stored
         }
-        Ok(Fate::Pending) => Look::NotYet(Lacking::Waiting { holder }),
-        Ok(Fate::Quarantined) => Look::Never(Lacking::Quarantined { holder }),
-        Ok(Fate::Discarded) => Look::Never(Lacking::Discarded { holder }),
-        Ok(Fate::Expired) => Look::Never(Lacking::Expired { holder }),
+        Ok(Fate::Pending) => CopyStatus::NotYet(Lacking::Waiting { holder }),
+        Ok(Fate::Quarantined) => CopyStatus::Never(Lacking::Quarantined { holder }),
+        Ok(Fate::Discarded) => CopyStatus::Never(Lacking::Discarded { holder }),
+        Ok(Fate::Expired) => CopyStatus::Never(Lacking::Expired { holder }),
         Ok(Fate::Retargeted | Fate::Unknown) => {
             compare(core, part, owner, Lacking::OnItsWay { holder }, deadline).await
         }
         Err(_) if core.topology.map().active_nodes().all(|node| node.id != holder) => {
             // It gave its hints away before it left, if it could.
             match compare(core, part, owner, Lacking::HolderGone { holder }, deadline).await {
-                Look::NotYet(reason) => Look::Never(reason),
+                CopyStatus::NotYet(reason) => CopyStatus::Never(reason),
                 other => other,
             }
         }
-        Err(_) => Look::NotYet(Lacking::HolderSilent { holder }),
+        Err(_) => CopyStatus::NotYet(Lacking::HolderSilent { holder }),
     }
 }
 
@@ -152,31 +155,31 @@ async fn compare(
     owner: NodeId,
     otherwise: Lacking,
     deadline: Instant,
-) -> Look {
+) -> CopyStatus {
     let range = DigestRange {
-        from: part.later.from,
-        to: part.later.to.saturating_add(1),
+        from: part.tracker.from,
+        to: part.tracker.to.saturating_add(1),
         ..DigestRange::default()
     };
-    let holds = |(at, _): &(usize, _)| part.later.copy(*at).0.held;
+    let holds = |(at, _): &(usize, _)| part.tracker.copy(*at).0.held;
     let others = part.copies.iter().enumerate().filter(holds).map(|(_, copy)| copy.owner);
     // One that can answer: the first may have left since.
     let Some(other) = others.min_by_key(|node| !core.is_live(*node)) else {
-        return Look::NotYet(otherwise);
+        return CopyStatus::NotYet(otherwise);
     };
     let mut digests = Vec::new();
     for node in [other, owner] {
-        let patience = patience(deadline);
-        match Admin::new(core).shard_digest(part.shard, node, range, patience).await {
+        let timeout = request_timeout(deadline);
+        match Admin::new(core).shard_digest(part.shard, node, range, timeout).await {
             Ok(digest) => digests.push(digest),
-            Err(_) => return Look::NotYet(otherwise),
+            Err(_) => return CopyStatus::NotYet(otherwise),
         }
     }
-    if digests[0] == digests[1] { Look::There } else { Look::NotYet(otherwise) }
+    if digests[0] == digests[1] { CopyStatus::Stored } else { CopyStatus::NotYet(otherwise) }
 }
 
 /// How long a node may take to answer: a moment at least, also when time is over.
-fn patience(deadline: Instant) -> Duration {
+fn request_timeout(deadline: Instant) -> Duration {
     let left = deadline.saturating_duration_since(Instant::now());
-    left.clamp(Duration::from_millis(50), ASK)
+    left.clamp(Duration::from_millis(50), REQUEST_TIMEOUT)
 }

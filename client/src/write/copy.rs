@@ -27,7 +27,7 @@ use crate::{
     core::Core,
     history::Step,
     pool::Pass,
-    receipt::copy_progress::Later,
+    receipt::copy_progress::CopyTracker,
     write::{
         gate::UnderWay,
         part::{Goal, Part, hopeless},
@@ -49,7 +49,7 @@ pub(crate) type Placed = Result<(NodeId, Sequence), (Code, MetaIndex)>;
 pub(crate) struct Carry {
     pub(crate) target: NodeId,
     pub(crate) done: oneshot::Sender<Placed>,
-    pub(crate) under_way: UnderWay,
+    pub(crate) under_way: HintInFlight,
     /// Why the owner needs one, for the history.
     pub(crate) why: Code,
 }
@@ -61,7 +61,7 @@ pub(crate) struct CopyTask {
     /// The part's place in the client's backlog.
     pub(crate) seat: u64,
     /// Who has it already.
-    pub(crate) record: Later,
+    pub(crate) record: CopyTracker,
     pub(crate) index: usize,
     pub(crate) owner: NodeId,
     pub(crate) events: mpsc::Sender<Event>,
@@ -325,15 +325,15 @@ impl CopyTask {
     /// Whether the newest map says that this node is no owner any more: the others have the rows.
     fn not_needed(&self) -> bool {
         let map = self.core.topology.map();
-        let place = map.shard(self.part.shard);
-        place.is_some_and(|place| !place.shard.owners.contains(&self.owner))
+        let found = map.shard(self.part.shard);
+        found.is_some_and(|found| !found.shard.owners.contains(&self.owner))
     }
 
     /// Whether the newest map has other owners for the part than those it was made for.
     fn has_other_epoch(&self) -> bool {
         let map = self.core.topology.map();
-        let place = map.shard(self.part.shard);
-        place.is_none_or(|place| place.shard.epoch != self.part.epoch)
+        let found = map.shard(self.part.shard);
+        found.is_none_or(|found| found.shard.epoch != self.part.epoch)
     }
 
     /// No node will take a hint for this owner: its shard was dropped, its group does not reach as far

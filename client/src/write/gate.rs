@@ -22,7 +22,7 @@ pub(crate) struct Gate(Arc<Mutex<GateState>>);
 
 /// A hint that is under way until this is dropped.
 #[derive(Debug)]
-pub(crate) struct UnderWay(Gate);
+pub(crate) struct HintInFlight(Gate);
 
 impl Gate {
     fn state(&self) -> MutexGuard<'_, GateState> {
@@ -30,13 +30,13 @@ impl Gate {
     }
 
     /// Leave to place a hint; none once the write has failed definitely.
-    pub(crate) fn enter(&self) -> Option<UnderWay> {
+    pub(crate) fn enter(&self) -> Option<HintInFlight> {
         let mut state = self.state();
         if state.closed {
             return None;
         }
         state.under_way += 1;
-        Some(UnderWay(self.clone()))
+        Some(HintInFlight(self.clone()))
     }
 
     /// Closes if no hint exists or can come to exist any more; says whether it is closed.
@@ -57,7 +57,7 @@ impl Gate {
     }
 }
 
-impl UnderWay {
+impl HintInFlight {
     /// The hint is durable, or may be: its answer was lost, or says so. Told before anybody hears of the hint, or
     /// the gate could close between.
     pub(crate) fn placed(&self) {
@@ -65,7 +65,7 @@ impl UnderWay {
     }
 }
 
-impl Drop for UnderWay {
+impl Drop for HintInFlight {
     fn drop(&mut self) {
         self.0.state().under_way -= 1;
     }

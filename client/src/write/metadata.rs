@@ -34,16 +34,16 @@ use crate::{
 const STEP_BYTES: usize = 64 << 10;
 
 /// A command that had less time than this before the write's deadline says nothing about the leader.
-const MOMENT: Duration = Duration::from_millis(250);
+const MIN_WAIT: Duration = Duration::from_millis(250);
 
 /// Rows that could not go, and what they lack.
 pub(super) struct Rest {
     pub(super) rows: Selection,
-    lacks: Lacks,
+    lacks: Missing,
 }
 
 /// What is not in the map.
-struct Lacks {
+struct Missing {
     database: DatabaseId,
     policy: PolicyId,
     fields: VecDeque<NewField>,
@@ -63,17 +63,17 @@ type Refusal = (Code, String);
 
 /// Why some fields and some groups were not made.
 #[derive(Debug, Default)]
-pub(super) struct Unmade {
+pub(super) struct NotCreated {
     fields: Option<Refusal>,
     groups: Option<Refusal>,
 }
 
 impl Call<'_> {
     /// Has everything made that these rows lack, and sends those that can go. Why some cannot.
-    pub(super) async fn complete(&mut self, rest: &mut Rest) -> Unmade {
+    pub(super) async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
         let core = self.core;
         let (database, policy) = (rest.lacks.database, rest.lacks.policy);
-        let (mut step, mut unmade) = (Step::default(), Unmade::default());
+        let (mut step, mut not_created) = (Step::default(), NotCreated::default());
         let mut lacked = rest.lacks.len();
         if self.outcomes.many_groups.is_none() {
             self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
@@ -90,7 +90,7 @@ impl Call<'_> {
                 rest.rows = now.rows;
             }
             if step.len() == 0 {
-                return unmade;
+                return not_created;
             }
             let question = if left < heard {
                 match core.metadata_requests.begin(rest.lacks.names(&step, &core.topology.map())) {
@@ -106,16 +106,16 @@ impl Call<'_> {
             };
             let left_out = self.ask(&mut rest.lacks, mem::take(&mut step)).await;
             drop(question);
-            unmade.join(left_out);
+            not_created.join(left_out);
         }
     }
 
     /// Fails rows that still lack something: those without a group for that, the others for their fields.
-    pub(super) fn give_up(&mut self, rest: &Rest, unmade: Unmade) {
+    pub(super) fn give_up(&mut self, rest: &Rest, not_created: NotCreated) {
         let map = self.core.topology.map();
         let has_group = |time| !rest.lacks.lacks_group(&map, time);
         let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
-        for (rows, refusal) in [(groupless, unmade.groups), (others, unmade.fields)] {
+        for (rows, refusal) in [(groupless, not_created.groups), (others, not_created.fields)] {
             // Without a refusal, something is gone again that was there a moment ago.
             let (code, detail) = refusal.unwrap_or_else(|| {
                 let detail = "the database or policy changed during the write";
@@ -129,7 +129,7 @@ impl Call<'_> {
     async fn hear(&self, asked: OtherRequest) {
         let begun = Instant::now();
         // If it takes too long, asking is all that is left.
-        let _ = timeout_at(self.patience(), asked.over()).await;
+        let _ = timeout_at(self.halfway_deadline(), asked.over()).await;
         let took = begun.elapsed();
         self.notes.add(|| Note::MetaAwaited { took });
         count("awaited", begun);
@@ -137,44 +137,46 @@ impl Call<'_> {
 
     /// Has metadata make one step; what of it was not made, and why. After a refusal nothing more of that kind
     /// is asked for.
-    async fn ask(&self, lacks: &mut Lacks, step: Step) -> Unmade {
+    async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
         let Step { fields, times } = step;
         let counts = (fields.len(), times.len());
         self.notes.add(|| Note::MetaAsked { fields: counts.0, groups: counts.1 });
         let begun = Instant::now();
-        let mut unmade = Unmade::default();
+        let mut not_created = NotCreated::default();
         if !fields.is_empty()
-            && let Err(refusal) = self.register(lacks.database, fields, &mut unmade.fields).await
+            && let Err(refusal) =
+                self.register(lacks.database, fields, &mut not_created.fields).await
         {
             lacks.fields.clear();
-            note(&mut unmade.fields, refusal);
+            note(&mut not_created.fields, refusal);
         }
         // Rows that need only groups can still go.
         if !times.is_empty() {
             let change = Change::CreateGroups { policy: lacks.policy, times };
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
-                    unmade.groups = Some((code, detail));
+                    not_created.groups = Some((code, detail));
                 }
                 Ok(_) => {}
                 Err(error) => {
                     lacks.times.clear();
-                    unmade.groups = Some(self.why_no_groups(error, begun));
+                    not_created.groups = Some(self.why_no_groups(error, begun));
                 }
             }
         }
-        let refused = unmade.fields.as_ref().or(unmade.groups.as_ref()).map(|(code, _)| *code);
+        let refused =
+            not_created.fields.as_ref().or(not_created.groups.as_ref()).map(|(code, _)| *code);
         self.notes.add(|| Note::MetaAnswered { refused });
         count(if refused.is_none() { "done" } else { "refused" }, begun);
-        unmade
+        not_created
     }
 
     /// Why a command that was sent at `asked` created no groups. If earlier commands have used up most of the write's
     /// time, the cause is their number, although an unanswered command looks like a missing leader.
     fn why_no_groups(&self, error: Error, asked: Instant) -> Refusal {
         let had = self.goal.deadline.saturating_duration_since(asked);
-        let was_short = had < (asked - self.started).max(MOMENT);
-        let is_over = Instant::now() + MOMENT >= self.goal.deadline;
+        let was_short = had < (asked - self.started).max(MIN_WAIT);
+        let is_over = Instant::now() + MIN_WAIT >= self.goal.deadline;
         if self.outcomes.many_groups.is_some() && error.retryable() && was_short && is_over {
             return (
                 Code::DeadlineExceeded,
@@ -215,7 +217,7 @@ impl Call<'_> {
     }
 }
 
-impl Unmade {
+impl NotCreated {
     pub(super) const fn is_empty(&self) -> bool {
         self.fields.is_none() && self.groups.is_none()
     }
@@ -245,7 +247,7 @@ impl Rest {
         times: Vec<i64>,
     ) -> Self {
         let (fields, times) = (fields.into(), times.into());
-        Self { rows, lacks: Lacks { database, policy, fields, times } }
+        Self { rows, lacks: Missing { database, policy, fields, times } }
     }
 
     pub(super) fn count(&self) -> usize {
@@ -253,7 +255,7 @@ impl Rest {
     }
 }
 
-impl Lacks {
+impl Missing {
     fn len(&self) -> usize {
         self.fields.len() + self.times.len()
     }
@@ -342,9 +344,12 @@ mod tests {
         assert_eq!(told(&[limit, future]), Some(limit));
 
         let reason = |code: Code| Some((code, String::new()));
-        let mut unmade = Unmade { fields: reason(limit), groups: None };
-        unmade.join(Unmade { fields: None, groups: reason(Code::NoLeader) });
+        let mut not_created = NotCreated { fields: reason(limit), groups: None };
+        not_created.join(NotCreated { fields: None, groups: reason(Code::NoLeader) });
         // Each row hears why it cannot go itself.
-        assert_eq!((unmade.fields, unmade.groups), (reason(limit), reason(Code::NoLeader)));
+        assert_eq!(
+            (not_created.fields, not_created.groups),
+            (reason(limit), reason(Code::NoLeader))
+        );
     }
 }

@@ -287,7 +287,7 @@ impl Collector {
             part: Arc::clone(&self.part),
             goal: self.goal,
             seat: self.seat.id(),
-            record: self.record.later((self.part.from, self.part.to)),
+            record: self.record.tracker((self.part.from, self.part.to)),
             index,
             owner: self.part.owners[index],
             events,
@@ -405,8 +405,8 @@ impl Collector {
                 // The owners were asked at the same time, and most of the time are of one mind.
                 let differ = !self.alone.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
-                    let patience = self.core.config.transport.mute_after;
-                    self.unanimous.get_or_insert_with(|| Instant::now() + patience);
+                    let grace = self.core.config.transport.mute_after;
+                    self.unanimous.get_or_insert_with(|| Instant::now() + grace);
                     return;
                 }
                 self.reply(certainty);
@@ -465,7 +465,7 @@ impl Collector {
             copies: copies
                 .map(|(owner, state)| OwnerCopy { owner: *owner, state: *state })
                 .collect(),
-            later: self.record.later((self.part.from, self.part.to)),
+            tracker: self.record.tracker((self.part.from, self.part.to)),
         };
         // The caller may have dropped the write; the work goes on without it.
         let _ = answer.send(PartResult { receipt, failure });

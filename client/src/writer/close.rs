@@ -59,6 +59,8 @@ impl Writer {
     }
 
     fn refuse_pushes(&self) {
+        let hooks = std::mem::take(&mut self.shared.lock().before_close);
+        hooks.into_iter().for_each(|hook| hook(self));
         self.shared.lock().closed = true;
         self.shared.budget.close();
     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use crate::config::{FOREVER, WriteOptions};
+use quorate_protocol::consistency::Level;
+
+use crate::config::{FOREVER, WriteOptions, setters};
 
 /// How long a writer tries by default: nodes restart within that, and a lost one is replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
@@ -33,6 +35,19 @@ pub struct WriterConfig {
     pub backoff: Duration,
 }
 
+setters!(WriterConfig {
+    options: WriteOptions,
+    consistency in options: Level,
+    timeout in options: Duration,
+    retry_for in options: Duration,
+    linger: Duration,
+    max_rows: usize,
+    in_flight: usize,
+    budget_bytes: usize,
+    attempts: u32,
+    backoff: Duration,
+});
+
 impl Default for WriterConfig {
     fn default() -> Self {
         Self {
@@ -48,8 +63,14 @@ impl Default for WriterConfig {
 }
 
 impl WriterConfig {
+    /// Sets the field `options.retention_policy`.
+    #[must_use]
+    pub fn retention_policy(self, name: impl Into<String>) -> Self {
+        Self { options: self.options.retention_policy(name), ..self }
+    }
+
     /// How long a point may take from its push on, all attempts included.
-    pub(super) fn lasting(&self) -> Duration {
+    pub(super) fn total_timeout(&self) -> Duration {
         let WriteOptions { timeout, retry_for, .. } = self.options;
         if retry_for.is_zero() { timeout } else { retry_for.min(FOREVER) }
     }

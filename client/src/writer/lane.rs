@@ -22,13 +22,13 @@ struct Filling<B> {
 pub(super) struct Lane<B> {
     full: VecDeque<Filling<B>>,
     filling: Option<Filling<B>>,
-    under_way: usize,
+    in_flight: usize,
     last: u64,
 }
 
 impl<B> Default for Lane<B> {
     fn default() -> Self {
-        Self { full: VecDeque::new(), filling: None, under_way: 0, last: 0 }
+        Self { full: VecDeque::new(), filling: None, in_flight: 0, last: 0 }
     }
 }
 
@@ -78,22 +78,22 @@ impl<B> Lane<B> {
 
     /// The next batch to be sent, if there is one and it may go. Asked for after every event, until there
     /// is none.
-    pub(super) fn send(&mut self, in_flight: usize) -> Option<(u64, B)> {
-        if self.under_way >= in_flight.max(1) {
+    pub(super) fn send(&mut self, max_in_flight: usize) -> Option<(u64, B)> {
+        if self.in_flight >= max_in_flight.max(1) {
             return None;
         }
-        let idle = self.under_way == 0;
+        let idle = self.in_flight == 0;
         let next = self
             .full
             .pop_front()
             .or_else(|| self.filling.take_if(|filling| filling.due || idle))?;
-        self.under_way += 1;
+        self.in_flight += 1;
         Some((next.number, next.batch))
     }
 
     /// A batch that was sent has come to its end.
     pub(super) fn sent(&mut self) {
-        self.under_way = self.under_way.saturating_sub(1);
+        self.in_flight = self.in_flight.saturating_sub(1);
     }
 
     /// Whether the batch with this number, or any if none is named, may still grow.
@@ -104,7 +104,7 @@ impl<B> Lane<B> {
 
     /// Whether there is nothing in it.
     pub(super) fn is_empty(&self) -> bool {
-        self.under_way == 0 && self.filling.is_none() && self.full.is_empty()
+        self.in_flight == 0 && self.filling.is_none() && self.full.is_empty()
     }
 }
 

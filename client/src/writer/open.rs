@@ -26,11 +26,11 @@ impl Drop for Opening {
 pub(super) async fn open(opening: Opening) {
     let shared = &opening.0;
     let core = &shared.core;
-    let patience = shared.config.options.timeout / 2;
-    let patience = shared.store.as_ref().map_or(patience, |store| patience.min(store.patience));
+    let timeout = shared.config.options.timeout / 2;
+    let timeout = shared.store.as_ref().map_or(timeout, |store| timeout.min(store.cluster_timeout));
     // A spool takes the points at once if there is no node to wait for.
-    let is_in_vain = shared.store.is_some() && core.is_unreachable();
-    let deadline = Instant::now() + if is_in_vain { Duration::ZERO } else { patience };
+    let skips_wait = shared.store.is_some() && core.is_unreachable();
+    let deadline = Instant::now() + if skips_wait { Duration::ZERO } else { timeout };
     let heard = async {
         if core.first_dials(deadline).await {
             return;

@@ -54,7 +54,7 @@ impl Points {
 
 /// The place of a batch in its lane. If it is dropped before the batch has ended, the runtime has stopped
 /// or something has panicked: then nothing that waits would ever go, and everything is given up.
-pub(super) struct Place {
+pub(super) struct Slot {
     pub(super) shared: Arc<Shared>,
     key: Key,
     number: u64,
@@ -63,7 +63,7 @@ pub(super) struct Place {
     ended: bool,
 }
 
-impl Place {
+impl Slot {
     /// Of a batch with so many points.
     pub(super) const fn new(shared: Arc<Shared>, key: Key, number: u64, waiting: usize) -> Self {
         Self { shared, key, number, waiting, ended: false }
@@ -76,7 +76,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for Slot {
     fn drop(&mut self) {
         if !self.ended {
             self.shared.give_up(self.waiting);
@@ -85,18 +85,18 @@ impl Drop for Place {
 }
 
 /// Writes these points, and those that may still succeed again.
-pub(super) async fn send(mut place: Place, points: Points) {
-    write(&mut place, points).await;
-    place.end();
+pub(super) async fn send(mut slot: Slot, points: Points) {
+    write(&mut slot, points).await;
+    slot.end();
 }
 
-async fn write(place: &mut Place, points: Points) {
+async fn write(slot: &mut Slot, points: Points) {
     let Points { batch, mut pushes, version, begun } = points;
-    let shared = Arc::clone(&place.shared);
+    let shared = Arc::clone(&slot.shared);
     let (core, config) = (&shared.core, &shared.config);
     let until = || {
         // A pause of the client must not use up the time of points that could not be tried during it.
-        let last = core.or_resumed(begun) + config.lasting();
+        let last = core.or_resumed(begun) + config.total_timeout();
         // A process that closes a writer may be killed soon: it waits no longer than for one attempt.
         let closed = shared.closed_at.get().map(|closed| *closed + config.options.timeout);
         closed.map_or(last, |closed| closed.min(last))
@@ -109,14 +109,14 @@ async fn write(place: &mut Place, points: Points) {
         let options = attempt_options(&shared, version, left);
         let result = attempt(&shared, &batch, only.as_ref(), &options).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
-        let failed = tell(&shared, pushes, &result, version);
+        let failed = resolve(&shared, pushes, &result, version);
         if failed.is_empty() {
             return;
         }
         if attempts >= config.attempts || next >= until() || core.cancel.is_cancelled() {
             return fail(&shared, failed);
         }
-        place.waiting = failed.len();
+        slot.waiting = failed.len();
         pushes = failed.into_iter().map(|(push, _)| push).collect();
         only = Some(selection(&batch, pushes.iter().map(|push| &push.row)));
         let rows = pushes.len() as u64;
@@ -156,7 +156,7 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
 }
 
 /// Tells every push its outcome for which one is clear. The others may still succeed; why they have not.
-pub(super) fn tell(
+pub(super) fn resolve(
     shared: &Shared,
     pushes: Vec<Push>,
     result: &Result<Receipt, WriteError>,
@@ -212,8 +212,8 @@ pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
     };
     Counters::add(&shared.counters.failed, "quorate_client_writer_failed_points_total", lost);
     for (push, error) in failed {
-        let is_unheard = push.done.send(Err(error)).is_err();
-        if is_unheard || is_closed {
+        let is_unobserved = push.done.send(Err(error)).is_err();
+        if is_unobserved || is_closed {
             shared.core.note_loss();
         }
     }

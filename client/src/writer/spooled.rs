@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{
     PushError, Pushed, Shared,
-    send::{Place, Points, Push, attempt, attempt_options, fail, tell},
+    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve},
     stats::Counters,
 };
 use crate::{
@@ -48,9 +48,9 @@ impl Stall {
 }
 
 /// Writes these points, and keeps in the folder what has not reached its level in time.
-pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
+pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let Points { batch, mut pushes, version, begun } = points;
-    let shared = Arc::clone(&place.shared);
+    let shared = Arc::clone(&slot.shared);
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
@@ -64,19 +64,22 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
     };
     tokio::pin!(attempt);
     let is_stalled = stall.is_on(&store) || core.is_unreachable();
-    let in_time =
-        if is_stalled { None } else { timeout_at(begun + store.patience, &mut attempt).await.ok() };
+    let in_time = if is_stalled {
+        None
+    } else {
+        timeout_at(begun + store.cluster_timeout, &mut attempt).await.ok()
+    };
     let result = match in_time {
         Some(result) => result,
         None => {
             stall.set(true);
-            let (written, under_way) = oneshot::channel();
+            let (written, in_flight) = oneshot::channel();
             let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
-            let kept = store.keep(entry, Some(under_way)).await;
+            let kept = store.keep(entry, Some(in_flight)).await;
             if kept.is_ok() {
                 let shares = spooled(&shared, pushes, version);
                 // The next batch need not wait for a slow cluster.
-                place.end();
+                slot.end();
                 let probe = is_stalled.then(|| stall.probe.try_acquire());
                 if !core.topology.is_known() || matches!(probe, Some(Err(_))) {
                     // Nothing is on its way, so the memory is free, and the points are sent from the folder.
@@ -96,8 +99,8 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
             attempt.await
         }
     };
-    let failed = tell(&shared, pushes, &result, version);
-    place.waiting = failed.len();
+    let failed = resolve(&shared, pushes, &result, version);
+    slot.waiting = failed.len();
     if !failed.is_empty() {
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
         match store.keep(Entry::new(&batch, &rows, version, policy), None).await {
@@ -117,7 +120,7 @@ pub(super) async fn send(mut place: Place, points: Points, store: Arc<Store>) {
             }
         }
     }
-    place.end();
+    slot.end();
 }
 
 fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p Push>) -> Selection {
@@ -130,11 +133,11 @@ fn spooled(
     pushes: impl IntoIterator<Item = Push>,
     version: Version,
 ) -> Vec<OwnedSemaphorePermit> {
-    let told = pushes.into_iter().map(|push| {
+    let resolved = pushes.into_iter().map(|push| {
         let _ = push.done.send(Ok(Pushed::Spooled(version)));
         push.share
     });
-    let shares: Vec<_> = told.collect();
+    let shares: Vec<_> = resolved.collect();
     let count = shares.len() as u64;
     let name = "quorate_client_writer_spooled_points_total";
     Counters::add(&shared.counters.spooled, name, count);

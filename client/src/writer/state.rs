@@ -16,14 +16,17 @@ use quorate_protocol::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    PushError, Shared,
+    PushError, Shared, Writer,
     key::Key,
     lane::Lane,
-    send::{Place, Points},
+    send::{Points, Slot},
 };
 
 /// A batch that may go.
-pub(super) type Job = (Place, Points);
+pub(super) type Job = (Slot, Points);
+
+/// Pushes the last points of a feed, just before the writer closes.
+type CloseHook = Box<dyn FnOnce(&Writer) + Send>;
 
 /// Whether batches may leave.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,7 +40,7 @@ pub(super) enum Opened {
 }
 
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct Lanes {
     lanes: HashMap<Key, Lane<Points>>,
     /// Tells when each batch has ended.
     ends: HashMap<(Key, u64), CancellationToken>,
@@ -48,9 +51,10 @@ pub(super) struct State {
     /// Whether the client is being closed, and so answers for the points that fail from now on.
     pub(super) closed_with_client: bool,
     pub(super) last_failure: Option<PushError>,
+    pub(super) before_close: Vec<CloseHook>,
 }
 
-impl State {
+impl Lanes {
     /// Whether the caller has to see to it that batches may leave.
     pub(super) fn must_open(&mut self) -> bool {
         let must = self.opened == Opened::No;
@@ -143,9 +147,9 @@ impl State {
         }
         let Some(lane) = self.lanes.get_mut(&key) else { return Vec::new() };
         let next = || lane.send(shared.config.in_flight);
-        let place = |number, waiting| Place::new(Arc::clone(shared), key, number, waiting);
+        let slot = |number, waiting| Slot::new(Arc::clone(shared), key, number, waiting);
         std::iter::from_fn(next)
-            .map(|(number, points)| (place(number, points.pushes.len()), points))
+            .map(|(number, points)| (slot(number, points.pushes.len()), points))
             .collect()
     }
 
@@ -247,7 +251,7 @@ mod tests {
     }
 
     /// Adds a point as the writer does; its key and the version it got.
-    fn add(state: &mut State, map: &ClusterMap, point: &Point, clock: &mut u64) -> (Key, u64) {
+    fn add(state: &mut Lanes, map: &ClusterMap, point: &Point, clock: &mut u64) -> (Key, u64) {
         let key = state.key(map, "db", None, point, 0);
         let version = Version(*clock);
         *clock += 1;
@@ -259,20 +263,20 @@ mod tests {
     #[test]
     fn what_needs_metadata_travels_alone() {
         let map = map(&[(7, 0)], &["a"]);
-        let key = |point: &Point| State::default().key(&map, "db", None, point, 0);
+        let key = |point: &Point| Lanes::default().key(&map, "db", None, point, 0);
         assert_eq!(key(&point("a", 5)), Key::Shard(ShardId(7)));
         assert_eq!(key(&point("b", 5)), Key::Fields(ShardId(7)));
         // One command makes the groups of 32 hours: from the 16th before 1970 on, by their alignment.
         assert_eq!(key(&point("a", HOUR + 5)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 15 * HOUR)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 16 * HOUR)), Key::Groups(16 * HOUR));
-        let elsewhere = State::default().key(&map, "other", None, &point("a", 5), 0);
+        let elsewhere = Lanes::default().key(&map, "other", None, &point("a", 5), 0);
         assert_eq!(elsewhere, Key::Unknown);
     }
 
     #[tokio::test]
     async fn batches_that_have_begun_are_stamped_anew_in_their_order_before_the_first_leaves() {
-        let (mut state, mut clock) = (State::default(), 5);
+        let (mut state, mut clock) = (Lanes::default(), 5);
         let known = map(&[(7, 0), (8, HOUR)], &["a"]);
         let places = [point("a", 5), point("b", 5), point("a", HOUR + 5), point("a", 6)];
         let keys = places.map(|point| add(&mut state, &known, &point, &mut clock).0);
@@ -294,7 +298,7 @@ mod tests {
 
     #[tokio::test]
     async fn later_points_of_a_place_have_later_versions_in_whatever_lane() {
-        let (mut state, mut clock) = (State::default(), 1);
+        let (mut state, mut clock) = (Lanes::default(), 1);
         let known = map(&[(7, 0)], &["a"]);
         let more = map(&[(7, 0)], &["a", "b"]);
         let both = Point::builder("m").field("a", 1.0).field("b", 1.0).at(5).unwrap();

@@ -26,9 +26,9 @@ pub struct WriterStats {
 
 impl WriterStats {
     /// Points without an outcome.
-    pub(super) const fn under_way(&self) -> u64 {
-        let told = self.written + self.spooled + self.dropped + self.failed + self.given_up;
-        self.pushed.saturating_sub(told)
+    pub(super) const fn in_flight(&self) -> u64 {
+        let resolved = self.written + self.spooled + self.dropped + self.failed + self.given_up;
+        self.pushed.saturating_sub(resolved)
     }
 }
 

@@ -8,15 +8,15 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_segment::record;
 use tokio::time::Instant;
 
-use super::send::Sent;
+use super::send::Delivery;
 use crate::spool::entry::Entry;
 
 /// How long refused lines wait for others, to share a file.
-const GATHER: Duration = Duration::from_secs(1);
+const LINGER: Duration = Duration::from_secs(1);
 /// So many bytes of them do not wait.
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 /// The wait after they could not be kept.
-const REST: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Bytes of the disk that even a small file takes.
 const BLOCK: usize = 4 << 10;
 

@@ -28,8 +28,8 @@ use crate::{
     error::{FailedRows, WriteError},
     receipt::Receipt,
     spool::{
+        catalog::StoredEntry,
         entry::{Entry, write_rows},
-        shelf::Handed,
         store::Store,
     },
     write::{route::Selection, selection, target::Target},
@@ -41,7 +41,7 @@ const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// What all records of a spool share on their way.
-pub(super) struct Way {
+pub(super) struct Sender {
     target: Arc<Target>,
     /// How each record is written, but for its version and policy.
     options: WriteOptions,
@@ -51,11 +51,11 @@ pub(super) struct Way {
     /// Counts attempts that went well.
     successes: AtomicU64,
     /// Whether people know that the cluster takes nothing.
-    is_told: AtomicBool,
+    has_warned: AtomicBool,
 }
 
 /// What has become of a record.
-pub(super) struct Sent {
+pub(super) struct Delivery {
     pub(super) sequence: u64,
     pub(super) points: u32,
     /// Of its lines.
@@ -65,7 +65,7 @@ pub(super) struct Sent {
     pub(super) refused: Refused,
 }
 
-impl Way {
+impl Sender {
     pub(super) fn new(target: Arc<Target>, options: WriteOptions, store: Arc<Store>) -> Self {
         Self {
             target,
@@ -73,7 +73,7 @@ impl Way {
             store,
             turn: Mutex::new(Backoff::new(BACKOFF_MIN, BACKOFF_MAX)),
             successes: AtomicU64::new(0),
-            is_told: AtomicBool::new(false),
+            has_warned: AtomicBool::new(false),
         }
     }
 
@@ -83,7 +83,7 @@ impl Way {
 
     /// Nothing waits any more.
     pub(super) fn all_sent(&self) {
-        if self.is_told.swap(false, Ordering::Relaxed) {
+        if self.has_warned.swap(false, Ordering::Relaxed) {
             tracing::info!(
                 db = self.target.database,
                 "the cluster has everything that was spooled"
@@ -106,7 +106,7 @@ impl Way {
     }
 
     /// Returns when the writer is being closed and no node was ever reached: then nothing is on its way.
-    async fn is_in_vain(&self) {
+    async fn closed_without_cluster(&self) {
         self.store.closing.cancelled().await;
         if self.core().topology.is_known() {
             std::future::pending::<()>().await;
@@ -120,7 +120,7 @@ impl Way {
             let mut turn = self.turn.lock().await;
             // Whoever had the turn before may have found that all is well again.
             if self.successes.load(Ordering::Relaxed) == successes {
-                if !self.is_told.swap(true, Ordering::Relaxed) {
+                if !self.has_warned.swap(true, Ordering::Relaxed) {
                     let FailedRows { code, detail, .. } = why;
                     let db = &self.target.database;
                     tracing::warn!(db, %code, detail, "points wait in a spool until the cluster takes them");
@@ -138,24 +138,25 @@ impl Way {
 }
 
 /// Whether these rows will never be taken. What is missing or forbidden as a whole is no reason to give up a point.
-fn is_for_good(failed: &FailedRows) -> bool {
+fn is_permanent(failed: &FailedRows) -> bool {
     let is_about_all =
         matches!(failed.code, Code::DatabaseNotFound | Code::Unauthorised | Code::Unsupported);
     failed.code.class() == Class::Never && !is_about_all
 }
 
 /// Brings a record to its end, or leaves it when the writer is being closed.
-pub(super) async fn send(way: Arc<Way>, handed: Handed) -> Sent {
-    let Handed { sequence, entry } = handed;
+pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
+    let StoredEntry { sequence, entry } = stored;
     let (points, bytes) = (entry.points, entry.lines.len());
-    let mut sent = Sent { sequence, points, bytes, has_ended: true, refused: Refused::default() };
-    if let Some(under_way) = way.store.shelf.under_way(sequence)
-        && under_way.await.is_ok()
+    let mut sent =
+        Delivery { sequence, points, bytes, has_ended: true, refused: Refused::default() };
+    if let Some(in_flight) = sender.store.catalog.in_flight(sequence)
+        && in_flight.await.is_ok()
     {
         return sent;
     }
     // Later points must win, also where it took a node to say that this machine's clock is behind.
-    way.core().versions.observe(entry.version);
+    sender.core().versions.observe(entry.version);
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {
         sent.refused.add(&entry, &error.to_string(), &entry.lines, points);
@@ -163,11 +164,11 @@ pub(super) async fn send(way: Arc<Way>, handed: Handed) -> Sent {
     }
     let (mut only, mut turn): (Option<Selection>, Option<MutexGuard<'_, Backoff>>) = (None, None);
     loop {
-        let successes = way.successes.load(Ordering::Relaxed);
+        let successes = sender.successes.load(Ordering::Relaxed);
         let result = tokio::select! {
             biased;
-            result = way.write(&entry, &batch, only.as_ref()) => result,
-            () = way.is_in_vain() => {
+            result = sender.write(&entry, &batch, only.as_ref()) => result,
+            () = sender.closed_without_cluster() => {
                 sent.has_ended = false;
                 return sent;
             }
@@ -176,14 +177,14 @@ pub(super) async fn send(way: Arc<Way>, handed: Handed) -> Sent {
             Ok(_) => Vec::new(),
             Err(error) => error.failed,
         };
-        let (refused, again): (Vec<_>, Vec<_>) = failed.into_iter().partition(is_for_good);
+        let (refused, again): (Vec<_>, Vec<_>) = failed.into_iter().partition(is_permanent);
         for FailedRows { rows, code, detail, .. } in &refused {
             let mut lines = Vec::new();
             let points = write_rows(&mut lines, &batch, &selection(&batch, rows.iter()));
             sent.refused.add(&entry, &format!("{code}: {detail}"), &lines, points);
         }
         let Some(why) = again.first() else {
-            way.successes.fetch_add(1, Ordering::Relaxed);
+            sender.successes.fetch_add(1, Ordering::Relaxed);
             if let Some(turn) = &mut turn {
                 turn.reset();
             }
@@ -191,7 +192,7 @@ pub(super) async fn send(way: Arc<Way>, handed: Handed) -> Sent {
         };
         only = Some(selection(&batch, again.iter().flat_map(|failed| &failed.rows)));
         drop(turn.take());
-        turn = way.turn(successes, why).await;
+        turn = sender.turn(successes, why).await;
         if turn.is_none() {
             sent.has_ended = false;
             return sent;

@@ -25,7 +25,7 @@ fn source(wanted: &BTreeMap<NodeId, Wanted>) -> NodeId {
     *wanted.iter().find(|(_, wanted)| whole(wanted)).unwrap().0
 }
 
-fn told(sequence: u64, batch: u128) -> Followed {
+fn notice(sequence: u64, batch: u128) -> Followed {
     Followed {
         shard: SHARD,
         sequence: Sequence(sequence),
@@ -56,7 +56,7 @@ fn begun(pending: usize) -> Shards {
     assert_eq!(source(&plan(&mut shards, &OWNERS)), ONE);
     assert!(shards.waits(|_| true).is_some());
     for (node, place) in OWNERS.into_iter().zip([10, 20, 30]) {
-        assert_eq!(shards.take(node, &told(place, 0), false, Instant::now()).gap, None);
+        assert_eq!(shards.take(node, &notice(place, 0), false, Instant::now()).gap, None);
     }
     assert!(shards.waits(|_| true).is_none());
     shards.begun();
@@ -67,20 +67,20 @@ fn begun(pending: usize) -> Shards {
 fn the_next_owner_is_asked_for_what_the_first_has_not_sent() {
     let mut shards = begun(100);
     for (place, batch) in [(21, 1), (22, 2), (23, 3)] {
-        assert!(!shards.take(TWO, &told(place, batch), false, Instant::now()).deliver);
+        assert!(!shards.take(TWO, &notice(place, batch), false, Instant::now()).deliver);
     }
     // Sent: 1 and 3. Of the second owner everything up to 1 is had.
-    assert!(shards.take(ONE, &told(11, 1), true, Instant::now()).deliver);
-    assert!(shards.take(ONE, &told(12, 3), true, Instant::now()).deliver);
-    assert!(!shards.take(ONE, &told(13, 3), true, Instant::now()).deliver, "it came twice");
+    assert!(shards.take(ONE, &notice(11, 1), true, Instant::now()).deliver);
+    assert!(shards.take(ONE, &notice(12, 3), true, Instant::now()).deliver);
+    assert!(!shards.take(ONE, &notice(13, 3), true, Instant::now()).deliver, "it came twice");
     let wanted = plan(&mut shards, &[TWO, THREE]);
     assert_eq!((source(&wanted), asks(&mut shards, TWO)), (TWO, Some(21)));
     assert_eq!(
-        shards.take(TWO, &told(21, 0), false, Instant::now()),
-        Taken { begun: true, ..Taken::default() }
+        shards.take(TWO, &notice(21, 0), false, Instant::now()),
+        Actions { begun: true, ..Actions::default() }
     );
-    assert!(shards.take(TWO, &told(22, 2), true, Instant::now()).deliver);
-    assert!(!shards.take(TWO, &told(23, 3), true, Instant::now()).deliver);
+    assert!(shards.take(TWO, &notice(22, 2), true, Instant::now()).deliver);
+    assert!(!shards.take(TWO, &notice(23, 3), true, Instant::now()).deliver);
     assert_eq!(asks(&mut shards, TWO), Some(23));
 }
 
@@ -91,47 +91,47 @@ fn a_gap_is_told_once_and_only_where_it_cannot_be_excluded() {
     let mut shards = begun(100);
     plan(&mut shards, &[TWO, THREE]);
     assert_eq!(
-        shards.take(TWO, &Followed { gap: true, ..told(25, 0) }, false, Instant::now()).gap,
+        shards.take(TWO, &Followed { gap: true, ..notice(25, 0) }, false, Instant::now()).gap,
         unknown
     );
-    assert_eq!(shards.take(THREE, &told(30, 0), false, Instant::now()).gap, None);
+    assert_eq!(shards.take(THREE, &notice(30, 0), false, Instant::now()).gap, None);
     plan(&mut shards, &[THREE]);
-    assert_eq!(shards.take(THREE, &told(30, 0), false, Instant::now()).gap, None);
+    assert_eq!(shards.take(THREE, &notice(30, 0), false, Instant::now()).gap, None);
 
     // It came later than the subscription; one that did not is preferred.
     let mut shards = limited(100);
     plan(&mut shards, &[ONE, THREE]);
-    shards.take(ONE, &told(10, 0), false, Instant::now());
-    shards.take(THREE, &told(30, 0), false, Instant::now());
+    shards.take(ONE, &notice(10, 0), false, Instant::now());
+    shards.take(THREE, &notice(30, 0), false, Instant::now());
     shards.begun();
     plan(&mut shards, &OWNERS);
-    assert_eq!(shards.take(TWO, &told(20, 0), false, Instant::now()).gap, None);
+    assert_eq!(shards.take(TWO, &notice(20, 0), false, Instant::now()).gap, None);
     assert_eq!(source(&plan(&mut shards, &[TWO, THREE])), THREE);
     assert_eq!(source(&plan(&mut shards, &[TWO])), TWO);
-    assert_eq!(shards.take(TWO, &told(20, 0), false, Instant::now()).gap, unknown);
+    assert_eq!(shards.take(TWO, &notice(20, 0), false, Instant::now()).gap, unknown);
 
     // More names than are remembered.
     let mut shards = begun(3);
     for batch in 1..=4 {
-        shards.take(TWO, &told(20 + batch, batch.into()), false, Instant::now());
+        shards.take(TWO, &notice(20 + batch, batch.into()), false, Instant::now());
     }
     assert_eq!(source(&plan(&mut shards, &[TWO, THREE])), THREE);
     plan(&mut shards, &[TWO]);
     assert_eq!(asks(&mut shards, TWO), Some(21));
-    assert_eq!(shards.take(TWO, &told(21, 0), false, Instant::now()).gap, unknown);
+    assert_eq!(shards.take(TWO, &notice(21, 0), false, Instant::now()).gap, unknown);
 }
 
 #[test]
 fn rows_that_came_without_a_batch_are_a_gap_of_whoever_sends() {
     let unknown = Some(Gap { shard: SHARD, reason: GapReason::Unknown, missed: None });
-    let without = Followed { gap: true, ..told(0, 0) };
+    let without = Followed { gap: true, ..notice(0, 0) };
     let mut shards = begun(100);
     assert_eq!(shards.take(ONE, &without, false, Instant::now()).gap, unknown);
     // Of one that is followed by name it matters once that one sends.
     assert_eq!(shards.take(TWO, &without, false, Instant::now()).gap, None);
     assert_eq!(source(&plan(&mut shards, &[TWO])), TWO);
     assert_eq!(asks(&mut shards, TWO), Some(20), "its place stays");
-    assert_eq!(shards.take(TWO, &told(20, 0), false, Instant::now()).gap, unknown);
+    assert_eq!(shards.take(TWO, &notice(20, 0), false, Instant::now()).gap, unknown);
 }
 
 #[test]
@@ -144,11 +144,11 @@ fn who_has_what_does_not_come_in_time_sends_it() {
         let list = [(SHARD, &OWNERS[..])];
         source(&shards.plan(list.into_iter(), |_| true, at).0)
     };
-    shards.take(TWO, &told(21, 1), false, now);
-    shards.take(THREE, &told(31, 2), false, now + Duration::from_millis(10));
-    shards.take(THREE, &told(32, 1), false, now + Duration::from_millis(10));
+    shards.take(TWO, &notice(21, 1), false, now);
+    shards.take(THREE, &notice(31, 2), false, now + Duration::from_millis(10));
+    shards.take(THREE, &notice(32, 1), false, now + Duration::from_millis(10));
     assert_eq!(sends(&mut shards, now + patience / 2), ONE);
-    shards.take(ONE, &told(11, 1), true, now);
+    shards.take(ONE, &notice(11, 1), true, now);
     assert_eq!(sends(&mut shards, later(5)), ONE);
     assert_eq!(sends(&mut shards, later(20)), THREE);
     let request = shards.request(THREE, &vec![(SHARD, true)]);
@@ -164,14 +164,14 @@ fn a_new_shard_is_asked_for_from_its_beginning() {
     let request = shards.request(TWO, &wanted[&TWO]);
     let asked = request.iter().find(|asked| asked.shard == new).unwrap();
     assert_eq!((asked.after, asked.bodies), (Some(Sequence(0)), Bodies::All));
-    let late = Followed { shard: new, gap: true, ..told(50, 0) };
+    let late = Followed { shard: new, gap: true, ..notice(50, 0) };
     assert!(shards.take(TWO, &late, false, Instant::now()).gap.is_some());
 }
 
 #[test]
 fn names_that_were_left_out_are_asked_for_again_and_batches_are_a_gap() {
     let mut shards = begun(100);
-    let missed = |batch| Followed { missed: 2, ..told(40, batch) };
+    let missed = |batch| Followed { missed: 2, ..notice(40, batch) };
     assert!(shards.take(TWO, &missed(9), false, Instant::now()).again);
     let taken = shards.take(ONE, &missed(9), true, Instant::now());
     let gap = Gap { shard: SHARD, reason: GapReason::Slow, missed: Some(2) };
@@ -193,7 +193,7 @@ fn a_node_that_fails_is_left_alone_for_longer_each_time() {
         assert!(wanted.contains_key(&ONE) && again.is_none());
     }
     assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 3200, 5000, 5000]);
-    shards.take(ONE, &told(10, 0), false, Instant::now());
+    shards.take(ONE, &notice(10, 0), false, Instant::now());
     assert!(shards.failed.is_empty());
 }
 
@@ -202,10 +202,10 @@ fn a_start_is_hopeless_when_all_owners_refuse_for_good() {
     let mut shards = limited(100);
     plan(&mut shards, &OWNERS);
     for node in OWNERS {
-        assert!(!shards.waits(|_| true).unwrap().hopeless);
+        assert!(!shards.waits(|_| true).unwrap().all_refuse);
         shards.failed(node, Code::Unsupported, "old".to_owned(), Instant::now());
     }
     let waits = shards.waits(|_| true).unwrap();
-    assert!(waits.hopeless);
+    assert!(waits.all_refuse);
     assert_eq!(waits.refused().unwrap().code(), Code::Unsupported);
 }

@@ -22,8 +22,8 @@ use quorate_segment::{
 
 use super::{
     SpoolError,
-    entry::{Entry, Sum},
-    shelf::Segment,
+    catalog::Segment,
+    entry::{Entry, Totals},
 };
 
 /// The format of the folder as a whole.
@@ -37,14 +37,14 @@ const REFUSED: &str = "refused";
 
 /// Where the files of a spool are, and what they are made with.
 #[derive(Clone, Debug)]
-pub(super) struct Folder {
+pub(super) struct Directory {
     pub(super) path: PathBuf,
     /// Which it is for.
     pub(super) database: String,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) executor: Executor,
     /// Whether the disk is the system's own, on which folders can be locked.
-    pub(super) is_real: bool,
+    pub(super) is_system_disk: bool,
 }
 
 /// Whom a spool is for.
@@ -63,7 +63,7 @@ pub(super) struct Opened {
     pub(super) next_number: u64,
     pub(super) next_sequence: u64,
     /// What all records amount to that there have been.
-    pub(super) sum: Sum,
+    pub(super) sum: Totals,
     /// The lowest sequence that has not ended, as far as that is noted.
     pub(super) floor: u64,
     /// Bytes of what is kept aside.
@@ -71,12 +71,12 @@ pub(super) struct Opened {
     pub(super) next_refused: u64,
 }
 
-impl Folder {
+impl Directory {
     /// Takes the folder for this owner, and looks at what is in it.
     pub(super) fn open(&self, owner: &Owner) -> Result<Opened, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         self.disk.create_directory(&self.path).map_err(failed)?;
-        let lock = self.is_real.then(|| Lock::take(&self.path.join("LOCK")));
+        let lock = self.is_system_disk.then(|| Lock::take(&self.path.join("LOCK")));
         let lock = lock.transpose().map_err(|error| match error {
             LockError::Held(process) => SpoolError::InUse { folder: self.path.clone(), process },
             LockError::Io(source) => failed(source),
@@ -97,7 +97,7 @@ impl Folder {
             segments: Vec::new(),
             next_number: 1,
             next_sequence: 1,
-            sum: Sum::default(),
+            sum: Totals::default(),
             floor: 0,
             aside: 0,
             next_refused: 1,
@@ -236,10 +236,10 @@ impl Folder {
 
     /// Keeps refused points as a file of lines, and says where.
     pub(super) fn keep_refused(&self, number: u64, text: &[u8]) -> io::Result<PathBuf> {
-        let directory = self.path.join(REFUSED);
-        self.disk.create_directory(&directory)?;
+        let refused = self.path.join(REFUSED);
+        self.disk.create_directory(&refused)?;
         self.disk.sync_directory(&self.path)?;
-        let path = directory.join(format!("{}.lp", name::of(number)));
+        let path = refused.join(format!("{}.lp", name::of(number)));
         self.replace(&path, text)?;
         Ok(path)
     }
@@ -292,14 +292,14 @@ impl Folder {
         }
         let mut value = |name: &str| lines.next()?.strip_prefix(name).map(str::to_owned);
         let (cluster, database) = (value("cluster "), value("database "));
-        let folder = self.path.clone();
+        let directory = self.path.clone();
         match (format, cluster, database) {
             (Some(_), Some(cluster), Some(database)) => Err(SpoolError::OtherOwner {
-                folder,
+                folder: directory,
                 found: Owner { cluster, database }.to_string(),
                 expected: owner.escaped().to_string(),
             }),
-            _ => Err(SpoolError::NoIdentity(folder)),
+            _ => Err(SpoolError::NoIdentity(directory)),
         }
     }
 }
@@ -335,7 +335,7 @@ struct End {
     offset: u64,
     next_sequence: u64,
     /// What the records amount to, up to the last one that can be read; none if there is none.
-    sum: Option<Sum>,
+    sum: Option<Totals>,
 }
 
 impl End {

@@ -18,8 +18,8 @@ use tokio::sync::{Notify, oneshot};
 
 use super::{
     SpoolStats,
-    entry::{Entry, Sum},
-    folder::Folder,
+    directory::Directory,
+    entry::{Entry, Totals},
 };
 
 /// Failed reads of one segment after which the rest of it is given up.
@@ -41,19 +41,19 @@ pub(crate) type Written = oneshot::Receiver<()>;
 
 /// Shared by the log and the drain.
 #[derive(Debug)]
-pub(super) struct Shelf {
-    state: Mutex<State>,
+pub(super) struct Catalog {
+    state: Mutex<Contents>,
     /// Told when there is more to read.
     pub(super) more: Notify,
 }
 
 #[derive(Debug)]
-struct State {
+struct Contents {
     segments: VecDeque<Segment>,
     /// Behind the last synced record.
     next_sequence: u64,
     /// Records whose points are still on their way without them.
-    under_way: BTreeMap<u64, Written>,
+    in_flight: BTreeMap<u64, Written>,
     /// Points up to the last synced record.
     points: u64,
     /// Points up to the last record that was read.
@@ -92,17 +92,17 @@ impl Cursor {
 
 /// A record that was handed out.
 #[derive(Debug)]
-pub(super) struct Handed {
+pub(super) struct StoredEntry {
     pub(super) sequence: u64,
     pub(super) entry: Entry,
 }
 
-impl Shelf {
+impl Catalog {
     pub(super) fn new(segments: Vec<Segment>, next_sequence: u64, points: u64, aside: u64) -> Self {
-        let state = State {
+        let state = Contents {
             segments: segments.into(),
             next_sequence,
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             points,
             read: 0,
             out: 0,
@@ -113,7 +113,7 @@ impl Shelf {
         Self { state: Mutex::new(state), more: Notify::new() }
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
+    fn state(&self) -> MutexGuard<'_, Contents> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -144,8 +144,8 @@ impl Shelf {
         &self,
         end: u64,
         next_sequence: u64,
-        sum: Sum,
-        under_way: impl Iterator<Item = (u64, Written)>,
+        sum: Totals,
+        in_flight: impl Iterator<Item = (u64, Written)>,
     ) {
         let mut state = self.state();
         if let Some(last) = state.segments.back_mut() {
@@ -153,7 +153,7 @@ impl Shelf {
         }
         state.next_sequence = next_sequence;
         state.points = sum.points;
-        state.under_way.extend(under_way);
+        state.in_flight.extend(in_flight);
         drop(state);
         self.more.notify_one();
     }
@@ -179,8 +179,8 @@ impl Shelf {
     }
 
     /// Whether the points of a record are on their way without it.
-    pub(super) fn under_way(&self, sequence: u64) -> Option<Written> {
-        self.state().under_way.remove(&sequence)
+    pub(super) fn in_flight(&self, sequence: u64) -> Option<Written> {
+        self.state().in_flight.remove(&sequence)
     }
 
     /// The points of a record have ended, so many of them refused.
@@ -191,9 +191,14 @@ impl Shelf {
     }
 
     /// Hands out the next records, of about `most` bytes together but one at least; none if there are none yet.
-    pub(super) fn read(&self, folder: &Folder, cursor: &mut Cursor, most: usize) -> Vec<Handed> {
-        let (mut handed, mut bytes) = (Vec::new(), 0);
-        while bytes < most {
+    pub(super) fn read(
+        &self,
+        directory: &Directory,
+        cursor: &mut Cursor,
+        limit: usize,
+    ) -> Vec<StoredEntry> {
+        let (mut stored, mut bytes) = (Vec::new(), 0);
+        while bytes < limit {
             let found = {
                 let state = self.state();
                 let index =
@@ -210,8 +215,8 @@ impl Shelf {
                 *cursor = cursor.at(&segment);
             }
             if cursor.sequence < end {
-                let path = folder.path.join(name::of(segment.header.number));
-                let file = match folder.disk.open(&path, Open::Read) {
+                let path = directory.path.join(name::of(segment.header.number));
+                let file = match directory.disk.open(&path, Open::Read) {
                     // Too many open files, say: that tells nothing about this one.
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         tracing::error!(%error, path = %path.display(), "a spool cannot be read yet");
@@ -223,8 +228,8 @@ impl Shelf {
                 let read = file.and_then(|file| {
                     self.read_segment(&*file, &segment, end, cursor, |next| {
                         bytes += next.entry.lines.len();
-                        handed.push(next);
-                        bytes < most
+                        stored.push(next);
+                        bytes < limit
                     })
                 });
                 if read.is_ok() {
@@ -259,7 +264,7 @@ impl Shelf {
             state.read = state.points;
         }
         drop(state);
-        handed
+        stored
     }
 
     /// Hands out the records of one segment, until `take` has enough.
@@ -269,7 +274,7 @@ impl Shelf {
         segment: &Segment,
         end: u64,
         cursor: &mut Cursor,
-        mut take: impl FnMut(Handed) -> bool,
+        mut take: impl FnMut(StoredEntry) -> bool,
     ) -> io::Result<Ended> {
         let (offset, sequence) = (cursor.offset, cursor.sequence);
         let mut reader = Reader::within(file, &segment.header, offset, segment.end, sequence);
@@ -302,7 +307,7 @@ impl Shelf {
             state.read = before.with(&entry).points;
             state.out += if has_ended { 0 } else { u64::from(entry.points) };
             drop(state);
-            if !has_ended && !take(Handed { sequence, entry }) {
+            if !has_ended && !take(StoredEntry { sequence, entry }) {
                 return Ok(Ended::Paused);
             }
         }
@@ -328,7 +333,7 @@ enum Ended {
     Over,
 }
 
-impl State {
+impl Contents {
     /// Behind the last sequence of a segment.
     fn sequences_end(&self, index: usize) -> Option<u64> {
         self.segments.get(index)?;

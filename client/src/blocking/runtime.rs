@@ -1,0 +1,74 @@
+//! The background thread of a blocking client, and the way in which callers wait for it.
+//!
+//! Invariant: waiting never depends on a runtime of the caller. Timers, sockets and tasks belong to the background
+//! thread, and Tokio's `block_on` is never called on a thread that is inside another runtime.
+
+use std::{
+    io, panic,
+    pin::pin,
+    sync::mpsc,
+    task::{Context, Poll, Waker},
+    thread,
+};
+
+use quorate_protocol::code::Code;
+use tokio::runtime::{Builder, Handle};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+use crate::Error;
+
+/// A Tokio runtime on its own thread. Dropping this value ends the thread.
+pub(super) struct Runtime {
+    handle: Handle,
+    _stop: DropGuard,
+}
+
+impl Runtime {
+    pub(super) fn start() -> Result<Self, Error> {
+        Self::spawn().map_err(|error| {
+            let detail = format!(
+                "cannot start the client's background thread: {error}; check this process's limits on threads and \
+                 open files"
+            );
+            Error::refused(Code::Io, detail)
+        })
+    }
+
+    fn spawn() -> io::Result<Self> {
+        let stop = CancellationToken::new();
+        let stopped = stop.clone().cancelled_owned();
+        let (started, handle) = mpsc::channel();
+        // The thread also builds and drops the runtime, because dropping a runtime inside another one panics.
+        thread::Builder::new().name("quorate-client".into()).spawn(move || {
+            match Builder::new_current_thread().enable_all().build() {
+                Ok(runtime) => {
+                    let _ = started.send(Ok(runtime.handle().clone()));
+                    runtime.block_on(stopped);
+                }
+                Err(error) => drop(started.send(Err(error))),
+            }
+        })?;
+        Ok(Self { _stop: stop.drop_guard(), handle: handle.recv().map_err(io::Error::other)?? })
+    }
+
+    /// Calls a function that spawns tasks or opens sockets, which then belong to this runtime.
+    pub(super) fn enter<T>(&self, call: impl FnOnce() -> T) -> T {
+        let _entered = self.handle.enter();
+        call()
+    }
+
+    pub(super) fn block_on<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        if Handle::try_current().is_err() {
+            return self.handle.block_on(future);
+        }
+        // Tokio may panic if this thread blocks, so a temporary thread waits instead. Most pushes and most steps of an
+        // iterator are ready at once, and need no such thread.
+        let mut future = pin!(future);
+        let first = self.enter(|| future.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+        if let Poll::Ready(output) = first {
+            return output;
+        }
+        thread::scope(|scope| scope.spawn(|| self.handle.block_on(future)).join())
+            .unwrap_or_else(|panic| panic::resume_unwind(panic))
+    }
+}

@@ -1,0 +1,121 @@
+//! The blocking form of [`crate::Writer`].
+//!
+//! Invariant: a writer and each of its pending points keep the client, and so its background thread, alive.
+
+use super::Client;
+use crate::{
+    error::{GivenUp, PushError},
+    spool::SpoolStats,
+    writer::{Pushed, Writable, WriterStats},
+};
+
+/// Collects single points from any number of threads into batches. Clones share the batches and the memory budget.
+///
+/// [`Self::write`] waits for each point. A single thread is much faster if it pushes all points and checks once:
+///
+/// ```no_run
+/// use quorate_client::{Point, blocking, writer::WriterConfig};
+///
+/// # fn example(client: blocking::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let writer = client.writer("metrics", WriterConfig::default());
+/// for second in 0..1_000 {
+///     let point = Point::builder("cpu").field("usage", 12.5).at(second * 1_000_000_000)?;
+///     writer.push(&point)?;
+/// }
+/// writer.finish()?; // Fails if any point has failed.
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Writer {
+    writer: crate::Writer,
+    client: Client,
+}
+
+impl Writer {
+    pub(super) const fn new(writer: crate::Writer, client: Client) -> Self {
+        Self { writer, client }
+    }
+
+    /// Writes a point, or a value that converts into one, and waits for its result.
+    ///
+    /// # Errors
+    /// As [`crate::Writer::write`].
+    pub fn write<Via>(&self, value: &impl Writable<Via>) -> Result<Pushed, PushError> {
+        self.push(value)?.wait()
+    }
+
+    /// Queues a point, and waits only if the writer's memory budget is full.
+    ///
+    /// # Errors
+    /// As [`crate::Writer::push`].
+    pub fn push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
+        let point = self.writer.point(value)?;
+        let pending = self.client.block_on(self.writer.push(&*point))?;
+        Ok(Pending { pending, client: self.client.clone() })
+    }
+
+    /// Like [`Self::push`], but fails at once if the budget is full.
+    ///
+    /// # Errors
+    /// As [`crate::Writer::try_push`].
+    pub fn try_push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
+        let pending = self.client.0.runtime.enter(|| self.writer.try_push(value))?;
+        Ok(Pending { pending, client: self.client.clone() })
+    }
+
+    /// Sends all queued points, and waits until every point pushed so far has a result.
+    pub fn flush(&self) {
+        self.client.block_on(self.writer.flush());
+    }
+
+    /// Stops accepting points, and waits until all points have a result. Retries end early; see
+    /// [`crate::Writer::close`].
+    pub fn close(&self) {
+        self.client.block_on(self.writer.close());
+    }
+
+    /// Like [`Self::close`], but every point gets its full time for retries.
+    ///
+    /// # Errors
+    /// [`GivenUp`] if any point has failed since the writer was created.
+    pub fn finish(&self) -> Result<(), GivenUp> {
+        self.client.block_on(self.writer.finish())
+    }
+
+    /// Counts of points and batches since the writer was created.
+    #[must_use]
+    pub fn stats(&self) -> WriterStats {
+        self.writer.stats()
+    }
+
+    /// Statistics of the writer's spool. All counts are zero for a writer without a spool.
+    #[must_use]
+    pub fn spool(&self) -> SpoolStats {
+        self.writer.spool()
+    }
+
+    /// The async writer inside, for example to give it to a metrics recorder.
+    #[must_use]
+    pub const fn as_async(&self) -> &crate::Writer {
+        &self.writer
+    }
+}
+
+/// The future result of a pushed point. Dropping it does not cancel the write; [`Writer::finish`] still reports a
+/// failure.
+#[derive(Debug)]
+pub struct Pending {
+    pending: crate::Pending,
+    client: Client,
+}
+
+impl Pending {
+    /// Waits for the result of the point.
+    ///
+    /// # Errors
+    /// The reason why the point did not reach its consistency level.
+    pub fn wait(self) -> Result<Pushed, PushError> {
+        self.client.block_on(self.pending)
+    }
+}

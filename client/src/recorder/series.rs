@@ -1,0 +1,99 @@
+//! The values of one series between two reports.
+//!
+//! Invariants: a series takes bounded memory, however many samples it gets. Each sample of a histogram goes into exactly
+//! one point. Each kind of metric has its own field names, so a name that is used for two kinds causes no type conflict.
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, atomic::Ordering};
+
+use metrics::{Counter, Gauge, Histogram, HistogramFn, Key, atomics::AtomicU64};
+use quorate_protocol::{
+    code::Code,
+    point::{Point, Value},
+};
+use sketches_ddsketch::DDSketch;
+
+use crate::error::PushError;
+
+const PERCENTILES: [(&str, f64); 4] = [("p50", 0.5), ("p90", 0.9), ("p99", 0.99), ("p999", 0.999)];
+
+pub(super) struct Series {
+    /// The measurement and all tags.
+    key: Key,
+    counter: OnceLock<Arc<AtomicU64>>,
+    /// The bits of an `f64`.
+    gauge: OnceLock<Arc<AtomicU64>>,
+    histogram: OnceLock<Arc<Samples>>,
+}
+
+impl Series {
+    pub(super) const fn new(key: Key) -> Self {
+        Self { key, counter: OnceLock::new(), gauge: OnceLock::new(), histogram: OnceLock::new() }
+    }
+
+    pub(super) fn counter(&self) -> Counter {
+        Counter::from_arc(Arc::clone(self.counter.get_or_init(Arc::default)))
+    }
+
+    pub(super) fn gauge(&self) -> Gauge {
+        Gauge::from_arc(Arc::clone(self.gauge.get_or_init(Arc::default)))
+    }
+
+    pub(super) fn histogram(&self) -> Histogram {
+        Histogram::from_arc(Arc::clone(self.histogram.get_or_init(Arc::default)))
+    }
+
+    /// Returns the point of this series and resets its histogram. Returns `None` if the series has no value.
+    pub(super) fn take_point(&self, time: i64) -> Option<Result<Point, PushError>> {
+        let read = |cell: &OnceLock<Arc<AtomicU64>>| Some(cell.get()?.load(Ordering::Relaxed));
+        let mut fields = self.histogram.get().map(|samples| samples.take()).unwrap_or_default();
+        fields.extend(read(&self.counter).map(|total| ("counter", total.into())));
+        fields.extend(read(&self.gauge).and_then(|bits| float("gauge", f64::from_bits(bits))));
+        if fields.is_empty() {
+            return None;
+        }
+        let name = self.key.name();
+        let tags = self.key.labels();
+        let point = tags.fold(Point::builder(name), |point, tag| point.tag(tag.key(), tag.value()));
+        let point = fields.into_iter().fold(point, |point, (name, value)| point.field(name, value));
+        let invalid = |why| PushError::definite(Code::Invalid, &format!("metric {name:?}: {why}"));
+        Some(point.at(time).map_err(invalid))
+    }
+}
+
+/// A float field, or `None` if a point cannot store the value.
+fn float(name: &'static str, value: f64) -> Option<(&'static str, Value)> {
+    value.is_finite().then(|| (name, value.into()))
+}
+
+/// The samples of a histogram since the last report. The default sketch has an error of 1 % and 2,048 bins per sign.
+#[derive(Default)]
+struct Samples(Mutex<DDSketch>);
+
+impl Samples {
+    fn lock(&self) -> MutexGuard<'_, DDSketch> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the summary of the samples as fields, and starts a new interval.
+    fn take(&self) -> Vec<(&'static str, Value)> {
+        let sketch = std::mem::take(&mut *self.lock());
+        let (Some(min), Some(max), Some(sum)) = (sketch.min(), sketch.max(), sketch.sum()) else {
+            return Vec::new();
+        };
+        // An estimate may lie slightly outside the exact range of the samples.
+        let percentiles = PERCENTILES
+            .into_iter()
+            .filter_map(|(name, rank)| Some((name, sketch.quantile(rank).ok()??.clamp(min, max))));
+        let floats = [("min", min), ("max", max), ("sum", sum)].into_iter().chain(percentiles);
+        let floats = floats.filter_map(|(name, value)| float(name, value));
+        floats.chain([("count", (sketch.count() as u64).into())]).collect()
+    }
+}
+
+impl HistogramFn for Samples {
+    fn record(&self, value: f64) {
+        if value.is_finite() {
+            self.lock().add(value);
+        }
+    }
+}
