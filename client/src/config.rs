@@ -1,7 +1,7 @@
-//! What can be set, one struct per subsystem.
+//! The settings of a client and of a write.
 //!
-//! Invariant: every limit has a unit, a default and its trade-off written beside it. Read by whoever builds a
-//! client.
+//! Each struct has public fields, and a chainable setter for each field. Invariant: the comment of every limit gives
+//! its unit, its default and its trade-off.
 
 use std::time::Duration;
 
@@ -27,53 +27,64 @@ macro_rules! setters {
 }
 pub(crate) use setters;
 
-/// How a client behaves. `Default` suits a service in the cluster's own network.
+/// The settings of a client. `Default` suits a service in the cluster's own network.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use quorate_client::{Client, config::ClientConfig};
+///
+/// let config = ClientConfig::default().budget_bytes(16 << 20).close_timeout(Duration::from_secs(5));
+/// let builder = Client::builder().config(config);
+/// ```
 #[derive(Clone, Debug)]
 pub struct ClientConfig {
-    /// Encoded bytes of writes that may be under way, background work included, plus 2 KiB for each part and
-    /// for each owner's copy of it. Default 64 MiB. A `write` waits for room until its deadline. More
-    /// survives longer pauses of a node, but takes more memory. A client that writes takes at most this, what
-    /// its callers hold (their batches, and 8 bytes for each row under way), and about 16 MiB for itself: a
-    /// part is in memory once, whether it is queued, sent or hinted. So a stopped node costs at most this,
-    /// for `mute_after`; then its share is free again.
+    /// Maximum encoded bytes of writes in flight, including background copies. Each part and each owner's copy of it
+    /// count 2 KiB extra. Default 64 MiB. When the budget is full, a write waits until its deadline. A larger budget
+    /// rides out longer pauses of a node, but takes more memory.
+    ///
+    /// A part is in memory once, whether it is queued, sent or hinted. Writing therefore takes at most this budget,
+    /// plus about 16 MiB for the client itself, plus the callers' batches and 8 bytes per row in flight. A stopped node
+    /// can hold the budget for `mute_after`; then its share is released.
     pub budget_bytes: usize,
-    /// Bytes of `budget_bytes` that one node may hold with copies that still wait for it after their level
-    /// was reached. Default half of `budget_bytes`. Beyond it, or when a write waits for room, the client
-    /// gives up the oldest of these copies and leaves repair marks on a co-owner, but only if the node is
-    /// slow: it has not answered for such a copy within twice `mute_after`. The client waits for a node that
-    /// answers in time. More survives longer pauses of a node without marks, which need a repair. From
-    /// `budget_bytes` on, writes must first find the budget full, and then wait until a mark is written.
+    /// Bytes of `budget_bytes` that copies for one slow node may hold after their write has reached its level. Default
+    /// half of `budget_bytes`. A node is slow if it has not answered such a copy within twice `mute_after`.
+    ///
+    /// Above this limit, or when a write waits for the budget, the client gives up the oldest copies for a slow node
+    /// and leaves repair marks on a co-owner. It keeps waiting for a node that answers in time. A higher limit rides
+    /// out longer pauses without the need for a repair. At `budget_bytes` or above, copies are given up only when the
+    /// budget is full, so writes then wait until the marks are written.
     pub node_budget_bytes: Option<usize>,
-    /// Most rows in one encoded part; larger parts are split. Default 20,000.
+    /// Maximum number of rows in one encoded part. Larger parts are split. Default 20,000.
     pub max_part_rows: usize,
-    /// How far a version from elsewhere may be ahead of the wall clock for the client to adopt it. Default 60
-    /// s, as on the nodes.
+    /// The client adopts a version from a node or another client only if it is at most this far ahead of the wall
+    /// clock. Default 60 s, as on the nodes.
     pub max_clock_skew: Duration,
     /// How long a new client waits for its first map, and for each node's first connection.
     /// Default 5 s.
     pub connect_timeout: Duration,
-    /// How long a call waits for the first dials of a minority of the nodes. Default 500 ms. More suits slow
-    /// networks, but a dead node costs a new client this much, once.
+    /// How long a call waits for the first connections to the remaining minority of the nodes. Default 500 ms. A longer
+    /// time suits slow networks, but a dead node delays each new client once by this time.
     pub settle: Duration,
-    /// How long after a write's deadline its background work goes on when no node takes a copy or a hint.
-    /// Default 60 s. Then the client gives the copy up, and counts it.
+    /// How long after a write's deadline the client keeps trying to place a copy or a hint that no node accepts.
+    /// Default 60 s. The client then gives the copy up, and counts it in a metric.
     pub abandon_after: Duration,
-    /// How long [`Client::close`](crate::Client::close) waits for writers and for copies under way. Default 20 s: a
-    /// copy that a slow owner does not store takes this long to be marked for repair, if its write has a
-    /// timeout of 10 s. Less ends sooner when no node can be reached, but gives up what is under way then.
+    /// How long [`Client::close`](crate::Client::close) waits for writers and for copies in flight. Default 20 s, which
+    /// is enough to leave a repair mark for a slow owner if the write has a timeout of 10 s. A shorter time closes
+    /// sooner when no node is reachable, but gives up the copies that are still in flight.
     pub close_timeout: Duration,
-    /// Encoded bytes of all pages of a query together, those included that come before the ones before them have
-    /// been read. Default 64 MiB. Each owner of a shard that is read has a page of at least 256 KiB, so a query of
-    /// more than 256 of them takes more. More reads many shards faster; 1 reads nothing early.
+    /// Maximum encoded bytes of all pages of one query, including prefetched pages. Default 64 MiB. Each replica that
+    /// the query reads needs a page of at least 256 KiB, so a query of more than 256 replicas exceeds the default. A
+    /// higher limit reads many shards faster; 1 turns prefetching off.
     pub query_bytes: usize,
-    /// Bytes of decoded rows that may wait for the reader of a query. Default 8 MiB. More helps a reader that
-    /// works in bursts. A larger series waits alone.
+    /// Bytes of decoded rows that a query buffers for its reader. Default 8 MiB. A larger buffer helps a reader that
+    /// works in bursts. A series that exceeds the limit is buffered alone.
     pub read_ahead_bytes: usize,
-    /// Time for a change of metadata, new groups and fields included. Default 10 s.
+    /// Timeout of a change of metadata, including the creation of shard groups and fields. Default 10 s.
     pub meta_timeout: Duration,
     /// The default write options, which [`Client::options`](crate::Client::options) returns.
     pub write: WriteOptions,
-    /// How the client follows its certificates, if the builder was given their directory.
+    /// How the client reloads its certificates, if the builder was given their directory.
     pub certificates: CertificatesConfig,
     /// Connections, lanes and windows.
     pub transport: TransportConfig,
@@ -118,25 +129,38 @@ impl Default for ClientConfig {
 }
 
 /// Options of one write.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use quorate_client::{Level, WriteOptions};
+///
+/// let options = WriteOptions::default()
+///     .consistency(Level::All)
+///     .retry_for(Duration::from_secs(60))
+///     .retention_policy("week");
+/// assert_eq!(options.retention_policy.as_deref(), Some("week"));
+/// ```
 #[derive(Clone, Debug)]
 pub struct WriteOptions {
     /// How many durable copies to wait for. Default quorum.
     pub consistency: Level,
-    /// How long to wait for them. Default 10 s.
+    /// How long to wait for those copies. Default 10 s.
     pub timeout: Duration,
-    /// How long a write is tried again, counted from its beginning; `timeout` then bounds one attempt. Only rows
-    /// that may still succeed are sent again, with the version of the first attempt. 0, the default, tries once.
+    /// How long a write is retried, counted from its start; `timeout` then limits each attempt. Only rows with a
+    /// retryable error are sent again, with the version of the first attempt. The default, 0, makes one attempt.
     pub retry_for: Duration,
-    /// The retention policy; none for the database's default.
+    /// The retention policy. `None` means the database's default policy.
     pub retention_policy: Option<String>,
-    /// Nodes that keep a hint for an owner that is down. 0, the default, means 1, or 2 for `any`.
+    /// Number of nodes that keep a hint for an owner that is down. The default, 0, means 2 at level `any` and 1
+    /// otherwise.
     pub hint_copies: usize,
-    /// The version of an earlier attempt, from its receipt, to send the batch again without overwriting
-    /// anything that was written in between. None, the default, takes a new one.
+    /// The version of an earlier attempt, from its receipt. With it, sending the batch again overwrites nothing that
+    /// was written in between. The default, `None`, takes a new version.
     pub version: Option<Version>,
-    /// Most bytes of history in the receipt or the error: what the client sent to whom, when, and the answer.
-    /// 0, the default, keeps none and costs nothing; 64 KiB hold about 800 steps, enough for most writes. See
-    /// [`WriteHistory`](crate::WriteHistory).
+    /// Maximum size of the [`WriteHistory`](crate::write::WriteHistory) in the receipt or the error, which lists each
+    /// message and its answer. The default, 0, keeps no history and costs nothing. 64 KiB hold about 800 steps, which
+    /// is enough for most writes.
     pub history_bytes: usize,
 }
 

@@ -1,8 +1,8 @@
 //! What a write did, step by step, if `WriteOptions::history_bytes` asks for it.
 //!
-//! Invariants: memory is bounded, what does not fit is counted; a write that was not asked to keep any pays a
-//! test of an option for each step and allocates nothing. Steps go on after the caller has heard, as the work
-//! does. The write path takes notes here; `tree` prints them.
+//! Invariants: memory is bounded, and steps that do not fit are counted. A write without a history allocates nothing
+//! and pays one `Option` check per step. Background work keeps adding steps after the write has returned. The write
+//! path records steps here, and `tree` prints them.
 
 mod tree;
 
@@ -21,57 +21,57 @@ use tokio::time::Instant;
 
 use crate::certainty::Certainty;
 
-/// The longest text kept of a reason, in bytes.
+/// Maximum length of a recorded reason, in bytes.
 const MAX_DETAIL: usize = 200;
 
 /// One thing that happened in a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Step {
-    /// The database or policy was not in the map, and a node was asked for a newer one.
+    /// The map lacked the database or policy, so the client asked a node for a newer map.
     MapAsked,
-    /// Waited so long for the first dials of nodes.
+    /// The write waited for the first connections to the nodes.
     NodesAwaited {
-        /// How long.
+        /// How long the write waited.
         took: Duration,
     },
-    /// Waited so long for what another write was asking metadata for.
+    /// The write waited for another write's request for the same fields or shard groups.
     MetaAwaited {
-        /// How long.
+        /// How long the write waited.
         took: Duration,
     },
-    /// Metadata was asked for what some rows need.
+    /// The write asked the cluster to create the fields and shard groups that some rows need.
     MetaAsked {
         /// New fields.
         fields: usize,
         /// Times without a shard group.
         groups: usize,
     },
-    /// Metadata has answered, and this client's map has it.
+    /// The cluster has answered that request, and the client's map reflects the answer.
     MetaAnswered {
-        /// Why not all of it was done.
+        /// Why some fields or groups were not created, if so.
         refused: Option<Code>,
     },
-    /// Waited so long for room in the client's budget.
+    /// The write waited for room in the client's budget.
     RoomAwaited {
-        /// How long.
+        /// How long the write waited.
         took: Duration,
         /// Whether there was room in the end.
         found: bool,
     },
-    /// Rows failed before anything of them was sent.
+    /// Rows failed before they were sent.
     RowsRefused {
-        /// How many.
+        /// The number of rows.
         rows: usize,
-        /// Why.
+        /// Why the rows failed.
         code: Code,
     },
-    /// Parts are nowhere, because their groups have changed; their rows are routed again.
+    /// Parts were refused because their groups or owners have changed, so their rows are routed again.
     Rerouted {
-        /// By the map of this index.
+        /// The index of the map that routes them.
         index: MetaIndex,
     },
-    /// The caller has its answer.
+    /// The write returned to its caller.
     Returned {
         /// Whether every row reached the level.
         reached: bool,
@@ -85,71 +85,71 @@ pub enum Step {
         /// Its encoded size.
         bytes: usize,
     },
-    /// The part has its level.
+    /// The part has reached its level.
     Reached,
     /// The part has not reached its level.
     Missed {
-        /// Why.
+        /// Why the part missed its level.
         code: Code,
-        /// Whether it can still appear.
+        /// Whether the part may still be stored.
         certainty: Certainty,
     },
     /// The copy was sent to the owner.
     Sent {
-        /// The number of hints for others in the same message.
+        /// The number of hints for other owners in the same message.
         hints: usize,
     },
-    /// The owner has it.
+    /// The owner has stored the copy.
     Stored {
         /// Position in the owner's journal.
         sequence: Sequence,
-        /// Whether it is not synced yet.
+        /// Whether the owner has not synced the copy yet.
         buffered: bool,
     },
-    /// The owner said "not now", and is asked again.
+    /// The owner refused the copy temporarily, so the client retries.
     NotNow {
-        /// Why.
+        /// Why the owner refused.
         code: Code,
-        /// After this pause.
+        /// The delay before the retry.
         pause: Duration,
     },
-    /// The owner did not store it.
+    /// An attempt to store the copy on the owner failed.
     Failed {
-        /// Why.
+        /// Why the attempt failed.
         code: Code,
-        /// Whether it may have done so nevertheless.
+        /// Whether the owner may have stored the copy anyway.
         may_be_stored: bool,
-        /// The same for people.
+        /// The reason as text.
         detail: String,
     },
-    /// It was refused for good.
+    /// The copy was refused permanently.
     Refused {
-        /// Why.
+        /// Why the copy was refused.
         code: Code,
-        /// The same for people.
+        /// The reason as text.
         detail: String,
     },
     /// A node was asked to keep a hint for the owner.
     HintAsked {
-        /// Which.
+        /// The node that was asked.
         holder: NodeId,
-        /// Why the owner needs one.
+        /// Why the owner needs a hint.
         why: Code,
-        /// Whether it travels with that node's own copy.
+        /// Whether the hint travels in the same message as that node's own copy.
         with_copy: bool,
     },
-    /// The node keeps it.
+    /// A node has stored a hint for the owner.
     Hinted {
-        /// Which.
+        /// The node that keeps the hint.
         holder: NodeId,
         /// Position in its queue for the owner.
         sequence: Sequence,
     },
-    /// The node does not keep it.
+    /// A node did not store the hint.
     HintRefused {
-        /// Which.
+        /// The node that was asked.
         holder: NodeId,
-        /// Why.
+        /// Why the node did not store the hint.
         code: Code,
     },
     /// No live node takes a hint for the owner at the moment.
@@ -157,11 +157,11 @@ pub enum Step {
     /// The level is reached, the owner is slow, and other writes need the room: the client no longer waits for this
     /// copy.
     LetGo,
-    /// Co-owners are asked to remember that the slow owner lacks it.
+    /// The client asked co-owners to store a repair mark for the owner.
     MarkAsked,
-    /// One of them remembers.
+    /// A co-owner has stored the repair mark.
     Marked {
-        /// Which.
+        /// The node that keeps the mark.
         holder: NodeId,
     },
     /// The client gave the copy up, and no node keeps it for the owner.
@@ -169,7 +169,7 @@ pub enum Step {
 }
 
 impl Step {
-    /// A reason of bounded length.
+    /// Truncates a reason to `MAX_DETAIL` bytes on one line.
     pub(crate) fn detail(text: &str) -> String {
         let end = text.char_indices().map(|(at, one)| at + one.len_utf8());
         let end = end.take_while(|end| *end <= MAX_DETAIL).last().unwrap_or(0);
@@ -185,14 +185,14 @@ impl Step {
     }
 }
 
-/// A step, when, and what it was about.
+/// A step with its time, and the part and owner that it concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HistoryEntry {
-    /// Since the write's start.
+    /// The time since the start of the write.
     pub at: Duration,
-    /// The part, by order of starting; none for the write as a whole.
+    /// The number of the part, in order of starting. `None` means the write as a whole.
     pub part: Option<u32>,
-    /// The owner whose copy of the part this is about; none for the part as a whole.
+    /// The owner whose copy the step concerns. `None` means the part as a whole.
     pub owner: Option<NodeId>,
     /// What happened.
     pub step: Step,
@@ -236,7 +236,7 @@ impl WriteHistory {
         self.0.kept().entries.clone()
     }
 
-    /// The number of steps that had no room.
+    /// The number of steps that did not fit into `history_bytes`.
     #[must_use]
     pub fn left_out(&self) -> usize {
         self.0.kept().left_out
@@ -252,7 +252,7 @@ impl WriteHistory {
     }
 }
 
-/// Receipts that say the same are equal, however it came about.
+/// The history does not affect the equality of receipts.
 impl PartialEq for WriteHistory {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -261,7 +261,7 @@ impl PartialEq for WriteHistory {
 
 impl Eq for WriteHistory {}
 
-/// Where a write, or one part of it, takes notes, if anybody wants them.
+/// Records the steps of a write or of one part. It does nothing if no history was requested.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Notes {
     recorder: Option<Arc<Recorder>>,
@@ -269,7 +269,7 @@ pub(crate) struct Notes {
 }
 
 impl Notes {
-    /// Notes of at most so many bytes; of none at all for 0.
+    /// Starts a history of at most `most_bytes` bytes, or no history for 0.
     pub(crate) fn new(
         most_bytes: usize,
         database: &str,
@@ -301,17 +301,17 @@ impl Notes {
         Self { recorder: self.recorder.clone(), part: number }
     }
 
-    /// About the write, or the part.
+    /// Records a step of the whole write or part.
     pub(crate) fn add(&self, step: impl FnOnce() -> Step) {
         self.note(None, || Some(step()));
     }
 
-    /// About the copy of one owner.
+    /// Records a step of one owner's copy.
     pub(crate) fn of(&self, owner: NodeId, step: impl FnOnce() -> Step) {
         self.note(Some(owner), || Some(step()));
     }
 
-    /// As [`Self::of`], where there may be nothing to note.
+    /// Records a step if `step` returns one.
     pub(crate) fn note(&self, owner: Option<NodeId>, step: impl FnOnce() -> Option<Step>) {
         let Some(recorder) = &self.recorder else { return };
         let Some(step) = step() else { return };
@@ -325,7 +325,7 @@ impl Notes {
         kept.entries.push(HistoryEntry { at, part: self.part, owner, step });
     }
 
-    /// For the receipt.
+    /// The history for the receipt.
     pub(crate) fn history(&self) -> Option<WriteHistory> {
         self.recorder.clone().map(WriteHistory)
     }
@@ -353,7 +353,7 @@ mod tests {
         let detail = Step::detail(&"ä".repeat(5_000));
         assert!(detail.len() <= MAX_DETAIL);
         notes.add(|| Step::Refused { code: Code::Io, detail });
-        // A reason is long; what is short still fits.
+        // The long reason did not fit, but short steps still do.
         for _ in 0..3 {
             notes.add(|| Step::MapAsked);
         }

@@ -1,7 +1,7 @@
-//! Line protocol, straight into a batch and on its way.
+//! Parses line protocol into a batch, and writes it.
 //!
-//! Invariant: a line that is refused never costs its neighbours, and is told whatever becomes of them.
-//! The parser is [`quorate_protocol::line`].
+//! Invariant: an invalid line never affects the other lines, and is reported whether or not their write succeeds. The
+//! parser is [`quorate_protocol::line`].
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -19,15 +19,21 @@ use crate::{
     write::{Full, write},
 };
 
-/// How lines are read and written.
+/// How line protocol is parsed and written.
+///
+/// ```
+/// use quorate_client::write::{LineOptions, line::Precision};
+///
+/// let options = LineOptions::default().precision(Precision::Seconds);
+/// ```
 #[derive(Clone, Debug, Default)]
 pub struct LineOptions {
     /// The unit of the times in the text. Default nanoseconds.
     pub precision: Precision,
-    /// The time of lines without one, ns since the Unix epoch, truncated to `precision`. None, the
-    /// default, takes the time of the call.
+    /// The time of lines that have none, in ns since the Unix epoch, truncated to `precision`. The default, `None`,
+    /// uses the time of the call.
     pub default_time: Option<i64>,
-    /// How the good lines are written.
+    /// How the valid lines are written.
     pub write: WriteOptions,
 }
 
@@ -42,7 +48,7 @@ impl LineOptions {
 setters!(LineOptions { precision: Precision, default_time: i64, write: WriteOptions });
 
 impl From<&WriteOptions> for LineOptions {
-    /// Times in nanoseconds, lines without one get the time of the call.
+    /// Uses these write options, times in nanoseconds, and the time of the call for lines without a time.
     fn from(write: &WriteOptions) -> Self {
         Self { write: write.clone(), ..Self::default() }
     }
@@ -51,11 +57,11 @@ impl From<&WriteOptions> for LineOptions {
 /// The result of a text whose valid lines have reached their level.
 #[derive(Clone, Debug)]
 pub struct LinesReceipt {
-    /// Where the good lines are.
+    /// The receipt for the valid lines.
     pub receipt: Receipt,
-    /// Lines that were neither blank nor comments.
+    /// Number of lines that were neither blank nor comments.
     pub lines: usize,
-    /// The lines that were refused, in order: nothing of them was written.
+    /// The invalid lines, in order. No part of them was written.
     pub rejected: Vec<LineError>,
 }
 

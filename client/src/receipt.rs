@@ -1,6 +1,6 @@
-//! What a write tells its caller: where every part is durable, and what was dropped.
+//! The receipt of a write: where each part is durable, and which points were dropped.
 //!
-//! Invariant: a receipt says only what a node has answered, or what was never sent; whatever is not known is
+//! Invariant: a receipt reports only what nodes have answered and which copies were never sent. Every other copy is
 //! [`CopyState::Outstanding`].
 
 pub(crate) mod copy_progress;
@@ -44,8 +44,8 @@ pub enum CopyState {
     },
     /// Refused by the owner before it stored anything, or never sent, because the level could not be reached.
     Refused,
-    /// Not known yet, and perhaps never. The background work goes on, and
-    /// [`Client::converged`](crate::Client::converged) follows it.
+    /// The result was not known when the receipt was returned. The client keeps working on the copy, and
+    /// [`Client::converged`](crate::Client::converged) waits for it.
     Outstanding,
 }
 
@@ -88,7 +88,7 @@ pub struct PartReceipt {
     pub rows: usize,
     /// Whether the part reached the write's level.
     pub reached: bool,
-    /// One per owner of the shard.
+    /// One copy per owner of the shard.
     pub copies: Vec<OwnerCopy>,
     /// What became of the copies after the receipt was returned.
     pub(crate) tracker: CopyTracker,
@@ -126,7 +126,7 @@ impl Dropped {
 pub struct Receipt {
     /// The version of all its rows.
     pub version: Version,
-    /// The index of the map that it was routed by.
+    /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,
     /// The level that was asked for.
     pub level: Level,
@@ -160,7 +160,7 @@ impl Receipt {
     }
 }
 
-/// Such as `20 rows in 2 parts at quorum: 5 stored, 1 hinted`: rows, then their copies.
+/// Prints the rows and the states of their copies, such as `20 rows in 2 parts at quorum: 5 stored, 1 hinted`.
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let parts = self.parts.iter().filter(|part| part.reached).count();

@@ -1,29 +1,30 @@
-//! A folder that keeps points which the cluster does not take at once, also through a restart of the application.
+//! A spool is a directory that buffers points while the cluster does not accept them. It survives restarts of the
+//! application.
 //!
 //! ```no_run
-//! use quorate_client::{Client, Point, Spool};
+//! use quorate_client::{Client, Point, spool::Spool};
 //!
 //! # async fn example(client: Client, now_ns: i64) -> Result<(), Box<dyn std::error::Error>> {
 //! let writer = client.spooled_writer("metrics", Spool::at("/var/lib/app/spool"))?;
 //! let point = Point::builder("door").tag("room", "7").field("open", true).at(now_ns)?;
-//! // In the cluster, or synced in the folder: nothing that happens to this process can lose it now.
+//! // The point is now in the cluster or synced in the spool, so a crash of this process cannot lose it.
 //! writer.write(&point).await?;
 //! writer.close().await;
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! A point with the outcome [`Pushed::Written`] was never in the folder, unless the cluster was slow. A point with the
-//! outcome [`Pushed::Spooled`] is synced in the folder, and is sent from there as soon as the cluster takes it. It
-//! keeps the version of its push: it overwrites what was written before the push, and nothing that was written later.
-//! It may be sent twice, which changes nothing.
+//! The result [`Pushed::Written`] means that the cluster has the point. The result [`Pushed::Spooled`] means that the
+//! point is synced in the spool, which sends it as soon as the cluster accepts it. A spooled point keeps the version of
+//! its push: it overwrites values that were written before the push, and never values that were written later. The
+//! spool may send a point twice, which is harmless.
 //!
-//! Points that the cluster refuses for good, for example because a field has another type, hold up no others. If their
-//! push was already answered with `Spooled`, they are kept in `refused/` in the folder, as lines with the reason, and
-//! the log says what to do.
+//! Points that the cluster refuses permanently, for example because a field has another type, do not hold up other
+//! points. If their push has already returned `Spooled`, the spool saves them in its subdirectory `refused/` as line
+//! protocol, together with the reason. The log then says what to do.
 //!
-//! Reading order: [`Spool`] here; `store` has all that is open, `folder` whose it is and what was there, `entry` what a
-//! record holds, `log` the writing side, `shelf` the reading side, `drain` sends.
+//! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
+//! `log` appends records, `catalog` reads them, and `drain` sends them to the cluster.
 //!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
@@ -51,9 +52,10 @@ pub(crate) use self::{directory::Owner, drain::Drain, entry::Entry, store::Store
 pub use crate::error::SpoolError;
 use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};
 
-/// The folder of a writer, for points that the cluster does not take at once.
+/// The directory and settings of a writer's spool. Pass it to
+/// [`Client::spooled_writer`](crate::Client::spooled_writer).
 ///
-/// One writer at a time uses a folder, and only for one database of one cluster.
+/// A directory belongs to one database of one cluster, and only one writer at a time can use it.
 #[derive(Clone, Debug)]
 #[must_use = "nothing is kept before Client::spooled_writer"]
 pub struct Spool {
@@ -65,12 +67,12 @@ pub struct Spool {
     pub(crate) create_database: Option<PolicyOptions>,
     disk: Arc<dyn Disk>,
     executor: Executor,
-    /// Whether the disk is the system's.
+    /// False in simulations, whose directories cannot be locked.
     is_system_disk: bool,
 }
 
 impl Spool {
-    /// A spool in this folder, which is created if it is missing.
+    /// A spool in this directory, which is created if it is missing.
     pub fn at(directory: impl Into<PathBuf>) -> Self {
         Self {
             directory: directory.into(),
@@ -85,29 +87,30 @@ impl Spool {
         }
     }
 
-    /// Sets how many bytes the files may have together. Default 1 GiB, room for some ten million small points. When
-    /// it is full, pushes that the cluster does not take fail, with [`Code::Busy`](quorate_protocol::code::Code::Busy).
-    /// The spool leaves 24 MiB of its disk free, or `bytes` if that is less. Without more room, such pushes fail with
-    /// [`Code::DiskFull`](quorate_protocol::code::Code::DiskFull).
+    /// Sets the maximum total size of the spool's files. Default 1 GiB, which holds about ten million small points.
+    /// When the spool is full, pushes that the cluster does not accept fail with
+    /// [`Code::Busy`](quorate_protocol::code::Code::Busy). The spool also leaves 24 MiB of its disk free, or `bytes` if
+    /// that is less; at that limit, such pushes fail with [`Code::DiskFull`](quorate_protocol::code::Code::DiskFull).
     pub fn max_bytes(self, bytes: u64) -> Self {
         Self { max_bytes: bytes, ..self }
     }
 
-    /// Sets how long a push waits for a slow cluster before its point goes to the disk. Default 500 ms. Less answers
-    /// sooner, more writes less to the disk. A push does not wait if the cluster is known to be down, or if an earlier
-    /// push has waited in vain and the cluster has taken nothing since. So an outage costs this time once.
+    /// Sets how long a push waits for a slow cluster before its point is spooled. Default 500 ms. A shorter timeout
+    /// answers sooner, and a longer timeout writes less to the disk. A push does not wait if the cluster is known to be
+    /// down, or if an earlier push has timed out and the cluster has accepted nothing since. An outage therefore causes
+    /// this delay only once.
     pub fn patience(self, timeout: Duration) -> Self {
         Self { cluster_timeout: timeout.min(FOREVER), ..self }
     }
 
-    /// Sets how long [`Writer::close`](crate::Writer::close) goes on to send what is in the folder. Default 5 s.
-    /// It returns sooner when all is sent, or when the cluster takes nothing.
+    /// Sets how long [`Writer::close`](crate::Writer::close) keeps sending spooled points. Default 5 s. It returns
+    /// sooner if the spool is empty, or if the cluster accepts nothing.
     pub fn close_timeout(self, timeout: Duration) -> Self {
         Self { close_timeout: timeout, ..self }
     }
 
-    /// Sets how the writer makes batches. Its `attempts`, its `backoff` and the `retry_for` of its options are not
-    /// used: points that fail and may still succeed go to the folder, and are sent from there until they succeed.
+    /// Sets how the writer makes batches. The settings `attempts`, `backoff` and `options.retry_for` are ignored:
+    /// points with a retryable error are spooled, and the spool retries them until they succeed.
     pub fn writer(self, writer: WriterConfig) -> Self {
         Self { writer, ..self }
     }
@@ -118,13 +121,13 @@ impl Spool {
         Self { create_database: Some(policy), ..self }
     }
 
-    /// Sets what the files are made with and where blocking work runs, for simulations. The folder is not locked then.
+    /// Replaces the file system and the executor for blocking work, for simulations. The directory is then not locked.
     pub fn files(self, disk: Arc<dyn Disk>, executor: Executor) -> Self {
         Self { disk, executor, is_system_disk: false, ..self }
     }
 }
 
-/// What a spool contains, and how its other points ended.
+/// The size of a spool, and its losses.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SpoolStats {
@@ -132,8 +135,8 @@ pub struct SpoolStats {
     pub points: u64,
     /// Bytes of all files, including damaged ones and those in `refused/`.
     pub bytes: u64,
-    /// Points that the cluster has refused for good since the spool was opened; they are in `refused/`.
+    /// Points that the cluster has refused permanently since the spool was opened. They are saved in `refused/`.
     pub refused: u64,
-    /// Records that could not be read since the spool was opened; the files that had them are kept.
+    /// Unreadable records found since the spool was opened. The spool keeps the files that contain them.
     pub damaged: u64,
 }

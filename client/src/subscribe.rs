@@ -1,8 +1,8 @@
-//! Subscriptions: every batch of a policy that its owners have synced, as it comes.
+//! Subscriptions deliver each batch of a retention policy as soon as an owner has synced it.
 //!
 //! ```no_run
 //! # async fn example(client: quorate_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-//! use quorate_client::Event;
+//! use quorate_client::subscribe::Event;
 //!
 //! let mut subscription = client.subscribe("metrics", None).await?;
 //! while let Some(event) = subscription.next().await {
@@ -12,7 +12,7 @@
 //!                 println!("{}: {} rows", String::from_utf8_lossy(&key), rows.len());
 //!             }
 //!         }
-//!         // Whatever was missed can be read back by a query.
+//!         // A query can read the rows that were missed.
 //!         Event::Gap(gap) => println!("shard {}: {}", gap.shard, gap.reason),
 //!         _ => {}
 //!     }
@@ -21,34 +21,44 @@
 //! # }
 //! ```
 //!
-//! **What comes.** Every batch that is stored after [`Client::subscribe`](crate::Client::subscribe) has returned, in
-//! all shards of the policy, including those of later groups and batches that an owner gets late, as a hint. Batches
-//! that were on their way to an owner at that moment may come too. For each shard one owner sends the batches, in the
-//! order in which it stored them. This is not the order of their versions. If that owner lacks a batch for longer than
-//! [`SubscribeOptions::patience`] while another owner has it, the other one sends from then on.
+//! # Which batches arrive
 //!
-//! **How often.** At least once. After a change of owners, batches that have already come are left out, as far as they
-//! are remembered ([`SubscribeOptions::remembered`]). [`Client::resend`](crate::Client::resend) writes rows again as a
-//! new batch, which also comes. Versions tell which row is newer.
+//! A subscription delivers every batch that is stored after [`Client::subscribe`](crate::Client::subscribe) has
+//! returned. This covers all shards of the policy, including shards that are created later, and batches that reach an
+//! owner late, as hints. Batches that were in flight at the start may arrive too.
 //!
-//! **Gaps.** A [`Gap`] comes where batches were left out, or may have been. If the consumer is too slow, whole batches
-//! are left out and counted; writes never wait for it. If the followed owner goes down or falls silent, another one
-//! continues without a gap, unless:
+//! For each shard, one owner, the source, sends the batches in the order in which it stored them. That is not the order
+//! of their versions. The other owners send only the names of their batches. If the source lacks a batch for longer
+//! than [`SubscribeOptions::patience`] while another owner has it, that owner becomes the source.
+//!
+//! # Duplicates
+//!
+//! Delivery is at least once. After a change of source, the subscription skips the batches that it remembers having
+//! delivered ([`SubscribeOptions::remembered`]). [`Client::resend`](crate::Client::resend) writes rows again as a new
+//! batch, which is also delivered. Compare versions to find the newer of two rows.
+//!
+//! # Gaps
+//!
+//! A [`Gap`] reports that batches were missed, or may have been. If the consumer is too slow, whole batches are dropped
+//! and counted; writes never wait for a consumer. If the source goes down or falls silent, another owner continues
+//! without a gap, unless:
 //!
 //! - the new owner was down, or unknown, when the subscription began to follow the shard;
 //! - the new owner no longer keeps all batches that this client may lack: it has folded them before a restart, or has
 //!   stored more than its limit (`[feed]` in its settings) while this client did not reach it;
-//! - the new owner has named more than [`SubscribeOptions::pending`] batches that no followed owner has sent;
+//! - the new owner has named more than [`SubscribeOptions::pending`] batches that no source has sent;
 //! - the shard is new, and its first batches were folded before the subscription followed it;
 //! - the journal of the new owner was damaged.
 //!
-//! A query whose times begin before the gap reads what was missed.
+//! To read the missed rows, run a query that starts before the gap.
 //!
-//! **Memory.** [`SubscribeOptions::buffer_bytes`], about 100 bytes for each batch in `remembered`, and 40 bytes for
-//! each name in `pending` of each shard and owner, if owners differ that much.
+//! # Memory
 //!
-//! Invariants, beside these: `shards` decides and has no I/O, `stream` runs one stream per node, `direct`
-//! follows map and connections; nothing waits for the consumer.
+//! A subscription takes [`SubscribeOptions::buffer_bytes`], plus about 100 bytes per `remembered` batch. If the owners
+//! differ, it also takes 40 bytes per `pending` name, for each shard and owner.
+//!
+//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one stream per node, and `direct` reacts
+//! to changes of the map and the connections. None of them ever waits for the consumer.
 
 mod batch;
 mod direct;
@@ -85,37 +95,37 @@ pub use self::{
 use self::{events::Events, filter::Filter, shards::Shards};
 use crate::{cluster, config::setters, core::Core, error::Error};
 
-/// What a subscription brings, and its limits.
+/// The filter and the limits of a subscription.
 ///
 /// ```
-/// use quorate_client::SubscribeOptions;
+/// use quorate_client::subscribe::SubscribeOptions;
 ///
-/// let options = SubscribeOptions::default().measurement("cpu").measurement("disk");
+/// let options = SubscribeOptions::default().measurement("cpu").measurement("disk").buffer_bytes(64 << 20);
 /// assert_eq!(options.measurements.len(), 2);
 /// ```
 #[derive(Clone, Debug)]
 pub struct SubscribeOptions {
-    /// Names of the measurements whose rows are wanted, as people write them. Default none, which means all. Nodes send
-    /// whole batches all the same, and a gap may be one of other measurements.
+    /// The unescaped names of the measurements to deliver. The default, an empty list, means all measurements. The
+    /// filter runs in the client, so nodes still send whole batches, and a gap may concern other measurements.
     pub measurements: Vec<Bytes>,
-    /// Bytes of batches that wait for [`Subscription::next`]. Default 16 MiB. More tolerates longer pauses of
-    /// the consumer. What does not fit is left out and reported as a gap. A batch that is larger than this is
-    /// accepted alone.
+    /// Bytes of batches that are buffered for the consumer. Default 16 MiB. A larger buffer tolerates longer pauses of
+    /// the consumer. Batches that do not fit are dropped and reported as a gap. An empty buffer accepts one batch of
+    /// any size.
     pub buffer_bytes: usize,
-    /// Number of batches, for all shards together, that are remembered so that none comes twice. Default 65,536.
-    /// More is needed if owners lag for longer.
+    /// Number of delivered batches, over all shards, that the subscription remembers in order to skip duplicates.
+    /// Default 65,536. Owners that lag for longer need a higher number.
     pub remembered: usize,
-    /// Names of batches that one owner has and the followed one has not sent, per shard and owner.
-    /// Default 4,096. More outlasts a followed owner that lags for longer without a gap.
+    /// Maximum number of batches, per shard and owner, that this owner has named and the source has not sent yet.
+    /// Default 4,096. With a higher limit, the source may lag for longer without causing a gap.
     pub pending: usize,
-    /// How long the present owner may lack a batch that another owner has, before the subscription changes to
-    /// that one. Default 2 s. With less, batches that reach an owner as hints arrive sooner; with more, the
-    /// owner changes less often.
+    /// How long the source may lack a batch that another owner has, before that owner becomes the source. Default 2 s.
+    /// With a shorter time, batches that reach the source only as hints arrive sooner. With a longer time, the source
+    /// changes less often.
     pub patience: Duration,
     /// How long [`Client::subscribe`](crate::Client::subscribe) waits for an owner of every shard. Default 10 s.
     pub start_timeout: Duration,
-    /// How long a node may be silent before it gets a ping. Default 500 ms. A node that does not answer the ping
-    /// is mute after the transport's `mute_after`. Less detects dead nodes sooner.
+    /// How long a node may be silent before it gets a ping. Default 500 ms. A node that does not answer the ping counts
+    /// as down after the transport's `mute_after`. A shorter time detects dead nodes sooner.
     pub silence: Duration,
 }
 
@@ -143,7 +153,7 @@ impl Default for SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Only this measurement, and those that other calls name.
+    /// Adds a measurement to the filter. Without any call, all measurements are delivered.
     #[must_use]
     pub fn measurement(mut self, name: impl AsRef<[u8]>) -> Self {
         self.measurements.push(Bytes::copy_from_slice(name.as_ref()));
@@ -151,8 +161,8 @@ impl SubscribeOptions {
     }
 }
 
-/// A running subscription. Dropping it ends everything at once. It keeps its client alive;
-/// [`Client::close`](crate::Client::close) ends it.
+/// A running subscription, which is a [`Stream`] of events. Dropping it unsubscribes at once. It keeps its client
+/// alive, and ends when [`Client::close`](crate::Client::close) is called.
 #[derive(Debug)]
 pub struct Subscription {
     shared: Arc<Shared>,
@@ -161,17 +171,17 @@ pub struct Subscription {
 }
 
 impl Subscription {
-    /// Waits for the next event. May be dropped and called again. Returns `None` after the client was closed, or
-    /// after an error.
+    /// Waits for the next event. Returns `None` after the client was closed, or after an error. This method is cancel
+    /// safe.
     ///
     /// # Errors
-    /// [`Error::Refused`] with [`Code::DatabaseNotFound`] or [`Code::PolicyNotFound`] when it was dropped;
-    /// with [`Code::Unauthorised`] and the like if all owners of a shard refuse for good.
+    /// [`Error::Refused`] with [`Code::DatabaseNotFound`] or [`Code::PolicyNotFound`] if the database or policy was
+    /// dropped, or with a code such as [`Code::Unauthorised`] if all owners of a shard refuse permanently.
     pub async fn next(&mut self) -> Option<Result<Event, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }
 
-    /// The next event if it is already here.
+    /// Returns the next event if one is buffered, without waiting.
     ///
     /// # Errors
     /// As [`Self::next`].
@@ -204,9 +214,9 @@ struct Shared {
     filter: Filter,
     shards: Mutex<Shards>,
     events: Mutex<Events>,
-    /// Something is to be decided again.
+    /// Notified when the choice of sources must be made again.
     changed: Notify,
-    /// A shard has begun, or a node has failed.
+    /// Notified when an owner starts to answer for a shard, or a node fails.
     progress: Notify,
 }
 
@@ -219,7 +229,7 @@ impl Shared {
         self.events.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Nothing more comes.
+    /// Ends the subscription after the events that are already buffered.
     fn end(&self, why: Option<Error>) {
         self.events().end(why);
         self.wake_consumer();
@@ -292,7 +302,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         () = stop.cancelled() => {}
         () = direct::run(&shared, &stop) => {}
     }
-    // What was told before stays first.
+    // An error that was recorded earlier is kept.
     shared.end(None);
     stop.cancel();
 }
@@ -310,7 +320,7 @@ async fn begun(shared: &Shared, deadline: Instant) -> Result<(), Error> {
         if waits.all_refuse || timeout_at(deadline, progress).await.is_err() {
             return match waits.refused() {
                 Some(error) => Err(error),
-                // Only by name: whoever is late then counts as late.
+                // Every shard has a source. Owners that have not started to send names count as late.
                 None => Ok(()),
             };
         }

@@ -1,11 +1,12 @@
-//! Puts single points from many tasks into batches, and tells each task the outcome of its own point.
+//! A [`Writer`] collects single points from many tasks into batches, and gives each task the result of its own point.
 //!
-//! Reading order: [`Writer`] here, its [`WriterConfig`]; `key` says with which others a point travels, `lane`
-//! which batch of those goes when, `state` keeps the order between them, `open` waits, `send` brings a batch to its
-//! end, and `spooled` does where there is a folder for what the cluster does not take ([`crate::spool`]); `close` ends
-//! a writer. Invariants: every push gets exactly one outcome; memory is bounded by the budget, a share of which each
-//! point holds until then; of two pushes of one series and time that one task makes one after the other, the later
-//! wins; nothing is awaited under the lock.
+//! Invariants: every push gets exactly one result. Each point holds a share of the budget until then, which bounds
+//! memory. If one task pushes two points with the same series and time, the later point wins. Nothing is awaited under
+//! the lock.
+//!
+//! Reading order: `key` groups points, `lane` decides when a batch is sent, and `state` keeps the order between lanes.
+//! `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
+//! writer.
 
 mod close;
 mod config;
@@ -66,12 +67,36 @@ use crate::{
     write::target::Target,
 };
 
-/// What a point takes in memory beside its own bytes: its rows, its outcome, its share of the budget.
+/// Memory that a point takes in addition to its own bytes: its row, its result channel and its permit.
 const OVERHEAD: usize = 256;
 
-/// Takes points from any number of tasks; clones share everything. When the last clone is dropped, the points
-/// that were pushed are still written, and the client stays alive until then. [`Client::close`](crate::Client::close)
-/// waits for them too.
+/// Collects single points from any number of tasks into batches. Clones share the batches and the memory budget.
+///
+/// ```no_run
+/// use std::time::SystemTime;
+///
+/// use quorate_client::{Client, ToPoint, writer::WriterConfig};
+///
+/// #[derive(ToPoint)]
+/// struct Reading {
+///     #[point(tag)]
+///     room: &'static str,
+///     celsius: f64,
+///     #[point(time)] // Without such a field, the writer uses the time of the call.
+///     at: SystemTime,
+/// }
+///
+/// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let writer = client.writer("metrics", WriterConfig::default());
+/// // Returns when the point has reached its consistency level.
+/// writer.write(&Reading { room: "hall", celsius: 20.5, at: SystemTime::now() }).await?;
+/// writer.finish().await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// If the last clone is dropped, pushed points are still written, and they keep the client alive until then.
+/// [`Client::close`](crate::Client::close) also waits for them.
 #[derive(Clone)]
 pub struct Writer {
     shared: Arc<Shared>,
@@ -83,16 +108,15 @@ pub struct Writer {
 pub enum Pushed {
     /// The point reached its level, with this version.
     Written(Version),
-    /// It is synced in the folder of a [`Client::spooled_writer`](crate::Client::spooled_writer), and goes to the
-    /// cluster from there, under this version.
+    /// The point is synced in the writer's [spool](crate::spool), which will send it to the cluster with this version.
     Spooled(Version),
     /// The point was older than its policy's retention, and was dropped.
     Dropped,
 }
 
-/// The result of a push, to be awaited. Dropping it does not cancel the push.
+/// A future for the result of a pushed point. Dropping it does not cancel the write.
 #[derive(Debug)]
-#[must_use = "the outcome of a push is told here only"]
+#[must_use = "await this to learn the result of the push"]
 pub struct Pending(oneshot::Receiver<Result<Pushed, PushError>>);
 
 impl Future for Pending {
@@ -112,12 +136,12 @@ struct Shared {
     _alive: Arc<DropGuard>,
     target: Arc<Target>,
     config: WriterConfig,
-    /// Bytes of points that may still be taken in.
+    /// Bytes of points that the writer can still accept.
     budget: Arc<Semaphore>,
     state: Mutex<Lanes>,
     counters: Counters,
     closed_at: OnceLock<Instant>,
-    /// Where points go that the cluster does not take, if there is such a place.
+    /// The spool, if the writer has one.
     store: Option<Arc<Store>>,
     stall: Stall,
     runtime: Handle,
@@ -184,12 +208,12 @@ impl Writers {
 }
 
 impl Writer {
-    /// Accepts a point as soon as there is room for it, and returns a [`Pending`] for its result. If the future
-    /// is dropped before that, nothing was accepted.
+    /// Queues a point, or a value that converts into one, and returns a [`Pending`] for its result. Waits only if the
+    /// memory budget is full. If this future is dropped during that wait, the point is not written.
     ///
     /// # Errors
-    /// [`Code::Busy`] if there is no room within the timeout of a write, [`Code::ShuttingDown`] after
-    /// [`Self::close`].
+    /// [`Code::Invalid`] if the value is not a valid point. [`Code::Busy`] if the budget stays full for the write
+    /// `timeout`. [`Code::ShuttingDown`] after [`Self::close`].
     pub async fn push<Via>(&self, value: &impl Writable<Via>) -> Result<Pending, PushError> {
         let point = &*self.point(value)?;
         let begun = Instant::now();
@@ -202,7 +226,7 @@ impl Writer {
         }
     }
 
-    /// Like [`Self::push`], but fails at once if there is no room.
+    /// Like [`Self::push`], but fails at once if the budget is full.
     ///
     /// # Errors
     /// As [`Self::push`].
@@ -217,10 +241,10 @@ impl Writer {
         }
     }
 
-    /// Pushes a point and waits for its result.
+    /// Writes a point, or a value that converts into one, and waits for its result.
     ///
     /// # Errors
-    /// As [`Self::push`], or why it did not reach its level.
+    /// As [`Self::push`], or the reason why the point did not reach its consistency level.
     pub async fn write<Via>(&self, value: &impl Writable<Via>) -> Result<Pushed, PushError> {
         self.push(value).await?.await
     }
@@ -238,7 +262,7 @@ impl Writer {
         i64::try_from(self.shared.core.env.clock.wall_ns()).unwrap_or(i64::MAX)
     }
 
-    /// Sends all points that wait, and returns when everything that was pushed before has a result.
+    /// Sends all queued points, and waits until every point pushed so far has a result.
     pub async fn flush(&self) {
         let ends = self.shared.lock().ends();
         self.send_all();
@@ -252,13 +276,13 @@ impl Writer {
         self.shared.start(jobs);
     }
 
-    /// Counts since the writer was created.
+    /// Counts of points and batches since the writer was created.
     #[must_use]
     pub fn stats(&self) -> WriterStats {
         self.shared.counters.snapshot()
     }
 
-    /// What is in the folder of this writer, and how its other points ended. All zero for a writer without a folder.
+    /// Statistics of the writer's spool. All counts are zero for a writer without a spool.
     #[must_use]
     pub fn spool(&self) -> SpoolStats {
         self.shared.store.as_ref().map(|store| store.stats()).unwrap_or_default()
@@ -283,7 +307,7 @@ impl Shared {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A point's share of the budget; all of it at most, so that no point waits for ever.
+    /// A point's share of the budget. It never exceeds the whole budget, so that a huge point does not wait forever.
     fn cost(&self, point: &Point) -> u32 {
         let value = |value: &Value| match value {
             Value::String(text) => text.len(),
@@ -308,7 +332,7 @@ impl Shared {
         if state.closed {
             return Err(PushError::closed());
         }
-        // Under the lock, so that nobody goes by an older map after somebody has gone by a newer.
+        // Read the map under the lock, so that a later push never uses an older map than an earlier push.
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
         let new = || Points::new(Batch::new(), self.core.next_version(), begun);
         let (points, number) = state.fill(key, new);
@@ -332,8 +356,8 @@ impl Shared {
         Ok(Pending(outcome))
     }
 
-    /// Takes nothing more in, and gives up what waits, beside so many points that the caller had: nothing that is left
-    /// would ever go.
+    /// Closes the writer and gives up all waiting points, because no batch can be sent any more. `lost` counts the
+    /// points of the caller's own batch.
     fn give_up(&self, lost: usize) {
         self.budget.close();
         let mut lanes = self.lock().give_up();
@@ -347,7 +371,7 @@ impl Shared {
         let stats = self.counters.snapshot();
         let name = "quorate_client_writer_given_up_points_total";
         if Counters::add(&self.counters.given_up, name, points) == 0 {
-            // Once, for all batches: each of them comes here.
+            // Every batch in flight gets here, but only the first logs the warning.
             let points = stats.in_flight();
             tracing::warn!(
                 points,
@@ -357,7 +381,7 @@ impl Shared {
         }
     }
 
-    /// Never under the lock: a runtime that has stopped drops a task here.
+    /// Spawns a task per batch. The caller must not hold the lock: a stopped runtime drops the task here, which locks.
     fn start(&self, jobs: Vec<Job>) {
         for (slot, points) in jobs {
             match &self.store {

@@ -1,7 +1,7 @@
 //! A history as a tree: the write, its parts, the owners of each, and what became of their copies.
 //!
-//! Invariant: every step that was kept is in it once, with its time since the write's start; parts stand
-//! in order of starting, owners by id.
+//! Invariant: the tree shows every recorded step once, with its time since the start of the write. Parts appear in
+//! order of starting, and owners in order of id.
 
 use std::fmt;
 
@@ -145,7 +145,7 @@ impl Step {
             Self::NotNow { code, pause } => write!(f, "{code}: again in {pause:.0?}"),
             Self::Failed { code, may_be_stored, detail } => {
                 let what = if *may_be_stored { "may be stored" } else { "not stored" };
-                // The detail of a node that is down says so.
+                // If the node is down, the detail already says so.
                 match (code, detail.is_empty()) {
                     (_, true) => write!(f, "{what}: {code}"),
                     (Code::Unavailable, false) => write!(f, "{what}: {detail}"),

@@ -1,9 +1,8 @@
-//! What becomes of a part's copies after its caller has heard.
+//! Tracks the copies of a part after the write has returned.
 //!
-//! Invariant: only what nodes have answered, and never less than before. The part's collector writes it,
-//! each receipt of the part reads it. Bound: one record per part, which lives as long as the part is under
-//! way (the client's budget bounds those) or a receipt of it is kept (the application bounds those); per
-//! owner it has two words and at most `hint_copies` hints.
+//! Invariants: the record holds only what nodes have answered, and never loses information. The part's collector writes
+//! it, and each receipt of the part reads it. A record lives while its part is in flight, which the client's budget
+//! bounds, or while the application keeps a receipt. Per owner it holds a few words and at most `hint_copies` hints.
 
 use quorate_protocol::id::{NodeId, Sequence};
 use tokio::sync::watch;
@@ -11,29 +10,29 @@ use tokio::sync::watch;
 /// One owner's copy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
-    /// The owner has it.
+    /// The owner has stored the copy.
     pub(crate) held: bool,
-    /// The owner refused it, or nobody will keep a hint of it for the owner.
+    /// The owner refused the copy, or no node will keep a hint of it.
     pub(crate) refused: bool,
-    /// Who remembers that the owner lacks it.
+    /// The node that keeps a repair mark for the copy.
     pub(crate) marked: Option<NodeId>,
-    /// Where its hints are.
+    /// The holder and position of each hint.
     pub(crate) hints: Vec<(NodeId, Sequence)>,
-    /// The client does nothing more about it, whatever it still does about others.
+    /// The client has stopped working on this copy, although it may still work on others.
     pub(crate) ended: bool,
 }
 
-/// The collector's end; dropped when every copy has come to its end, or was given up.
+/// The writing side, which the collector drops when every copy has finished or was given up.
 #[derive(Debug)]
 pub(crate) struct Record(watch::Sender<Vec<Progress>>);
 
 impl Record {
-    /// For so many owners.
+    /// Creates a record for this number of owners.
     pub(crate) fn new(owners: usize) -> Self {
         Self(watch::Sender::new(vec![Progress::default(); owners]))
     }
 
-    /// Notes something about the copy of the owner at this place.
+    /// Updates the progress of the owner with this index.
     pub(crate) fn note(&self, owner: usize, change: impl FnOnce(&mut Progress)) {
         self.0.send_modify(|copies| copies.get_mut(owner).map_or((), change));
     }
@@ -43,7 +42,7 @@ impl Record {
     }
 }
 
-/// A receipt's end.
+/// The reading side, which each receipt holds.
 #[derive(Clone, Debug)]
 pub(crate) struct CopyTracker {
     copies: watch::Receiver<Vec<Progress>>,
@@ -54,9 +53,9 @@ pub(crate) struct CopyTracker {
 }
 
 impl CopyTracker {
-    /// How the copy of the owner at this place stands, and whether the client still works on it.
+    /// Returns the progress of the owner with this index, and whether the client still works on that copy.
     pub(crate) fn copy(&self, owner: usize) -> (Progress, bool) {
-        // First whether it is over: what was noted before that is there then.
+        // Check for the end first, so that the progress read afterwards includes every update before the end.
         let working = self.copies.has_changed().is_ok();
         let copy = self.copies.borrow().get(owner).cloned().unwrap_or_default();
         let working = working && !copy.ended;
@@ -64,7 +63,7 @@ impl CopyTracker {
     }
 }
 
-/// Receipts that say the same are equal, whatever comes later.
+/// Later progress does not affect the equality of receipts.
 impl PartialEq for CopyTracker {
     fn eq(&self, _: &Self) -> bool {
         true

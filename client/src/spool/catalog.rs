@@ -1,7 +1,7 @@
-//! What a spool has on its disk, as those see it who read and those who write.
+//! The list of a spool's segments, and the reading of their records.
 //!
-//! Invariants: a record can be read only when it is synced; each is handed out once, in order; what cannot be read
-//! is told, and never stops what lies behind it. The writing side is `log`, which alone adds and removes segments.
+//! Invariants: only synced records are readable, and each is returned once, in order. Unreadable records are reported,
+//! and never block later records. Only `log` adds and removes segments.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -22,60 +22,60 @@ use super::{
     entry::{Entry, Totals},
 };
 
-/// Failed reads of one segment after which the rest of it is given up.
+/// After this many failed reads, the rest of a segment is skipped.
 const READ_ATTEMPTS: u32 = 3;
 
 /// A file of records.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Segment {
     pub(super) header: Header,
-    /// The end of what is synced.
+    /// The offset up to which the file is synced.
     pub(super) end: u64,
-    /// Whether something in it could not be read: it is kept then.
+    /// Whether part of the file was unreadable. A damaged file is kept instead of removed.
     pub(super) damaged: bool,
 }
 
-/// Whoever has this hears that the points of a record were written without it; or, if the other side is dropped,
-/// that they were not.
+/// Receives a message if the writer's direct attempt has stored the points of a record. If the sender is dropped, the
+/// spool must send them.
 pub(crate) type Written = oneshot::Receiver<()>;
 
 /// Shared by the log and the drain.
 #[derive(Debug)]
 pub(super) struct Catalog {
     state: Mutex<Contents>,
-    /// Told when there is more to read.
+    /// Notified when new records become readable.
     pub(super) more: Notify,
 }
 
 #[derive(Debug)]
 struct Contents {
     segments: VecDeque<Segment>,
-    /// Behind the last synced record.
+    /// The sequence after the last synced record.
     next_sequence: u64,
-    /// Records whose points are still on their way without them.
+    /// Records whose points the writer is also sending directly.
     in_flight: BTreeMap<u64, Written>,
     /// Points up to the last synced record.
     points: u64,
     /// Points up to the last record that was read.
     read: u64,
-    /// Points that were handed out and have not ended.
+    /// Points that were read and are not finished yet.
     out: u64,
-    /// Bytes of files that are kept aside.
+    /// Bytes of damaged segments and refused points.
     aside: u64,
     refused: u64,
     damaged: u64,
 }
 
-/// Where reading goes on.
+/// The position at which reading continues.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cursor {
     number: u64,
     offset: u64,
-    /// What is expected next.
+    /// The sequence of the next expected record.
     pub(super) sequence: u64,
-    /// What comes before this has ended.
+    /// Records before this sequence are already finished.
     floor: u64,
-    /// Reads that have failed at this place.
+    /// Consecutive failed reads at this position.
     pub(super) failures: u32,
 }
 
@@ -90,7 +90,7 @@ impl Cursor {
     }
 }
 
-/// A record that was handed out.
+/// A record that was read from the spool.
 #[derive(Debug)]
 pub(super) struct StoredEntry {
     pub(super) sequence: u64,
@@ -134,12 +134,12 @@ impl Catalog {
         }
     }
 
-    /// A new segment takes the next records.
+    /// Adds the segment that takes the next records.
     pub(super) fn add(&self, header: Header) {
         self.state().segments.push_back(Segment { header, end: header::LENGTH, damaged: false });
     }
 
-    /// The last segment is synced up to here.
+    /// Records that the last segment is synced up to `end`.
     pub(super) fn synced(
         &self,
         end: u64,
@@ -158,7 +158,7 @@ impl Catalog {
         self.more.notify_one();
     }
 
-    /// Takes out the segments of which everything before `floor` is all there is. Those, and the first that stays.
+    /// Takes out the segments whose records all lie before `floor`. Returns them, and the first remaining segment.
     pub(super) fn release(&self, floor: u64) -> (Vec<Segment>, Option<Segment>) {
         let mut state = self.state();
         let mut gone = Vec::new();
@@ -168,29 +168,29 @@ impl Catalog {
         (gone, state.segments.front().copied())
     }
 
-    /// A file of this length is kept aside.
+    /// Counts a new damaged or refused file of this length.
     pub(super) fn kept(&self, bytes: u64) {
         self.state().aside += bytes;
     }
 
-    /// So many bytes are kept aside now.
+    /// Sets the measured size of damaged and refused files.
     pub(super) fn set_aside(&self, bytes: u64) {
         self.state().aside = bytes;
     }
 
-    /// Whether the points of a record are on their way without it.
+    /// Takes the receiver for the result of the writer's direct attempt, if this record has one.
     pub(super) fn in_flight(&self, sequence: u64) -> Option<Written> {
         self.state().in_flight.remove(&sequence)
     }
 
-    /// The points of a record have ended, so many of them refused.
+    /// Records that a record with `points` points is finished, of which `refused` were refused.
     pub(super) fn ended(&self, points: u32, refused: u32) {
         let mut state = self.state();
         state.out = state.out.saturating_sub(u64::from(points));
         state.refused += u64::from(refused);
     }
 
-    /// Hands out the next records, of about `most` bytes together but one at least; none if there are none yet.
+    /// Reads the next records, of about `limit` bytes together. Returns at least one record if any is available.
     pub(super) fn read(
         &self,
         directory: &Directory,
@@ -217,7 +217,7 @@ impl Catalog {
             if cursor.sequence < end {
                 let path = directory.path.join(name::of(segment.header.number));
                 let file = match directory.disk.open(&path, Open::Read) {
-                    // Too many open files, say: that tells nothing about this one.
+                    // An error such as "too many open files" does not mean that this file is damaged.
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
                         tracing::error!(%error, path = %path.display(), "a spool cannot be read yet");
                         cursor.failures = 1;
@@ -247,7 +247,7 @@ impl Catalog {
                     }
                 }
             }
-            // What should have been there and was not.
+            // Records that the segment should contain, but does not, are lost.
             if cursor.sequence < end {
                 self.lost(&segment, end - cursor.sequence);
                 cursor.sequence = end;
@@ -260,14 +260,14 @@ impl Catalog {
         }
         let mut state = self.state();
         if state.segments.is_empty() || cursor.sequence >= state.next_sequence {
-            // Also what the last records would have told, if they can be read no more.
+            // This also covers the points of final records that were unreadable.
             state.read = state.points;
         }
         drop(state);
         stored
     }
 
-    /// Hands out the records of one segment, until `take` has enough.
+    /// Passes the records of one segment to `take`, until it returns false.
     fn read_segment(
         &self,
         file: &dyn DiskFile,
@@ -279,7 +279,7 @@ impl Catalog {
         let (offset, sequence) = (cursor.offset, cursor.sequence);
         let mut reader = Reader::within(file, &segment.header, offset, segment.end, sequence);
         loop {
-            // Behind its last record there is at most what a failed append has left.
+            // Only leftovers of a failed append can follow the last record.
             if cursor.sequence >= end {
                 return Ok(Ended::Over);
             }
@@ -289,11 +289,11 @@ impl Catalog {
                 Found::Damaged(Damage { records, .. }) => {
                     self.lost(segment, records);
                     cursor.offset = reader.position();
-                    // The next segment begins with `end`, whatever was lost behind it.
+                    // The next segment starts at `end`, even if the damage seems to reach further.
                     cursor.sequence = reader.next_sequence().min(end);
                     continue;
                 }
-                // What a failed append has left counts for nothing.
+                // Leftovers of a failed append are ignored.
                 Found::Record(_) | Found::End { .. } => return Ok(Ended::Over),
             };
             (cursor.offset, cursor.sequence) = (reader.position(), reader.next_sequence());
@@ -313,7 +313,7 @@ impl Catalog {
         }
     }
 
-    /// Records of a segment cannot be read.
+    /// Reports unreadable records, and marks their segment as damaged.
     fn lost(&self, segment: &Segment, records: u64) {
         let number = segment.header.number;
         tracing::error!(segment = number, records, "damaged records of a spool are passed over");
@@ -327,14 +327,14 @@ impl Catalog {
 
 /// How reading a segment has ended.
 enum Ended {
-    /// There may be more in it.
+    /// The caller has enough records; the segment may have more.
     Paused,
-    /// There is not, or not yet.
+    /// The segment has no more records, at least for now.
     Over,
 }
 
 impl Contents {
-    /// Behind the last sequence of a segment.
+    /// The sequence after the last record of a segment.
     fn sequences_end(&self, index: usize) -> Option<u64> {
         self.segments.get(index)?;
         let next = self.segments.get(index + 1);

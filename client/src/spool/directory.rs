@@ -1,7 +1,7 @@
-//! The folder of a spool: whose it is, that one writer at a time has it, and which files are in it.
+//! The directory of a spool: its owner, its lock, and its files.
 //!
-//! Invariant: nothing in a folder of another cluster, database or later format is touched. What opening finds is as
-//! durable as what is appended later. Files that are not ours are left alone.
+//! Invariants: a spool of another cluster, another database or a newer format is never modified. Records found on
+//! opening are made as durable as records appended later. Unknown files are left alone.
 
 use std::{
     io,
@@ -26,53 +26,53 @@ use super::{
     entry::{Entry, Totals},
 };
 
-/// The format of the folder as a whole.
+/// The format version of the directory.
 const FORMAT: u32 = 1;
-/// The first words of the file that says whose the folder is.
+/// The start of the `identity` file, which names the spool's owner.
 const TITLE: &str = "quorate spool ";
-/// What the names of segments begin with that are kept because of damage.
+/// The name prefix of segments that are kept because they are damaged.
 const DAMAGED: &str = "damaged-";
 /// Where refused points are kept.
 const REFUSED: &str = "refused";
 
-/// Where the files of a spool are, and what they are made with.
+/// The location of a spool, and the file system that it uses.
 #[derive(Clone, Debug)]
 pub(super) struct Directory {
     pub(super) path: PathBuf,
-    /// Which it is for.
+    /// The database that the spool writes to.
     pub(super) database: String,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) executor: Executor,
-    /// Whether the disk is the system's own, on which folders can be locked.
+    /// False in simulations, whose directories cannot be locked.
     pub(super) is_system_disk: bool,
 }
 
-/// Whom a spool is for.
+/// The cluster and database that a spool belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Owner {
-    /// As in the client's certificate.
+    /// The cluster's name in the client's certificate.
     pub(crate) cluster: String,
     pub(crate) database: String,
 }
 
-/// What a folder had in it.
+/// The contents of a directory at the time of opening.
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) lock: Option<Lock>,
     pub(super) segments: Vec<Segment>,
     pub(super) next_number: u64,
     pub(super) next_sequence: u64,
-    /// What all records amount to that there have been.
+    /// Totals over all records that the spool has ever had.
     pub(super) sum: Totals,
-    /// The lowest sequence that has not ended, as far as that is noted.
+    /// The lowest unfinished sequence, according to the `sent` file.
     pub(super) floor: u64,
-    /// Bytes of what is kept aside.
+    /// Bytes of damaged segments and refused points.
     pub(super) aside: u64,
     pub(super) next_refused: u64,
 }
 
 impl Directory {
-    /// Takes the folder for this owner, and looks at what is in it.
+    /// Locks the directory for this owner, and lists its contents.
     pub(super) fn open(&self, owner: &Owner) -> Result<Opened, SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         self.disk.create_directory(&self.path).map_err(failed)?;
@@ -81,7 +81,7 @@ impl Directory {
             LockError::Held(process) => SpoolError::InUse { folder: self.path.clone(), process },
             LockError::Io(source) => failed(source),
         })?;
-        // Any folder above may be new as well. One that cannot be read was there before.
+        // Any ancestor may be new too. An ancestor that cannot be opened existed before, and needs no sync.
         for above in self.path.ancestors().skip(1) {
             let is_here = above.as_os_str().is_empty();
             let _ = self.disk.sync_directory(if is_here { Path::new(".") } else { above });
@@ -129,7 +129,7 @@ impl Directory {
         self.disk.open(path, Open::Read)?.length()
     }
 
-    /// Bytes of what is kept aside now.
+    /// Measures the current size of damaged segments and refused points.
     pub(super) fn aside(&self) -> io::Result<u64> {
         let mut bytes = 0;
         for entry in self.disk.read_directory(&self.path)? {
@@ -160,7 +160,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Looks at the header of a segment.
+    /// Adds a segment if its header is valid. Removes a blank segment, and sets a damaged segment aside.
     fn add(&self, number: u64, path: &Path, opened: &mut Opened) -> Result<(), SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let file = self.disk.open(path, Open::Read).map_err(failed)?;
@@ -172,7 +172,7 @@ impl Directory {
                 opened.segments.push(Segment { header, end, damaged: false });
             }
             Parsed::Newer(_) => return Err(SpoolError::Newer(self.path.clone())),
-            // Made in the moment in which the process before this one ended.
+            // The previous process ended while it was creating this file.
             Parsed::Blank => self.disk.remove(path).map_err(failed)?,
             Parsed::Header(_) | Parsed::Damaged => {
                 opened.aside += file.length().map_err(failed)?;
@@ -182,7 +182,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Reads the last segments up to one that has a record, which tells what all of them amount to.
+    /// Reads segments from the newest backwards until one has a record. That record gives the totals of the spool.
     fn find_end(&self, opened: &mut Opened) -> io::Result<()> {
         let mut is_last = true;
         for segment in opened.segments.iter_mut().rev() {
@@ -192,7 +192,7 @@ impl Directory {
             let end = End::of(&*file, segment)?;
             if is_last {
                 opened.next_sequence = end.next_sequence;
-                // What is found counts as if it had been synced.
+                // The data may only be in the page cache, so make it durable before relying on it.
                 renew(&*file, end.offset)?;
                 segment.end = end.offset;
                 is_last = false;
@@ -205,7 +205,7 @@ impl Directory {
         Ok(())
     }
 
-    /// The lowest sequence that has not ended; 0 if that is not noted, or not of these segments.
+    /// The lowest unfinished sequence. Returns 0 if the `sent` file is missing or refers to none of these segments.
     fn floor(&self, segments: &[Segment]) -> u64 {
         let read = || {
             let mut bytes = [0; NOTE];
@@ -213,19 +213,19 @@ impl Directory {
                 self.disk.open(&self.path.join("sent"), Open::Read)?.read_at(0, &mut bytes)?;
             Ok::<_, io::Error>((count == NOTE).then_some(bytes))
         };
-        // Nothing depends on the note: what was sent is sent again.
+        // The file is only an optimisation: without it, finished records are sent again.
         let Ok(Some(bytes)) = read() else { return 0 };
         let noted = segments.iter().find_map(|segment| noted(&segment.header, &bytes));
         noted.unwrap_or(0)
     }
 
-    /// The file that says how far the points were sent.
+    /// Writes the `sent` file, which records how far the spool has been sent.
     pub(super) fn note(&self, header: &Header, floor: u64) -> io::Result<()> {
         let file = self.disk.open(&self.path.join("sent"), Open::Create)?;
         file.write_at(0, &note(header, floor))
     }
 
-    /// Puts a segment out of the way of others, for people to look at.
+    /// Renames a damaged segment, so that it is no longer read but can be inspected.
     pub(super) fn keep_damaged(&self, number: u64) -> io::Result<()> {
         let name = name::of(number);
         let kept = self.path.join(format!("{DAMAGED}{name}"));
@@ -234,7 +234,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Keeps refused points as a file of lines, and says where.
+    /// Saves refused points as a file of line protocol, and returns its path.
     pub(super) fn keep_refused(&self, number: u64, text: &[u8]) -> io::Result<PathBuf> {
         let refused = self.path.join(REFUSED);
         self.disk.create_directory(&refused)?;
@@ -255,14 +255,14 @@ impl Directory {
             self.disk.rename(&temporary, path)
         };
         if let Err(error) = write() {
-            // A part of it would take the room that is lacking.
+            // A partial file would waste space on a disk that may be full.
             let _ = self.disk.remove(&temporary);
             return Err(error);
         }
         self.disk.sync_directory(path.parent().unwrap_or(path))
     }
 
-    /// Makes the folder this owner's, unless it is somebody else's.
+    /// Records this owner in a new spool, or checks that an existing spool belongs to this owner.
     fn claim(&self, owner: &Owner) -> Result<(), SpoolError> {
         let failed = |source| SpoolError::Io { folder: self.path.clone(), source };
         let path = self.path.join("identity");
@@ -275,7 +275,7 @@ impl Directory {
                     return Err(SpoolError::NoIdentity(self.path.clone()));
                 }
                 self.replace(&path, text.as_bytes()).map_err(failed)?;
-                // The folder itself may be new. One whose parent cannot be read was there before.
+                // The directory itself may be new. If its parent cannot be opened, the directory existed before.
                 let above = self.path.parent().filter(|above| !above.as_os_str().is_empty());
                 let _ = self.disk.sync_directory(above.unwrap_or(Path::new(".")));
                 return Ok(());
@@ -323,7 +323,7 @@ impl std::fmt::Display for Owner {
 }
 
 fn read_all(file: &dyn DiskFile) -> io::Result<String> {
-    // Names are short; what is longer is no such file.
+    // A valid identity file is short, so the read can be bounded.
     let mut bytes = vec![0; usize::try_from(file.length()?).unwrap_or(0).min(64 << 10)];
     let count = file.read_at(0, &mut bytes)?;
     bytes.truncate(count);
@@ -334,7 +334,7 @@ fn read_all(file: &dyn DiskFile) -> io::Result<String> {
 struct End {
     offset: u64,
     next_sequence: u64,
-    /// What the records amount to, up to the last one that can be read; none if there is none.
+    /// The totals up to the last readable record, or `None` if no record is readable.
     sum: Option<Totals>,
 }
 
@@ -356,10 +356,10 @@ impl End {
     }
 }
 
-/// Bytes of a note.
+/// The size of the `sent` file.
 const NOTE: usize = 20;
 
-/// Notes that everything before a sequence of this segment has ended.
+/// Encodes the `sent` file: all records before the sequence `floor` in this segment are finished.
 pub(super) fn note(header: &Header, floor: u64) -> [u8; NOTE] {
     let mut bytes = [0; NOTE];
     let (fields, checksum) = bytes.split_at_mut(16);
@@ -370,7 +370,7 @@ pub(super) fn note(header: &Header, floor: u64) -> [u8; NOTE] {
     bytes
 }
 
-/// The sequence in a note, if it is one about this segment.
+/// Decodes the `sent` file. Returns `None` if it is damaged or refers to another segment.
 pub(super) fn noted(header: &Header, bytes: &[u8; NOTE]) -> Option<u64> {
     let floor = u64::from_le_bytes(bytes.get(8..16)?.try_into().ok()?);
     (note(header, floor) == *bytes).then_some(floor)

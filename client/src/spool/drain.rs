@@ -1,8 +1,8 @@
-//! Sends what waits in a spool, from its first record on.
+//! Sends the records of a spool to the cluster, oldest first.
 //!
-//! Invariants: every record is sent with the version that its points were given when they were pushed; it leaves the
-//! folder when the cluster has its points at their level, or has refused them for good and they are kept aside; what
-//! is under way is bounded in records and bytes. One task for each open spool; `send` brings a record to its end.
+//! Invariants: every record is sent with the version that its points got when they were pushed. A record is removed
+//! only when its points have reached their level, or were refused permanently and saved in `refused/`. The number and
+//! size of the records in flight are bounded. Each open spool runs one such task; `send` delivers a single record.
 
 mod refused;
 mod send;
@@ -29,11 +29,11 @@ use super::{
 };
 use crate::{config::WriteOptions, write::target::Target};
 
-/// Records that may be under way at once.
+/// Maximum number of records in flight.
 const MAX_IN_FLIGHT: usize = 64;
-/// Bytes of lines that may be under way at once, the last record apart.
+/// No further record is sent once this many bytes of lines are in flight.
 const MAX_BYTES: usize = 8 << 20;
-/// The wait after the disk could not be read.
+/// Delay before a failed read of the disk is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The task of a spool.
@@ -41,17 +41,17 @@ pub(crate) struct Drain {
     sender: Arc<Sender>,
     cursor: Cursor,
     ready: VecDeque<StoredEntry>,
-    /// Records that were read and have not ended.
+    /// Sequences of the records that were read and are not finished yet.
     open: BTreeSet<u64>,
-    /// What the folder was told last.
+    /// The lowest unfinished sequence, as last reported to the store.
     floor: u64,
     in_flight: JoinSet<Delivery>,
-    /// Of lines under way.
+    /// Bytes of lines in flight.
     bytes: usize,
     refusals: Refusals,
-    /// Something could not be sent while the writer was being closed.
+    /// Set when a record could not be sent while the writer was closing.
     is_over: bool,
-    /// Tells that there is no such task any more, however it has ended.
+    /// Signals the end of this task, also after a panic.
     _drained: DropGuard,
 }
 
@@ -77,7 +77,7 @@ impl Drain {
         }
     }
 
-    /// Ends when the client or the writer is closed, or nobody has the writer any more.
+    /// Runs until the client or the writer is closed, or the writer is dropped.
     pub(crate) async fn run(mut self) {
         let sender = Arc::clone(&self.sender);
         let (core, store) = (sender.core(), &sender.store);
@@ -99,7 +99,7 @@ impl Drain {
                 Some(sent) = self.in_flight.join_next() => match sent {
                     Ok(sent) => self.note(sent).await,
                     Err(error) => {
-                        // A defect. Whoever opens the folder next goes on.
+                        // Only a defect gets here. The next writer that opens the spool sends the rest.
                         tracing::error!(%error, "a spool is not sent any more");
                         return;
                     }
@@ -119,7 +119,7 @@ impl Drain {
         !self.is_over && self.in_flight.len() < MAX_IN_FLIGHT && bytes < MAX_BYTES
     }
 
-    /// Begins with as many records as may be under way.
+    /// Starts sending records until the limits on records in flight are reached.
     async fn send_more(&mut self) {
         while self.has_room() {
             if self.ready.is_empty() {
@@ -134,7 +134,7 @@ impl Drain {
         }
     }
 
-    /// Takes note of what has become of a record.
+    /// Handles the result of one record.
     async fn note(&mut self, sent: Delivery) {
         self.bytes -= sent.bytes;
         if !sent.has_ended {
@@ -146,7 +146,7 @@ impl Drain {
         }
     }
 
-    /// These records leave the folder.
+    /// Marks these records as finished, so that the store can remove them.
     async fn end(&mut self, records: impl IntoIterator<Item = Delivery>) {
         for Delivery { sequence, points, refused, .. } in records {
             self.open.remove(&sequence);
@@ -163,7 +163,7 @@ impl Drain {
         }
     }
 
-    /// Puts what was refused for good into a file, and its records out of the folder.
+    /// Saves permanently refused points in a file, and then finishes their records.
     async fn keep_refused(&mut self) {
         if self.refusals.is_empty() {
             return;

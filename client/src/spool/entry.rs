@@ -1,8 +1,8 @@
-//! What one record of a spool holds: points of one write, as lines.
+//! The content of one spool record: the points of one write, as line protocol.
 //!
-//! Pure. Invariant: reading an entry back gives the same points under the same version and policy; a record says
-//! what all before it amount to, so that the last one tells the highest version and how many points there are.
-//! `SPEC.md` describes the format.
+//! Invariants: decoding an entry gives back the same points, version and policy. Each record carries the totals of all
+//! earlier records, so the last record alone gives the highest version and the number of points. `SPEC.md` describes
+//! the format. This module does no I/O.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -20,16 +20,16 @@ const HEAD: usize = 30;
 /// Points that were pushed together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Entry {
-    /// Of all of them.
+    /// The version of all points in the entry.
     pub(super) version: Version,
-    /// None for the database's default one.
+    /// `None` means the database's default policy.
     pub(super) policy: Option<String>,
     pub(super) points: u32,
     /// Canonical lines, each with its newline.
     pub(super) lines: Bytes,
 }
 
-/// What the records of a spool amount to, from the first one on.
+/// Running totals over all records of a spool.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Totals {
     pub(super) highest: Version,
@@ -46,7 +46,7 @@ impl Totals {
 }
 
 impl Entry {
-    /// These rows of a batch, each of which has a field.
+    /// Creates an entry from these rows of a batch. Each row must have a field.
     pub(crate) fn new(
         batch: &Batch,
         rows: &Selection,
@@ -58,7 +58,7 @@ impl Entry {
         Self { version, policy: policy.map(str::to_owned), points, lines: lines.into() }
     }
 
-    /// The points, and lines that are none, which only a defect can bring here.
+    /// Parses the lines into a batch. Only a defect can cause parse errors here.
     pub(super) fn batch(&self) -> (Batch, Vec<LineError>) {
         let mut batch = Batch::new();
         let read = line::parse_into(&mut batch, &self.lines, line::Options::default());
@@ -70,7 +70,7 @@ impl Entry {
         HEAD + self.policy.as_ref().map_or(0, String::len) + self.lines.len()
     }
 
-    /// The payload of its record; `before` is what the records before it amount to.
+    /// Encodes the payload of the record. `before` holds the totals of all earlier records.
     pub(super) fn encode(&self, before: Totals) -> Vec<u8> {
         let policy = self.policy.as_deref().unwrap_or_default().as_bytes();
         let mut out = Vec::with_capacity(self.encoded_len());
@@ -78,7 +78,7 @@ impl Entry {
         out.extend_from_slice(&before.highest.0.to_le_bytes());
         out.extend_from_slice(&before.points.to_le_bytes());
         out.extend_from_slice(&self.points.to_le_bytes());
-        // Names of policies are shorter than that by far; one that is not would name no policy.
+        // Valid policy names are far shorter, so truncation only affects a name that matches no policy.
         let length = u16::try_from(policy.len()).unwrap_or(u16::MAX);
         out.extend_from_slice(&length.to_le_bytes());
         out.extend_from_slice(policy.get(..usize::from(length)).unwrap_or_default());
@@ -86,7 +86,7 @@ impl Entry {
         out
     }
 
-    /// Reads a payload; none if it is not one.
+    /// Decodes a payload, or returns `None` if it is malformed.
     pub(super) fn decode(payload: &Bytes) -> Option<(Self, Totals)> {
         let mut rest: &[u8] = payload;
         let version = Version(u64::from_le_bytes(take(&mut rest)?));
@@ -108,7 +108,7 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
     Some(*head)
 }
 
-/// Appends these rows as canonical lines, and says how many there were.
+/// Appends these rows as canonical lines, and returns their number.
 pub(super) fn write_rows(out: &mut Vec<u8>, batch: &Batch, rows: &Selection) -> u32 {
     let mut written = 0;
     for (measurement, rows) in batch.measurements().iter().zip(rows) {
@@ -161,7 +161,7 @@ mod tests {
         for (n, (field, value)) in (0_i64..).zip(&values) {
             let point = Point::builder("m x").tag("t=", "v,w").field(field, value.clone());
             batch.push(&point.field("z", 1.5).at(n - 2).unwrap());
-            // Another type of the same field, which only the cluster can judge.
+            // The same field with another type, which only the cluster can refuse.
             batch.push(&Point::builder("n").field("z", n).field("s", "").at(n).unwrap());
             batch.push(&Point::builder("n").field("z", 0.5).at(n).unwrap());
         }

@@ -1,8 +1,8 @@
-//! The writing side of a spool: appends, one sync for all that wait for it, and giving room back.
+//! The writing side of a spool: appends with group commit, and removes finished segments.
 //!
-//! Invariant: points are answered for only when their record is synced, and only then can it be read. A file whose
-//! write or sync has failed is not appended to again. What is refused because there is no room leaves nothing
-//! behind. Run by a [`Committer`](quorate_segment::commit::Committer), one group at a time.
+//! Invariants: a record is acknowledged, and becomes readable, only after it is synced. A file is never appended to
+//! after a failed write or sync. A record that is refused for lack of space leaves no trace. A
+//! [`Committer`](quorate_segment::commit::Committer) runs this log, one group at a time.
 
 use std::{io, path::PathBuf, sync::Arc};
 
@@ -18,18 +18,18 @@ use super::{
     entry::{Entry, Totals},
 };
 
-/// Bytes after which a new segment is begun, so that room can be given back.
+/// The size at which a new segment starts. Space is freed one segment at a time.
 const SEGMENT_BYTES: u64 = 8 << 20;
-/// A small spool has at least so many segments.
+/// A spool with a small `max_bytes` is divided into at least this many segments.
 const SEGMENTS: u64 = 16;
-/// Bytes that the spool leaves free on its disk. Refused points are set aside before their records go, so that a
-/// spool which had taken the last room could never be emptied.
+/// Bytes that the spool leaves free on its disk. Refused points are saved before their records are removed, so a spool
+/// that had filled the disk could never be emptied.
 const LEFT_FREE: u64 = 3 * SEGMENT_BYTES;
 
-/// Why points are not in the folder.
+/// Why points could not be spooled.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum KeepError {
-    /// As many bytes are there as may be.
+    /// The spool has reached `max_bytes`.
     #[error("the spool {} is full: {bytes} of {limit} bytes; raise max_bytes, or free what is in 'refused'", .directory.display())]
     Full { directory: PathBuf, bytes: u64, limit: u64 },
     /// The file system has no room.
@@ -54,19 +54,19 @@ impl KeepError {
     }
 }
 
-/// What callers submit.
+/// A request to the log.
 pub(super) enum Item {
-    /// Keep these points. If they are on their way without the folder, it is told there whether they arrive.
+    /// Appends these points. If the writer is also sending them directly, `in_flight` reports whether that succeeded.
     Keep { entry: Entry, in_flight: Option<Written> },
     /// Nothing before this sequence is needed any more.
     Ended(u64),
-    /// Keep these lines for people.
+    /// Saves these lines in `refused/`.
     Refused(Vec<u8>),
 }
 
 /// A record that is not synced yet.
 struct Pushed {
-    /// Its place in the group.
+    /// The record's index in the commit group.
     index: usize,
     sequence: u64,
     before: Totals,
@@ -84,7 +84,7 @@ pub(super) struct SpoolLog {
     next_sequence: u64,
     next_refused: u64,
     sum: Totals,
-    /// Goes when nothing is written any more.
+    /// Keeps the directory locked for as long as the log exists.
     _lock: Option<Lock>,
 }
 
@@ -162,12 +162,12 @@ impl SpoolLog {
     ) -> Result<(), KeepError> {
         let waiting = self.writer.as_ref().map_or(0, |writer| writer.pushed() as u64);
         let mut bytes = self.catalog.bytes() + waiting;
-        // It may be the first one of a segment.
+        // The record may start a new segment, which needs a header.
         let needed = header::LENGTH + record::total(entry.encoded_len() as u64);
         if bytes + needed > self.max_bytes
             && let Ok(aside) = self.directory.aside()
         {
-            // People may have freed something.
+            // An operator may have deleted damaged or refused files.
             self.catalog.set_aside(aside);
             bytes = self.catalog.bytes() + waiting;
         }
@@ -187,7 +187,7 @@ impl SpoolLog {
         self.begin_segment().map_err(|error| self.failed(error))
     }
 
-    /// Whether the disk has no room for one more segment of this length, as far as it says.
+    /// Whether the disk lacks space for one more segment of this length. Unknown free space counts as enough.
     fn lacks_space(&self, segment: u64) -> bool {
         let Directory { path, disk, .. } = &*self.directory;
         let needed = segment + LEFT_FREE.min(self.max_bytes);
@@ -195,9 +195,9 @@ impl SpoolLog {
     }
 
     fn begin_segment(&mut self) -> io::Result<()> {
-        // If this fails half way, its file may be found all the same: nothing may follow in the one before.
+        // A failed creation may still leave the new file behind, so the previous segment must take no more records.
         self.writer = None;
-        // A number is used up even if the attempt fails: whatever it left must not be taken for another.
+        // A failed attempt also uses up its number, so that its leftover file is never mistaken for a later segment.
         let number = self.next_number;
         self.next_number += 1;
         let header = Header {
@@ -225,7 +225,7 @@ impl SpoolLog {
         Some(Pushed { index, sequence, before, in_flight })
     }
 
-    /// Syncs what was pushed and shows it to readers; or answers with what went wrong.
+    /// Syncs the pushed records and makes them readable. On failure, sets the error as their output.
     fn flush(&mut self, pushed: &mut Vec<Pushed>, outputs: &mut [<Self as Log>::Output]) {
         let (Some(writer), Some(first)) = (self.writer.as_mut(), pushed.first()) else { return };
         let (sequence, before) = (first.sequence, first.before);
@@ -242,7 +242,7 @@ impl SpoolLog {
                 error
             }
         };
-        // Nothing was accepted: the sequences are given again, in a new file if this one failed.
+        // No record was accepted, so their sequences are reused, in a new file if this one failed.
         (self.next_sequence, self.sum) = (sequence, before);
         let error = self.failed(error);
         for Pushed { index, .. } in pushed.drain(..) {
@@ -252,7 +252,7 @@ impl SpoolLog {
         }
     }
 
-    /// Removes the segments that nothing needs, and notes how far the first one that stays is done.
+    /// Removes finished segments, and records the progress within the first remaining segment.
     fn release(&mut self, floor: u64) {
         let (gone, first) = self.catalog.release(floor);
         for segment in gone {
@@ -268,7 +268,7 @@ impl SpoolLog {
                 disk.remove(&path.join(name::of(number)))
             };
             if let Err(error) = removed {
-                // It is found again at the next start, and its points are written once more.
+                // The next writer finds the file and sends its points again, which is harmless.
                 tracing::warn!(%error, directory = %path.display(), "a file of a spool cannot be removed");
             }
         }

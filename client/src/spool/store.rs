@@ -1,7 +1,7 @@
-//! A spool that is open: what a writer hands over, and what the drain takes out.
+//! An open spool, which a writer appends to and its drain reads from.
 //!
-//! Invariant: what [`Store::keep`] has taken is sent by this process or by the next one that opens the folder. The
-//! folder is free for others once [`Store::finish`] has returned. Held by the writer and by its drain.
+//! Invariants: points that [`Store::keep`] has accepted are sent by this process, or by the next process that opens the
+//! spool. The directory is unlocked once [`Store::finish`] has returned.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use super::{
     log::{Item, KeepError, SpoolLog},
 };
 
-/// Bytes that one sync may bring to the disk, its last record apart, and that may wait for it.
+/// Bytes per sync, which the last record of a group may exceed, and bytes that may queue for a sync.
 const LIMITS: Limits = Limits { group_bytes: 4 << 20, queue_bytes: 16 << 20 };
 /// Bytes of lines that are read at once.
 const READ_BYTES: usize = 1 << 20;
@@ -31,15 +31,15 @@ pub(crate) struct Store {
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
-    /// Nothing more comes: what can be sent is sent, and nothing is waited for.
+    /// Cancelled when the writer closes. The drain then sends what it can, without retries.
     pub(super) closing: CancellationToken,
-    /// Nothing more is sent.
+    /// Cancelled when the drain must stop sending.
     pub(super) stopped: CancellationToken,
     /// The drain has ended.
     pub(super) drained: CancellationToken,
 }
 
-/// What a folder had in it when it was opened.
+/// The state of a spool at the time of opening.
 pub(crate) struct Found {
     /// The highest version of its points.
     pub(crate) highest: Version,
@@ -48,7 +48,7 @@ pub(crate) struct Found {
 }
 
 impl Store {
-    /// Opens the folder. Reads its last file.
+    /// Opens and locks the directory, and reads its last segment.
     pub(crate) fn open(
         spool: &Spool,
         owner: &Owner,
@@ -88,8 +88,8 @@ impl Store {
         Ok((store, Found { highest, cursor, first }))
     }
 
-    /// Keeps these points, and returns when they are synced. If they are on their way to the cluster as well, they
-    /// are sent from here only if `under_way` says that they have not arrived.
+    /// Appends these points, and returns when they are synced. If the writer is also sending them directly, the spool
+    /// sends them only if `in_flight` reports that this attempt failed.
     pub(crate) async fn keep(
         &self,
         entry: Entry,
@@ -101,11 +101,11 @@ impl Store {
 
     /// Nothing before this sequence is needed any more.
     pub(super) async fn ended(&self, floor: u64) {
-        // What is not given back is found again, and does no harm.
+        // If this fails, the next writer sends the records again, which is harmless.
         let _ = self.submit(Item::Ended(floor), 0).await;
     }
 
-    /// Keeps lines that the cluster has refused for good.
+    /// Saves lines that the cluster has refused permanently.
     pub(super) async fn keep_refused(&self, text: Vec<u8>) -> Result<(), KeepError> {
         let bytes = text.len();
         self.submit(Item::Refused(text), bytes).await
@@ -117,7 +117,7 @@ impl Store {
         done.unwrap_or(Err(KeepError::Closed))
     }
 
-    /// The next records; none if there are none yet.
+    /// Reads the next records. The result is empty if none are available yet.
     pub(super) async fn read(&self, mut cursor: Cursor) -> (Cursor, Vec<StoredEntry>) {
         let (catalog, directory) = (Arc::clone(&self.catalog), Arc::clone(&self.directory));
         let before = cursor;
@@ -125,18 +125,18 @@ impl Store {
             let stored = catalog.read(&directory, &mut cursor, READ_BYTES);
             (cursor, stored)
         });
-        // Only a runtime that stops says nothing.
+        // The task has no result only if the runtime is shutting down.
         read.await.unwrap_or((before, Vec::new()))
     }
 
     /// Sends what can be sent, for at most the spool's `close_timeout`.
     pub(crate) async fn send_rest(&self) {
         self.closing.cancel();
-        // What is not sent by then stays in the folder.
+        // Points that are not sent in time stay in the spool.
         let _ = timeout(self.close_timeout, self.drained.cancelled()).await;
     }
 
-    /// Stops sending and frees the folder. What is left stays there.
+    /// Stops sending and unlocks the directory. Unsent points stay in the spool.
     pub(crate) async fn finish(&self) {
         let is_first = !self.stopped.is_cancelled();
         self.stopped.cancel();
@@ -149,7 +149,7 @@ impl Store {
         }
     }
 
-    /// Sends nothing more. Points that are handed over from now on stay in the folder.
+    /// Stops sending. Points that are appended from now on stay in the spool.
     pub(crate) fn stop(&self) {
         self.stopped.cancel();
     }

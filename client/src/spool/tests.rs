@@ -1,4 +1,4 @@
-//! A spool on disks that stop, fail, fill up and forget.
+//! Tests of a spool on disks that stop, fail, fill up and lose unsynced data.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -21,14 +21,14 @@ use super::{
 };
 
 const FOLDER: &str = "/spool";
-/// Another salt for each process, as if it were drawn: segments of two may have one number.
+/// Gives each simulated process its own salt, because two processes may use the same segment number.
 static SALT: AtomicU64 = AtomicU64::new(1);
 
 fn owner(database: &str) -> Owner {
     Owner { cluster: "tested".to_owned(), database: database.to_owned() }
 }
 
-/// Segments take some ten points.
+/// With this limit, a segment holds about ten points.
 fn open(disk: impl Disk + 'static) -> Result<(Store, Found), SpoolError> {
     let spool = Spool::at(FOLDER).files(Arc::new(disk), Executor::Inline).max_bytes(32 << 10);
     Store::open(&spool, &owner("db"), SALT.fetch_add(1, Ordering::Relaxed))
@@ -67,7 +67,7 @@ impl Reading {
         Some(number(&entry))
     }
 
-    /// All that was taken out has ended.
+    /// Finishes all records that were read.
     async fn end(&self, store: &Store) {
         let next = self.ready.front().map_or(self.cursor.sequence, |next| next.sequence);
         store.ended(next).await;
@@ -83,11 +83,11 @@ impl Reading {
     }
 }
 
-/// What the application knows of its points.
+/// The application's view of its points.
 #[derive(Default)]
 struct Book {
     pushed: BTreeSet<i64>,
-    /// Told to be spooled, and not written since.
+    /// Points that were acknowledged as spooled, and have not been written since.
     owed: BTreeSet<i64>,
 }
 

@@ -1,6 +1,6 @@
-//! Holds the files of a spool against the vectors of the specification, in both directions.
+//! Checks the encoding and decoding of spool files against the vectors of the specification.
 //!
-//! Invariant: a vector never changes while the format stays. The vectors were made by a program of their own.
+//! Invariant: a vector never changes while the format stays the same. An independent program generated the vectors.
 
 use std::path::Path;
 
@@ -27,7 +27,7 @@ fn header_of(bytes: &[u8]) -> Header {
     }
 }
 
-/// The record of these lines of a vector: what it says of itself, then its points.
+/// Builds the record that these lines of a vector describe: its metadata, then its points.
 fn record_of(about: &str, lines: &[&str]) -> (u64, Entry, Totals) {
     let numbers = spec::numbers(about);
     let [sequence, version, highest, before, points] = numbers[..] else { panic!("{about}") };

@@ -1,4 +1,4 @@
-//! One batch as a consumer gets it: its bytes, decoded when somebody looks into it.
+//! A batch as a subscription delivers it. The bytes are decoded only on demand.
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -10,9 +10,9 @@ use quorate_protocol::{
 
 use super::filter::Filter;
 
-/// A batch that an owner has stored: the rows of one write that lie in one shard, or some of them. Where a subscriber
-/// wants certain measurements, [`Self::series`] and [`Self::lines`] have no others; header and bytes are the whole
-/// batch's.
+/// A batch that an owner has stored: some or all of the rows that one write sent to one shard. [`Self::series`] and
+/// [`Self::lines`] apply the subscription's measurement filter; [`Self::header`] and [`Self::bytes`] cover the whole
+/// batch.
 #[derive(Clone, Debug)]
 pub struct StoredBatch {
     pub(super) encoded: EncodedBatch,
@@ -22,13 +22,13 @@ pub struct StoredBatch {
 }
 
 impl StoredBatch {
-    /// Its batch id, which the receipt of its write names.
+    /// The batch id, which also appears in the receipt of the write.
     #[must_use]
     pub const fn id(&self) -> BatchId {
         self.header().part.batch
     }
 
-    /// The version of all its rows: of one series, time and field the highest wins.
+    /// The version of all its rows. For the same series, time and field, the highest version wins.
     #[must_use]
     pub const fn version(&self) -> Version {
         self.header().part.version
@@ -40,47 +40,47 @@ impl StoredBatch {
         self.header().part.shard
     }
 
-    /// What its header says: counts of rows and measurements, first and last time in ns.
+    /// The header, with the counts of rows and measurements, and the first and last time in ns.
     #[must_use]
     pub const fn header(&self) -> &BatchHeader {
         self.encoded.header()
     }
 
-    /// The owner that has sent it.
+    /// The owner that sent the batch.
     #[must_use]
     pub const fn node(&self) -> NodeId {
         self.node
     }
 
-    /// Its place in that owner's journal.
+    /// The position of the batch in that owner's journal.
     #[must_use]
     pub const fn sequence(&self) -> Sequence {
         self.sequence
     }
 
-    /// Its bytes, as every owner has them (SPEC.md section 10).
+    /// The encoded batch, which is identical on every owner (SPEC.md section 10).
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         self.encoded.bytes()
     }
 
-    /// Whether it has something that the subscriber wants.
+    /// Whether the batch has a measurement that passes the filter.
     pub(super) fn is_wanted(&self) -> bool {
         self.filter.finds(&self.encoded)
     }
 
-    /// Decodes it: the canonical key of each series and its rows, in order of time, each column with
-    /// the field's name.
+    /// Decodes the batch. Yields the canonical key of each series with its rows in order of time. Each column carries
+    /// the name of its field.
     ///
     /// # Errors
-    /// The batch breaks a rule of the format, which only a defect of its writer can cause.
+    /// If the batch is malformed, which only a defect of its writer can cause.
     pub fn series(&self) -> Result<impl Iterator<Item = (Bytes, Rows)> + use<>, DecodeError> {
         let mut decoded = self.encoded.decode()?;
         decoded.measurements.retain(|measurement| self.filter.wants(&measurement.escaped_name));
         Ok(decoded.into_rows().map(|(key, _, rows)| (key, rows)))
     }
 
-    /// Decodes it into canonical line protocol, a line per row.
+    /// Decodes the batch into canonical line protocol, one line per row.
     ///
     /// # Errors
     /// As [`Self::series`].

@@ -1,7 +1,7 @@
-//! Decides who is followed for what, whenever the map, a connection or a node's answers change.
+//! Assigns shards to nodes whenever the map, a connection or a node's answers change.
 //!
-//! Invariant: one stream per node; it is asked anew only when something else is wanted of it. Runs for as
-//! long as the subscription does.
+//! Invariant: each node has one stream, whose request is sent again only when the node's assignment changes. The task
+//! runs for as long as the subscription does.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 use super::{Shared, shards::Wanted, stream};
 use crate::error::Error;
 
-/// How often it is looked for batches that do not come, at most, times four.
+/// Lower bound for the lag timeout when the interval between checks, a quarter of that timeout, is computed.
 const MIN_LAG_TIMEOUT: Duration = Duration::from_millis(40);
 
-/// Ends when the policy is gone.
+/// Runs until the policy is dropped.
 pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
     let core = &shared.core;
     let (mut maps, mut peers) = (core.topology.watch(), core.pool.changes());
@@ -54,7 +54,7 @@ pub(super) async fn run(shared: &Arc<Shared>, stop: &CancellationToken) {
                 }
             });
         }
-        // Whoever has no stream may be who tells this client of the map, and fall silent.
+        // A node without a stream may be this client's source of map updates, so its silence must be detected too.
         let unasked = |node: &NodeId| nodes.get(node).is_none_or(|it| it.borrow().is_empty());
         for node in core.live().into_iter().filter(unasked) {
             if let Some(connection) = core.connection(node) {
@@ -85,7 +85,7 @@ fn plan(shared: &Shared, map: &ClusterMap) -> Result<Plan, Error> {
     let up = |node| shared.core.is_live(node);
     let now = Instant::now();
     let (wanted, again) = shared.shards().plan(shards, up, now);
-    // Names that wait for too long make no noise.
+    // No event signals that a pending name has timed out, so check periodically.
     let next_check = now + shared.options.patience.max(MIN_LAG_TIMEOUT) / 4;
     Ok((wanted, again.map_or(next_check, |again| again.min(next_check))))
 }

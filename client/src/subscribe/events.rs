@@ -1,8 +1,8 @@
-//! What waits for the consumer of a subscription.
+//! The buffer of events for the consumer of a subscription.
 //!
-//! Invariants: bounded in bytes; nobody waits for room, what does not fit is left out whole and counted
-//! by shard, and the count is told before the next batch of that shard, or when nothing else is left;
-//! the end comes last. Pure.
+//! Invariants: the buffer is bounded in bytes, and no producer waits for space. A batch that does not fit is dropped
+//! whole and counted for its shard. The gap is reported before the next batch of that shard, or when the buffer is
+//! empty. The end of the subscription comes last. This module does no I/O.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,7 +15,7 @@ use quorate_protocol::id::ShardId;
 use super::StoredBatch;
 use crate::error::Error;
 
-/// What a batch takes beside its bytes, in bytes, with the gaps that may stand before it.
+/// Bytes that a batch takes in addition to its payload, including the gaps that may precede it.
 const OVERHEAD: usize = 512;
 
 /// An event of a subscription.
@@ -24,7 +24,7 @@ const OVERHEAD: usize = 512;
 pub enum Event {
     /// A batch was stored.
     Batch(StoredBatch),
-    /// Something was left out, or may have been.
+    /// Batches were missed, or may have been.
     Gap(Gap),
 }
 
@@ -33,7 +33,7 @@ pub enum Event {
 pub struct Gap {
     /// The shard.
     pub shard: ShardId,
-    /// Why.
+    /// Why the batches were missed.
     pub reason: GapReason,
     /// How many batches are missing; `None` if this is unknown, and there may be none.
     pub missed: Option<u64>,
@@ -45,7 +45,7 @@ pub struct Gap {
 pub enum GapReason {
     /// The consumer, or its network, did not keep up.
     Slow,
-    /// The present owner cannot tell whether it has stored batches that the owners before it had not sent.
+    /// The new source cannot tell whether it has stored batches that the earlier sources did not send.
     Unknown,
 }
 
@@ -58,7 +58,7 @@ impl fmt::Display for GapReason {
     }
 }
 
-/// What was left out of a shard and not told of.
+/// Missed batches of a shard that have not been reported yet.
 #[derive(Clone, Copy, Default)]
 struct Lost {
     slow: u64,
@@ -80,7 +80,7 @@ pub(super) struct Events {
     bytes: usize,
     limit: usize,
     lost: BTreeMap<ShardId, Lost>,
-    /// Set when nothing more comes; the error until it is taken.
+    /// Set when the subscription has ended. Holds the error until the consumer takes it.
     end: Option<Option<Error>>,
     /// Wakes the consumer if it is waiting for an event.
     pub(super) consumer: Option<Waker>,
@@ -127,12 +127,12 @@ impl Events {
         self.end.get_or_insert(why);
     }
 
-    /// The error that has ended it, for who has not begun to consume.
+    /// The error that ended the subscription, for a caller that is still starting it.
     pub(super) fn ended(&mut self) -> Option<Error> {
         self.end.as_mut().map(|error| error.take().unwrap_or(Error::Closed))
     }
 
-    /// The next one; `Some(None)` at the end.
+    /// Returns the next event, `Some(None)` at the end, or `None` if the consumer must wait.
     pub(super) fn next(&mut self) -> Option<Option<Result<Event, Error>>> {
         if self.waiting.is_empty()
             && let Some(shard) = self.lost.keys().next().copied()

@@ -1,19 +1,19 @@
 //! Which measurements a subscriber wants.
 //!
-//! Invariant: a batch without any of them takes no room in the queue; one that cannot be read is handed on, so that its
-//! reader is told. Nodes send whole batches, so this spares work and memory here, and nothing of the network.
+//! Invariants: a batch without a wanted measurement takes no space in the buffer. An unreadable batch is delivered, so
+//! that the consumer sees the error. Nodes send whole batches, so the filter saves work and memory, but no traffic.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::{batch::EncodedBatch, point::key::escape_measurement};
 
-/// Names as they stand in keys; none for all measurements. Cheap to clone.
+/// Escaped measurement names, or `None` for all measurements. Clones are cheap.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Filter(Option<Arc<[Bytes]>>);
 
 impl Filter {
-    /// By names as people write them; all measurements if there are none.
+    /// Creates a filter from unescaped names. An empty list matches all measurements.
     pub(super) fn of(names: &[Bytes]) -> Self {
         let escape = |name: &Bytes| {
             let mut escaped = Vec::with_capacity(name.len());
@@ -27,7 +27,7 @@ impl Filter {
         self.0.as_ref().is_none_or(|names| names.iter().any(|name| name == escaped))
     }
 
-    /// Whether there is something in a batch for the subscriber.
+    /// Whether a batch has a wanted measurement.
     pub(super) fn finds(&self, batch: &EncodedBatch) -> bool {
         let any = |names: Vec<&[u8]>| names.into_iter().any(|name| self.wants(name));
         self.0.is_none() || batch.measurement_names().map_or(true, any)

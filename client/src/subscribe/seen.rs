@@ -1,14 +1,13 @@
-//! The batches a subscription has had, by name.
+//! The names of the batches that a subscription has already received.
 //!
-//! Invariant: the last `limit` of them, and no others. Nothing but this client's habit keeps a writer from
-//! giving one batch id to several parts, so the checksum and the length belong to the name; they are the
-//! same on every owner, since the bytes are.
+//! Invariant: the set holds exactly the last `limit` names. The protocol allows a writer to give one batch id to
+//! several parts, so a name also includes the checksum and the length. Both are the same on every owner.
 
 use std::collections::{HashSet, VecDeque};
 
 use quorate_protocol::{id::BatchId, message::Followed};
 
-/// What a batch is known by.
+/// Identifies a batch across its owners.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Name {
     batch: BatchId,
@@ -34,7 +33,7 @@ impl Seen {
         Self { names: HashSet::new(), order: VecDeque::new(), limit: limit.max(1) }
     }
 
-    /// Remembers a batch; whether it is new.
+    /// Remembers a batch, and returns whether it is new.
     pub(super) fn insert(&mut self, name: Name) -> bool {
         if !self.names.insert(name) {
             return false;

@@ -1,10 +1,13 @@
-//! Whom a subscription follows, and what it has had of each owner.
+//! Chooses the source of each shard, and tracks how far each owner's journal has been received. This module does no
+//! I/O.
 //!
-//! Invariants: of each shard one owner sends batches, the other live ones their names; an owner's
-//! `floor` is a record of its journal up to which the consumer has everything or was told otherwise, and
-//! what it is asked for next stands behind it; an owner is `unproven` while that cannot be known, and
-//! when it sends batches a gap is told; what an owner has and the one that sends does not get in time, it
-//! sends itself. Pure.
+//! Invariants:
+//!
+//! - For each shard, one owner (the source) sends batches, and the other live owners send only their names.
+//! - An owner's `floor` is a position in its journal. Up to there, the consumer has every batch or was told of a gap.
+//!   The next request to that owner starts after its floor.
+//! - An owner is `unproven` while the previous rule cannot be verified. A gap is reported when it becomes the source.
+//! - An owner becomes the source if it has a batch that the current source does not send in time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -24,7 +27,7 @@ use crate::error::Error;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const LAST_PAUSE: Duration = Duration::from_secs(5);
 
-/// What a node shall be asked for: its shards, and of which it shall send the batches.
+/// The shards to request from a node, each with whether the node is its source.
 pub(super) type Wanted = Vec<(ShardId, bool)>;
 
 pub(super) struct Shards {
@@ -35,7 +38,7 @@ pub(super) struct Shards {
     lag_timeout: Duration,
     /// The first shards are not all followed yet.
     starting: bool,
-    /// It is known which shards there are.
+    /// Whether `plan` has run at least once.
     planned: bool,
 }
 
@@ -43,25 +46,25 @@ pub(super) struct Shards {
 struct Shard {
     source: Option<NodeId>,
     owners: BTreeMap<NodeId, Owner>,
-    /// It came into being while it could have been followed from its beginning.
+    /// Whether the shard was created during the subscription, which then follows it from its first batch.
     is_new: bool,
 }
 
 /// One owner of one shard.
 #[derive(Default)]
 struct Owner {
-    /// None while it was never heard.
+    /// `None` until the owner has answered for the first time.
     floor: Option<Sequence>,
-    /// What it has behind the floor that nobody has sent, and when it said so.
+    /// Batches after the floor that this owner has named and no source has sent, with the time of naming.
     pending: VecDeque<(Sequence, Name, Instant)>,
     unproven: bool,
-    /// It has begun to answer.
+    /// Whether the owner has started to answer the current request.
     begun: bool,
-    /// It was asked for whole batches.
+    /// Whether the current request asks for whole batches instead of names.
     whole: bool,
 }
 
-/// A node that is left alone for a while.
+/// A failed node, which is not asked again before `until`.
 struct Failed {
     until: Instant,
     pause: Duration,
@@ -69,35 +72,35 @@ struct Failed {
     detail: String,
 }
 
-/// What is to be done with an answer.
+/// The actions that follow from one answer.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Actions {
-    /// To be told before the batch.
+    /// A gap to report before the batch.
     pub(super) gap: Option<Gap>,
     /// The batch is new.
     pub(super) deliver: bool,
-    /// A shard has begun.
+    /// The owner has started to answer for a shard.
     pub(super) begun: bool,
-    /// Names were left out: ask again from the floor.
+    /// The owner skipped some names, so the request must be sent again from the floor.
     pub(super) again: bool,
 }
 
-/// What a start waits for.
+/// Why the start of a subscription is not complete.
 pub(super) struct StartStatus {
-    /// All owners of a shard refuse for good.
+    /// All owners of some shard refuse permanently.
     pub(super) all_refuse: bool,
     refused: Option<(Code, String)>,
 }
 
 impl StartStatus {
-    /// Why a shard has nobody to send it; none if all have somebody.
+    /// Why some shard has no source, or `None` if every shard has one.
     pub(super) fn refused(self) -> Option<Error> {
         self.refused.map(|(code, detail)| Error::refused(code, detail))
     }
 }
 
 impl Owner {
-    /// Whether it may have stored something, after the subscription began, that it will not tell of.
+    /// Whether the owner may have stored batches since the subscription began that it will not report.
     const fn is_late(&self, from_start: bool) -> bool {
         self.unproven || (self.floor.is_none() && !from_start)
     }
@@ -111,7 +114,7 @@ impl Owner {
         }
     }
 
-    /// Gives up waiting for the first pending ones.
+    /// Drops the oldest pending names beyond `limit`, which makes the owner unproven.
     fn limit(&mut self, limit: usize) {
         while self.pending.len() > limit
             && let Some((sequence, ..)) = self.pending.pop_front()
@@ -135,8 +138,8 @@ impl Shards {
         }
     }
 
-    /// What each node shall be asked for, now that these are the shards and their owners and these
-    /// nodes are up; and when to look again.
+    /// Plans the request to each node, given the shards with their owners and the nodes that are up. Also returns when
+    /// a failed node may next be retried.
     pub(super) fn plan<'m>(
         &mut self,
         shards: impl Iterator<Item = (ShardId, &'m [NodeId])>,
@@ -159,7 +162,7 @@ impl Shards {
             }
             let from_start = self.starting || shard.is_new;
             if !shard.source.is_some_and(|node| owners.contains(&node) && usable(&node)) {
-                // Shards begin with different owners, so that none has all of them to send.
+                // Each shard starts with a different owner, to spread the load.
                 let turn = usize::try_from(id.0).unwrap_or(0) % owners.len().max(1);
                 let (last, first) = owners.split_at(turn.min(owners.len()));
                 let candidates = first.iter().chain(last).filter(|node| usable(node));
@@ -168,7 +171,7 @@ impl Shards {
                 };
                 shard.source = candidates.min_by_key(|node| late(node)).copied();
             }
-            // Who has something that the one that sends has not got for too long, sends it.
+            // An owner becomes the source if it has a batch that the current source has lacked for too long.
             let waiting = owners.iter().filter(|node| usable(node)).filter_map(|node| {
                 let owner = shard.owners.get(node)?;
                 let (_, _, since) = owner.pending.front()?;
@@ -186,19 +189,19 @@ impl Shards {
         (wanted, again)
     }
 
-    /// What a node is asked for.
+    /// Builds the request to a node.
     pub(super) fn request(&mut self, node: NodeId, wanted: &Wanted) -> Vec<FollowShard> {
         let mut request = Vec::with_capacity(wanted.len());
         for (id, whole) in wanted {
             let Some(shard) = self.shards.get_mut(id) else { continue };
             let Some(owner) = shard.owners.get_mut(&node) else { continue };
-            // It tells them again.
+            // The node names these batches again.
             owner.pending.clear();
             (owner.begun, owner.whole) = (false, *whole);
             let first = owner.floor.is_none();
             let (after, bodies) = match (first, *whole) {
                 (true, _) if shard.is_new => (Some(Sequence(0)), Bodies::All),
-                // What it has already is had by name, so that others' names of it find it.
+                // Ask only for the names of earlier batches, so that the same names from other owners count as seen.
                 (true, true) if self.starting => (Some(Sequence(0)), Bodies::New),
                 _ => (owner.floor, Bodies::All),
             };
@@ -208,7 +211,7 @@ impl Shards {
         request
     }
 
-    /// Takes an answer of a node; `body` says whether the batch came along.
+    /// Processes one answer of a node. `body` says whether the answer includes the batch.
     pub(super) fn take(
         &mut self,
         node: NodeId,
@@ -221,13 +224,13 @@ impl Shards {
         let from_start = self.starting || shard.is_new;
         let Some(owner) = shard.owners.get_mut(&node) else { return taken };
         if notice.ended.is_some() {
-            // The map says so too, or will.
+            // The map reports the same change, now or soon.
             owner.begun = false;
             return taken;
         }
         if notice.length == 0 {
             let first = owner.floor.is_none();
-            // Those from before the start are not asked for.
+            // A gap before the start of the subscription does not matter.
             let gap = notice.gap && (!first || shard.is_new);
             owner.unproven |= gap || (first && !from_start);
             owner.floor = owner.floor.max(Some(notice.sequence));
@@ -236,7 +239,7 @@ impl Shards {
             if owner.whole && owner.unproven {
                 let (shard_id, reason) = (notice.shard, GapReason::Unknown);
                 taken.gap = Some(Gap { shard: shard_id, reason, missed: None });
-                // What others may have had before now is covered by it.
+                // This gap also covers the batches that other owners may have had until now.
                 shard.owners.values_mut().for_each(|owner| owner.unproven = false);
             }
             return taken;
@@ -261,7 +264,7 @@ impl Shards {
         taken
     }
 
-    /// A node could not be asked, or has stopped answering.
+    /// Records that a request to a node has failed, and backs off from that node.
     pub(super) fn failed(&mut self, node: NodeId, code: Code, detail: String, now: Instant) {
         let last = self.failed.get(&node).map(|failed| failed.pause);
         let pause = last.map_or(FIRST_PAUSE, |last| (last * 2).min(LAST_PAUSE));
@@ -273,7 +276,7 @@ impl Shards {
         }
     }
 
-    /// What the start still waits for; none if nothing.
+    /// Why the start is not complete, or `None` if it is.
     pub(super) fn waits(&self, up: impl Fn(NodeId) -> bool) -> Option<StartStatus> {
         let mut waits = StartStatus { all_refuse: false, refused: None };
         let mut any = !self.planned;
@@ -297,7 +300,7 @@ impl Shards {
         any.then_some(waits)
     }
 
-    /// The start is over.
+    /// Records that the start is complete.
     pub(super) fn begun(&mut self) {
         self.starting = false;
     }

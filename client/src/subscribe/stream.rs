@@ -1,8 +1,8 @@
 //! One node's stream of a subscription.
 //!
-//! Invariants: what is asked for is what [`super::direct`] wants of the node now; every answer is
-//! verified before it is taken; a node that says nothing is asked for a sign of life, so that a mute one is
-//! found out; nothing here waits for the consumer.
+//! Invariants: the request always matches what [`super::direct`] currently wants from the node. Every answer is
+//! verified before it is accepted. A silent node is pinged, so a mute node is detected. Nothing here waits for the
+//! consumer.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use tokio::{
 use super::{Shared, StoredBatch, shards::Wanted};
 use crate::connection::{Connection, RequestError};
 
-/// Follows a node until nobody wants anything of it any more.
+/// Follows a node until the subscription ends.
 pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Receiver<Wanted>) {
     loop {
         let now = wanted.borrow_and_update().clone();
@@ -35,7 +35,7 @@ pub(super) async fn run(shared: Arc<Shared>, node: NodeId, mut wanted: watch::Re
             shared.shards().failed(node, why.code(), reason, Instant::now());
             shared.changed.notify_one();
             shared.progress.notify_one();
-            // It is wanted of somebody else next.
+            // The next plan moves this node's shards to other owners.
             std::future::pending().await
         };
         tokio::select! {
@@ -60,7 +60,7 @@ enum FollowError {
 }
 
 impl FollowError {
-    /// What people are told.
+    /// The error message, for the node with this name.
     fn of(&self, node: &str) -> String {
         match self.code() {
             Code::Unsupported => format!("node {node} knows no subscriptions yet; upgrade it"),
@@ -77,7 +77,7 @@ impl FollowError {
     }
 }
 
-/// Takes what a node tells, until it has to be asked again.
+/// Processes the answers of a node, and returns when the request must be sent again.
 async fn follow_node(
     shared: &Arc<Shared>,
     node: NodeId,
@@ -105,7 +105,7 @@ async fn follow_node(
     }
 }
 
-/// Asks for a sign of life; whoever gives none is given up as mute, and the stream fails.
+/// Pings a node. If it does not answer, the transport closes the connection and the stream fails.
 pub(super) fn probe(shared: &Shared, connection: &Arc<Connection>) {
     let connection = Arc::clone(connection);
     let deadline = Instant::now() + 2 * shared.core.config.transport.mute_after;
@@ -114,7 +114,7 @@ pub(super) fn probe(shared: &Shared, connection: &Arc<Connection>) {
     });
 }
 
-/// Takes an answer; whether to ask again.
+/// Processes one answer, and returns whether the request must be sent again.
 fn take(
     shared: &Shared,
     node: NodeId,
@@ -123,12 +123,12 @@ fn take(
 ) -> Result<bool, FollowError> {
     let batch = match body.is_empty() {
         true => None,
-        // Of its own memory: what waits must not hold whatever was received with it.
+        // Copy the body, so that a buffered batch does not keep the whole receive buffer alive.
         false => Some(parse(shared, node, notice, Bytes::copy_from_slice(&body))?),
     };
     let mut shards = shared.shards();
     let taken = shards.take(node, notice, batch.is_some(), Instant::now());
-    // Under the same lock, so that what two nodes send comes in the order in which it was taken.
+    // Queue the events under the lock of `shards`, so that batches from two nodes keep the order of their acceptance.
     let mut events = shared.events();
     if let Some(gap) = taken.gap {
         events.gap(gap);

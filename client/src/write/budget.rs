@@ -1,7 +1,7 @@
-//! The bytes of encoded parts that a client may have under way.
+//! The client's budget for encoded parts in flight.
 //!
-//! Invariant: whoever holds a [`Share`] has that many bytes; they are free when it is dropped. Taken by a
-//! write for each part, and held until the part's last copy has ended.
+//! Invariant: a [`Share`] reserves its bytes until it is dropped. A write takes a share for each part, and holds it
+//! until the part's last copy has finished.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use tokio::{
 /// Bytes in use by all clients of this process.
 const USED: &str = "quorate_client_budget_used_bytes";
 
-/// Some bytes of the budget.
+/// A reservation of bytes in the budget.
 #[derive(Debug)]
 pub(crate) struct Share {
     _permit: OwnedSemaphorePermit,
@@ -30,13 +30,13 @@ impl Share {
         self.bytes as usize
     }
 
-    /// Some bytes, if they are free; nobody who waits is overtaken.
+    /// Reserves bytes if they are free now and no other write is waiting.
     pub(crate) fn at_once(budget: &Arc<Semaphore>, bytes: u32) -> Option<Self> {
         let permit = Arc::clone(budget).try_acquire_many_owned(bytes).ok()?;
         Some(Self::new(permit, bytes))
     }
 
-    /// Some bytes, as soon as they are free; none at the deadline.
+    /// Reserves bytes as soon as they are free. Returns `None` at the deadline.
     pub(crate) async fn by(budget: &Arc<Semaphore>, bytes: u32, deadline: Instant) -> Option<Self> {
         let room = Arc::clone(budget).acquire_many_owned(bytes);
         let permit = timeout_at(deadline, room).await.ok()?.ok()?;

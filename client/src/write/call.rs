@@ -1,10 +1,12 @@
-//! `write`: resolve, split, encode once, send, and wait for the level of every shard.
+//! Runs one write: resolves the policy, splits the batch, encodes each part once, sends it, and waits for the level.
 //!
-//! Invariants: every part is awaited, so the answer says what is durable where; rows that need
-//! metadata wait for it while the others are on their way; rows whose fate was decided before
-//! anything was sent are definite; rows of parts that are nowhere because their group has changed are
-//! routed again by the newer map, with the version they have, as long as the deadline is not over. The
-//! level itself is [`crate::write::part`]'s, further attempts are [`crate::write::retry`]'s.
+//! Invariants: the write waits for every part, so its result says what is durable where. Rows that need a change of
+//! metadata wait for it while the other rows are sent. Rows that fail before anything is sent fail definitely. If no
+//! node has a part because its group has changed, its rows are routed again by the newer map until the deadline, and
+//! keep their version.
+//!
+//! [`crate::write::part`] decides whether a part has reached its level, and [`crate::write::retry`] makes further
+//! attempts.
 
 use std::sync::Arc;
 
@@ -39,8 +41,8 @@ use crate::{
     receipt::{Dropped, Receipt},
 };
 
-/// What a task of a part takes in memory, beside the part's bytes: small parts would take several times
-/// their own size if it did not count. Measured, in a release build, with 10,000 parts under way.
+/// Memory of one task of a part. Without this charge, small parts would take several times their budgeted size. The
+/// figure was measured in a release build with 10,000 parts in flight.
 const TASK_BYTES: usize = 2 << 10;
 
 /// What a write does when the budget is full.
@@ -52,8 +54,7 @@ pub(crate) enum Full {
     Refuse,
 }
 
-/// Writes a batch, or these rows of it. The version is given here and kept by everything that carries the
-/// batch.
+/// Writes a batch, or only the selected rows. The write gets its version here, and all copies and hints keep it.
 pub(crate) async fn write(
     core: &Arc<Core>,
     database: &str,
@@ -93,17 +94,17 @@ fn count_rows(batch: &Batch, only: Option<&Selection>) -> usize {
 pub(super) struct Call<'a> {
     pub(super) core: &'a Arc<Core>,
     pub(super) batch: &'a Batch,
-    /// Of the present attempt.
+    /// The goal of the current attempt.
     pub(super) goal: Goal,
     pub(super) retries: Retries,
     pub(super) full: Full,
-    /// The settings with which a missing database is created, if it is.
+    /// If set, the write creates a missing database with these settings.
     pub(super) create: Option<&'a PolicyOptions>,
     pub(super) started: Instant,
     pub(super) version: Version,
-    /// Whether the version stays as it is.
+    /// Whether the version is final.
     pub(super) stamped: bool,
-    /// Its place among writes that have no version yet.
+    /// The write's position in the queue of writes whose version is not final yet.
     pub(super) turn: Option<Turn>,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
@@ -170,8 +171,8 @@ impl<'a> Call<'a> {
         result
     }
 
-    /// Sends all rows, or these, and waits for what comes of them. The index of the map that the last of them
-    /// went by.
+    /// Sends all rows, or the selected rows, and waits for their results. Returns the index of the last map that was
+    /// used for routing.
     async fn attempt(
         &mut self,
         database: &str,
@@ -184,7 +185,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends all rows, or these. Where they go, and by which map; none if all of them have failed for want of that.
+    /// Sends all rows, or the selected rows. Returns the map, database and policy that it used. If they cannot be
+    /// resolved, fails the rows and returns `None`.
     pub(super) async fn start(
         &mut self,
         database: &str,
@@ -206,8 +208,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// The newest map that has the database and the policy; asks once if the cached one has not. A client that has
-    /// never reached its cluster waits for it.
+    /// Returns the newest map with the ids of the database and the policy. Refreshes the map once if it lacks them. A
+    /// client that has never reached its cluster waits for it.
     async fn resolve(
         &self,
         database: &str,
@@ -231,8 +233,7 @@ impl<'a> Call<'a> {
         Ok((map, database, policy))
     }
 
-    /// Sends what can go, of all rows or of these; then has metadata asked for what the rest needs, and
-    /// sends the rest.
+    /// Sends the rows that are ready. Then creates the fields and groups that the other rows need, and sends those too.
     async fn send_all(
         &mut self,
         map: &ClusterMap,
@@ -253,7 +254,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends rows that lack nothing by this map. The others, and what they lack.
+    /// Sends the rows whose fields and groups this map has. Returns the other rows and their missing metadata.
     pub(super) async fn send_known(
         &mut self,
         map: &ClusterMap,
@@ -264,7 +265,7 @@ impl<'a> Call<'a> {
         let routed = self.stamp_and_route(map, database, policy, only).await;
         let Routed { shards, waiting, new_fields, new_times, refused, dropped } = routed;
         self.refuse(refused);
-        // Even those that waited: the policy may have been shortened meanwhile.
+        // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
@@ -272,7 +273,7 @@ impl<'a> Call<'a> {
         Rest::new(waiting, (database, policy), new_fields, new_times)
     }
 
-    /// Waits for the first dials of nodes, for some time. Whether all have come to something.
+    /// Waits a limited time for the first dials of the nodes. Returns whether all dials have finished.
     async fn first_dials(&self) -> bool {
         let begun = Instant::now();
         let all_tried = self.core.first_dials(self.halfway_deadline()).await;
@@ -281,8 +282,8 @@ impl<'a> Call<'a> {
         all_tried
     }
 
-    /// Routes rows as soon as nodes may be written to, and stamps the batch before anything of it is sent:
-    /// when a quorum of the owners has said what it has accepted.
+    /// Routes rows as soon as the nodes can be written to. The version becomes final before any row is sent, once a
+    /// quorum of the owners has reported its highest version.
     async fn stamp_and_route(
         &mut self,
         map: &ClusterMap,
@@ -308,7 +309,7 @@ impl<'a> Call<'a> {
         if version == self.version {
             return routed;
         }
-        // What is too old is decided by the version.
+        // The retention horizon depends on the version, so route again.
         self.version = version;
         self.route(map, database, policy, only)
     }
@@ -319,8 +320,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// How long the first dials of nodes may hold this write up: half of its time, so that a node
-    /// that swallows everything leaves the others enough.
+    /// The deadline for waits before sending: half of the remaining time. An unresponsive node then leaves enough time
+    /// to write to the other nodes.
     pub(super) fn halfway_deadline(&self) -> Instant {
         let now = Instant::now();
         now + self.goal.deadline.saturating_duration_since(now) / 2
@@ -369,7 +370,7 @@ impl<'a> Call<'a> {
                         if pieces.len() > 1 {
                             todo.extend(pieces);
                         } else {
-                            // All of one series and time: they are one row on the wire.
+                            // All rows have the same series and time, so they form one row on the wire.
                             let detail = "rows of one series and time exceed a frame together";
                             self.fail(row_ids(&selection), Code::TooLarge, detail.to_owned());
                         }
@@ -426,8 +427,8 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Waits for every part, and routes again what its group has moved away from under it. Ends: each
-    /// turn goes by a newer map than the one before. The map of the last turn.
+    /// Waits for every part, and routes the rows of a part again if its group has changed. The loop ends because each
+    /// round uses a newer map. Returns the map of the last round.
     async fn collect_all(
         &mut self,
         mut map: Arc<ClusterMap>,

@@ -1,10 +1,11 @@
-//! Whether a write has arrived everywhere: every owner has every part.
+//! Waits until every owner has every part of a write.
 //!
-//! Invariants: yes is said only on a node's word: the owner's that stored it, the holder's whose hint was
-//! delivered, or, where a hint went on to somebody else and its trail is lost, the owner's digest of the
-//! part's times being that of an owner that has the part. No is said at once where nothing under way will
-//! bring the copy. Nodes are asked at the same time, some copies at once, so that one that is silent holds up
-//! no other.
+//! Invariants: a copy counts as stored only on a node's evidence. Either the owner acknowledged it, or the holder of
+//! its hint reports the delivery. If the hint has moved to an unknown node, the owner's digest over the part's time
+//! range must equal the digest of an owner that has the part.
+//!
+//! The wait fails at once if nothing in progress can deliver a copy. Copies are checked concurrently, so a silent node
+//! does not delay the other checks.
 
 use std::time::Duration;
 
@@ -22,18 +23,18 @@ use crate::{
     receipt::{PartReceipt, Receipt},
 };
 
-/// The first pause between two looks; doubled up to the last.
+/// The first delay between two checks. It doubles up to `LAST_PAUSE`.
 const FIRST_PAUSE: Duration = Duration::from_millis(20);
 const LAST_PAUSE: Duration = Duration::from_millis(500);
 /// How long one node may take to answer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// Copies that are looked at at the same time, and hints of each.
+/// Number of copies, and of hints per copy, that are checked concurrently.
 const CONCURRENCY: usize = 16;
 
-/// One look at a copy.
+/// The result of checking one copy.
 enum CopyStatus {
     Stored,
-    /// For this reason, so far.
+    /// The copy is missing for this reason, but may still arrive.
     NotYet(Lacking),
     Never(Lacking),
 }
@@ -74,7 +75,7 @@ pub(crate) async fn converged(
     }
 }
 
-/// Who must have a part: the owners by the newest map, or those it was sent to if its shard is gone.
+/// The nodes that must have a part: its owners in the newest map, or its original owners if the shard is gone.
 fn owners<'p>(core: &Core, part: &'p PartReceipt) -> Vec<(&'p PartReceipt, NodeId)> {
     let map = core.topology.map();
     let sent = || part.copies.iter().map(|copy| copy.owner).collect();
@@ -102,8 +103,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
     } else {
         CopyStatus::Never(Lacking::Abandoned)
     };
-    // The copy is lost when no hint of it can be delivered any more and none is being placed; one that
-    // can be is enough.
+    // The copy is lost only if none of its hints can be delivered and the client is placing no new hint.
     let hints = copy.hints.into_iter().map(|hint| follow(core, part, owner, hint, deadline));
     let mut hints = Concurrent::new(hints, CONCURRENCY);
     while let Some(found) = hints.next().await {
@@ -116,7 +116,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
     status
 }
 
-/// What has become of one hint.
+/// Checks the fate of one hint.
 async fn follow(
     core: &Core,
     part: &PartReceipt,
@@ -126,7 +126,7 @@ async fn follow(
 ) -> CopyStatus {
     match Admin::new(core).hint_fate(holder, owner, sequence, request_timeout(deadline)).await {
         Ok(Fate::Delivered) => {
-            // So it lives.
+            // The delivery proves that the owner is alive.
             core.pool.nudge(owner);
             CopyStatus::Stored
         }
@@ -138,7 +138,7 @@ async fn follow(
             compare(core, part, owner, Lacking::OnItsWay { holder }, deadline).await
         }
         Err(_) if core.topology.map().active_nodes().all(|node| node.id != holder) => {
-            // It gave its hints away before it left, if it could.
+            // The holder has left the cluster, and may have handed its hints to another node.
             match compare(core, part, owner, Lacking::HolderGone { holder }, deadline).await {
                 CopyStatus::NotYet(reason) => CopyStatus::Never(reason),
                 other => other,
@@ -148,7 +148,7 @@ async fn follow(
     }
 }
 
-/// Whether the owner has all that another owner has that has the part, over the part's times.
+/// Compares the owner's digest over the part's time range with the digest of an owner that has the part.
 async fn compare(
     core: &Core,
     part: &PartReceipt,
@@ -163,7 +163,7 @@ async fn compare(
     };
     let holds = |(at, _): &(usize, _)| part.tracker.copy(*at).0.held;
     let others = part.copies.iter().enumerate().filter(holds).map(|(_, copy)| copy.owner);
-    // One that can answer: the first may have left since.
+    // Prefer a live owner, because the first one may have left since the write.
     let Some(other) = others.min_by_key(|node| !core.is_live(*node)) else {
         return CopyStatus::NotYet(otherwise);
     };
@@ -178,7 +178,7 @@ async fn compare(
     if digests[0] == digests[1] { CopyStatus::Stored } else { CopyStatus::NotYet(otherwise) }
 }
 
-/// How long a node may take to answer: a moment at least, also when time is over.
+/// The timeout of one request. It allows a short time even after the deadline.
 fn request_timeout(deadline: Instant) -> Duration {
     let left = deadline.saturating_duration_since(Instant::now());
     left.clamp(Duration::from_millis(50), REQUEST_TIMEOUT)

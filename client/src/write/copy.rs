@@ -1,9 +1,9 @@
-//! One owner's copy of one part, brought to an end: stored, hinted, marked or refused.
+//! Delivers one owner's copy of one part, until it is stored, hinted, marked for repair or refused.
 //!
-//! Down is not slow: an owner without a live connection gets a hint at once, on whoever is live; an
-//! owner that answers, but says busy or takes its time, is waited for until the deadline, or until others
-//! need the room once the level is reached ([`crate::core::backlog`]), and then gets a repair mark, since hints must
-//! not amplify an overload. Called by the part's collector.
+//! Invariant: a down owner and a slow owner are treated differently. An owner without a live connection gets a hint at
+//! once, on any live node. An owner that is busy or slow gets a repair mark instead, because hints would amplify an
+//! overload. The client waits for a slow owner until the deadline, or until the level is reached and other writes need
+//! the budget ([`crate::core::backlog`]). The part's collector starts these tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -29,7 +29,7 @@ use crate::{
     pool::Pass,
     receipt::copy_progress::CopyTracker,
     write::{
-        gate::UnderWay,
+        gate::HintInFlight,
         part::{Goal, Part, hopeless},
     },
 };
@@ -37,20 +37,21 @@ use crate::{
 mod event;
 mod message;
 
-/// Pause before asking again after an answer that named no time.
+/// Delay before a retry if the node's answer suggested none.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// Who keeps a hint and where, or why nobody will, by the map of this index.
+/// The holder and position of a hint, or the reason why no node will keep it, with the index of the refusing node's
+/// map.
 pub(crate) type Placed = Result<(NodeId, Sequence), (Code, MetaIndex)>;
 
-/// A hint for `target` that travels in a message to somebody else; `done` is dropped if this node
-/// did not take it but another one may.
+/// A hint for `target` that travels in a message to another node. `done` is dropped if that node did not take the hint
+/// but a different node may.
 #[derive(Debug)]
 pub(crate) struct Carry {
     pub(crate) target: NodeId,
     pub(crate) done: oneshot::Sender<Placed>,
     pub(crate) under_way: HintInFlight,
-    /// Why the owner needs one, for the history.
+    /// Why the owner needs a hint, for the history.
     pub(crate) why: Code,
 }
 
@@ -58,31 +59,31 @@ pub(crate) struct CopyTask {
     pub(crate) core: Arc<Core>,
     pub(crate) part: Arc<Part>,
     pub(crate) goal: Goal,
-    /// The part's place in the client's backlog.
+    /// The part's entry in the client's backlog.
     pub(crate) seat: u64,
-    /// Who has it already.
+    /// The progress of all copies of the part.
     pub(crate) record: CopyTracker,
     pub(crate) index: usize,
     pub(crate) owner: NodeId,
     pub(crate) events: mpsc::Sender<Event>,
-    /// Told how it ends.
+    /// Records the outcome of the copy.
     pub(crate) span: Span,
 }
 
 /// How an attempt to store on the owner ended.
 enum Attempt {
-    /// Stored or refused for good.
+    /// The copy was stored, or refused permanently.
     Ended,
-    /// The owner is down, or cannot store now: hint.
+    /// The owner is down or cannot store at present, so the copy needs a hint.
     Down(Code),
-    /// The owner lives but did not store it in time: mark.
+    /// The owner is alive but did not store the copy in time, so the copy needs a repair mark.
     Slow(Code),
 }
 
 impl CopyTask {
-    /// Runs until the copy has ended; without a pass the owner counts as down. `carry` are hints for
-    /// others that travel with this copy, `waits` the answers of hints for this owner that travel with
-    /// others' copies.
+    /// Runs until the copy has finished. Without a pass, the owner counts as down. `carry` holds the hints for other
+    /// owners that travel with this copy. `waits` receives the results of this owner's hints that travel with other
+    /// copies.
     pub(crate) async fn run(
         self,
         pass: Option<Pass>,
@@ -93,7 +94,7 @@ impl CopyTask {
         self.send(Event::Ended { owner: self.index }).await;
     }
 
-    /// Has others keep a hint for an owner that has refused the copy; nothing if nobody does.
+    /// Places hints for an owner that has refused the copy.
     pub(crate) async fn hint_refused(self, why: Code) {
         self.hint(Vec::new(), why).await;
     }
@@ -138,7 +139,7 @@ impl CopyTask {
         self.hint(holders, why).await;
     }
 
-    /// As [`Self::store`], unless the copy must make room meanwhile.
+    /// Like [`Self::store`], but stops waiting if other writes need the copy's share of the budget.
     async fn wait_for_owner(&self, pass: Pass, mut carry: Vec<Carry>) -> Attempt {
         let waiting = self.core.backlog.wait(self.seat, self.owner);
         let attempt = tokio::select! {
@@ -153,7 +154,7 @@ impl CopyTask {
             }
             Some(other) => other,
             None => {
-                // Its hints for others may be on a disk; whoever waits for them asks somebody else.
+                // The hints in this message may be on disk. The copies that wait for them try another holder.
                 carry.iter().for_each(|carry| carry.under_way.placed());
                 drop(carry);
                 self.send(Event::LetGo { owner: self.index }).await;
@@ -162,7 +163,7 @@ impl CopyTask {
         }
     }
 
-    /// Sends the copy, again while the owner answers "not now", until the deadline of `goal`.
+    /// Sends the copy, and retries while the owner answers "not now", until the deadline of `goal`.
     async fn store(&self, pass: Option<Pass>, carry: &mut Vec<Carry>, goal: Goal) -> Attempt {
         loop {
             let error =
@@ -184,8 +185,8 @@ impl CopyTask {
                     Ok(Written { copy: Some(answer), meta_index, .. }) => Refusal {
                         code: answer.error.unwrap_or(Code::Internal),
                         retry_after: Duration::from_millis(answer.retry_after_ms.into()),
-                        // After a failed sync the record may be on the disk all the same; and nothing
-                        // is known of what a later version means.
+                        // After a failed sync the record may still be on disk, and an unknown code from a newer node
+                        // may mean anything.
                         sent: matches!(
                             answer.error,
                             Some(Code::Io | Code::Internal | Code::Unknown(_))
@@ -208,7 +209,7 @@ impl CopyTask {
                 code => hopeless(code),
             };
             if is_over {
-                // The hints in it have had their answers before the collector hears of the copy.
+                // Resolve the hints in this message before the collector learns of the refusal.
                 carry.clear();
                 if let Some(pass) = pass {
                     pass.worked();
@@ -261,7 +262,7 @@ impl CopyTask {
                 return;
             }
             let (mut placed, mut closing) = (false, false);
-            // Those that come first may be full: the others are asked until there are enough.
+            // The first candidates may be full, so keep asking until there are enough holders.
             for node in candidates {
                 if holders.len() >= self.goal.hint_copies || self.core.cancel.is_cancelled() {
                     break;
@@ -277,7 +278,7 @@ impl CopyTask {
                         placed = true;
                         self.send(Event::Hinted { owner: self.index, holder, sequence }).await;
                     }
-                    // It will be known in a moment whether the part is still in its group.
+                    // A truncation is in progress, and will soon decide whether the part is still in its group.
                     Ok(Err((Code::GroupClosing, _))) => closing = true,
                     Ok(Err(why)) if holders.is_empty() => return self.refused(why).await,
                     Ok(Err(_)) => return,
@@ -298,7 +299,7 @@ impl CopyTask {
             }
             sleep(pause).await;
             pause = (pause * 2).min(Duration::from_secs(1));
-            // As with a hint, the write must not be called definitely failed meanwhile.
+            // Hold the gate as for a hint, so that the write is not reported as definitely failed during this attempt.
             let Some(_under_way) = self.part.gate.enter() else { return };
             if self.core.is_live(self.owner)
                 && matches!(self.store(None, &mut Vec::new(), self.late()).await, Attempt::Ended)
@@ -336,15 +337,14 @@ impl CopyTask {
         found.is_none_or(|found| found.shard.epoch != self.part.epoch)
     }
 
-    /// No node will take a hint for this owner: its shard was dropped, its group does not reach as far
-    /// any more, or its co-owner has refused the series in the part, which must not appear through a
-    /// hint then.
+    /// Reports that no node will take a hint for this owner. The shard was dropped, its group was truncated, or a
+    /// co-owner refused the part's series, which a hint must not bring in either.
     async fn refused(&self, (code, index): (Code, MetaIndex)) {
         let detail = format!("shard {}{}", self.part.shard, advice(Some(code)));
         self.send(Event::Refused { owner: self.index, code, index, detail }).await;
     }
 
-    /// Asks a co-owner to remember that this owner lacks the part; a hint if there is none.
+    /// Leaves a repair mark for this owner on a co-owner. Falls back to a hint if no co-owner takes the mark.
     async fn mark(&self, why: Code) {
         if self.part.gate.closed() {
             return;
@@ -352,7 +352,7 @@ impl CopyTask {
         let part = &self.part;
         let others = part.owners.iter().copied().enumerate().filter(|(at, _)| *at != self.index);
         let mut others: Vec<(usize, NodeId)> = others.collect();
-        // Repair reads it from who keeps the mark.
+        // Prefer co-owners that have the part, because repair reads it from the holder of the mark.
         others.sort_by_key(|(at, _)| !self.record.copy(*at).0.held);
         let others: Vec<NodeId> = others.into_iter().map(|(_, node)| node).collect();
         if let Some(holder) = mark(&self.core, part, self.owner, &others).await {
@@ -361,7 +361,7 @@ impl CopyTask {
         self.hint(Vec::new(), why).await;
     }
 
-    /// Live nodes that may keep a hint: those that are well first, of these co-owners.
+    /// Live nodes that may keep a hint. Healthy nodes come first, and among equals co-owners come first.
     fn candidates(&self, not: &[NodeId]) -> Vec<NodeId> {
         let mut live = self.core.live();
         live.retain(|node| *node != self.owner && !not.contains(node));
@@ -370,8 +370,8 @@ impl CopyTask {
         live
     }
 
-    /// The goal of one attempt: at least long enough to tell an owner that is mute, which gets a
-    /// hint, from one that is slow. The caller does not wait for it.
+    /// The goal of one attempt. Its deadline leaves enough time to distinguish a mute owner, which gets a hint, from a
+    /// slow owner. The caller does not wait for this extra time.
     fn patient(&self, goal: Goal) -> Goal {
         let known = Instant::now() + self.core.config.transport.mute_after * 2;
         Goal { deadline: goal.deadline.max(known), ..goal }
@@ -395,7 +395,7 @@ impl CopyTask {
     }
 }
 
-/// Whether a node that says this will say it of whatever it is asked to store.
+/// Whether this error means that the node cannot store any write.
 const fn cannot_store(code: Code) -> bool {
     matches!(code, Code::Poisoned | Code::DiskFull | Code::Io | Code::Internal)
 }

@@ -1,9 +1,9 @@
 //! Whether hints of a part may still be placed.
 //!
-//! Invariant: a part whose write was reported as failed definitely has no hint anywhere and gets
-//! none: the gate closes only while no hint is durable, under way or of unknown fate, and once closed it
-//! stays closed. Copies ask before they place a hint; the collector closes before it says
-//! "definite", and where another attempt goes on with the part.
+//! Invariant: a part that was reported as definitely failed has no hint on any node, and never gets one. For that
+//! purpose the gate closes only while no hint is durable, in flight or of unknown fate, and it never reopens. A copy
+//! passes the gate before it places a hint. The collector closes the gate before it reports a definite failure, and
+//! when another attempt takes the part over.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -20,7 +20,7 @@ struct GateState {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Gate(Arc<Mutex<GateState>>);
 
-/// A hint that is under way until this is dropped.
+/// Counts a hint as in flight until it is dropped.
 #[derive(Debug)]
 pub(crate) struct HintInFlight(Gate);
 
@@ -29,7 +29,7 @@ impl Gate {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leave to place a hint; none once the write has failed definitely.
+    /// Returns permission to place a hint, or `None` if the gate is closed.
     pub(crate) fn enter(&self) -> Option<HintInFlight> {
         let mut state = self.state();
         if state.closed {
@@ -39,27 +39,27 @@ impl Gate {
         Some(HintInFlight(self.clone()))
     }
 
-    /// Closes if no hint exists or can come to exist any more; says whether it is closed.
+    /// Closes the gate unless a hint exists or is in flight. Returns whether the gate is closed.
     pub(crate) fn close(&self) -> bool {
         let mut state = self.state();
         state.closed |= state.under_way == 0 && !state.placed;
         state.closed
     }
 
-    /// Closes whatever there is already: another attempt brings every owner's copy to an end.
+    /// Closes the gate regardless of existing hints, because another attempt now handles every owner's copy.
     pub(crate) fn hand_over(&self) {
         self.state().closed = true;
     }
 
-    /// Whether nothing more may be placed.
+    /// Whether the gate is closed to new hints.
     pub(crate) fn closed(&self) -> bool {
         self.state().closed
     }
 }
 
 impl HintInFlight {
-    /// The hint is durable, or may be: its answer was lost, or says so. Told before anybody hears of the hint, or
-    /// the gate could close between.
+    /// Records that the hint is durable, or may be. Call this before reporting the hint's result; otherwise the gate
+    /// could close in between.
     pub(crate) fn placed(&self) {
         self.0.state().placed = true;
     }

@@ -1,10 +1,13 @@
-//! What rows lack in metadata, and having it made.
+//! Creates the fields and shard groups that the rows of a write need.
 //!
-//! Invariants: rows that lack nothing are on their way before anybody is asked. A write asks for as much as one
-//! command may make, in as many steps as it takes; it waits for another write's question about what it lacks as
-//! long as that brings some of it. Rows are routed again when half of what they lacked is there, so that the
-//! work stays in proportion to the rows, whatever the number of steps. Rows for which something was not made fail for
-//! that, and not for what others lacked; and no fault that stays hides one that may pass.
+//! Invariants:
+//!
+//! - Rows that need no new metadata are sent before any command is proposed.
+//! - Each command creates as much as it may, and the write proposes as many commands as it needs.
+//! - A write waits for another write's request for the same metadata, as long as that wait makes progress.
+//! - Rows are routed again each time half of the missing metadata has arrived, so the work stays proportional to the
+//!   rows.
+//! - A row fails with the error for its own missing metadata, and a permanent error never hides a retryable error.
 
 use std::{collections::VecDeque, mem, time::Duration};
 
@@ -29,20 +32,20 @@ use crate::{
     write::route::Selection,
 };
 
-/// Names of new fields that one command carries, in bytes: far below what a node takes, since every member
-/// must get it over its link, and other commands wait behind it.
+/// Bytes of new field names per command. This is far below a node's limit, because the command is replicated to every
+/// member, and other commands wait behind it.
 const STEP_BYTES: usize = 64 << 10;
 
-/// A command that had less time than this before the write's deadline says nothing about the leader.
+/// If a command had less time than this, its timeout is no evidence of a missing leader.
 const MIN_WAIT: Duration = Duration::from_millis(250);
 
-/// Rows that could not go, and what they lack.
+/// Rows that cannot be sent yet, and their missing metadata.
 pub(super) struct Rest {
     pub(super) rows: Selection,
     lacks: Missing,
 }
 
-/// What is not in the map.
+/// Fields and shard groups that the map lacks.
 struct Missing {
     database: DatabaseId,
     policy: PolicyId,
@@ -51,17 +54,17 @@ struct Missing {
     times: VecDeque<i64>,
 }
 
-/// What is asked for next.
+/// The fields and groups to request next.
 #[derive(Default)]
 struct Step {
     fields: Vec<NewField>,
     times: Vec<i64>,
 }
 
-/// Why something was not made.
+/// Why a field or group was not created.
 type Refusal = (Code, String);
 
-/// Why some fields and some groups were not made.
+/// Why some fields and some groups were not created.
 #[derive(Debug, Default)]
 pub(super) struct NotCreated {
     fields: Option<Refusal>,
@@ -69,7 +72,8 @@ pub(super) struct NotCreated {
 }
 
 impl Call<'_> {
-    /// Has everything made that these rows lack, and sends those that can go. Why some cannot.
+    /// Creates the metadata that these rows need, and sends the rows that become ready. Returns why some of it was not
+    /// created.
     pub(super) async fn complete(&mut self, rest: &mut Rest) -> NotCreated {
         let core = self.core;
         let (database, policy) = (rest.lacks.database, rest.lacks.policy);
@@ -78,7 +82,7 @@ impl Call<'_> {
         if self.outcomes.many_groups.is_none() {
             self.outcomes.many_groups = rest.lacks.many_groups(&core.topology.map());
         }
-        // How much was lacking when another write's question was last waited for.
+        // The number of missing items at the last wait for another write's request.
         let mut heard = usize::MAX;
         loop {
             rest.lacks.fill(&mut step, &core.topology.map());
@@ -110,13 +114,14 @@ impl Call<'_> {
         }
     }
 
-    /// Fails rows that still lack something: those without a group for that, the others for their fields.
+    /// Fails the rows that still lack metadata: rows without a group with the error for groups, and the other rows with
+    /// the error for fields.
     pub(super) fn give_up(&mut self, rest: &Rest, not_created: NotCreated) {
         let map = self.core.topology.map();
         let has_group = |time| !rest.lacks.lacks_group(&map, time);
         let (others, groupless) = by_time(self.batch, &rest.rows, has_group);
         for (rows, refusal) in [(groupless, not_created.groups), (others, not_created.fields)] {
-            // Without a refusal, something is gone again that was there a moment ago.
+            // Without a refusal, the metadata was created and then dropped again.
             let (code, detail) = refusal.unwrap_or_else(|| {
                 let detail = "the database or policy changed during the write";
                 (Code::StaleMeta, detail.to_owned())
@@ -125,18 +130,18 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the end of another write's question, for half of the time that is left at most.
+    /// Waits for another write's request, for at most half of the remaining time.
     async fn hear(&self, asked: OtherRequest) {
         let begun = Instant::now();
-        // If it takes too long, asking is all that is left.
+        // After a timeout, this write sends its own request.
         let _ = timeout_at(self.halfway_deadline(), asked.over()).await;
         let took = begun.elapsed();
         self.notes.add(|| Note::MetaAwaited { took });
         count("awaited", begun);
     }
 
-    /// Has metadata make one step; what of it was not made, and why. After a refusal nothing more of that kind
-    /// is asked for.
+    /// Proposes the commands of one step, and returns why some items were not created. After a failed command, no
+    /// further items of its kind are requested.
     async fn ask(&self, lacks: &mut Missing, step: Step) -> NotCreated {
         let Step { fields, times } = step;
         let counts = (fields.len(), times.len());
@@ -222,15 +227,15 @@ impl NotCreated {
         self.fields.is_none() && self.groups.is_none()
     }
 
-    /// Takes in what another question came to.
+    /// Merges the refusals of another request.
     fn join(&mut self, other: Self) {
         other.fields.into_iter().for_each(|refusal| note(&mut self.fields, refusal));
         other.groups.into_iter().for_each(|refusal| note(&mut self.groups, refusal));
     }
 }
 
-/// Notes one more reason. The first one counts, unless a later one may pass: whoever hears of a fault that stays throws
-/// the rows away, and some may lack only what can still be made.
+/// Records a refusal. The first refusal is kept, unless it is permanent and the new refusal is retryable. A caller
+/// discards rows with a permanent error, but some of the rows may only need metadata that can still be created.
 fn note(told: &mut Option<Refusal>, refusal: Refusal) {
     let stays = |(code, _): &Refusal| code.class() == Class::Never;
     if told.as_ref().is_none_or(|told| stays(told) && !stays(&refusal)) {
@@ -239,7 +244,7 @@ fn note(told: &mut Option<Refusal>, refusal: Refusal) {
 }
 
 impl Rest {
-    /// These rows, and what they lack of a database and policy.
+    /// Pairs these rows with the fields and group times that they lack.
     pub(super) fn new(
         rows: Selection,
         (database, policy): (DatabaseId, PolicyId),
@@ -281,7 +286,7 @@ impl Missing {
         policy.is_none_or(|policy| policy.group_at(time).is_none())
     }
 
-    /// Takes out of a step what is there by now, and adds what comes next, as far as it fits.
+    /// Removes the items that now exist from a step, and refills it up to the limits of a command.
     fn fill(&mut self, step: &mut Step, map: &ClusterMap) {
         step.fields.retain(|new| self.lacks_field(map, new));
         step.times.retain(|time| self.lacks_group(map, *time));
@@ -305,7 +310,7 @@ impl Missing {
         }
     }
 
-    /// What other writes may be asking for, too.
+    /// The items of a step, in the form that identifies identical requests of other writes.
     fn names(&self, step: &Step, map: &ClusterMap) -> Vec<MissingItem> {
         let field = |new: &NewField| {
             MissingItem::Field(self.database, new.measurement.clone(), new.field.clone())
@@ -346,7 +351,7 @@ mod tests {
         let reason = |code: Code| Some((code, String::new()));
         let mut not_created = NotCreated { fields: reason(limit), groups: None };
         not_created.join(NotCreated { fields: None, groups: reason(Code::NoLeader) });
-        // Each row hears why it cannot go itself.
+        // Each row gets the error for its own missing metadata.
         assert_eq!(
             (not_created.fields, not_created.groups),
             (reason(limit), reason(Code::NoLeader))

@@ -1,6 +1,6 @@
-//! What has become of the parts and rows of one write.
+//! Collects the results of the parts and rows of one write.
 //!
-//! Invariant: nothing here needs the batch, so a write can be waited for when its batch has other rows
+//! Invariant: nothing here needs the batch, so the caller can refill the batch while it waits for the write
 //! ([`super::sent`]).
 
 use quorate_protocol::{
@@ -17,20 +17,20 @@ use crate::{
     receipt::{Dropped, PartReceipt, Receipt},
 };
 
-/// A part under way. Its rows stay with the write, which alone can name them; the part may outlive it.
+/// A part in flight. The row positions stay with the write, because the part may outlive the write and its batch.
 pub(super) struct Started {
     pub(super) shard: ShardId,
     pub(super) rows: Selection,
     pub(super) result: oneshot::Receiver<PartResult>,
 }
 
-/// Parts that are nowhere because their group has changed.
+/// Parts that no node has stored because their group has changed.
 type Moved = Vec<(PartReceipt, FailedRows)>;
 
 #[derive(Default)]
 pub(super) struct Outcomes {
     pub(super) started: Vec<Started>,
-    /// Parts that have ended, and why those failed that did not reach their level.
+    /// Finished parts, each with its failure if it missed the level.
     pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
     /// Rows that failed without a part.
     pub(super) failed: Vec<FailedRows>,
@@ -44,8 +44,8 @@ impl Outcomes {
         !self.failed.is_empty() || self.parts.iter().any(|(_, why)| why.is_some())
     }
 
-    /// Waits for every part that was started. Gives those back that may be routed again, and by the map
-    /// of which index.
+    /// Waits for every started part. Returns the parts that may be routed again, and the index of the map that this
+    /// needs.
     pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
         let (mut moved, mut newest) = (Vec::new(), None);
         for Started { shard, rows, result } in std::mem::take(&mut self.started) {
@@ -81,7 +81,7 @@ impl Outcomes {
         (moved, newest)
     }
 
-    /// Counts parts as failed that are not routed again.
+    /// Records moved parts as failed, instead of routing them again.
     pub(super) fn give_up(&mut self, moved: Moved) {
         self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
     }
@@ -100,7 +100,7 @@ impl Outcomes {
             failed.extend(why);
         }
         if let Some(cause) = many_groups {
-            // Callers show the first reason that may pass, and there can be thousands.
+            // Callers show only the first retryable failure, and there can be thousands.
             let first = failed.iter_mut().find(|failed| failed.code.class() != Class::Never);
             let is_late =
                 |it: &&mut FailedRows| matches!(it.code, Code::DeadlineExceeded | Code::Busy);

@@ -1,19 +1,20 @@
 //! One part of a write: the same encoded bytes to every owner of one shard.
 //!
-//! A collector task owns the part and a task per owner brings that owner's copy to an end. The
-//! caller hears as soon as the level is reached or lost; the rest goes on behind it. Invariants:
-//! if the level cannot be reached by what is known beforehand, nothing is sent; once something was
-//! sent, every owner's copy ends stored, hinted or marked unless the client gives up on all nodes,
-//! which is counted.
+//! A collector task owns the part, and one task per owner delivers that owner's copy. The caller gets its answer as
+//! soon as the level is reached or has become impossible; the remaining copies continue in the background.
 //!
-//! A part whose group has changed since it was routed (its end came nearer, it is gone, its shards have
-//! other owners) is refused by every owner, definitely: then nobody has it, and its rows may be routed
-//! anew, as parts of their own. If anybody has it, or may have it, it stays what it is: rows in two
-//! shards would be read twice, and the copies that are missing are marked on those who have it.
-//! If only the owners are others, and somebody has the part or may have it, the same bytes go to the owners that there
-//! are now ([`crate::write::renew`]), and this attempt ends.
-//! Truncations see to it that the first is the rule: an end never moves before a point that any member
-//! has, so whoever says `OutOfGroup` says it for all (`SPEC.md`, section 12).
+//! Invariants: nothing is sent if the level is known to be out of reach. Once anything was sent, every owner's copy
+//! ends up stored, hinted or marked for repair, unless the client gives up on all nodes, which it counts.
+//!
+//! The group of a part may change after routing: it is truncated or dropped, or its shards get other owners. Then:
+//!
+//! - If every owner refuses the part definitely, no node has it, and its rows may be routed again as new parts. This is
+//!   the usual case: a truncation never moves a group's end before a point that any member has, so one `OutOfGroup`
+//!   holds for all owners (`SPEC.md`, section 12).
+//! - If a node has the part, or may have it, the part stays in its shard, because rows in two shards would be read
+//!   twice. The missing copies are marked for repair on the nodes that have the part.
+//! - If a node may have the part and only the owners have changed, the same bytes go to the new owners
+//!   ([`crate::write::renew`]), and this attempt ends.
 
 mod rest;
 
@@ -57,15 +58,15 @@ pub(crate) struct Part {
     pub(crate) meta_index: MetaIndex,
     pub(crate) owners: Vec<NodeId>,
     pub(crate) bytes: Bytes,
-    /// How many.
+    /// The number of rows.
     pub(crate) rows: usize,
     pub(crate) from: i64,
     pub(crate) to: i64,
-    /// Whether it was sent before, to earlier owners, who may have it.
+    /// Whether the part was already sent to earlier owners, which may have stored it.
     pub(crate) renewed: bool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
-    /// What is said about it to whoever asked for a history.
+    /// Records the part's steps if the caller asked for a history.
     pub(crate) notes: Notes,
 }
 
@@ -83,11 +84,11 @@ pub(crate) struct PartFailure {
     pub(crate) code: Code,
     pub(crate) certainty: Certainty,
     pub(crate) detail: String,
-    /// The part is nowhere and never will be, because its group is another one since this index.
+    /// Set if no node has the part or ever will, because its group changed at this map index.
     pub(crate) moved: Option<MetaIndex>,
 }
 
-/// What the caller hears.
+/// The answer to the caller.
 #[derive(Debug)]
 pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
@@ -153,24 +154,24 @@ struct Collector {
     goal: Goal,
     tracker: Tracker,
     states: Vec<CopyState>,
-    /// The same, for those who have heard already.
+    /// The progress of the copies, for receipts that were already returned.
     record: Record,
-    /// Nodes that keep a hint of this part for anybody.
+    /// Nodes that keep a hint of this part for any owner.
     holders: BTreeSet<NodeId>,
-    /// Owners that refused it by their own clock, limit or map, so that others may have taken it.
+    /// Owners that refused the part because of their own clock, limit or map. Other owners may have accepted it.
     alone: Vec<usize>,
-    /// Those of them that would take it as a hint: they refused it by their clock, or by the shard's epoch.
+    /// The owners in `alone` that would accept a hint: they refused because of their clock or the shard's epoch.
     by_hint: BTreeMap<usize, Code>,
     /// Owners for whom no live node takes a hint at the moment.
     hopeless: BTreeSet<usize>,
     failure: Option<(Code, String)>,
-    /// Why an owner refused by its own clock or limit: the reason, if all have failed.
+    /// The refusal of an owner in `alone`. It is the reported reason if the part fails definitely.
     refusal: Option<(Code, String)>,
-    /// The index of the newest map by which its group is another one than when it was routed.
+    /// The newest map index at which an owner reported that the part's group has changed.
     moved: Option<MetaIndex>,
-    /// Whether an owner has refused it because the shard has other owners now.
+    /// Whether an owner has refused the part because the shard has other owners now.
     outdated: bool,
-    /// Until when the caller waits to hear whether all owners refuse, as some do by their own limits.
+    /// After a refusal that may be specific to one owner, the deadline for learning whether all owners refuse.
     unanimous: Option<Instant>,
     answer: Option<oneshot::Sender<PartResult>>,
     span: Span,
@@ -196,7 +197,7 @@ impl Collector {
                 self.part.shard,
                 self.goal.level
             );
-            // Up they may well be, for others.
+            // The owners may be up and refuse only this client.
             if let Some(why) = self.core.refusal(&self.part.owners) {
                 detail = format!("shard {}: {why}", self.part.shard);
             }
@@ -224,7 +225,7 @@ impl Collector {
         }
     }
 
-    /// Whether what is known before sending leaves the level in reach.
+    /// Whether the level is reachable, given the nodes that are up before sending.
     fn possible(&self, live: &[NodeId], up: &[bool]) -> bool {
         let up = up.iter().filter(|up| **up).count();
         match self.goal.level {
@@ -251,10 +252,10 @@ impl Collector {
         let mut waits: Vec<Vec<_>> = owners.iter().map(|_| Vec::new()).collect();
         let start = (self.part.batch.0 % carried.len().max(1) as u128) as usize;
         for (index, owner) in owners.iter().enumerate().filter(|(index, _)| !up[*index]) {
-            // Each part starts elsewhere, by its random id, so that holders share the load.
+            // The part's random id picks the first holder, so that holders share the load.
             for turn in 0..copies {
                 let slot = (start + index + turn) % carried.len();
-                // Nobody can have closed the gate yet.
+                // The gate cannot be closed yet.
                 let Some(under_way) = self.part.gate.enter() else { continue };
                 let (done, wait) = oneshot::channel();
                 let why = Code::Unavailable;
@@ -294,7 +295,7 @@ impl Collector {
         }
     }
 
-    /// The next event. At the deadline the caller hears what there is, and the work goes on.
+    /// Waits for the next event. At the deadline, answers the caller with the current state and keeps waiting.
     async fn next(&mut self, events: &mut mpsc::Receiver<Event>) -> Option<Event> {
         if self.answer.is_some() {
             let until = self.unanimous.unwrap_or(self.goal.deadline).min(self.goal.deadline);
@@ -367,14 +368,14 @@ impl Collector {
                 if self.holders.insert(holder) {
                     self.tracker.hinted();
                 }
-                // An owner that has fallen silent was counted among those that can hold.
+                // An owner that has fallen silent no longer counts as a possible holder.
                 self.tracker.hints_suffice(hint_goal(&self.core, self.goal));
             }
             Event::Marked { owner, holder } => {
                 self.states[owner] = CopyState::Marked { holder };
                 self.record.note(owner, |copy| copy.marked = Some(holder));
             }
-            // It may be stored all the same; the level is reached without it.
+            // The owner may still store the copy, but the level was reached without it.
             Event::LetGo { owner } => {
                 self.tracker.copy(owner, Copy::Lost);
             }
@@ -391,7 +392,7 @@ impl Collector {
 
     fn decide(&mut self) {
         match self.tracker.verdict() {
-            // Those that do not answer may be the ones that are owners no more.
+            // The silent nodes may be those that are no longer owners.
             Verdict::Waiting if self.outdated && !self.tracker.may_be_definite() => {
                 self.renew();
             }
@@ -402,7 +403,7 @@ impl Collector {
             }
             Verdict::Impossible => {
                 let certainty = self.certainty();
-                // The owners were asked at the same time, and most of the time are of one mind.
+                // The owners usually agree, so a short wait for the others can make the failure definite.
                 let differ = !self.alone.is_empty() || self.moved.is_some();
                 if certainty == Certainty::Indefinite && differ && self.tracker.may_be_definite() {
                     let grace = self.core.config.transport.mute_after;
@@ -419,8 +420,8 @@ impl Collector {
         if definite { Certainty::Definite } else { Certainty::Indefinite }
     }
 
-    /// Has the owners that the shard has now take the part, if it was refused because they are others. They answer the
-    /// caller then.
+    /// Sends the part to the shard's new owners if it was refused because the owners have changed. The new attempt then
+    /// answers the caller.
     fn renew(&mut self) -> bool {
         if !self.outdated || self.answer.is_none() || Instant::now() >= self.goal.deadline {
             return false;
@@ -472,7 +473,7 @@ impl Collector {
     }
 }
 
-/// Whether a refusal says that the part was routed by a map that does not hold any more.
+/// Whether a refusal means that the part was routed by an outdated map.
 const fn moves(code: Code) -> bool {
     matches!(code, Code::OutOfGroup | Code::ShardGone | Code::StaleEpoch)
 }

@@ -1,14 +1,15 @@
-//! A part that is under way while its shard gets other owners: the same bytes, for the owners that there are now.
+//! Redirects a part in flight to the new owners of its shard.
 //!
-//! Invariant: copies that were taken for earlier owners count for nothing here, so that what is acknowledged is on a
-//! quorum of the owners by one map. They do no harm: the bytes have the version that they had. Asked by
-//! [`crate::write::part`] when owners say that the epoch of the shard is another one.
+//! Invariant: copies on the earlier owners do not count towards the level, so an acknowledged part is on a quorum of
+//! the owners of one map. Those copies are harmless, because the bytes and the version stay the same.
+//! [`crate::write::part`] calls this when an owner reports a new epoch of the shard.
 
 use quorate_protocol::map::ClusterMap;
 
 use crate::write::{gate::Gate, part::Part};
 
-/// The part for the owners that its shard has by this map; none if they are the same, or the shard is gone.
+/// Returns the part addressed to the shard's owners in this map, or `None` if the epoch is unchanged or the shard is
+/// gone.
 pub(super) fn renewed(part: &Part, map: &ClusterMap) -> Option<Part> {
     let shard = map.shard(part.shard)?.shard;
     if shard.epoch == part.epoch {

@@ -1,7 +1,7 @@
-//! The rows of a write that did not reach their level, once more.
+//! Sends the rows of a write that did not reach their level again.
 //!
-//! Invariants: only those rows, with the version of the first attempt; a row that the batch does not have
-//! is told, never left out.
+//! Invariants: only the failed rows are sent, with the version of the first attempt. A failed row that the batch lacks
+//! causes an error, and is never skipped silently.
 
 use std::sync::Arc;
 

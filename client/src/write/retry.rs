@@ -1,8 +1,9 @@
-//! Further attempts of a write that was given time for them.
+//! Retries of a write with a `retry_for`.
 //!
-//! Invariants: only rows that may still succeed are sent again, with the version of the first attempt; what an
-//! earlier attempt may have stored is never called definitely failed; a write that was given no time is tried
-//! again only if the client was paused during its attempt, and then within its first deadline. Part of [`super::Call`].
+//! Invariants: only rows with a retryable error are sent again, with the version of the first attempt. A row that an
+//! earlier attempt may have stored is never reported as definitely failed. A write without `retry_for` is retried only
+//! if the client was paused during its attempt, and only within its original deadline. This module extends
+//! [`super::Call`].
 
 use std::{collections::HashSet, mem, time::Duration};
 
@@ -23,9 +24,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// How long a write is tried, and what its earlier attempts have left in doubt.
 pub(super) struct Retries {
-    /// Of one attempt.
+    /// The timeout of one attempt.
     timeout: Duration,
-    /// Of all attempts; none if there is one only.
+    /// The deadline of all attempts, or `None` if there is only one attempt.
     until: Option<Instant>,
     backoff: Backoff,
     /// When the client's last pause before the present attempt ended.
@@ -42,7 +43,7 @@ impl Retries {
         Self { timeout: options.timeout, until, backoff, resumed, doubtful: HashSet::new() }
     }
 
-    /// When an attempt is over that begins now.
+    /// The deadline of an attempt that starts at `now`.
     pub(super) fn deadline(&self, now: Instant) -> Instant {
         let own = now + self.timeout;
         self.until.map_or(own, |until| until.min(own))
@@ -62,7 +63,7 @@ impl Retries {
 }
 
 impl Call<'_> {
-    /// Rows that have failed and may still succeed, after a pause; none if there are none, or no time.
+    /// Waits for the backoff and returns the rows to retry. Returns `None` if no row is retryable or no time is left.
     pub(super) async fn once_more(&mut self) -> Option<Selection> {
         if !self.outcomes.has_failures() || self.core.cancel.is_cancelled() {
             return None;
@@ -79,7 +80,7 @@ impl Call<'_> {
             return None;
         }
         tokio::select! {
-            // What is tried then fails at once.
+            // The next attempt then fails at once.
             () = self.core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }
@@ -87,9 +88,9 @@ impl Call<'_> {
         Some(selection(self.batch, rows.iter()))
     }
 
-    /// Takes out what may still succeed, with the receipts of its parts: those of the next attempt count.
+    /// Takes the retryable rows, and discards the receipts of their parts, which the next attempt replaces.
     fn take_failed(&mut self) -> Vec<RowId> {
-        // Who would not wait for room does not try again for it.
+        // A caller that does not wait for the budget does not want retries for it either.
         let no_room = |failed: &FailedRows| {
             self.full == Full::Refuse && failed.shard.is_none() && failed.code == Code::Busy
         };

@@ -1,7 +1,7 @@
 //! Waiting for room in the client's budget.
 //!
-//! Invariant: nobody who waits is overtaken; while somebody waits, what slow owners hold and the level does not
-//! need makes room ([`crate::core::backlog`]).
+//! Invariants: writes get the budget in the order in which they asked. While a write waits, the client gives up copies
+//! for slow owners that no level needs, to free their share ([`crate::core::backlog`]).
 
 use std::pin::pin;
 
@@ -20,7 +20,7 @@ impl Call<'_> {
         }
         let begun = Instant::now();
         let backlog = &self.core.backlog;
-        // Slow owners that the level does not need make room, in a moment.
+        // Tell the backlog that a write is waiting, so that it soon gives up copies for slow owners.
         let _wanted = backlog.want(bytes as usize);
         let share = match self.full {
             Full::Refuse => None,

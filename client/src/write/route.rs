@@ -1,9 +1,11 @@
 //! Which shard each row of a batch goes to, by one snapshot of the map.
 //!
-//! Pure: a map, a batch and a version in; rows per shard out, beside those that are dropped, refused
-//! or wait for metadata. Invariants: each row has exactly one fate; a row with one conflicting field
-//! is refused as a whole, before anything of it is sent; whether a row is dropped depends on its
-//! time, the version and the policy alone, so a resend decides the same.
+//! This module does no I/O. It takes a map, a batch and a version, and returns the rows of each shard, and the rows
+//! that are dropped, refused or waiting for metadata.
+//!
+//! Invariants: each row has exactly one fate. A row with one conflicting field is refused as a whole, before any of it
+//! is sent. Only the row's time, the version and the policy decide whether a row is dropped, so a resend decides the
+//! same.
 
 use std::collections::HashMap;
 
@@ -93,7 +95,7 @@ pub(crate) fn route(
     router.out
 }
 
-/// Which rows wait for fields or have conflicting ones; none if all can go.
+/// Returns the fate of each row if some rows have new or conflicting fields, and `None` if all rows can be sent.
 fn fates(
     database: &Database,
     measurement: &MeasurementBuilder,
@@ -102,7 +104,7 @@ fn fates(
     out: &mut Routed,
 ) -> Option<Vec<Fate>> {
     let known = database.measurement(measurement.name());
-    // Those of this measurement begin here.
+    // The new fields of this measurement start at this index.
     let first_new = out.new_fields.len();
     let mut fates: Option<Vec<Fate>> = None;
     for column in measurement.columns().iter().filter(|column| !column.is_empty()) {
@@ -145,7 +147,7 @@ fn fates(
                     field: column.name().clone(),
                     kind: column.kind(),
                 };
-                // The first type in the batch is the one asked for; the other will conflict.
+                // Register the first type in the batch. Rows with another type then fail with a conflict.
                 if !out.new_fields[first_new..].iter().any(|known| known.field == new.field) {
                     out.new_fields.push(new);
                 }
@@ -161,13 +163,13 @@ struct Router<'a> {
     horizon: i128,
     /// The groups that rows go to.
     groups: Vec<Target<'a>>,
-    /// Where each stands in `groups`.
+    /// The index of each group in `groups`.
     by_id: HashMap<GroupId, usize>,
-    /// Where the group of the row before stands: most often it is that of the next one too.
+    /// The index of the previous row's group, which is usually also the next row's group.
     last: usize,
-    /// The earliest time in each missing group, by where the group begins.
+    /// The earliest time in each missing group, by the start of the group.
     missing: HashMap<i64, i64>,
-    /// From that time to the end of the missing group that the last such row needs: rows in between change nothing.
+    /// The range from the earliest time to the end of the last missing group. Rows in it need no update of `missing`.
     gap: (i64, i64),
     measurements: usize,
     out: Routed,
@@ -176,7 +178,7 @@ struct Router<'a> {
 /// A group that rows go to.
 struct Target<'a> {
     group: &'a Group,
-    /// Where its shards stand in [`Routed::shards`], those that have rows.
+    /// The index in [`Routed::shards`] of each shard of the group that has rows.
     shards: Vec<Option<usize>>,
 }
 
@@ -225,7 +227,7 @@ impl Router<'_> {
         }
     }
 
-    /// Makes the group of this time the last one; whether there is one.
+    /// Points `last` at the group of this time, and returns whether that group exists.
     fn find(&mut self, time: i64) -> bool {
         let same = |target: &Target<'_>| (target.group.start..target.group.end).contains(&time);
         if self.groups.get(self.last).is_some_and(same) {
@@ -243,7 +245,7 @@ impl Router<'_> {
     /// The position in [`Routed::shards`] of the last group's shard for this series.
     fn shard(&mut self, hash: u64) -> usize {
         let Target { group, shards } = &mut self.groups[self.last];
-        // Below the number of shards, which is a usize.
+        // The remainder is below the number of shards, so it fits into a usize.
         let index = (hash % shards.len() as u64) as usize;
         *shards[index].get_or_insert_with(|| {
             // A group without shards cannot be written to; its rows fail by having no owners.
@@ -360,7 +362,8 @@ mod tests {
     fn each_gap_between_groups_needs_a_group_of_its_own() {
         let mut database = database(0);
         let policy = Arc::make_mut(&mut database.policies[0]);
-        // Groups were an hour long once: within a day of the new ones, there are two with a gap between.
+        // Two groups remain from a time when groups were one hour long. They lie within one new day, with a gap between
+        // them.
         policy.group_duration = 24 * HOUR as u64;
         let times = [HOUR, HOUR + 1, 5 * HOUR, 30 * HOUR, 2 * HOUR, 6 * HOUR];
         let points = times.map(|time| ("a", "f", Value::Float(1.0), time));
@@ -369,7 +372,7 @@ mod tests {
         assert_eq!(routed.waiting, vec![vec![0, 1, 2, 3, 5]]);
     }
 
-    /// A group may reach beyond the latest time that is taken. It is made for those before it.
+    /// A group may extend beyond the latest accepted time. It is still created for the times before that limit.
     #[test]
     fn a_missing_group_is_asked_for_by_its_earliest_row() {
         let times = [HOUR + 9, HOUR + 5, 3 * HOUR + 1, HOUR + 3, HOUR + 7];

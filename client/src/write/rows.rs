@@ -1,7 +1,6 @@
-//! Choosing rows of a batch: all of them, some by name, pieces that fit.
+//! Selects and splits the rows of a batch.
 //!
-//! Invariant: two rows of one series and time are never parted, since the later of them must win. Used by
-//! the write beside it, and by whoever writes some rows again.
+//! Invariant: two rows with the same series and time always stay in one part, because the later row must win.
 
 use quorate_protocol::batch::{Batch, MeasurementBuilder};
 
@@ -37,7 +36,7 @@ pub(super) fn split(batch: &Batch, selection: Selection, limit: usize) -> Vec<Se
     pieces
 }
 
-/// The rows of a selection whose time passes a test, and the others.
+/// Partitions a selection into the rows whose time passes a test, and the other rows.
 pub(super) fn by_time(
     batch: &Batch,
     selection: &Selection,
@@ -58,7 +57,7 @@ pub(super) fn row_ids(selection: &Selection) -> Vec<RowId> {
     (0u32..).zip(selection).flat_map(of).collect()
 }
 
-/// These rows of the batch.
+/// Builds a selection from these row ids.
 pub(crate) fn selection<'r>(batch: &Batch, rows: impl Iterator<Item = &'r RowId>) -> Selection {
     let mut selection = vec![Vec::new(); batch.measurements().len()];
     for row in rows {
@@ -99,7 +98,7 @@ mod tests {
 
     #[test]
     fn rows_of_one_place_cannot_be_cut() {
-        // The caller must not try for ever.
+        // The single piece tells the caller that further splitting is pointless.
         assert_eq!(split(&batch(&[7, 7]), vec![vec![0, 1]], 1).len(), 1);
     }
 }

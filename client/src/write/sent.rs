@@ -1,4 +1,4 @@
-//! A write in two steps: its batch is free again before the cluster has answered.
+//! A write in two steps, which frees its batch before the cluster has answered.
 //!
 //! Invariant: there is one attempt, because a second one would need the rows.
 
@@ -48,8 +48,8 @@ impl Sent {
     /// Waits until every shard that the batch touched has reached the level.
     ///
     /// # Errors
-    /// As [`Client::write`](crate::Client::write). Rows are named by the places that they had in the batch, so
-    /// [`Client::resend`](crate::Client::resend) takes a batch that was filled in the same way.
+    /// As [`Client::write`](crate::Client::write). The error identifies rows by their positions in the batch, so
+    /// [`Client::resend`](crate::Client::resend) needs a batch that was filled in the same way.
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);

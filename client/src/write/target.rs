@@ -63,7 +63,7 @@ impl Call<'_> {
         };
         match self.propose(options.new_database(name)).await {
             Ok(_) => {}
-            // Another client was faster, with other settings.
+            // Another client has just created the database with other settings.
             Err(error) if error.code() == Code::AlreadyExists => {
                 cluster::refresh(self.core, self.goal.deadline).await;
             }

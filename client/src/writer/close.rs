@@ -18,14 +18,13 @@ use crate::{
 };
 
 impl Writer {
-    /// Accepts no more points, in any clone of this writer, and returns when all have a result.
+    /// Stops accepting points, in all clones of this writer, and waits until every point has a result.
     ///
-    /// This is for a process that must end soon: from now on, points are tried for at most the `timeout` of the
-    /// writer's options (10 s), however much of their `retry_for` is left. [`Self::finish`] waits for all of it. A
-    /// writer with a folder then sends what is in the folder, for at most
-    /// [`Spool::close_timeout`](crate::Spool::close_timeout).
+    /// Use this in a process that must end soon. From now on, points are retried for at most the write `timeout`
+    /// (default 10 s), even if more of their `retry_for` is left; [`Self::finish`] allows the full time. A spooled
+    /// writer then sends its spooled points, for at most [`Spool::close_timeout`](crate::spool::Spool::close_timeout).
     pub async fn close(&self) {
-        // The first call counts.
+        // A second call does not extend the deadline.
         let _ = self.shared.closed_at.set(Instant::now());
         self.end().await;
     }
@@ -34,7 +33,7 @@ impl Writer {
     /// writer.
     ///
     /// # Errors
-    /// [`GivenUp`] if any point has failed since the writer was created. Points in the folder of a spool have not
+    /// [`GivenUp`] if any point has failed since the writer was created. Points that remain in the spool have not
     /// failed; [`Self::spool`] counts them.
     pub async fn finish(&self) -> Result<(), GivenUp> {
         self.end().await;
@@ -89,7 +88,7 @@ impl Writers {
         all.push(Arc::downgrade(writer));
     }
 
-    /// Makes every writer refuse further points, and send those that wait.
+    /// Makes every writer refuse further points and send its queued points.
     pub(crate) fn close(&self) -> Closing {
         let alive = self.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>();
         let writers: Vec<Writer> = alive.into_iter().map(|shared| Writer { shared }).collect();
@@ -116,7 +115,7 @@ impl Closing {
         }
     }
 
-    /// Frees the folders of the spools. Called when no batch is left that could need its folder.
+    /// Unlocks the spools. Call this only when no batch is left that could need its spool.
     pub(crate) async fn finish(self) {
         for store in self.0.iter().filter_map(|writer| writer.shared.store.as_ref()) {
             store.finish().await;

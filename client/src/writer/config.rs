@@ -6,32 +6,44 @@ use quorate_protocol::consistency::Level;
 
 use crate::config::{FOREVER, WriteOptions, setters};
 
-/// How long a writer tries by default: nodes restart within that, and a lost one is replaced.
+/// The default time for retries. It is long enough for a node to restart or be replaced.
 const RETRY_FOR: Duration = Duration::from_secs(120);
 
-/// How a writer batches. `Default` suits many tasks that push single points.
+/// How a writer batches and retries. `Default` suits many tasks that push single points.
+///
+/// ```
+/// use std::time::Duration;
+///
+/// use quorate_client::{Level, writer::WriterConfig};
+///
+/// let config = WriterConfig::default().consistency(Level::One).linger(Duration::from_millis(20));
+/// assert_eq!(config.options.retry_for, Duration::from_secs(120));
+/// ```
 #[derive(Clone, Debug)]
 pub struct WriterConfig {
     /// How each batch is written. `timeout` limits one attempt. `retry_for` limits all attempts together, counted from
-    /// the push. Its default here is 2 minutes, as in Kafka's producers; with 0, a writer stops trying after `timeout`.
-    /// That time starts again after the process was suspended. `version` is not used.
+    /// the push, and starts again after the process was suspended. With a `retry_for` of 0, the writer stops after
+    /// `timeout`. `version` is ignored.
+    ///
+    /// A writer's default `retry_for` is 2 minutes, as in Kafka's producers, but [`WriteOptions::default`] has 0. To
+    /// keep the 2 minutes, change single options with setters such as [`Self::consistency`].
     pub options: WriteOptions,
-    /// How long a point may wait for others while batches of its shard are under way. Default 1 ms. A
-    /// shard with nothing under way sends at once; longer makes larger batches and later answers.
+    /// How long a point may wait for more points while its shard has batches in flight. Default 1 ms. An idle shard
+    /// sends at once. A longer time makes larger batches, but delays the results.
     pub linger: Duration,
-    /// Rows of a batch that is sent without waiting for more. Default 5,000; larger batches cost less per
-    /// row and answer later.
+    /// A batch with this many rows is sent without waiting for more. Default 5,000. Larger batches cost less per row,
+    /// but delay the results.
     pub max_rows: usize,
-    /// Batches of one shard that may be under way at once. Default 4. More hide the round trip, fewer make
-    /// larger batches.
+    /// Maximum number of batches in flight per shard. Default 4. A higher limit hides more network latency, and a lower
+    /// limit makes larger batches.
     pub in_flight: usize,
-    /// Memory, in bytes, of points that have no outcome yet. Default 64 MiB. A push waits for room, for as
-    /// long as the `timeout` of its options.
+    /// Maximum memory, in bytes, of points that have no result yet. Default 64 MiB. When it is used up, a push waits
+    /// for at most `options.timeout`.
     pub budget_bytes: usize,
-    /// Most attempts for each batch, including the first. Default [`u32::MAX`]: only `retry_for` ends them. Rows that
-    /// were refused for good are not tried again.
+    /// Maximum number of attempts per batch, including the first. Default [`u32::MAX`], so only `retry_for` ends the
+    /// retries. Permanently refused rows are never retried.
     pub attempts: u32,
-    /// The wait before the second attempt, doubled each time up to 1 s, with jitter. Default 20 ms.
+    /// The delay before the first retry. It doubles with each retry up to 1 s, with jitter. Default 20 ms.
     pub backoff: Duration,
 }
 

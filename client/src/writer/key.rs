@@ -1,8 +1,8 @@
-//! With which others a point travels.
+//! The key by which a writer groups points into batches.
 //!
-//! Pure. Invariant: a key is only a grouping, since each batch is routed again when it is written; but
-//! points that need nothing from metadata never share a batch with points that do, so that they do not
-//! wait for it, and a batch lacks no more groups than one command makes.
+//! Invariants: a key only groups points; each batch is routed again when it is written. Points that need a change of
+//! metadata never share a batch with points that do not, so the latter do not wait. A batch needs no more new shard
+//! groups than one command creates. This module does no I/O.
 
 use quorate_protocol::{
     change::MAX_NEW_GROUPS,
@@ -15,23 +15,24 @@ use quorate_protocol::{
 /// What the points of a batch have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum Key {
-    /// They go to this shard.
+    /// The points go to this shard.
     Shard(ShardId),
-    /// They go to this shard and have fields that metadata does not know.
+    /// The points go to this shard, and have fields that are not registered yet.
     Fields(ShardId),
-    /// They need groups that one command makes; the first of these would begin here, in ns.
+    /// The points need new shard groups, which one command can create. The value is the start of that time range, in
+    /// ns.
     Groups(i64),
     /// Their database or policy is not known.
     Unknown,
 }
 
 impl Key {
-    /// Whether nothing is needed of metadata.
+    /// Whether the points can be written without a change of metadata.
     pub(super) const fn is_known(self) -> bool {
         matches!(self, Self::Shard(_))
     }
 
-    /// The shard that they go to, if it is there.
+    /// The shard of the points, if it exists.
     pub(super) const fn shard(self) -> Option<ShardId> {
         match self {
             Self::Shard(shard) | Self::Fields(shard) => Some(shard),

@@ -1,19 +1,19 @@
-//! Which batch of a shard goes when: the part of a writer without clock or tasks.
+//! The queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
 //!
-//! Invariants: batches leave in the order in which their first points came; no more than the allowed
-//! number is under way; a lane with points and nothing under way always has something to send, so no
-//! point waits for an event that may not come. [`super::Writer`] tells it what happens.
+//! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded. A lane
+//! with points and no batch in flight always sends, so no point waits for an event that may never come.
+//! [`super::Writer`] drives the lanes.
 
 use std::collections::VecDeque;
 
-/// A batch that is being filled, or was.
+/// A batch that has not been sent yet.
 #[derive(Debug)]
 struct Filling<B> {
-    /// Tells the batches of a lane apart.
+    /// Identifies the batch within its lane.
     number: u64,
     batch: B,
     rows: usize,
-    /// Whether it has waited long enough.
+    /// Whether the batch's linger time is over.
     due: bool,
 }
 
@@ -33,7 +33,7 @@ impl<B> Default for Lane<B> {
 }
 
 impl<B> Lane<B> {
-    /// The batch that takes the next row, and its number if it is a new one.
+    /// Returns the batch that takes the next row, and its number if the batch is new.
     pub(super) fn fill(&mut self, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
             self.last += 1;
@@ -50,14 +50,14 @@ impl<B> Lane<B> {
         (&mut filling.batch, begun)
     }
 
-    /// A row was added: the batch is full at `max_rows`.
+    /// Closes the current batch if it has reached `max_rows`.
     pub(super) fn filled(&mut self, max_rows: usize) {
         if self.filling.as_ref().is_some_and(|filling| filling.rows >= max_rows.max(1)) {
             self.full.extend(self.filling.take());
         }
     }
 
-    /// The batch with this number has waited long enough, or all have if none is named.
+    /// Ends the linger time of the batch with this number, or of the current batch if `number` is `None`.
     pub(super) fn due(&mut self, number: Option<u64>) {
         if let Some(filling) = &mut self.filling
             && number.is_none_or(|number| filling.number == number)
@@ -66,7 +66,7 @@ impl<B> Lane<B> {
         }
     }
 
-    /// No batch that has begun grows any more.
+    /// Closes the current batch, so that the next row starts a new batch.
     pub(super) fn freeze(&mut self) {
         self.full.extend(self.filling.take());
     }
@@ -76,8 +76,7 @@ impl<B> Lane<B> {
         self.full.iter_mut().chain(&mut self.filling).map(|filling| &mut filling.batch)
     }
 
-    /// The next batch to be sent, if there is one and it may go. Asked for after every event, until there
-    /// is none.
+    /// Returns the next batch that may be sent now. After each event, the caller repeats this until it returns `None`.
     pub(super) fn send(&mut self, max_in_flight: usize) -> Option<(u64, B)> {
         if self.in_flight >= max_in_flight.max(1) {
             return None;
@@ -91,18 +90,18 @@ impl<B> Lane<B> {
         Some((next.number, next.batch))
     }
 
-    /// A batch that was sent has come to its end.
+    /// Records that a batch in flight has finished.
     pub(super) fn sent(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
     }
 
-    /// Whether the batch with this number, or any if none is named, may still grow.
+    /// Whether the batch with this number, or any batch if `number` is `None`, still takes rows.
     pub(super) fn is_filling(&self, number: Option<u64>) -> bool {
         let named = |filling: &Filling<B>| number.is_none_or(|number| filling.number == number);
         self.filling.as_ref().is_some_and(named)
     }
 
-    /// Whether there is nothing in it.
+    /// Whether the lane has no waiting batch and no batch in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight == 0 && self.filling.is_none() && self.full.is_empty()
     }

@@ -1,6 +1,7 @@
-//! What waits before a batch leaves: the first ones for the nodes, others for company.
+//! The two delays before a batch is sent: the first batches wait for the nodes, and later batches linger for more
+//! points.
 //!
-//! Invariant: whatever is waited for, a batch leaves in the end; or the runtime has stopped, and all is given up.
+//! Invariant: every batch is eventually sent, unless the runtime stops. In that case the writer gives up all points.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +10,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Shared, key::Key, state::Opened};
 
-/// A writer whose first batches will leave. If this is dropped before, the runtime has stopped: then they never
-/// would, and everything is given up.
+/// Guards the opening of a writer. If it is dropped before the writer has opened, the runtime has stopped and no batch
+/// could ever be sent, so the writer gives up all points.
 pub(super) struct Opening(pub(super) Arc<Shared>);
 
 impl Drop for Opening {
@@ -21,8 +22,8 @@ impl Drop for Opening {
     }
 }
 
-/// Lets the first batches leave once nodes have said what they have accepted. A client that has been at work for
-/// some time knows.
+/// Releases the first batches once the nodes have reported the highest versions that they accepted. A client that is
+/// already connected has these versions, and does not wait.
 pub(super) async fn open(opening: Opening) {
     let shared = &opening.0;
     let core = &shared.core;
@@ -53,7 +54,7 @@ pub(super) async fn open(opening: Opening) {
     shared.start(jobs);
 }
 
-/// Has a batch sent that has waited long enough, unless it has ended before or the client is closed.
+/// Sends a batch when its linger time is over or the client closes, unless the batch has already finished.
 pub(super) async fn linger(shared: Arc<Shared>, key: Key, number: u64, end: CancellationToken) {
     tokio::select! {
         biased;

@@ -1,9 +1,9 @@
-//! One batch of a writer, from leaving its lane to the last outcome.
+//! Sends one batch of a writer, with retries, until each of its points has a result.
 //!
-//! Invariants: every push in it gets its outcome, also if the write panics or its task is dropped; rows
-//! that are tried again keep the version of the first attempt, so that an earlier value never wins over a
-//! later one; rows that have an outcome are not sent again; what an earlier attempt may have stored is never
-//! called definitely failed. Spawned by the writer; one that has a folder sends as `spooled` says.
+//! Invariants: every push gets its result, even if the write panics or its task is dropped. Retried rows keep the
+//! version of the first attempt, so an earlier value never wins over a later value. Rows that have a result are not
+//! sent again. A row that an earlier attempt may have stored is never reported as definitely failed. A writer with a
+//! spool uses `spooled` instead.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -29,9 +29,9 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Points {
     pub(super) batch: Batch,
     pub(super) pushes: Vec<Push>,
-    /// Of all of them, whatever is tried again.
+    /// The version of all points, in every attempt.
     pub(super) version: Version,
-    /// When the first of them was pushed.
+    /// When the first point was pushed.
     pub(super) begun: Instant,
 }
 
@@ -42,7 +42,7 @@ pub(super) struct Push {
     pub(super) done: oneshot::Sender<Result<Pushed, PushError>>,
     /// Its share of the budget.
     pub(super) share: OwnedSemaphorePermit,
-    /// Whether an attempt that has failed may have stored it.
+    /// Whether a failed attempt may have stored the point.
     pub(super) is_doubtful: bool,
 }
 
@@ -52,8 +52,8 @@ impl Points {
     }
 }
 
-/// The place of a batch in its lane. If it is dropped before the batch has ended, the runtime has stopped
-/// or something has panicked: then nothing that waits would ever go, and everything is given up.
+/// A batch's in-flight slot in its lane. If it is dropped before the batch has finished, the runtime has stopped or a
+/// task has panicked. No waiting batch could be sent then, so the writer gives up all points.
 pub(super) struct Slot {
     pub(super) shared: Arc<Shared>,
     key: Key,
@@ -64,7 +64,7 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Of a batch with so many points.
+    /// `waiting` is the number of points in the batch.
     pub(super) const fn new(shared: Arc<Shared>, key: Key, number: u64, waiting: usize) -> Self {
         Self { shared, key, number, waiting, ended: false }
     }
@@ -84,7 +84,7 @@ impl Drop for Slot {
     }
 }
 
-/// Writes these points, and those that may still succeed again.
+/// Writes these points, and retries those with a retryable error.
 pub(super) async fn send(mut slot: Slot, points: Points) {
     write(&mut slot, points).await;
     slot.end();
@@ -97,7 +97,7 @@ async fn write(slot: &mut Slot, points: Points) {
     let until = || {
         // A pause of the client must not use up the time of points that could not be tried during it.
         let last = core.or_resumed(begun) + config.total_timeout();
-        // A process that closes a writer may be killed soon: it waits no longer than for one attempt.
+        // A process that closes its writer may be killed soon, so retries end one `timeout` after the close.
         let closed = shared.closed_at.get().map(|closed| *closed + config.options.timeout);
         closed.map_or(last, |closed| closed.min(last))
     };
@@ -122,7 +122,7 @@ async fn write(slot: &mut Slot, points: Points) {
         let rows = pushes.len() as u64;
         Counters::add(&shared.counters.retries, "quorate_client_writer_retried_points_total", rows);
         tokio::select! {
-            // What is tried then fails at once.
+            // The next attempt then fails at once.
             () = core.cancel.cancelled() => {}
             () = sleep_until(next) => {}
         }

@@ -1,7 +1,8 @@
-//! One batch of a writer that has a folder: the cluster takes it in time, or the disk does.
+//! Sends one batch of a spooled writer: the cluster accepts it in time, or it goes to the spool.
 //!
-//! Invariants: as for `send`; a point that is in the folder has its outcome at once, and what comes of an attempt that
-//! is still under way only decides whether it must be sent from there. Its share of the budget is held until then.
+//! Invariants: those of `send` apply. In addition, a point gets its result as soon as it is spooled. An attempt that is
+//! still in flight then only decides whether the spool must send the point. The point holds its share of the budget
+//! until that attempt ends.
 
 use std::sync::{
     Arc,
@@ -25,8 +26,8 @@ use crate::{
     write::{route::Selection, selection},
 };
 
-/// Whether the cluster has let a batch wait in vain. Later batches then go to the folder at once, and one of them at a
-/// time is also sent, to find out when the cluster takes points again.
+/// Whether a batch has timed out waiting for the cluster. Later batches are then spooled at once, and one of them at a
+/// time is also sent directly, to detect when the cluster is back.
 pub(super) struct Stall {
     is_on: AtomicBool,
     probe: Semaphore,
@@ -41,13 +42,13 @@ impl Stall {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// An empty folder shows that the cluster has taken everything since.
+    /// An empty spool proves that the cluster has recovered.
     fn is_on(&self, store: &Store) -> bool {
         self.is_on.load(Ordering::Relaxed) && store.stats().points > 0
     }
 }
 
-/// Writes these points, and keeps in the folder what has not reached its level in time.
+/// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let Points { batch, mut pushes, version, begun } = points;
     let shared = Arc::clone(&slot.shared);
@@ -82,20 +83,20 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                 slot.end();
                 let probe = is_stalled.then(|| stall.probe.try_acquire());
                 if !core.topology.is_known() || matches!(probe, Some(Err(_))) {
-                    // Nothing is on its way, so the memory is free, and the points are sent from the folder.
+                    // No attempt is in flight, so the memory can be released. The spool sends the points.
                     return;
                 }
                 if attempt.await.is_ok() {
-                    // Nobody listens if the writer is closed: then it is sent once more.
+                    // If the drain has stopped, the next writer sends the record again, which is harmless.
                     let _ = written.send(());
                 }
                 drop(shares);
                 return;
             }
-            // After a failed sync the disk may have it all the same, and the next process sends it.
+            // After a failed sync the record may still be on disk, and the next process would send it.
             let is_doubtful = kept.is_err_and(|why| why.code() == Code::Io);
             pushes.iter_mut().for_each(|push| push.is_doubtful |= is_doubtful);
-            // The cluster may still take what the disk has not.
+            // The spool has failed, but the cluster may still accept the points.
             attempt.await
         }
     };
@@ -127,7 +128,7 @@ fn rows_of<'p>(batch: &Batch, pushes: impl Iterator<Item = &'p Push>) -> Selecti
     selection(batch, pushes.map(|push| &push.row))
 }
 
-/// Tells these pushes that they are in the folder; their shares of the budget.
+/// Resolves these pushes as spooled, and returns their shares of the budget.
 fn spooled(
     shared: &Shared,
     pushes: impl IntoIterator<Item = Push>,

@@ -1,10 +1,12 @@
 //! All lanes of a writer, and the order between them.
 //!
-//! Invariant: of two points of one series and time, the one that is added later gets the higher version, in
-//! whatever lanes they travel. A batch has its version from its beginning on. Points of one place share a
-//! lane as long as the policy stays as it is and both need metadata or neither does; where that changes,
-//! batches that have begun take no more points. Nothing is sent before the nodes have said what they have
-//! accepted; then batches that have begun get new versions, in the same order. Behind the writer's lock.
+//! Invariant: of two points with the same series and time, the point that is added later gets the higher version, even
+//! in another lane.
+//!
+//! A batch gets its version when it starts. Points of one series and time share a lane while the policy is unchanged
+//! and either all or none of them need a change of metadata. When that condition changes, the open batches are closed.
+//! No batch is sent before the nodes have reported their highest versions; the waiting batches then get new versions,
+//! in the same order. The writer's lock protects this state.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -22,19 +24,19 @@ use super::{
     send::{Points, Slot},
 };
 
-/// A batch that may go.
+/// A batch that is ready to be sent.
 pub(super) type Job = (Slot, Points);
 
 /// Pushes the last points of a feed, just before the writer closes.
 type CloseHook = Box<dyn FnOnce(&Writer) + Send>;
 
-/// Whether batches may leave.
+/// Whether batches may be sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Opened {
-    /// Nobody sees to it.
+    /// No point has been pushed yet.
     #[default]
     No,
-    /// Somebody waits for the nodes.
+    /// A task is waiting for the nodes.
     Soon,
     Yes,
 }
@@ -42,20 +44,20 @@ pub(super) enum Opened {
 #[derive(Default)]
 pub(super) struct Lanes {
     lanes: HashMap<Key, Lane<Points>>,
-    /// Tells when each batch has ended.
+    /// One token per unfinished batch, cancelled when the batch finishes.
     ends: HashMap<(Key, u64), CancellationToken>,
-    /// What points are grouped by at present.
+    /// The policy by which points are currently grouped.
     policy: Option<Arc<Policy>>,
     pub(super) opened: Opened,
     pub(super) closed: bool,
-    /// Whether the client is being closed, and so answers for the points that fail from now on.
+    /// Whether the client is closing. `Client::close` then reports points that fail.
     pub(super) closed_with_client: bool,
     pub(super) last_failure: Option<PushError>,
     pub(super) before_close: Vec<CloseHook>,
 }
 
 impl Lanes {
-    /// Whether the caller has to see to it that batches may leave.
+    /// Returns true once, to the caller that must start the task that opens the writer.
     pub(super) fn must_open(&mut self) -> bool {
         let must = self.opened == Opened::No;
         if must {
@@ -69,7 +71,7 @@ impl Lanes {
         self.lanes.keys().filter_map(|key| key.shard()).collect()
     }
 
-    /// Lets batches leave from now on; each that has begun gets the next version, in the order of those it had.
+    /// Opens the writer, and gives each waiting batch a new version, in the order of their old versions.
     pub(super) fn open(&mut self, mut next: impl FnMut() -> Version) {
         let mut waiting: Vec<&mut Points> =
             self.lanes.values_mut().flat_map(Lane::waiting).collect();
@@ -102,7 +104,7 @@ impl Lanes {
         both.map_or(Key::Unknown, |(database, policy)| Key::of(database, policy, point, hash))
     }
 
-    /// The batch that takes a point with this key, and its number if it has just begun; `new` makes one.
+    /// Returns the batch that takes a point with this key, and its number if `new` has just created it.
     pub(super) fn fill(
         &mut self,
         key: Key,
@@ -120,26 +122,26 @@ impl Lanes {
         (points, begun)
     }
 
-    /// A point was added: the batch is full at `max_rows`.
+    /// Closes the lane's current batch if it has reached `max_rows`.
     pub(super) fn filled(&mut self, key: Key, max_rows: usize) {
         if let Some(lane) = self.lanes.get_mut(&key) {
             lane.filled(max_rows);
         }
     }
 
-    /// Whether this batch waits for others.
+    /// Whether this batch still takes points.
     pub(super) fn is_filling(&self, key: Key, number: u64) -> bool {
         self.lanes.get(&key).is_some_and(|lane| lane.is_filling(Some(number)))
     }
 
-    /// A batch has waited long enough.
+    /// Ends the linger time of a batch.
     pub(super) fn due(&mut self, key: Key, number: u64) {
         if let Some(lane) = self.lanes.get_mut(&key) {
             lane.due(Some(number));
         }
     }
 
-    /// What of a lane may go now.
+    /// Takes the batches of a lane that may be sent now.
     #[must_use]
     pub(super) fn send(&mut self, shared: &Arc<Shared>, key: Key) -> Vec<Job> {
         if self.opened != Opened::Yes {
@@ -153,21 +155,21 @@ impl Lanes {
             .collect()
     }
 
-    /// Everything that is waiting is due; what of it may go now.
+    /// Ends the linger time of all batches, and takes those that may be sent now.
     #[must_use]
     pub(super) fn send_all(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
         self.lanes.values_mut().for_each(|lane| lane.due(None));
         self.send_ready(shared)
     }
 
-    /// What of all lanes may go now.
+    /// Takes the batches of all lanes that may be sent now.
     #[must_use]
     pub(super) fn send_ready(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
         let keys: Vec<Key> = self.lanes.keys().copied().collect();
         keys.into_iter().flat_map(|key| self.send(shared, key)).collect()
     }
 
-    /// A batch has come to its end; what may go now in its place.
+    /// Records that a batch has finished, and takes the batches that may be sent in its slot.
     #[must_use]
     pub(super) fn sent(&mut self, shared: &Arc<Shared>, key: Key, number: u64) -> Vec<Job> {
         if let Some(end) = self.ends.remove(&(key, number)) {
@@ -182,17 +184,17 @@ impl Lanes {
         self.send(shared, key)
     }
 
-    /// What tells when this batch has ended.
+    /// The token that is cancelled when this batch finishes.
     pub(super) fn end(&self, key: Key, number: u64) -> Option<CancellationToken> {
         self.ends.get(&(key, number)).cloned()
     }
 
-    /// What tells when all that has been added has ended.
+    /// The tokens of all unfinished batches.
     pub(super) fn ends(&self) -> Vec<CancellationToken> {
         self.ends.values().cloned().collect()
     }
 
-    /// Gives everything up that is waiting. The lanes must be dropped without the lock.
+    /// Closes the writer and takes all waiting batches. The caller must release the lock before it drops them.
     #[must_use]
     pub(super) fn give_up(&mut self) -> HashMap<Key, Lane<Points>> {
         self.closed = true;
@@ -266,7 +268,7 @@ mod tests {
         let key = |point: &Point| Lanes::default().key(&map, "db", None, point, 0);
         assert_eq!(key(&point("a", 5)), Key::Shard(ShardId(7)));
         assert_eq!(key(&point("b", 5)), Key::Fields(ShardId(7)));
-        // One command makes the groups of 32 hours: from the 16th before 1970 on, by their alignment.
+        // One command creates groups for 32 hours. The ranges are aligned so that this one starts 16 hours before 1970.
         assert_eq!(key(&point("a", HOUR + 5)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 15 * HOUR)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 16 * HOUR)), Key::Groups(16 * HOUR));

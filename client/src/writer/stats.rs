@@ -1,26 +1,26 @@
-//! What a writer has done so far.
+//! The statistics of a writer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counts since the writer was created. Points that only `pushed` counts are still in progress.
+/// Counts since the writer was created. A point that only `pushed` counts is still in progress.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WriterStats {
-    /// Points that were taken in.
+    /// Points that the writer has accepted.
     pub pushed: u64,
-    /// Points whose level was reached.
+    /// Points that reached their consistency level.
     pub written: u64,
-    /// Points that were synced in the writer's folder; they go to the cluster from there.
+    /// Points that were synced in the writer's spool, which sends them to the cluster later.
     pub spooled: u64,
-    /// Points beyond retention.
+    /// Points that were dropped because they were older than the retention.
     pub dropped: u64,
-    /// Points that failed for good or in time.
+    /// Points that were refused permanently, or ran out of retries.
     pub failed: u64,
     /// Points without an outcome when the runtime stopped.
     pub given_up: u64,
     /// Batches that were sent.
     pub batches: u64,
-    /// Attempts after the first.
+    /// Retries of points. A point counts once for each attempt after its first.
     pub retries: u64,
 }
 
@@ -45,7 +45,7 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// Counts more; how many there were before.
+    /// Adds to a counter and to the metric `name`, and returns the counter's previous value.
     pub(super) fn add(counter: &AtomicU64, name: &'static str, count: u64) -> u64 {
         metrics::counter!(name).increment(count);
         counter.fetch_add(count, Ordering::Relaxed)
@@ -53,7 +53,7 @@ impl Counters {
 
     pub(super) fn snapshot(&self) -> WriterStats {
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        // Outcomes first: none is counted before its push.
+        // Read the results before `pushed`, so that they do not include points that `pushed` lacks.
         let (written, dropped, failed) =
             (read(&self.written), read(&self.dropped), read(&self.failed));
         let (spooled, given_up) = (read(&self.spooled), read(&self.given_up));

@@ -1,7 +1,8 @@
-//! Points that the cluster will never take, on their way to a file for people.
+//! Collects permanently refused points into a file that an operator can inspect.
 //!
-//! Invariants: whatever is in a reason, each line behind it reads as it did, so that the file, mended, can be written.
-//! The file takes no more room than its records give back, a block apart: else a full disk could never be emptied.
+//! Invariants: no text in a reason changes how the following lines parse, so the corrected file can be written again.
+//! The file is at most one block larger than the records that it frees; otherwise a spool on a full disk could never be
+//! emptied.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,11 +12,11 @@ use tokio::time::Instant;
 use super::send::Delivery;
 use crate::spool::entry::Entry;
 
-/// How long refused lines wait for others, to share a file.
+/// How long refused lines wait for more lines to share their file.
 const LINGER: Duration = Duration::from_secs(1);
-/// So many bytes of them do not wait.
+/// Above this size, the lines are saved at once.
 const MAX_BYTES: usize = 1 << 20;
-/// The wait after they could not be kept.
+/// Delay before a failed save is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Bytes of the disk that even a small file takes.
 const BLOCK: usize = 4 << 10;
@@ -23,10 +24,10 @@ const BLOCK: usize = 4 << 10;
 /// The refused points of a record.
 #[derive(Default)]
 pub(super) struct Refused {
-    /// Lines with the reason that they have.
+    /// Each reason, with the lines that were refused for it.
     lines: Vec<(String, Vec<u8>)>,
     pub(super) points: u32,
-    /// Bytes that the record takes in the folder.
+    /// The size of the record on disk.
     record: usize,
 }
 
@@ -34,7 +35,7 @@ impl Refused {
     pub(super) fn add(&mut self, entry: &Entry, reason: &str, lines: &[u8], points: u32) {
         let policy = entry.policy.as_ref().map(|policy| format!("in policy {policy}: "));
         let reason = policy.unwrap_or_default() + reason;
-        // A quote could take the lines behind it along, as part of a string.
+        // An unbalanced quote could turn the following lines into part of a string.
         let reason = reason.replace('"', "'").replace(['\n', '\r', '\\'], " ");
         self.lines.push((reason, lines.to_vec()));
         self.points += points;
@@ -47,7 +48,7 @@ impl Refused {
     }
 }
 
-/// The beginning of a text, of so many bytes at most.
+/// Truncates a text to at most `limit` bytes, at a character boundary.
 fn cut(text: &str, most: usize) -> &str {
     let end = (0..=most.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     text.get(..end.unwrap_or(0)).unwrap_or_default()
@@ -80,12 +81,13 @@ impl Refusals {
         self.bytes
     }
 
-    /// When they should be kept; none if there are none.
+    /// When the collected lines are to be saved, or `None` if there are none.
     pub(super) const fn due(&self) -> Option<Instant> {
         self.due
     }
 
-    /// The text of the file. Each reason stands once, before all lines that have it. Many different ones are cut.
+    /// The content of the file. Each reason appears once, above its lines. If there are many different reasons, they
+    /// are truncated.
     pub(super) fn lines(&self) -> Vec<u8> {
         let mut by_reason: BTreeMap<&str, Vec<&[u8]>> = BTreeMap::new();
         let mut room = BLOCK;
@@ -105,12 +107,12 @@ impl Refusals {
         text
     }
 
-    /// They are kept.
+    /// Takes the records whose lines have been saved.
     pub(super) fn take(&mut self) -> Vec<Sent> {
         std::mem::take(self).records
     }
 
-    /// They could not be kept.
+    /// Schedules another attempt after a failed save.
     pub(super) fn wait(&mut self) {
         self.due = Some(Instant::now() + REST);
     }

@@ -1,7 +1,7 @@
-//! One record of a spool, from the folder to the cluster.
+//! Delivers one record of a spool to the cluster.
 //!
-//! Invariants: only what may still succeed is tried again, with the version it has; where the cluster takes nothing,
-//! one record at a time finds out whether it does again, and all others wait for that.
+//! Invariants: only rows with a retryable error are sent again, and they keep their version. While the cluster accepts
+//! nothing, one record at a time probes it and all other records wait.
 
 use std::{
     sync::{
@@ -35,32 +35,32 @@ use crate::{
     write::{route::Selection, selection, target::Target},
 };
 
-/// The wait before something is tried again that has failed; it doubles.
+/// Delay before the first retry. It doubles with each failure.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
-/// The longest such wait.
+/// Maximum delay between retries.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
-/// What all records of a spool share on their way.
+/// State that all records in flight share.
 pub(super) struct Sender {
     target: Arc<Target>,
-    /// How each record is written, but for its version and policy.
+    /// The write options. Each record supplies its own version and policy.
     options: WriteOptions,
     pub(super) store: Arc<Store>,
-    /// The turn to try again.
+    /// Only the record that holds this lock may retry.
     turn: Mutex<Backoff>,
-    /// Counts attempts that went well.
+    /// Number of successful attempts.
     successes: AtomicU64,
-    /// Whether people know that the cluster takes nothing.
+    /// Whether the current outage has been logged.
     has_warned: AtomicBool,
 }
 
-/// What has become of a record.
+/// The result of sending a record.
 pub(super) struct Delivery {
     pub(super) sequence: u64,
     pub(super) points: u32,
-    /// Of its lines.
+    /// The size of the record's lines.
     pub(super) bytes: usize,
-    /// Whether it may leave the folder.
+    /// Whether the record may be removed from the spool.
     pub(super) has_ended: bool,
     pub(super) refused: Refused,
 }
@@ -81,7 +81,7 @@ impl Sender {
         &self.target.core
     }
 
-    /// Nothing waits any more.
+    /// Logs the end of an outage, once the spool is empty.
     pub(super) fn all_sent(&self) {
         if self.has_warned.swap(false, Ordering::Relaxed) {
             tracing::info!(
@@ -105,7 +105,7 @@ impl Sender {
         self.target.write(batch, only, &options).await
     }
 
-    /// Returns when the writer is being closed and no node was ever reached: then nothing is on its way.
+    /// Completes when the writer is closing and no node was ever reached. No write can be in flight then.
     async fn closed_without_cluster(&self) {
         self.store.closing.cancelled().await;
         if self.core().topology.is_known() {
@@ -113,12 +113,12 @@ impl Sender {
         }
     }
 
-    /// Waits for the turn to try again, after a failure when there had been so many successes. None if the writer is
-    /// being closed: then nothing is tried again.
+    /// Waits for this record's turn to retry. `successes` is the count of successes before the failed attempt. Returns
+    /// `None` if the writer is closing, which ends all retries.
     async fn turn(&self, successes: u64, why: &FailedRows) -> Option<MutexGuard<'_, Backoff>> {
         let wait = async {
             let mut turn = self.turn.lock().await;
-            // Whoever had the turn before may have found that all is well again.
+            // If another record has succeeded in the meantime, the cluster is back and no delay is needed.
             if self.successes.load(Ordering::Relaxed) == successes {
                 if !self.has_warned.swap(true, Ordering::Relaxed) {
                     let FailedRows { code, detail, .. } = why;
@@ -137,14 +137,15 @@ impl Sender {
     }
 }
 
-/// Whether these rows will never be taken. What is missing or forbidden as a whole is no reason to give up a point.
+/// Whether the cluster will never accept these rows. A missing database, permission or feature does not count: an
+/// operator can fix that, so the points stay in the spool.
 fn is_permanent(failed: &FailedRows) -> bool {
     let is_about_all =
         matches!(failed.code, Code::DatabaseNotFound | Code::Unauthorised | Code::Unsupported);
     failed.code.class() == Class::Never && !is_about_all
 }
 
-/// Brings a record to its end, or leaves it when the writer is being closed.
+/// Sends a record until it succeeds or is refused permanently. Stops early if the writer is closing.
 pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
     let StoredEntry { sequence, entry } = stored;
     let (points, bytes) = (entry.points, entry.lines.len());
@@ -155,7 +156,7 @@ pub(super) async fn send(sender: Arc<Sender>, stored: StoredEntry) -> Delivery {
     {
         return sent;
     }
-    // Later points must win, also where it took a node to say that this machine's clock is behind.
+    // Later points must get higher versions, even if this machine's clock is behind the record's version.
     sender.core().versions.observe(entry.version);
     let (batch, errors) = entry.batch();
     if let Some(error) = errors.first() {

@@ -1,4 +1,4 @@
-//! Whom a subscription follows, and what it knows of each owner, without any of them.
+//! Tests of the choice of sources and the tracking of owners, without any nodes.
 
 use quorate_protocol::id::{BatchId, Version};
 
@@ -39,7 +39,7 @@ fn notice(sequence: u64, batch: u128) -> Followed {
     }
 }
 
-/// What a node would be asked to begin behind.
+/// The position after which a request to this node would start.
 fn asks(shards: &mut Shards, node: NodeId) -> Option<u64> {
     let request = shards.request(node, &vec![(SHARD, true)]);
     request[0].after.map(|after| after.0)
@@ -50,7 +50,7 @@ fn limited(pending: usize) -> Shards {
     Shards::new(&options)
 }
 
-/// All have begun, behind 10, 20 and 30; the first owner sends.
+/// All owners have started, after positions 10, 20 and 30. The first owner is the source.
 fn begun(pending: usize) -> Shards {
     let mut shards = limited(pending);
     assert_eq!(source(&plan(&mut shards, &OWNERS)), ONE);
@@ -69,7 +69,7 @@ fn the_next_owner_is_asked_for_what_the_first_has_not_sent() {
     for (place, batch) in [(21, 1), (22, 2), (23, 3)] {
         assert!(!shards.take(TWO, &notice(place, batch), false, Instant::now()).deliver);
     }
-    // Sent: 1 and 3. Of the second owner everything up to 1 is had.
+    // Batches 1 and 3 were sent, so the second owner's floor is at batch 1.
     assert!(shards.take(ONE, &notice(11, 1), true, Instant::now()).deliver);
     assert!(shards.take(ONE, &notice(12, 3), true, Instant::now()).deliver);
     assert!(!shards.take(ONE, &notice(13, 3), true, Instant::now()).deliver, "it came twice");
@@ -87,7 +87,7 @@ fn the_next_owner_is_asked_for_what_the_first_has_not_sent() {
 #[test]
 fn a_gap_is_told_once_and_only_where_it_cannot_be_excluded() {
     let unknown = Some(Gap { shard: SHARD, reason: GapReason::Unknown, missed: None });
-    // The owner kept no more of what stands behind its floor.
+    // The owner no longer has all batches after its floor.
     let mut shards = begun(100);
     plan(&mut shards, &[TWO, THREE]);
     assert_eq!(
@@ -98,7 +98,7 @@ fn a_gap_is_told_once_and_only_where_it_cannot_be_excluded() {
     plan(&mut shards, &[THREE]);
     assert_eq!(shards.take(THREE, &notice(30, 0), false, Instant::now()).gap, None);
 
-    // It came later than the subscription; one that did not is preferred.
+    // This owner joined after the subscription began, so an owner that was there from the start is preferred.
     let mut shards = limited(100);
     plan(&mut shards, &[ONE, THREE]);
     shards.take(ONE, &notice(10, 0), false, Instant::now());
@@ -127,7 +127,7 @@ fn rows_that_came_without_a_batch_are_a_gap_of_whoever_sends() {
     let without = Followed { gap: true, ..notice(0, 0) };
     let mut shards = begun(100);
     assert_eq!(shards.take(ONE, &without, false, Instant::now()).gap, unknown);
-    // Of one that is followed by name it matters once that one sends.
+    // For an owner that only sends names, this matters once it becomes the source.
     assert_eq!(shards.take(TWO, &without, false, Instant::now()).gap, None);
     assert_eq!(source(&plan(&mut shards, &[TWO])), TWO);
     assert_eq!(asks(&mut shards, TWO), Some(20), "its place stays");

@@ -1,4 +1,4 @@
-//! What copies tell the part's collector.
+//! The events that copies report to the part's collector.
 
 use quorate_protocol::{
     code::Code,
@@ -16,18 +16,18 @@ pub(crate) enum Event {
         /// The owner has not synced it yet.
         buffered: bool,
     },
-    /// Not stored by this attempt; `sent` if it may be nevertheless.
+    /// This attempt failed. `sent` means that the owner may have stored the copy anyway.
     Failed {
         owner: usize,
         sent: bool,
         code: Code,
         detail: String,
     },
-    /// No node will ever take it.
+    /// No node will ever accept the copy.
     Refused {
         owner: usize,
         code: Code,
-        /// Of the map of the node that said so.
+        /// The index of the refusing node's map.
         index: MetaIndex,
         detail: String,
     },
@@ -36,7 +36,7 @@ pub(crate) enum Event {
         holder: NodeId,
         sequence: Sequence,
     },
-    /// Its owner is not waited for any more, since others need its room.
+    /// The client stopped waiting for the owner, because other writes need the budget.
     LetGo {
         owner: usize,
     },
@@ -48,14 +48,14 @@ pub(crate) enum Event {
     NoHolder {
         owner: usize,
     },
-    /// Nothing more comes of this copy.
+    /// The copy has finished, and sends no more events.
     Ended {
         owner: usize,
     },
 }
 
 impl Event {
-    /// The index of the owner it is about.
+    /// The index of the owner that the event is about.
     pub(crate) const fn owner(&self) -> usize {
         match self {
             Self::Stored { owner, .. }
@@ -69,7 +69,7 @@ impl Event {
         }
     }
 
-    /// What metrics and spans call it; none where nothing was decided.
+    /// The outcome in metrics and spans, or `None` if the event decides nothing.
     pub(crate) const fn outcome(&self) -> Option<&'static str> {
         match self {
             Self::Stored { buffered: false, .. } => Some("stored"),
@@ -83,7 +83,7 @@ impl Event {
         }
     }
 
-    /// As a history tells it.
+    /// The event as a step of the write's history.
     pub(crate) fn step(&self) -> Option<Step> {
         Some(match self {
             Self::Stored { sequence, buffered, .. } => {

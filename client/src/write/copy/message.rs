@@ -1,7 +1,7 @@
 //! The messages of a copy: the write itself, the hints that travel in it, and marks.
 //!
-//! Invariant: a hint whose answer was lost, or which may be on a disk all the same, is told to the part's gate
-//! before anybody hears of it. Called by the copies and the part beside it.
+//! Invariant: a hint that may be on disk, including a hint whose answer was lost, is recorded in the part's gate before
+//! any task learns its result.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,12 +21,12 @@ use crate::{
     write::part::{Goal, Part},
 };
 
-/// Time for one node to write a mark down.
+/// Timeout for one node to store a repair mark.
 const MARK_TIMEOUT: Duration = Duration::from_secs(5);
 const MARKS: &str = "quorate_client_marks_total";
 const HINTS: &str = "quorate_client_hints_total";
 
-/// What to do about a refusal, for people.
+/// The advice to append to the message of a refusal.
 pub(super) const fn advice(code: Option<Code>) -> &'static str {
     match code {
         Some(Code::SeriesLimit) => {
@@ -36,7 +36,7 @@ pub(super) const fn advice(code: Option<Code>) -> &'static str {
     }
 }
 
-/// Has the first of `holders` that can remember that `owner` lacks the part; which one does.
+/// Asks `holders` in turn to store a repair mark for `owner`, and returns the first node that does.
 pub(crate) async fn mark(
     core: &Core,
     part: &Part,
@@ -58,7 +58,7 @@ pub(crate) async fn mark(
     None
 }
 
-/// Sends hints that travel alone, to a node that is no owner.
+/// Sends hints without a copy, to a node that is not an owner.
 pub(crate) async fn carry(
     core: Arc<Core>,
     part: Arc<Part>,
@@ -69,12 +69,12 @@ pub(crate) async fn carry(
     let _ = write(&core, &part, goal, node, false, &mut carry).await;
 }
 
-/// Why a write message did not come to a reply.
+/// Why a write message failed.
 pub(super) struct Refusal {
     pub(super) code: Code,
     pub(super) retry_after: Duration,
     pub(super) sent: bool,
-    /// Of the node's map, where it has looked at it.
+    /// The index of the node's map, or 0 if the node did not consult it.
     pub(super) index: MetaIndex,
     pub(super) detail: String,
 }
@@ -90,7 +90,7 @@ impl Refusal {
         let detail = format!("node {node}: {error}");
         let (code, retry_after_ms) = match &error {
             RequestError::Failure(failure) => (failure.code, failure.retry_after_ms),
-            // Down, whatever the reason: an error of the owner's disk says so in an answer.
+            // Any loss of the connection means that the node is down. A disk error would arrive as an answer.
             RequestError::NotSent(NotSent::Disconnected(_)) | RequestError::Lost(_) => {
                 (Code::Unavailable, 0)
             }
@@ -102,7 +102,7 @@ impl Refusal {
     }
 }
 
-/// One write message. Answers of hints go to whoever waits for them and leave `carry`.
+/// Sends one write message. Each hint with a final answer is resolved and removed from `carry`.
 pub(super) async fn write(
     core: &Core,
     part: &Part,
@@ -138,7 +138,7 @@ pub(super) async fn write(
     let reply = connection.request(&request, part.bytes.clone(), goal.deadline).await;
     let (written, _) = reply.map_err(|error| {
         if let (RequestError::Protocol(_), Some(peer)) = (&error, &peer) {
-            // Whoever answers what cannot be read is not what was dialled, or not any more.
+            // An unreadable answer means that this connection can no longer be trusted.
             peer.evict(&connection);
         }
         let refusal = Refusal::from_request(&core.name_of(node), error);
@@ -160,7 +160,7 @@ pub(super) async fn write(
         match answer.error {
             None => {
                 let Carry { done, under_way, .. } = carry.swap_remove(at);
-                // The same node may refuse the copy, and the collector hears of that first.
+                // The same node may refuse the copy, and the collector may see that refusal first.
                 under_way.placed();
                 let _ = done.send(Ok((node, answer.sequence)));
             }
@@ -170,7 +170,7 @@ pub(super) async fn write(
             ) => {
                 let _ = carry.swap_remove(at).done.send(Err((code, written.meta_index)));
             }
-            // After a failed sync the hint may be on the disk all the same.
+            // After a failed sync the hint may still be on disk.
             Some(Code::Io | Code::Internal | Code::Unknown(_)) => carry[at].under_way.placed(),
             Some(_) => {}
         }

@@ -1,6 +1,6 @@
-//! What is left to do for a part once every owner has said what it does with its copy.
+//! The remaining work for a part after every owner has answered.
 //!
-//! Invariant: nothing of this happens to a part that has failed definitely, or that another attempt goes on with.
+//! Invariant: none of this runs for a part that has failed definitely, or that another attempt has taken over.
 
 use quorate_protocol::{consistency::Verdict, id::NodeId};
 use tokio::sync::mpsc;
@@ -9,9 +9,9 @@ use super::Collector;
 use crate::receipt::CopyState;
 
 impl Collector {
-    /// Where the level is reached and an owner has judged the part to be in time, one that refused it by its clock
-    /// has a wrong one, or none to compare it with; one that refused it by the epoch is an owner still. They get a
-    /// hint, which is judged by neither.
+    /// Places hints for owners that refused the part because of their clock or the epoch, if the level was reached and
+    /// another owner stored the part. The clock of such an owner is wrong or unverified, and an owner with another
+    /// epoch is still an owner. Neither check applies to hints.
     pub(super) async fn bring_by_hint(&mut self) {
         let reached = self.tracker.verdict() == Verdict::Reached && self.tracker.stored() > 0;
         for (owner, why) in std::mem::take(&mut self.by_hint) {
@@ -34,8 +34,8 @@ impl Collector {
         }
     }
 
-    /// An owner that has all the series it may have, or another group, lacks for ever what the others have
-    /// taken: that is marked on one of those. A hint would take it past the very limit that this owner keeps.
+    /// Leaves repair marks for owners that refused the part because of their series limit or another group, on an owner
+    /// that stored it. Without a mark they would lack the part forever, and a hint would bypass their limit.
     pub(super) async fn mark_alone(&self) {
         let owners = &self.part.owners;
         let stored = |at: &usize| self.states[*at].held();
