@@ -91,7 +91,7 @@ pub use self::{
 };
 pub(crate) use self::{
     read::{repair_scan::RepairScan, time_range::Progress},
-    verify::background::{Checkpoint as Place, Pass, ShardCheck as Walk},
+    verify::background::{Checkpoint, Pass, ShardCheck},
 };
 use crate::{executor::Executor, losses::Losses};
 
@@ -544,7 +544,7 @@ impl Inner {
             drop(slot.lock_writes_unchecked());
         }
         self.open.remove(shard)?;
-        self.delete_aside(shard)?;
+        self.delete_moved_directories(shard)?;
         self.publish_released();
         Ok(())
     }

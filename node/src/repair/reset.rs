@@ -37,9 +37,9 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
         move_files(&repairs).await;
         remove_blocks(&repairs).await;
         let shards = &repairs.shards;
-        shards.look_aside().await;
+        shards.refresh_moved_directories().await;
         let is_done = shards.damaged().is_empty() && shards.with_damaged_blocks().is_empty();
-        if is_done && shards.aside().is_empty() {
+        if is_done && shards.moved_directories().is_empty() {
             shards.damage_found().await;
         }
         sleep(POLL_INTERVAL).await;
@@ -71,7 +71,7 @@ async fn move_files(repairs: &Repairs) {
         if !have_others(&repairs.cx, shard).await {
             continue;
         }
-        match repairs.shards.begin_anew(shard).await {
+        match repairs.shards.reset_damaged(shard).await {
             Ok(aside) => tracing::warn!(
                 %shard,
                 aside = %aside.display(),
@@ -140,14 +140,14 @@ impl Repairs {
 
     /// Records that a shard is refilled.
     pub(super) async fn has_all_back(&self, shard: ShardId) {
-        if let Err(error) = self.shards.made_whole(shard).await {
+        if let Err(error) = self.shards.mark_refilled(shard).await {
             tracing::warn!(%shard, %error, "it answers no reads until the next start");
         }
     }
 
     /// Reports damaged files that were moved away, until an operator deletes them.
     pub(crate) fn aside_notice(&self) -> Option<Notice> {
-        let aside = self.shards.aside();
+        let aside = self.shards.moved_directories();
         let (shard, path) = aside.first()?;
         let others = if aside.len() > 1 {
             format!(" (and {} more)", aside.len() - 1)

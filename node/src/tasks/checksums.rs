@@ -20,7 +20,7 @@ pub(crate) async fn keep(cx: Arc<Context>, shards: ShardStore) {
     loop {
         sleep(PAUSE).await;
         let migrate = cx.meta.all_speak(&cx.routing.current().map, MINOR);
-        for shard in shards.doubted(migrate) {
+        for shard in shards.unverified(migrate) {
             if let Err(error) = shards.certify(shard, migrate).await {
                 tracing::warn!(%shard, %error, "the shard could not be verified");
             }

@@ -1,6 +1,6 @@
 //! Background verification: reads all stored data of this node once per interval, at a limited rate.
 //!
-//! Invariants: a pass takes the shards in the order of their ids, one at a time, and saves its place after each page.
+//! Invariants: a pass takes the shards in the order of their ids, one at a time, and saves its checkpoint after each page.
 //! So a node that restarts often still gets through. The verification itself marks the damage that it finds, and
 //! repair follows from that. The first pass begins one interval after the node first ran this task.
 
@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{
     context::Context,
-    shard::{Pass, Place, ShardError, ShardStore, VerifyReport, Walk},
+    shard::{Checkpoint, Pass, ShardCheck, ShardError, ShardStore, VerifyReport},
 };
 
 /// The longest sleep between two passes before the clock is read again, because the clock may be set.
@@ -24,26 +24,27 @@ pub(crate) async fn run(cx: Arc<Context>, shards: ShardStore) {
         return;
     }
     let Ok(saved) = shards.load_pass().await else { return };
-    let mut pass = saved.unwrap_or(Pass { began_ns: cx.clocks.now(), ended_ns: 0, place: None });
+    let mut pass =
+        saved.unwrap_or(Pass { began_ns: cx.clocks.now(), ended_ns: 0, checkpoint: None });
     loop {
         shards.save_pass(pass).await;
         metrics::gauge!("quorate_shard_verify_pass_timestamp_seconds")
             .set(pass.ended_ns as f64 / 1e9);
-        if pass.place.is_none() {
+        if pass.checkpoint.is_none() {
             wait_until_due(&cx, pass.began_ns, interval).await;
             pass.began_ns = cx.clocks.now();
         }
-        let mut from = pass.place.unwrap_or(Place::start_of(ShardId(0)));
+        let mut from = pass.checkpoint.unwrap_or(Checkpoint::start_of(ShardId(0)));
         while let Some(shard) = shards.shards().into_iter().find(|it| *it >= from.shard) {
-            let place = if shard == from.shard { from } else { Place::start_of(shard) };
-            match verify(&cx, &shards, pass, place).await {
+            let checkpoint = if shard == from.shard { from } else { Checkpoint::start_of(shard) };
+            match verify(&cx, &shards, pass, checkpoint).await {
                 Err(ShardError::Closed) => return,
                 result => count(shard, result),
             }
-            from = Place::start_of(ShardId(shard.0.saturating_add(1)));
-            shards.save_pass(Pass { place: Some(from), ..pass }).await;
+            from = Checkpoint::start_of(ShardId(shard.0.saturating_add(1)));
+            shards.save_pass(Pass { checkpoint: Some(from), ..pass }).await;
         }
-        pass = Pass { ended_ns: cx.clocks.now(), place: None, ..pass };
+        pass = Pass { ended_ns: cx.clocks.now(), checkpoint: None, ..pass };
     }
 }
 
@@ -62,11 +63,11 @@ async fn verify(
     cx: &Context,
     shards: &ShardStore,
     pass: Pass,
-    place: Place,
+    checkpoint: Checkpoint,
 ) -> Result<VerifyReport, ShardError> {
-    let mut walk = shards.walk_begin(place).await?;
-    let report = read_slowly(cx, shards, pass, &mut walk).await;
-    shards.walk_end(walk).await?;
+    let mut check = shards.check_begin(checkpoint).await?;
+    let report = read_slowly(cx, shards, pass, &mut check).await;
+    shards.check_end(check).await?;
     report
 }
 
@@ -74,16 +75,16 @@ async fn read_slowly(
     cx: &Context,
     shards: &ShardStore,
     pass: Pass,
-    walk: &mut Walk,
+    check: &mut ShardCheck,
 ) -> Result<VerifyReport, ShardError> {
     let rate = cx.config.shard.verify_rate_bytes.max(1);
     loop {
-        let (bytes, report) = shards.walk_on(walk).await?;
+        let (bytes, report) = shards.check_page(check).await?;
         metrics::counter!("quorate_shard_verified_bytes_total").increment(bytes);
         if let Some(report) = report {
             return Ok(report);
         }
-        shards.save_pass(Pass { place: Some(walk.place), ..pass }).await;
+        shards.save_pass(Pass { checkpoint: Some(check.checkpoint), ..pass }).await;
         sleep(Duration::from_secs_f64(bytes as f64 / rate as f64)).await;
     }
 }

@@ -55,36 +55,36 @@ impl ShardStore {
     ///
     /// # Errors
     /// The shard is not damaged, or its directory cannot be renamed. A damaged shard then stays stopped.
-    pub(crate) async fn begin_anew(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
+    pub(crate) async fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let inner = self.inner.clone();
-        self.inner.executor.run(move || inner.begin_anew(shard)).await?
+        self.inner.executor.run(move || inner.reset_damaged(shard)).await?
     }
 
     /// Records that repair has fetched everything that the shard had lost.
     ///
     /// # Errors
     /// The marker could not be written. The shard still counts as lacking.
-    pub(crate) async fn made_whole(&self, shard: ShardId) -> Result<(), ShardError> {
+    pub(crate) async fn mark_refilled(&self, shard: ShardId) -> Result<(), ShardError> {
         let inner = self.inner.clone();
         let Some(slot) = inner.slot(shard).filter(|slot| slot.is_lacking()) else {
             return Ok(());
         };
         let losses = slot.losses();
-        self.inner.executor.run(move || inner.made_whole(&slot, losses)).await?
+        self.inner.executor.run(move || inner.mark_refilled(&slot, losses)).await?
     }
 
     /// The damaged directories that were moved away, as of the last refresh.
-    pub(crate) fn aside(&self) -> Vec<(ShardId, PathBuf)> {
-        self.inner.aside().clone()
+    pub(crate) fn moved_directories(&self) -> Vec<(ShardId, PathBuf)> {
+        self.inner.moved_directories().clone()
     }
 
     /// Forgets the moved directories that the operator has deleted.
-    pub(crate) async fn look_aside(&self) {
+    pub(crate) async fn refresh_moved_directories(&self) {
         let inner = self.inner.clone();
         let look = move || {
-            let mut all = inner.aside().clone();
+            let mut all = inner.moved_directories().clone();
             all.retain(|(_, path)| path.symlink_metadata().is_err());
-            inner.aside().retain(|one| !all.contains(one));
+            inner.moved_directories().retain(|one| !all.contains(one));
         };
         // It fails only when the node stops.
         let _ = self.inner.executor.run(look).await;
@@ -92,7 +92,7 @@ impl ShardStore {
 }
 
 impl Inner {
-    pub(crate) fn aside(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
+    pub(crate) fn moved_directories(&self) -> MutexGuard<'_, Vec<(ShardId, PathBuf)>> {
         self.aside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -124,17 +124,17 @@ impl Inner {
     }
 
     /// Deletes the damaged directories of a dropped shard.
-    pub(crate) fn delete_aside(&self, shard: ShardId) -> Result<(), ShardError> {
-        let mut of_it = self.aside().clone();
+    pub(crate) fn delete_moved_directories(&self, shard: ShardId) -> Result<(), ShardError> {
+        let mut of_it = self.moved_directories().clone();
         of_it.retain(|(of, _)| *of == shard);
         for (_, path) in of_it {
             directory::delete_gradually(&path, &self.config, std::thread::sleep)?;
-            self.aside().retain(|(_, one)| *one != path);
+            self.moved_directories().retain(|(_, one)| *one != path);
         }
         Ok(())
     }
 
-    fn begin_anew(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
+    fn reset_damaged(&self, shard: ShardId) -> Result<PathBuf, ShardError> {
         let slot = self.slot(shard).filter(|slot| slot.is_damaged());
         let slot = slot.ok_or(ShardError::Gone(shard))?;
         // Wait for a running merge first, because it may need the write lock before it ends. No new merge can begin.
@@ -146,7 +146,7 @@ impl Inner {
         }
         markers::note_lacking(&self.open.marker(shard))?;
         let aside = self.open.move_away(shard)?;
-        self.aside().push((shard, aside.clone()));
+        self.moved_directories().push((shard, aside.clone()));
         slot.reset();
         self.losses.note(Owner::Here, Some(shard), None);
         self.work_wanted.notify_one();
@@ -154,7 +154,7 @@ impl Inner {
     }
 
     /// Does nothing if the shard has lost more data since its counter was `losses`.
-    fn made_whole(&self, slot: &Slot, losses: u64) -> Result<(), ShardError> {
+    fn mark_refilled(&self, slot: &Slot, losses: u64) -> Result<(), ShardError> {
         let shard = slot.id;
         // The lock keeps new runs from becoming live.
         let _writer = slot.lock_writes()?;

@@ -224,15 +224,15 @@ fn a_shard_that_an_earlier_release_has_written_to_gets_its_checksum_only_when_th
     journal.append(&store, SHARD, batch(SHARD, 9, &[cell(77, 1, 0, 1)]));
     fold(&store, SHARD).unwrap();
     now(store.certify(SHARD, false)).unwrap();
-    assert!(!has_checksum(&store) && store.doubted(false).is_empty());
+    assert!(!has_checksum(&store) && store.unverified(false).is_empty());
     now(store.close());
     // The summary tells, without opening the shard.
     let store = open(config(), dir.path());
-    assert_eq!((store.doubted(true), store.stats().open), (vec![SHARD], 0));
+    assert_eq!((store.unverified(true), store.stats().open), (vec![SHARD], 0));
     now(store.certify(SHARD, true)).unwrap();
     now(store.close());
     let store = open(config(), dir.path());
-    assert!(store.doubted(true).is_empty() && has_checksum(&store));
+    assert!(store.unverified(true).is_empty() && has_checksum(&store));
     assert_content(&scan(&store, SHARD), &journal.content(SHARD));
 }
 

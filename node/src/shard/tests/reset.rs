@@ -87,7 +87,7 @@ fn a_shard_whose_folder_is_gone_or_empty_lacks_everything_until_it_is_whole_agai
         let store = open(tiny(), dir.path());
         assert!(store.lacks(SHARD));
         assert_eq!(scan(&store, SHARD).len(), 1);
-        now(store.made_whole(SHARD)).unwrap();
+        now(store.mark_refilled(SHARD)).unwrap();
         assert!(!store.lacks(SHARD));
         drop(store);
         let store = open(tiny(), dir.path());
@@ -122,7 +122,7 @@ fn what_is_known_of_shards_outlives_the_folder_of_all() {
         now(store.close());
     }
     let store = open();
-    now(store.made_whole(SHARD)).unwrap();
+    now(store.mark_refilled(SHARD)).unwrap();
     now(store.drop_shard(OTHER)).unwrap();
     assert!(names(&known).is_empty(), "one has nothing, the other is gone: {:?}", names(&known));
 }
@@ -133,7 +133,7 @@ fn an_empty_shard_that_is_whole_again_is_not_taken_for_a_lost_one() {
     filled(dir.path());
     fs::remove_dir_all(dir.path().join("7")).unwrap();
     let store = open(tiny(), dir.path());
-    now(store.made_whole(SHARD)).unwrap();
+    now(store.mark_refilled(SHARD)).unwrap();
     drop(store);
     assert!(!open(tiny(), dir.path()).lacks(SHARD));
 }
@@ -150,8 +150,8 @@ fn damaged_files_are_put_aside_when_asked_and_the_journal_goes_into_new_ones() {
         assert!(store.lacks(SHARD), "somebody could read the new shard as if it were whole");
         assert!(matches!(store.admit(SHARD, 1), Err(AdmitError::Poisoned(SHARD))));
         journal.replay(&store, Sequence(0));
-        assert!(now(store.begin_anew(OTHER)).is_err(), "nothing is wrong with it");
-        assert_eq!(now(store.begin_anew(SHARD)).unwrap(), root.join(aside));
+        assert!(now(store.reset_damaged(OTHER)).is_err(), "nothing is wrong with it");
+        assert_eq!(now(store.reset_damaged(SHARD)).unwrap(), root.join(aside));
         assert_eq!(fs::read(root.join(aside).join("data.mdb")).unwrap(), vec![0xa5; 64 << 10]);
         assert!(store.damaged().is_empty() && store.lacks(SHARD));
         assert!(store.admit(SHARD, 1).is_ok());
@@ -162,10 +162,10 @@ fn damaged_files_are_put_aside_when_asked_and_the_journal_goes_into_new_ones() {
     }
     let store = open(tiny(), root);
     assert!(store.lacks(SHARD) && store.damaged().is_empty());
-    assert_eq!(store.aside().len(), 2);
+    assert_eq!(store.moved_directories().len(), 2);
     fs::remove_dir_all(root.join("7.damaged")).unwrap();
-    now(store.look_aside());
-    assert_eq!(store.aside(), [(SHARD, root.join("7.damaged-2"))]);
+    now(store.refresh_moved_directories());
+    assert_eq!(store.moved_directories(), [(SHARD, root.join("7.damaged-2"))]);
     now(store.drop_shard(SHARD)).unwrap();
     assert_eq!(names(root), ["8", "8.stored"]);
 }

@@ -40,15 +40,15 @@ pub(crate) struct Pass {
     /// When the last complete pass ended; 0 if there was none.
     pub(crate) ended_ns: u64,
     /// The position of the running pass, or `None` between two passes.
-    pub(crate) place: Option<Checkpoint>,
+    pub(crate) checkpoint: Option<Checkpoint>,
 }
 
 impl Pass {
     fn encode(&self) -> Vec<u8> {
-        let place = self.place.unwrap_or(Checkpoint::start_of(ShardId(u64::MAX)));
-        let numbers = [self.began_ns, self.ended_ns, place.shard.0, place.offset];
+        let checkpoint = self.checkpoint.unwrap_or(Checkpoint::start_of(ShardId(u64::MAX)));
+        let numbers = [self.began_ns, self.ended_ns, checkpoint.shard.0, checkpoint.offset];
         let numbers = numbers.into_iter().flat_map(u64::to_le_bytes);
-        let body: Vec<u8> = numbers.chain(place.block.encode()).collect();
+        let body: Vec<u8> = numbers.chain(checkpoint.block.encode()).collect();
         [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat()
     }
 
@@ -58,15 +58,15 @@ impl Pass {
         }
         let mut next = || bytes.try_get_u64_le().ok();
         let (began_ns, ended_ns, shard, offset) = (next()?, next()?, ShardId(next()?), next()?);
-        let place = Checkpoint { shard, offset, block: BlockKey::decode(bytes)? };
-        Some(Self { began_ns, ended_ns, place: (shard.0 != u64::MAX).then_some(place) })
+        let checkpoint = Checkpoint { shard, offset, block: BlockKey::decode(bytes)? };
+        Some(Self { began_ns, ended_ns, checkpoint: (shard.0 != u64::MAX).then_some(checkpoint) })
     }
 }
 
 /// The background verification of one shard.
 pub(crate) struct ShardCheck {
     verification: Verification,
-    pub(crate) place: Checkpoint,
+    pub(crate) checkpoint: Checkpoint,
     /// The length of the shard's file when the check began.
     file_bytes: u64,
     was_open: bool,
@@ -79,7 +79,7 @@ impl ShardStore {
     pub(crate) async fn load_pass(&self) -> Result<Option<Pass>, ShardError> {
         let path = self.inner.open.marker_directory().join(FILE);
         let bytes = self.inner.executor.run(move || fs::read(path).ok()).await?;
-        let due = Pass { began_ns: 0, ended_ns: 0, place: None };
+        let due = Pass { began_ns: 0, ended_ns: 0, checkpoint: None };
         Ok(bytes.map(|bytes| Pass::decode(&bytes).unwrap_or(due)))
     }
 
@@ -97,47 +97,51 @@ impl ShardStore {
     }
 
     /// Begins or continues the verification of a shard.
-    pub(crate) async fn walk_begin(&self, place: Checkpoint) -> Result<ShardCheck, ShardError> {
-        let (inner, shard) = (Arc::clone(&self.inner), place.shard);
+    pub(crate) async fn check_begin(
+        &self,
+        checkpoint: Checkpoint,
+    ) -> Result<ShardCheck, ShardError> {
+        let (inner, shard) = (Arc::clone(&self.inner), checkpoint.shard);
         let look = move || {
             let file = fs::metadata(inner.open.path(shard).join("data.mdb"));
             (file.map_or(0, |file| file.len()), inner.open.is_open(shard))
         };
         let (file_bytes, was_open) = self.inner.executor.run(look).await?;
-        let verification = Verification { unread: Some(place.offset), ..self.verify_begin(shard) };
+        let verification =
+            Verification { unread: Some(checkpoint.offset), ..self.verify_begin(shard) };
         let suspicion =
-            self.losses().suspicion(shard).filter(|_| place == Checkpoint::start_of(shard));
-        Ok(ShardCheck { verification, place, file_bytes, was_open, suspicion })
+            self.losses().suspicion(shard).filter(|_| checkpoint == Checkpoint::start_of(shard));
+        Ok(ShardCheck { verification, checkpoint, file_bytes, was_open, suspicion })
     }
 
     /// Verifies one more page, as [`Self::verify_page`] does. Also returns the approximate number of bytes that it has
     /// read.
-    pub(crate) async fn walk_on(
+    pub(crate) async fn check_page(
         &self,
-        walk: &mut ShardCheck,
+        check: &mut ShardCheck,
     ) -> Result<(u64, Option<VerifyReport>), ShardError> {
-        let shard = walk.place.shard;
-        let before = std::mem::replace(&mut walk.verification, self.verify_begin(shard));
+        let shard = check.checkpoint.shard;
+        let before = std::mem::replace(&mut check.verification, self.verify_begin(shard));
         let (unread, environment) = (before.unread, before.environment);
         let (after, report) = self.verify_page(before).await?;
-        walk.verification = after;
-        if let (Some(report), Some(suspicion)) = (&report, walk.suspicion)
+        check.verification = after;
+        if let (Some(report), Some(suspicion)) = (&report, check.suspicion)
             && report.is_good()
         {
             self.losses().clear_suspicion(shard, suspicion);
         }
         let bytes = match unread {
-            Some(offset) => walk.note_file(offset),
-            None => walk.note_page(environment),
+            Some(offset) => check.note_file(offset),
+            None => check.note_page(environment),
         };
         Ok((bytes, report))
     }
 
     /// Closes the shard again, unless it was open before or is being written.
-    pub(crate) async fn walk_end(&self, walk: ShardCheck) -> Result<(), ShardError> {
-        let (inner, shard) = (Arc::clone(&self.inner), walk.place.shard);
+    pub(crate) async fn check_end(&self, check: ShardCheck) -> Result<(), ShardError> {
+        let (inner, shard) = (Arc::clone(&self.inner), check.checkpoint.shard);
         let is_written = inner.slot(shard).is_some_and(|slot| slot.fresh().first().is_some());
-        if !walk.was_open && !is_written {
+        if !check.was_open && !is_written {
             self.inner.executor.run(move || inner.open.close_idle(shard)).await?;
         }
         Ok(())
@@ -149,7 +153,7 @@ impl ShardCheck {
     fn note_file(&mut self, offset: u64) -> u64 {
         let unread = &mut self.verification.unread;
         *unread = unread.filter(|next| *next < self.file_bytes);
-        self.place.offset = unread.unwrap_or(self.file_bytes);
+        self.checkpoint.offset = unread.unwrap_or(self.file_bytes);
         self.file_bytes.saturating_sub(offset).min(FILE_BYTES)
     }
 
@@ -159,9 +163,9 @@ impl ShardCheck {
         if environment != self.verification.environment {
             // The verification has started over, as it does each time that the shard is opened. Skip the blocks that
             // were checked.
-            progress.phase = Phase::Runs(RunsCheck::behind(self.place.block));
+            progress.phase = Phase::Runs(RunsCheck::behind(self.checkpoint.block));
         } else if let (Phase::Runs(check), true) = (&progress.phase, progress.report.is_good()) {
-            self.place.block = check.last_intact().unwrap_or(self.place.block);
+            self.checkpoint.block = check.last_intact().unwrap_or(self.checkpoint.block);
         }
         // Each phase takes at least one page, so a small shard counts a share of its size for each.
         (self.file_bytes / 8).min(PAGE_BYTES as u64)
@@ -190,22 +194,26 @@ mod tests {
     fn a_store_that_restarts_every_few_pages_still_verifies_a_large_shard() {
         let dir = scratch();
         fill(dir.path());
-        let (mut places, mut starts) = (Vec::new(), 0);
+        let (mut checkpoints, mut starts) = (Vec::new(), 0);
         let report = 'starts: loop {
             starts += 1;
-            assert!(starts < 20, "it makes no progress: {places:?}");
+            assert!(starts < 20, "it makes no progress: {checkpoints:?}");
             let store = open(Config::default(), dir.path());
-            let saved = now(store.load_pass()).unwrap().and_then(|pass| pass.place);
-            assert_eq!(saved, places.last().copied());
-            let mut walk =
-                now(store.walk_begin(saved.unwrap_or(Checkpoint::start_of(SHARD)))).unwrap();
-            while saved.unwrap_or(Checkpoint::start_of(SHARD)) == walk.place {
-                if let (_, Some(report)) = now(store.walk_on(&mut walk)).unwrap() {
+            let saved = now(store.load_pass()).unwrap().and_then(|pass| pass.checkpoint);
+            assert_eq!(saved, checkpoints.last().copied());
+            let mut check =
+                now(store.check_begin(saved.unwrap_or(Checkpoint::start_of(SHARD)))).unwrap();
+            while saved.unwrap_or(Checkpoint::start_of(SHARD)) == check.checkpoint {
+                if let (_, Some(report)) = now(store.check_page(&mut check)).unwrap() {
                     break 'starts report;
                 }
             }
-            places.push(walk.place);
-            now(store.save_pass(Pass { began_ns: 1, ended_ns: 0, place: Some(walk.place) }));
+            checkpoints.push(check.checkpoint);
+            now(store.save_pass(Pass {
+                began_ns: 1,
+                ended_ns: 0,
+                checkpoint: Some(check.checkpoint),
+            }));
             now(store.close());
         };
         assert!(report.is_good(), "{:?}", report.problems);
@@ -220,7 +228,8 @@ mod tests {
     fn any_cut_or_flip_of_the_progress_file_makes_a_whole_pass_due() {
         let dir = scratch();
         let (store, path) = (open(tiny(), dir.path()), dir.path().join(FILE));
-        let saved = Pass { began_ns: 5, ended_ns: 3, place: Some(Checkpoint::start_of(SHARD)) };
+        let saved =
+            Pass { began_ns: 5, ended_ns: 3, checkpoint: Some(Checkpoint::start_of(SHARD)) };
         now(store.save_pass(saved));
         assert_eq!(now(store.load_pass()).unwrap(), Some(saved));
         let intact = fs::read(&path).unwrap();
@@ -229,7 +238,7 @@ mod tests {
             flipped[at] ^= 1 << (at % 8);
             for damaged in [&flipped, &intact[..at]] {
                 fs::write(&path, damaged).unwrap();
-                let due = Pass { began_ns: 0, ended_ns: 0, place: None };
+                let due = Pass { began_ns: 0, ended_ns: 0, checkpoint: None };
                 assert_eq!(now(store.load_pass()).unwrap(), Some(due), "{damaged:?}");
             }
         }
@@ -245,13 +254,13 @@ mod tests {
         let store = open(tiny(), dir.path());
         for is_suspected_again in [true, false] {
             store.losses().note(Owner::Here, Some(SHARD), None);
-            let mut walk = now(store.walk_begin(Checkpoint::start_of(SHARD))).unwrap();
+            let mut check = now(store.check_begin(Checkpoint::start_of(SHARD))).unwrap();
             if is_suspected_again {
                 store.losses().suspect(SHARD);
             }
-            while now(store.walk_on(&mut walk)).unwrap().1.is_none() {}
+            while now(store.check_page(&mut check)).unwrap().1.is_none() {}
             assert_eq!(store.stats().open, 1);
-            now(store.walk_end(walk)).unwrap();
+            now(store.check_end(check)).unwrap();
             assert_eq!(store.stats().open, 0);
             assert_eq!(store.losses().suspicion(SHARD).is_some(), is_suspected_again);
         }

@@ -14,13 +14,13 @@ use crate::shard::{
 
 impl ShardStore {
     /// The shards that need [`Self::certify`]. Those with known damage wait for their repair.
-    pub(crate) fn doubted(&self, migrate: bool) -> Vec<ShardId> {
-        let is_doubted = |slot: &&Arc<Slot>| {
+    pub(crate) fn unverified(&self, migrate: bool) -> Vec<ShardId> {
+        let is_unverified = |slot: &&Arc<Slot>| {
             let stored = slot.stored();
             let is_old = migrate && stored.runs > 0 && !stored.has_checksum;
             (is_old || slot.is_suspect()) && slot.poisoned().is_none() && !slot.has_damaged_blocks()
         };
-        self.inner.slots_snapshot().iter().filter(is_doubted).map(|slot| slot.id).collect()
+        self.inner.slots_snapshot().iter().filter(is_unverified).map(|slot| slot.id).collect()
     }
 
     /// Verifies a shard on a thread of low priority. With `migrate`, an intact shard gets a checksum if it has none.
