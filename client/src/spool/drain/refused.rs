@@ -49,26 +49,26 @@ impl Refused {
 }
 
 /// Truncates a text to at most `limit` bytes, at a character boundary.
-fn cut(text: &str, most: usize) -> &str {
-    let end = (0..=most.min(text.len())).rfind(|end| text.is_char_boundary(*end));
+fn cut(text: &str, limit: usize) -> &str {
+    let end = (0..=limit.min(text.len())).rfind(|end| text.is_char_boundary(*end));
     text.get(..end.unwrap_or(0)).unwrap_or_default()
 }
 
 /// Records with refused points that are in no file yet.
 #[derive(Default)]
 pub(super) struct Refusals {
-    records: Vec<Sent>,
+    records: Vec<Delivery>,
     bytes: usize,
     due: Option<Instant>,
 }
 
 impl Refusals {
-    pub(super) fn add(&mut self, sent: Sent) {
+    pub(super) fn add(&mut self, sent: Delivery) {
         self.bytes += sent.refused.bytes();
         self.records.push(sent);
         let now = Instant::now();
-        let due = *self.due.get_or_insert(now + GATHER);
-        if self.bytes > MOST_BYTES && due <= now + GATHER {
+        let due = *self.due.get_or_insert(now + LINGER);
+        if self.bytes > MAX_BYTES && due <= now + LINGER {
             self.due = Some(now);
         }
     }
@@ -98,23 +98,23 @@ impl Refusals {
                 by_reason.entry(reason).or_default().push(lines);
             }
         }
-        let most = (room / by_reason.len().max(1)).saturating_sub("# \n".len());
+        let limit = (room / by_reason.len().max(1)).saturating_sub("# \n".len());
         let mut text = Vec::with_capacity(self.bytes);
         for (reason, lines) in by_reason {
-            text.extend_from_slice(format!("# {}\n", cut(reason, most)).as_bytes());
+            text.extend_from_slice(format!("# {}\n", cut(reason, limit)).as_bytes());
             lines.iter().for_each(|lines| text.extend_from_slice(lines));
         }
         text
     }
 
     /// Takes the records whose lines have been saved.
-    pub(super) fn take(&mut self) -> Vec<Sent> {
+    pub(super) fn take(&mut self) -> Vec<Delivery> {
         std::mem::take(self).records
     }
 
     /// Schedules another attempt after a failed save.
     pub(super) fn wait(&mut self) {
-        self.due = Some(Instant::now() + REST);
+        self.due = Some(Instant::now() + RETRY_DELAY);
     }
 }
 
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     /// Two points that are refused for these reasons.
-    fn refused(reasons: &[&str]) -> Sent {
+    fn refused(reasons: &[&str]) -> Delivery {
         let mut batch = Batch::new();
         batch.push(&Point::builder("m").field("v", 1).at(1).unwrap());
         batch.push(&Point::builder("m").field("v", 2).at(2).unwrap());
@@ -135,7 +135,7 @@ mod tests {
             refused.add(&entry, reason, &entry.lines, entry.points);
         }
         let (points, bytes) = (entry.points, entry.lines.len());
-        Sent { sequence: 1, points, bytes, has_ended: true, refused }
+        Delivery { sequence: 1, points, bytes, has_ended: true, refused }
     }
 
     fn points(text: &[u8]) -> usize {

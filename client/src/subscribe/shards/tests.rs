@@ -138,7 +138,7 @@ fn rows_that_came_without_a_batch_are_a_gap_of_whoever_sends() {
 fn who_has_what_does_not_come_in_time_sends_it() {
     let mut shards = begun(100);
     let now = Instant::now();
-    let patience = shards.patience;
+    let patience = shards.lag_timeout;
     let later = |ms| now + patience + Duration::from_millis(ms);
     let sends = |shards: &mut Shards, at| {
         let list = [(SHARD, &OWNERS[..])];
