@@ -20,7 +20,7 @@ use super::{
     store::Found,
 };
 
-const FOLDER: &str = "/spool";
+const DIRECTORY: &str = "/spool";
 /// Gives each simulated process its own salt, because two processes may use the same segment number.
 static SALT: AtomicU64 = AtomicU64::new(1);
 
@@ -30,7 +30,7 @@ fn owner(database: &str) -> Owner {
 
 /// With this limit, a segment holds about ten points.
 fn open(disk: impl Disk + 'static) -> Result<(Store, Found), SpoolError> {
-    let spool = Spool::at(FOLDER).files(Arc::new(disk), Executor::Inline).max_bytes(32 << 10);
+    let spool = Spool::at(DIRECTORY).files(Arc::new(disk), Executor::Inline).max_bytes(32 << 10);
     Store::open(&spool, &owner("db"), SALT.fetch_add(1, Ordering::Relaxed))
 }
 
@@ -140,7 +140,7 @@ async fn killed_at_every_step_it_has_what_was_told_to_be_spooled() {
 }
 
 fn files(disk: &MemoryDisk) -> Vec<String> {
-    let name = |path: PathBuf| path.strip_prefix(FOLDER).unwrap().display().to_string();
+    let name = |path: PathBuf| path.strip_prefix(DIRECTORY).unwrap().display().to_string();
     disk.paths().into_iter().map(name).filter(|name| name != "identity" && name != "sent").collect()
 }
 
@@ -152,7 +152,7 @@ async fn a_damaged_record_costs_itself_and_its_file_is_kept() {
         store.keep(entry(n), None).await.unwrap();
     }
     drop(store);
-    let first = Path::new(FOLDER).join(&files(&memory)[0]);
+    let first = Path::new(DIRECTORY).join(&files(&memory)[0]);
     let mut bytes = memory.content(&first).unwrap();
     let at = bytes.windows(6).position(|word| word == b" v=5i ").unwrap();
     bytes[at + 3] ^= 1;
@@ -240,7 +240,7 @@ async fn only_its_owner_may_use_a_directory() {
     store.keep(entry(1), None).await.unwrap();
     drop(store);
     let refusal = |owner: &Owner| {
-        let spool = Spool::at(FOLDER).files(Arc::new(memory.clone()), Executor::Inline);
+        let spool = Spool::at(DIRECTORY).files(Arc::new(memory.clone()), Executor::Inline);
         Store::open(&spool, owner, 7).map(|_| ()).unwrap_err().to_string()
     };
     assert_eq!(
@@ -250,7 +250,7 @@ async fn only_its_owner_may_use_a_directory() {
     );
     let elsewhere = Owner { cluster: "a\nb".to_owned(), ..owner("db") };
     assert!(refusal(&elsewhere).contains("for database db of cluster a\\nb;"));
-    let identity = Path::new(FOLDER).join("identity");
+    let identity = Path::new(DIRECTORY).join("identity");
     let text = memory.content(&identity).unwrap();
     assert_eq!(text, b"quorate spool 1\ncluster tested\ndatabase db\n");
     memory.replace(&identity, b"quorate spool 2\nwhatever\n".to_vec());

@@ -144,7 +144,7 @@ pub(super) async fn attempt(
     result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
 }
 
-/// The options of one attempt, of which so much time is left.
+/// The options for one attempt, when the time `left` remains for all attempts.
 pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration) -> WriteOptions {
     let options = &shared.config.options;
     WriteOptions {
@@ -155,7 +155,7 @@ pub(super) fn attempt_options(shared: &Shared, version: Version, left: Duration)
     }
 }
 
-/// Tells every push its outcome for which one is clear. The others may still succeed; why they have not.
+/// Resolves the pushes that succeeded or failed permanently. Returns the other pushes with their retryable errors.
 pub(super) fn resolve(
     shared: &Shared,
     pushes: Vec<Push>,
@@ -181,7 +181,7 @@ pub(super) fn resolve(
                 list.push((push, error));
                 continue;
             }
-            // All that is earlier than the horizon is dropped, and nothing else.
+            // The client drops exactly the points before the retention horizon, so the time identifies them.
             None if receipt.dropped.is_some_and(|dropped| push.time <= dropped.max_time) => {
                 dropped += 1;
                 Pushed::Dropped
@@ -191,7 +191,7 @@ pub(super) fn resolve(
                 Pushed::Written(version)
             }
         };
-        // Whoever pushed it may not want to know.
+        // The caller may have dropped its `Pending`.
         let _ = push.done.send(Ok(outcome));
     }
     let counters = &shared.counters;
@@ -201,7 +201,7 @@ pub(super) fn resolve(
     left
 }
 
-/// Tells these pushes that they have failed.
+/// Resolves these pushes with their errors.
 pub(super) fn fail(shared: &Shared, failed: Vec<(Push, PushError)>) {
     let lost = failed.len() as u64;
     let Some((_, last)) = failed.last() else { return };

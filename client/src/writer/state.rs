@@ -252,7 +252,7 @@ mod tests {
         Point::builder("m").field(field, 1.0).at(time).unwrap()
     }
 
-    /// Adds a point as the writer does; its key and the version it got.
+    /// Adds a point as the writer does, and returns its key and version.
     fn add(state: &mut Lanes, map: &ClusterMap, point: &Point, clock: &mut u64) -> (Key, u64) {
         let key = state.key(map, "db", None, point, 0);
         let version = Version(*clock);
@@ -304,7 +304,7 @@ mod tests {
         let known = map(&[(7, 0)], &["a"]);
         let more = map(&[(7, 0)], &["a", "b"]);
         let both = Point::builder("m").field("a", 1.0).field("b", 1.0).at(5).unwrap();
-        // A batch that has begun takes more, but not across what stands for the same place elsewhere.
+        // An open batch takes more points, but not after another lane has taken a point of the same series and time.
         let steps = [(&known, point("a", 5)), (&known, both.clone()), (&known, point("a", 5))];
         let steps = steps.into_iter().chain([(&more, both.clone()), (&more, point("a", 5))]);
         let mut last = 0;
@@ -314,7 +314,7 @@ mod tests {
             assert!(version > last || same_batch && version == last, "{at}: {key:?} {version}");
             last = version;
         }
-        // The same where the policy groups the place otherwise.
+        // The same holds when a new policy maps the point to another shard.
         let moved = map(&[(8, 0)], &["a"]);
         let before = add(&mut state, &more, &point("a", 5), &mut clock).1;
         let after = add(&mut state, &moved, &point("a", 5), &mut clock).1;
