@@ -42,12 +42,12 @@ pub enum BindError {
         /// The address.
         addr: SocketAddr,
     },
-    /// Anything else.
+    /// Any other error.
     #[error("cannot listen on {addr}: {source}")]
     Io {
         /// The address.
         addr: SocketAddr,
-        /// What the system said.
+        /// The error of the operating system.
         source: io::Error,
     },
     /// The certificate cannot be used for QUIC.
@@ -68,7 +68,7 @@ pub fn bind(
     bind_with(env, addr, credentials, config, None)
 }
 
-/// As [`bind`]; peers recognise by the key that an endpoint before this one is gone.
+/// Like [`bind`]. The key lets peers recognise that an earlier endpoint at this address is gone.
 ///
 /// # Errors
 /// See [`BindError`].
@@ -97,8 +97,8 @@ pub fn bind_with(
     })
 }
 
-/// Binds a port that may be free only in a moment. A node of this process may have had it just now, and a process that
-/// another thread is starting has a copy of every socket until it runs its program.
+/// Binds a port that may become free only in a moment. A node of this process may just have had it, and a child process
+/// that another thread is starting holds a copy of every socket until it runs its program.
 pub(crate) async fn once_free<T>(bind: impl Fn() -> Result<T, BindError>) -> Result<T, BindError> {
     let until = Instant::now() + IN_USE;
     loop {
@@ -109,7 +109,7 @@ pub(crate) async fn once_free<T>(bind: impl Fn() -> Result<T, BindError>) -> Res
     }
 }
 
-/// What the endpoint answers handshakes with; for [`quinn::Endpoint::set_server_config`] too.
+/// The configuration with which the endpoint answers handshakes, also for [`quinn::Endpoint::set_server_config`].
 ///
 /// # Errors
 /// If the TLS library cannot use the credentials.

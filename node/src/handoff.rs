@@ -90,11 +90,11 @@ pub struct Handoff {
 }
 
 impl Handoff {
-    /// Opens all queues under `directory`. `salt` is a random number, drawn per start. Blocks on
-    /// the disk, for headers and live tails only.
+    /// Opens all queues under `directory`. `salt` is a random number that is drawn at each start. The call blocks while
+    /// it reads the headers and the ends of live segments.
     ///
     /// # Errors
-    /// Only if the directory itself cannot be used; whatever is wrong inside is in the report.
+    /// Only if the directory itself cannot be used. Problems inside it are in the report.
     pub fn open(
         config: HandoffConfig,
         directory: PathBuf,
@@ -105,7 +105,7 @@ impl Handoff {
         Self::open_noting(config, directory, salt, disk, executor, Losses::default())
     }
 
-    /// As [`open`](Self::open); what cannot be read, now or later, is noted in `losses`.
+    /// Like [`open`](Self::open), and notes unreadable hints in `losses`, now and later.
     pub(crate) fn open_noting(
         config: HandoffConfig,
         directory: PathBuf,
@@ -188,7 +188,7 @@ impl Handoff {
         if !queue.state().lost.is_empty()
             && let Err(error) = self.submit(Item::Lost { target: queue.target }, 0).await
         {
-            // They stay noted; the next call tries again.
+            // The lost hints stay noted, and the next call tries again.
             tracing::warn!(%error, target_node = %queue.target, "damaged hints not quarantined");
         }
         Ok(records)
@@ -202,15 +202,14 @@ impl Handoff {
         }
     }
 
-    /// Sets hints in flight aside: nobody is waiting for an answer about them, so they may grow too
-    /// old like any others.
+    /// Sets hints in flight aside. No answer is expected for them, so they can expire like any others.
     pub(crate) fn set_aside(&self, target: NodeId, sequences: &[Sequence]) {
         if let Some(queue) = self.shared.queue(target) {
             queue.set_aside(sequences.iter().map(|sequence| sequence.0));
         }
     }
 
-    /// Makes hints available again, as far as they are still set aside.
+    /// Makes those of these hints available again that are still set aside.
     pub(crate) fn resume(&self, target: NodeId, sequences: &[Sequence]) {
         if let Some(queue) = self.shared.queue(target) {
             queue.resume(sequences.iter().map(|sequence| sequence.0));
@@ -218,7 +217,7 @@ impl Handoff {
         }
     }
 
-    /// Says how many hints are set aside, and of any whether it is.
+    /// Calls back with the number of hints that are set aside, and a test for whether a hint is among them.
     pub(crate) fn look_aside(
         &self,
         target: NodeId,
@@ -238,11 +237,10 @@ impl Handoff {
         }
     }
 
-    /// Says how a hint ended; in any order. A failure leaves it in flight.
+    /// Records how a hint has ended. Hints may end in any order. After a failure the hint stays in flight.
     ///
     /// # Errors
-    /// [`HandoffError::NotPending`] if it is not in flight or handed back; otherwise as the disk
-    /// decides.
+    /// [`HandoffError::NotPending`] if the hint is neither in flight nor handed back, or an error of the disk.
     pub async fn complete(
         &self,
         target: NodeId,
@@ -252,8 +250,7 @@ impl Handoff {
         self.complete_all(target, vec![(sequence, terminal)]).await
     }
 
-    /// Says how several hints ended, in one step: all are booked or none, except that one which
-    /// is not pending is left out and reported.
+    /// Records the ends of several hints atomically. A hint that is not pending is left out and reported.
     ///
     /// # Errors
     /// As [`complete`](Self::complete).
@@ -288,14 +285,14 @@ impl Handoff {
         self.shared.queue(target).is_some_and(|queue| queue.ready())
     }
 
-    /// How a hint stands, as far as anybody knows.
+    /// The state of a hint, as far as it is known.
     #[must_use]
     pub fn fate(&self, target: NodeId, sequence: Sequence) -> Fate {
         let queue = self.shared.queue(target);
         queue.map_or(Fate::Unknown, |queue| queue.state().accounts.fate(sequence.0))
     }
 
-    /// Hints that have not ended, in flight included.
+    /// The number of hints that have not ended, including those in flight.
     #[must_use]
     pub fn pending(&self, target: NodeId) -> u64 {
         self.shared.queue(target).map_or(0, |queue| queue.state().accounts.pending())
@@ -316,7 +313,7 @@ impl Handoff {
         totals
     }
 
-    /// What is in the quarantine of a queue. Blocks on the disk.
+    /// The hints in the quarantine of a queue. The call blocks on the disk.
     ///
     /// # Errors
     /// I/O errors.

@@ -41,26 +41,26 @@ pub use error::{JournalError, JournalOpenError};
 pub struct Committed {
     /// The shard the batch belongs to.
     pub shard: ShardId,
-    /// Its place in the journal.
+    /// The record's sequence in the journal.
     pub sequence: Sequence,
     /// The batch as it arrived.
     pub payload: Bytes,
 }
 
-/// What became of an append.
+/// The result of an append.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Appended {
     /// The record's place in the journal.
     pub sequence: Sequence,
-    /// It is written, and will be synced: a power cut may take it until then.
+    /// Whether the record is written but not synced yet, so that a power cut may still lose it.
     pub buffered: bool,
 }
 
-/// Who makes durable records visible to reads.
+/// Makes durable records visible to reads.
 pub trait Sink: Send + Sync + 'static {
-    /// Takes records in sequence order, after their sync (with [`Durability::Interval`]: after they
-    /// were written) and before their writers are answered. Others wait for it to return: must be
-    /// quick and must not call the journal.
+    /// Receives records in the order of their sequences, before their writers are answered. They are synced, or with
+    /// [`Durability::Interval`] only written. Writers wait for this call, so it must be quick, and must not call the
+    /// journal.
     fn committed(&self, records: &[Committed]);
 
     /// Everything up to `through`, which [`committed`](Self::committed) has shown, is synced. Called
@@ -68,7 +68,7 @@ pub trait Sink: Send + Sync + 'static {
     fn synced(&self, _through: Sequence) {}
 }
 
-/// What [`Journal::open`] found.
+/// The findings of [`Journal::open`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Recovery {
     /// Segment files read.
@@ -77,7 +77,7 @@ pub struct Recovery {
     pub records: u64,
     /// Their payload bytes.
     pub bytes: u64,
-    /// The highest sequence known to have been given; the next one is higher.
+    /// The highest sequence that is known to be used. The next one is higher.
     pub highest: Sequence,
     /// Records that were lost to damage; their bytes are in `quarantine/`.
     pub damaged_records: u64,
@@ -102,9 +102,9 @@ pub struct JournalDamage {
     pub length: u64,
     /// The shard, where the record's header is intact.
     pub shard: Option<ShardId>,
-    /// The last intact sequence before it, so that what is missing can be told.
+    /// The last intact sequence before the range.
     pub after: Sequence,
-    /// How many records it held.
+    /// The number of records that the range held.
     pub records: u64,
 }
 
@@ -209,8 +209,8 @@ impl Journal {
         self.store(shard, batch, false).await
     }
 
-    /// As [`append`](Self::append), but always answers after the sync: for what somebody else
-    /// forgets once it is answered.
+    /// Like [`append`](Self::append), but always answers after the sync. This is for batches that the sender deletes
+    /// after the answer.
     ///
     /// # Errors
     /// As [`append`](Self::append).
@@ -253,14 +253,14 @@ impl Journal {
         self.answered(self.committer.submit(Item::Release(upto), 0).await)?;
         if !self.surplus.is_empty() {
             let (surplus, disk) = (self.surplus.clone(), Arc::clone(&self.disk));
-            // Without a runtime they stay, and are found at the next start.
+            // Without a runtime the files stay, and the next start finds them.
             let _ = self.executor.run(move || surplus.remove(&*disk)).await;
         }
         Ok(())
     }
 
-    /// Gives back the disk space of a journal that has nothing to keep: does nothing unless
-    /// everything is released, and nothing came after `upto`.
+    /// Frees the disk space of an idle journal. It does nothing unless all records are released and none came after
+    /// `upto`.
     ///
     /// # Errors
     /// [`JournalError::Closed`] after [`close`](Self::close).
@@ -268,8 +268,8 @@ impl Journal {
         self.answered(self.committer.submit(Item::Trim(upto), 0).await).map(drop)
     }
 
-    /// Makes durable, in time, what was answered before its sync; for as long as the journal is
-    /// open and well. Without it, [`Durability::Interval`] keeps no promise.
+    /// Syncs the records that were answered before their sync, within the interval. It runs until the journal is closed
+    /// or poisoned. [`Durability::Interval`] depends on this task.
     pub async fn keep_synced(&self) {
         let Durability::Interval(every) = self.durability else {
             return;

@@ -1,8 +1,8 @@
-//! Limits for what peers take of a node.
+//! Limits the resources that peers use on a node.
 //!
-//! Invariants: everything that a peer takes counts against its address until its certificate is known, and
-//! against its certificate from then on. Clients never hold up nodes of the cluster. Each
-//! [`crate::server::Server`] has one of these, and sessions ask it.
+//! Invariants: a peer's use counts against its address until its certificate is known, and against its certificate from
+//! then on. Clients never delay nodes of the cluster. Each [`crate::server::Server`] has its own [`Limits`], which its
+//! sessions ask.
 
 mod address;
 mod config;
@@ -32,22 +32,22 @@ pub(crate) use logging::Seldom;
 pub(crate) use peer::{Held, Room, Share};
 pub(crate) use window::{LEAST as LEAST_WINDOW, Window};
 
-/// What becomes of somebody who knocks.
+/// The decision on an incoming connection.
 #[derive(Debug)]
 pub(crate) enum Verdict {
-    /// Go on with the handshake.
+    /// Continue with the handshake.
     Enter(Handshake),
-    /// Let it prove its address.
+    /// Make the peer prove its address.
     Retry,
-    /// No, because of this limit.
+    /// Refuse the peer because of this limit.
     Refuse(&'static str),
 }
 
-/// All limits of a server and what is taken of them.
+/// All limits of a server, and their present use.
 #[derive(Debug)]
 pub(crate) struct Limits {
     pub(crate) config: LimitsConfig,
-    /// Of connections and handshakes, from `[transport]`.
+    /// The limits on connections and handshakes, from `[transport]`.
     max_connections: u32,
     max_handshakes: u32,
     connections: AtomicU32,
@@ -81,8 +81,8 @@ impl Limits {
         self.connections.load(Ordering::Relaxed)
     }
 
-    /// Somebody wants to come in. `proven`: it receives what is sent to its address. `may_retry`: it can be
-    /// asked to prove that.
+    /// Decides on an incoming connection. `proven` says that the peer has proved its address, and `may_retry` that it
+    /// can be asked to.
     pub(crate) fn knock(
         self: &Arc<Self>,
         addr: SocketAddr,
@@ -112,18 +112,18 @@ impl Limits {
         let key = Key::of(addr);
         let entered = self.addresses().enter(key, proven, &self.config, Instant::now());
         match entered {
-            // One task accepts, so nobody else has counted since.
+            // Only one task accepts connections, so the counts have not changed since the check.
             Ok(()) => {
                 self.connections.fetch_add(1, Ordering::Relaxed);
                 self.handshakes.fetch_add(1, Ordering::Relaxed);
                 Verdict::Enter(Handshake {
-                    place: Some(ConnectionPlace { limits: Arc::clone(self), key }),
+                    place: Some(ConnectionSlot { limits: Arc::clone(self), key }),
                     limits: Arc::clone(self),
                     key,
                     proven,
                 })
             }
-            // Whoever forges an address gets nothing that would count against its owner.
+            // A peer that forges an address must use nothing that counts against the owner of the address.
             Err(_) if may_retry => Verdict::Retry,
             Err(Over::Connections) => Verdict::Refuse("address_connections"),
             Err(Over::Handshakes) => Verdict::Refuse("address_handshakes"),
@@ -132,13 +132,14 @@ impl Limits {
         }
     }
 
-    /// What a peer shares with others of its name; None if there are enough of them.
+    /// The limits that a peer shares with other connections of its name. Returns `None` if the name has too many
+    /// connections.
     pub(crate) fn share(&self, identity: &Identity) -> Option<Arc<Share>> {
         let kind = if identity.is_node() { "node" } else { "client" };
         self.shares.enter(&format!("{kind}/{}", identity.name()))
     }
 
-    /// Windows for what a client sends, up to `receive` bytes, and for what it is sent, up to `send`.
+    /// Takes windows for a client: up to `receive` bytes for its requests, and up to `send` for its answers.
     pub(crate) fn windows(&self, receive: u64, send: u64) -> (Window, Window) {
         (self.received.open(receive), self.sent.open(send))
     }
@@ -174,14 +175,14 @@ pub(crate) fn busy(limit: &'static str) {
     metrics::counter!("quorate_session_busy_total", "limit" => limit).increment(1);
 }
 
-/// A place among the connections, of all and of an address.
+/// Counts one connection, in total and for its address, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct ConnectionPlace {
+pub(crate) struct ConnectionSlot {
     limits: Arc<Limits>,
     key: Key,
 }
 
-impl Drop for ConnectionPlace {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         self.limits.connections.fetch_sub(1, Ordering::Relaxed);
         self.limits.addresses().leave(self.key);
@@ -194,12 +195,12 @@ pub(crate) struct Handshake {
     limits: Arc<Limits>,
     key: Key,
     proven: bool,
-    place: Option<ConnectionPlace>,
+    place: Option<ConnectionSlot>,
 }
 
 impl Handshake {
-    /// The connection's place, which outlasts the handshake.
-    pub(crate) fn place(&mut self) -> Option<ConnectionPlace> {
+    /// Takes the connection's slot, which outlasts the handshake.
+    pub(crate) fn place(&mut self) -> Option<ConnectionSlot> {
         self.place.take()
     }
 }

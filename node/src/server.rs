@@ -74,10 +74,10 @@ impl Server {
         Self { endpoint, shared, tasks }
     }
 
-    /// Where it listens.
+    /// The address on which the server listens.
     ///
     /// # Errors
-    /// If the system does not say.
+    /// If the operating system does not return it.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.endpoint.local_addr()
     }
@@ -100,7 +100,7 @@ impl Server {
         self.shared.limits.connections() as usize
     }
 
-    /// What peers may take, and have taken.
+    /// The limits for peers, and their present use.
     pub(crate) fn limits(&self) -> Arc<Limits> {
         Arc::clone(&self.shared.limits)
     }
@@ -149,7 +149,7 @@ async fn accept(endpoint: quinn::Endpoint, shared: Arc<Shared>, tasks: TaskTrack
             Verdict::Enter(handshake) => {
                 tasks.spawn(serve(incoming, remote, Arc::clone(&shared), handshake));
             }
-            // Fails only for those that may not be asked.
+            // This fails only for peers that may not be asked to retry.
             Verdict::Retry => drop(incoming.retry()),
             Verdict::Refuse(limit) => {
                 incoming.refuse();
@@ -168,7 +168,7 @@ async fn serve(
 ) {
     let _place = handshake.place();
     let limit = shared.config.connect_timeout;
-    // Seen from before the handshake, so that the session notices whatever comes in between.
+    // The subscription begins before the handshake, so that the session notices a change in between.
     let credentials = shared.credentials.subscribe();
     let refuse = |reason: &'static str, why: fmt::Arguments<'_>| {
         limits::refused(reason);

@@ -53,16 +53,16 @@ struct Session {
     quic: quinn::Connection,
     peer: Arc<Peer>,
     shared: Arc<Shared>,
-    /// What it shares with other connections of the same certificate.
+    /// The limits that this session shares with other connections of the same certificate.
     share: Arc<Share>,
-    /// Windows of a client.
+    /// The QUIC windows of a client.
     _windows: Option<(Window, Window)>,
-    /// When anything was asked last, in milliseconds since `begun`.
+    /// The time of the last request, in milliseconds since `begun`.
     asked_ms: AtomicU64,
     begun: Instant,
     /// Open requests.
     open: AtomicUsize,
-    /// Their payload bytes, those that count against the credit.
+    /// The payload bytes of open requests that count against the credit.
     bytes: AtomicU64,
     /// Payload bytes of open requests that no credit is granted for.
     others: AtomicU64,
@@ -70,7 +70,7 @@ struct Session {
     requests: TaskTracker,
     /// The readers and writers of streams.
     streams: TaskTracker,
-    /// Set when streams shall end: after the requests.
+    /// Cancelled when the streams must end, which is after the requests.
     end: CancellationToken,
 }
 
@@ -85,12 +85,12 @@ impl Session {
         }
     }
 
-    /// Whether what it takes counts: nodes of the cluster are not to be held up by limits.
+    /// Whether this peer's use counts against the limits. Limits never delay nodes of the cluster.
     fn is_counted(&self) -> bool {
         !self.peer.identity.is_node()
     }
 
-    /// Something was asked.
+    /// Records the time of a request.
     fn asked(&self) {
         let now = self.begun.elapsed().as_millis();
         self.asked_ms.store(u64::try_from(now).unwrap_or(u64::MAX), Ordering::Relaxed);
@@ -115,8 +115,8 @@ impl Session {
     }
 }
 
-/// Serves a greeted peer until it leaves, is revoked, or the node stops. `credentials` is as it was seen
-/// before the handshake.
+/// Serves a greeted peer until it leaves, is revoked, or the node stops. `credentials` was subscribed to before the
+/// handshake.
 pub(crate) async fn run(
     quic: quinn::Connection,
     greeted: Greeted,
@@ -188,7 +188,7 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns when the node's credentials refuse the peer that others let in, with the reason.
+/// Waits until new credentials of the node refuse the peer, and returns the reason.
 async fn refused(session: &Session, mut credentials: watch::Receiver<Arc<Credentials>>) -> String {
     let chain = peer_chain(&session.quic);
     loop {
@@ -202,7 +202,7 @@ async fn refused(session: &Session, mut credentials: watch::Receiver<Arc<Credent
     }
 }
 
-/// Gives a peer that is known its windows: nodes all that they may have, clients what there is.
+/// Widens the windows of an authenticated peer. A node gets the largest windows, and a client gets a share of the pool.
 fn widen(quic: &quinn::Connection, peer: &Peer, shared: &Shared) -> Option<(Window, Window)> {
     let config = &shared.config;
     let (receive, send) = (config.receive_window(), u64::from(config.send_window));

@@ -54,8 +54,8 @@ const NAME: &str = "testing";
 const CLIENT: &str = "application";
 /// How long the nodes may take to become one cluster, once all have started.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time between two looks at that.
-const LOOK: Duration = Duration::from_millis(2);
+/// How often that is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Why a cluster for tests did not do what it was told. `Debug` prints the same sentence, because tests unwrap.
 #[derive(thiserror::Error)]
@@ -72,28 +72,28 @@ pub enum ClusterError {
         /// How many nodes there are.
         nodes: u64,
     },
-    /// There is no directory for the nodes' files.
+    /// The directory for the nodes' files cannot be created.
     #[error(
         "cannot make a directory in {}: {source}; set TMPDIR to a directory that this user may write to", parent.display()
     )]
     Folder {
         /// The directory in which it was to be made.
         parent: PathBuf,
-        /// What the system said.
+        /// The error of the operating system.
         source: io::Error,
     },
-    /// There are no certificates.
+    /// The certificates cannot be created.
     #[error("cannot make certificates: {0}")]
     Certificates(#[from] IssueError),
     /// A node did not start.
     #[error("node {node} did not start: {source}")]
     Node {
-        /// Its number.
+        /// The node's number.
         node: u64,
-        /// Why.
+        /// The reason.
         source: Box<StartError>,
     },
-    /// All nodes run, and are not one cluster in time.
+    /// All nodes run, but did not become one cluster in time.
     #[error(
         "the nodes were no cluster after {START_TIMEOUT:?}: {reason}; if this machine is busy, run fewer tests at once \
          (cargo test -- --test-threads 1)"
@@ -115,7 +115,7 @@ impl fmt::Debug for ClusterError {
 
 /// A running cluster. Dropping it ends the nodes at once and removes their files.
 pub struct Cluster {
-    /// Goes first: the nodes have files in the directory.
+    /// This field is dropped first, because the nodes have files in the directory.
     threads: Threads,
     members: Vec<Arc<Member>>,
     credentials: Credentials,
@@ -123,8 +123,8 @@ pub struct Cluster {
     _directory: Directory,
 }
 
-/// Starts so many nodes, and returns when they are one cluster: each has a vote on metadata and knows the others, so
-/// that a database with a copy on every node can be made at once, and any minority of the nodes be stopped.
+/// Starts this many nodes, and returns when they are one cluster. Each node then votes on metadata and knows the
+/// others. So a test can at once create a database with a copy on every node, and stop any minority of the nodes.
 ///
 /// # Errors
 /// See [`ClusterError`]; each says what to do.
@@ -172,8 +172,8 @@ impl Cluster {
         [("QUORATE_CONNECT", self.seeds().join(",").into()), ("QUORATE_CERTS", certificates)]
     }
 
-    /// Stops a node as an operator would: it lets another one lead, finishes its requests and says goodbye. Returns
-    /// when it has. A node that is down stays so.
+    /// Stops a node as an operator would: it hands over the lead, finishes its requests and closes its connections. The
+    /// call returns when the node has stopped. A node that is down stays down.
     ///
     /// # Errors
     /// [`ClusterError::NoSuchNode`].
@@ -192,12 +192,12 @@ impl Cluster {
         Ok(self.threads.run(async move { member.kill().await }).await??)
     }
 
-    /// Starts a node again, with its data and where it was, and returns when it answers. One that was killed may take
-    /// some seconds. A node that runs goes on. Clients find it by themselves, within seconds: wait for that before
-    /// taking away another node that they need.
+    /// Starts a node again, with its data and at its address, and returns when it answers. A killed node may take some
+    /// seconds. A running node is left alone. Clients reconnect by themselves within seconds; wait for that before you
+    /// stop another node that they need.
     ///
     /// # Errors
-    /// [`ClusterError::NoSuchNode`], or why it did not start.
+    /// [`ClusterError::NoSuchNode`], or the reason why the node did not start.
     pub async fn start(&self, node: u64) -> Result<(), ClusterError> {
         let member = self.member(node)?;
         self.threads.run(async move { member.start(StartMode::Restart).await.map(drop) }).await?
@@ -216,7 +216,7 @@ impl fmt::Debug for Cluster {
     }
 }
 
-/// Who takes part.
+/// The nodes and the client of a cluster.
 struct Identities {
     members: Vec<Member>,
     credentials: Credentials,
@@ -246,7 +246,7 @@ fn identities(nodes: u64) -> Result<(Directory, Identities), ClusterError> {
     Ok((directory, Identities { members, credentials, certificates }))
 }
 
-/// Has the first node make the cluster and the others join it, and returns when they are one.
+/// Lets the first node found the cluster and the others join it. Returns when they are one cluster.
 async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
     let mut members = members.into_iter();
     let first = members.next().ok_or(ClusterError::NoNodes)?;
@@ -257,11 +257,12 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
     for (count, member) in (2..).zip(members) {
         let mode = StartMode::Join(seeds.clone());
         joining.spawn(async move { member.start(mode).await });
-        // Ids are given in the order of joining. The next node need not wait for all that this one opens then.
+        // Ids are given in the order of joining. The next node waits only for this node's id, and not for its whole
+        // start.
         while map.borrow_and_update().nodes.len() < count {
             tokio::select! {
                 Some(joined) = joining.join_next() => cores.push(joined.map_err(io::Error::from)??),
-                // The founder is kept, so its map goes on.
+                // The founder is kept alive, so this channel stays open.
                 _ = map.changed() => {}
             }
         }
@@ -274,12 +275,12 @@ async fn found(members: Vec<Arc<Member>>) -> Result<(), ClusterError> {
         if Instant::now() >= deadline {
             return Err(ClusterError::NotReady { reason });
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// What the nodes lack to be one cluster.
+/// The reason why the nodes are not one cluster yet, if there is one.
 fn missing(cores: &[Arc<Core>]) -> Option<String> {
     let Some(leader) = cores.iter().find(|core| core.cx.meta.leads().is_some()) else {
         return Some("no node leads".to_owned());

@@ -21,12 +21,12 @@ use quorate_protocol::code::Close;
 use quorate_transport::connection::close_code;
 use tokio::time::{sleep, timeout};
 
-/// Longest wait for the goodbyes to be sent.
+/// The longest wait for the close frames to be sent.
 const GOODBYE: Duration = Duration::from_millis(100);
 /// Longest wait for the port.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How often it is looked whether the port is free.
-const LOOK: Duration = Duration::from_millis(1);
+/// How often the node checks whether the port is free.
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// The port that an endpoint was bound to.
 #[derive(Debug)]
@@ -37,16 +37,16 @@ impl Port {
         Self(Arc::downgrade(socket))
     }
 
-    /// Says goodbye to all peers, and returns when the port is free.
+    /// Closes all connections, and returns when the port is free.
     pub async fn release(self, endpoint: quinn::Endpoint) {
         endpoint.close(close_code(Close::Done), b"");
         let _ = timeout(GOODBYE, endpoint.wait_idle()).await;
         let left = Self::cut_off(&endpoint);
         drop(endpoint);
         let free = async {
-            // Each connection's own task lets go of it too.
+            // The task of each connection must drop the socket too.
             while self.0.strong_count() > 0 {
-                sleep(LOOK).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         if left.is_err() || timeout(RELEASE_TIMEOUT, free).await.is_err() {
@@ -54,7 +54,7 @@ impl Port {
         }
     }
 
-    /// Takes an endpoint off the network: nothing reaches it, and nothing it sends leaves, not even a goodbye.
+    /// Takes an endpoint off the network. It receives nothing and sends nothing, not even close frames.
     pub(crate) fn cut_off(endpoint: &quinn::Endpoint) -> io::Result<()> {
         // An endpoint keeps its socket and the one before that.
         let nowhere: Arc<dyn AsyncUdpSocket> = Arc::new(Nowhere);
@@ -63,7 +63,7 @@ impl Port {
     }
 }
 
-/// Takes every datagram and never has one.
+/// A socket that drops every datagram and never receives one.
 #[derive(Debug)]
 struct Nowhere;
 

@@ -21,7 +21,7 @@ use quorate_transport::env::Entropy;
 /// The file in the data directory.
 const FILE: &str = "reset.key";
 const LENGTH: usize = 64;
-/// Between two resets at least. Each is smaller than the packet it answers, so they amplify nothing.
+/// The shortest time between two resets. Each is smaller than the packet that it answers, so they amplify nothing.
 const INTERVAL: Duration = Duration::from_millis(1);
 
 /// The key of a data directory.
@@ -40,7 +40,7 @@ impl ResetKey {
                 if let Ok(key) = bytes.try_into() {
                     return Ok(Self(key));
                 }
-                // Torn by a power cut: a new one costs one wait.
+                // A power cut has torn the file. A new key costs peers one timeout.
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -50,7 +50,7 @@ impl ResetKey {
             part.copy_from_slice(&entropy.next_u64().to_le_bytes());
         }
         let new = path.with_extension("new");
-        // One that was left behind may have other rights.
+        // A file that was left behind may have other permissions.
         let _ = fs::remove_file(&new);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
         file.write_all(&key)?;
@@ -59,7 +59,7 @@ impl ResetKey {
         Ok(Self(key))
     }
 
-    /// Has an endpoint make resets that fit those of earlier endpoints with this key.
+    /// Makes an endpoint send resets that are valid for the connections of earlier endpoints with this key.
     pub(super) fn configure(&self, endpoint: &mut quinn::EndpointConfig) {
         let (ids, _) = self.0.split_at(8);
         let ids = ids.iter().fold(0, |all: u64, byte| all << 8 | u64::from(*byte));

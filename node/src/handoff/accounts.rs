@@ -11,8 +11,8 @@ use quorate_protocol::message::Fate;
 use super::exceptions::Exceptions;
 use super::terminal::{DiscardReason, Terminal};
 
-/// Distinct (way of ending, shard) pairs that are counted apart; further shards count as shard 0,
-/// so that years of dropped shards cannot grow the books without bound.
+/// The most pairs of (end, shard) that are counted separately. Further shards count as shard 0, so that years of
+/// dropped shards cannot grow the accounts without bound.
 const TALLIES: usize = 4096;
 
 /// Marks a stored record as a whole state.
@@ -28,11 +28,11 @@ pub(super) struct Ended {
     pub(super) first: u64,
     pub(super) count: u64,
     pub(super) terminal: Terminal,
-    /// The shard; 0 where it is not known, or not told apart (delivered).
+    /// The shard. It is 0 if it is unknown, and for delivered hints.
     pub(super) shard: u64,
 }
 
-/// The state of the books.
+/// The accounts of one queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Accounts {
     /// The next sequence to be given.
@@ -79,12 +79,12 @@ impl Accounts {
         self.tallies.iter().map(|((terminal, shard), count)| (*terminal, *shard, *count))
     }
 
-    /// Everything below `next` was accepted.
+    /// Records that all sequences below `next` were accepted.
     pub(super) fn accept(&mut self, next: u64) {
         self.next = self.next.max(next);
     }
 
-    /// Books that were lost: all before `floor` is unaccounted for.
+    /// Restarts lost accounts: all hints before `floor` count as unaccounted.
     pub(super) fn restart_at(&mut self, floor: u64) {
         self.accept(floor);
         for range in self.pending_in(self.floor..floor) {
@@ -119,7 +119,7 @@ impl Accounts {
         !self.pending_in(sequence..sequence.saturating_add(1)).is_empty()
     }
 
-    /// How a hint stands.
+    /// The state of a hint.
     pub(super) fn fate(&self, sequence: u64) -> Fate {
         if sequence == 0 || sequence >= self.next {
             return Fate::Unknown;
@@ -137,7 +137,7 @@ impl Accounts {
         }
     }
 
-    /// Books the end of a run, if all of it is pending; otherwise changes nothing.
+    /// Records the end of a run if all of it is pending, and changes nothing otherwise.
     pub(super) fn end(&mut self, ended: &Ended) -> bool {
         let range = ended.first..ended.first.saturating_add(ended.count);
         if range.is_empty() || self.pending_in(range.clone()) != [range.clone()] {
@@ -206,7 +206,7 @@ impl Accounts {
         let total = accounts.tallies.values().try_fold(0u64, |sum, count| sum.checked_add(*count));
         let sound =
             floor >= 1 && above <= next && total? == accounts.accepted() - accounts.pending();
-        // What ended otherwise is told by the exceptions behind it, or by nobody.
+        // Only the exceptions that follow the snapshot can say which hints ended without delivery.
         let exceptional = accounts.tallies.keys().any(|(end, _)| *end != Terminal::Delivered);
         if exceptional {
             accounts.exceptions = Exceptions::forgotten(next);
@@ -214,12 +214,12 @@ impl Accounts {
         sound.then_some(accounts)
     }
 
-    /// The stored form of what a snapshot does not say; `None` if that is nothing.
+    /// The stored form of the exceptions, which a snapshot does not have. Returns `None` if there are none.
     pub(super) fn exceptions(&self) -> Option<Vec<u8>> {
         self.exceptions.encode()
     }
 
-    /// Takes what [`Self::exceptions`] has stored; false if it cannot be read.
+    /// Reads what [`Self::exceptions`] has stored. Returns false if it is unreadable.
     pub(super) fn take_exceptions(&mut self, bytes: &[u8]) -> bool {
         let read = Exceptions::decode(bytes);
         let is_read = read.is_some();
@@ -245,7 +245,7 @@ pub(super) fn encode_entries(entries: &[Ended]) -> Vec<u8> {
     out
 }
 
-/// Reads entries; `None` if there is anything else in them.
+/// Reads entries. Returns `None` if the bytes have anything else.
 pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<Ended>> {
     let mut words = words(bytes)?;
     let mut entries = Vec::new();

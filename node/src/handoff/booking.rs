@@ -14,7 +14,7 @@ use super::HandoffError;
 use super::accounts::Ended;
 use super::log::{HandoffLog, Tail};
 use super::quarantine::{self, Quarantined};
-use super::queue::{Place, Segment};
+use super::queue::{RecordLocation, Segment};
 use super::terminal::{DiscardReason, QuarantineReason, Terminal};
 use crate::disk::Disk;
 use crate::handoff_error::refused;
@@ -26,7 +26,7 @@ impl HandoffLog {
         self.tails.get_mut(&target).ok_or(HandoffError::NoQueue(target))
     }
 
-    /// Books the ends of hints that were handed out.
+    /// Records the ends of hints that were handed out.
     pub(super) fn complete(
         &mut self,
         target: NodeId,
@@ -65,8 +65,7 @@ impl HandoffLog {
         stranger.map_or(Ok(()), |sequence| Err(HandoffError::NotPending { target, sequence }))
     }
 
-    /// Books hints that an operator gives up, handed out or not, as far as they are pending; how
-    /// many there were.
+    /// Ends the pending hints that an operator drops, whether they were handed out or not. Returns their number.
     pub(super) fn discard(
         &mut self,
         target: NodeId,
@@ -89,7 +88,7 @@ impl HandoffLog {
         Ok(entries.iter().map(|entry| entry.count).sum())
     }
 
-    /// Quarantines what readers could not read.
+    /// Quarantines the records that readers could not read.
     pub(super) fn quarantine_lost(&mut self, target: NodeId) -> Result<(), HandoffError> {
         let (disk, losses) = (Arc::clone(&self.disk), self.losses.clone());
         let tail = self.tail(target)?;
@@ -171,7 +170,7 @@ impl HandoffLog {
             let number = segment.header.number;
             let removed = tail.remove(&*disk, &segment);
             if let Err(error) = removed {
-                // It is found again at the next start, with nothing pending in it.
+                // The next start finds the file again, with nothing pending in it.
                 tracing::warn!(%error, target_node = %target, number, "hint segment not removed");
             }
             let mut state = tail.queue.state();
@@ -193,7 +192,7 @@ impl HandoffLog {
                 !used && !state.segments.is_empty()
             };
             if empty {
-                // The books name every hint that has ended, and so carry the sequence on.
+                // The accounts have every hint that has ended, so they preserve the next sequence.
                 tail.writer = None;
                 self.collect(target)?;
             }
@@ -202,7 +201,7 @@ impl HandoffLog {
     }
 }
 
-/// Adds an end, joining runs of one shard, and deliveries of all.
+/// Adds an end. Neighbouring runs of one shard are joined, and so are all neighbouring deliveries.
 fn add(entries: &mut Vec<Ended>, first: u64, terminal: Terminal, shard: u64) {
     let shard = if terminal == Terminal::Delivered { 0 } else { shard };
     if let Some(last) = entries.last_mut()
@@ -215,8 +214,8 @@ fn add(entries: &mut Vec<Ended>, first: u64, terminal: Terminal, shard: u64) {
 }
 
 impl Tail {
-    /// Stores ends in the ledger, then in memory. Deliveries need no sync of their own: a hint
-    /// whose delivery a power cut forgets is delivered again, and counted once.
+    /// Stores ends in the ledger, and then in memory. Deliveries need no sync of their own: if a power cut loses one,
+    /// the hint is delivered again and counted once.
     fn book(&mut self, entries: &[Ended]) -> Result<(), HandoffError> {
         if entries.is_empty() {
             return Ok(());
@@ -240,7 +239,7 @@ impl Tail {
         disk: &dyn Disk,
         sequence: Sequence,
         reason: Terminal,
-        place: Place,
+        place: RecordLocation,
     ) -> Result<Quarantined, HandoffError> {
         let segment = self.queue.state().segment(place.number).cloned();
         let Some(segment) = segment else {
@@ -252,7 +251,7 @@ impl Tail {
         let mut reader = Reader::within(&*file, &segment.header, place.offset, end, sequence.0);
         let bytes = match reader.next_found()? {
             Found::Record(record) => record.payload,
-            // Damaged since it was handed out: what is left of it is kept.
+            // The record was damaged after it was handed out, so its remains are kept.
             Found::Damaged(_) | Found::End { .. } => quarantine::raw(&*file, place.offset..end)?,
         };
         let (shard, appended_at) = (ShardId(place.shard), place.stamp);
@@ -273,7 +272,7 @@ impl Tail {
         disk.sync_directory(&self.queue.directory)
     }
 
-    /// Notes in the segment how far it has been read. Only a note: errors cost a longer start.
+    /// Notes in the segment how far it has been read. A failure only makes the next start slower.
     fn note_position(&self, disk: &dyn Disk) {
         let place = {
             let state = self.queue.state();

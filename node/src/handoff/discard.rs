@@ -11,11 +11,11 @@ use super::retry::{Choice, Taken};
 use super::{Handoff, HandoffError};
 
 impl Handoff {
-    /// Drops the hints for `target` that are pending now and chosen. Those that cannot be read stay
-    /// for the drain, which quarantines them.
+    /// Drops the chosen hints for `target` that are pending now. Unreadable hints stay for the drain, which quarantines
+    /// them.
     ///
     /// # Errors
-    /// The first failure; what was dropped before stays dropped.
+    /// The first failure. The hints that were dropped before it stay dropped.
     pub async fn discard(&self, target: NodeId, choice: Choice) -> Result<Taken, HandoffError> {
         let mut taken = Taken::default();
         let Some(mut look) = self.look(target, false) else {

@@ -1,22 +1,22 @@
-//! The latest hints that ended in another way than by delivery, to answer what happened to a certain hint.
+//! Remembers the latest hints that ended without delivery, so that the node can say what happened to a certain hint.
 //!
-//! Invariant: ranges ascend and do not overlap. A hint that has ended, is at or above `forgotten` and is not
-//! here was delivered. The size is bounded: the ranges with the lowest sequences are forgotten first.
+//! Invariant: ranges ascend and do not overlap. A hint that has ended, is at or above `forgotten`, and is not listed
+//! was delivered. The size is bounded, because the ranges with the lowest sequences are forgotten first.
 //! [`super::accounts`] counts all hints in any case.
 
 use std::collections::BTreeMap;
 
 use super::terminal::Terminal;
 
-/// Runs that are kept.
+/// The most runs that are kept.
 const RUNS: usize = 1024;
 
 /// How some hints ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Exceptions {
-    /// Nothing is known of how sequences below ended.
+    /// The ends of the sequences below this one are forgotten.
     forgotten: u64,
-    /// By their first sequence: one past the last, and how they ended.
+    /// The runs by their first sequence, each with the sequence after its last and its end.
     runs: BTreeMap<u64, (u64, Terminal)>,
 }
 
@@ -32,7 +32,7 @@ impl Exceptions {
         Self { forgotten: sequence, runs: BTreeMap::new() }
     }
 
-    /// Notes how a run ended that was pending.
+    /// Records the end of a pending run.
     pub(super) fn add(&mut self, first: u64, end: u64, terminal: Terminal) {
         let (mut first, mut end) = (first.max(self.forgotten), end);
         if terminal == Terminal::Delivered || first >= end {
@@ -57,7 +57,7 @@ impl Exceptions {
         }
     }
 
-    /// How a hint that is not pending ended; `None` if nobody knows.
+    /// The end of a hint that is not pending. Returns `None` if it is forgotten.
     pub(super) fn of(&self, sequence: u64) -> Option<Terminal> {
         if sequence < self.forgotten {
             return None;
@@ -67,7 +67,7 @@ impl Exceptions {
         Some(run.map_or(Terminal::Delivered, |(_, (_, terminal))| *terminal))
     }
 
-    /// The stored form; `None` if there is nothing to say.
+    /// The stored form. Returns `None` if there are no exceptions.
     pub(super) fn encode(&self) -> Option<Vec<u8>> {
         if *self == Self::default() {
             return None;

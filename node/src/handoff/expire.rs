@@ -21,7 +21,7 @@ use crate::marks::{Mark, MarkReason, Marks};
 const STEP_RECORDS: usize = 256;
 const STEP_BYTES: usize = 4 << 20;
 
-/// What one pass gave up.
+/// The hints that one pass has given up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Expiry {
     /// Hints replaced by repair marks.
@@ -67,7 +67,7 @@ impl Handoff {
                     Err(error) => Err(error),
                 };
                 match booked {
-                    // Some were dropped by an operator meanwhile.
+                    // An operator has dropped some of the hints meanwhile.
                     Ok(()) | Err(HandoffError::NotPending { .. }) => {}
                     Err(error) => {
                         let all: Vec<_> = records.iter().map(|record| record.sequence).collect();
@@ -85,7 +85,7 @@ impl Handoff {
     }
 }
 
-/// One mark per shard of the step: each costs a sync.
+/// Adds one mark for each shard of the step, because each mark costs a sync.
 async fn mark_all(
     owner: NodeId,
     records: &[HintRecord],

@@ -18,7 +18,7 @@ use crate::segment::writer::{FlushError, capacity_for};
 use crate::segment::{Found, Reader, Writer};
 
 pub(super) const SLOTS: [&str; 2] = ["accounts-0", "accounts-1"];
-/// Bytes of a slot; a snapshot that needs more gets more.
+/// The size of a slot in bytes. A slot grows for a larger snapshot.
 const SLOT_BYTES: u64 = 256 << 10;
 
 /// Whether a file name is a slot's.
@@ -35,7 +35,7 @@ pub(super) struct Ledger {
     salt: u64,
     /// The number of the current slot; its parity is the slot's index.
     number: u64,
-    /// The current slot; `None` once it is spent.
+    /// The current slot. It is `None` when it is full or has failed.
     writer: Option<Writer>,
     next_record: u64,
     /// Entries were written but not synced.
@@ -47,12 +47,12 @@ fn slot(directory: &Path, number: u64) -> PathBuf {
     directory.join(if number.is_multiple_of(2) { even } else { odd })
 }
 
-/// What an intact slot says.
+/// The content of an intact slot.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) number: u64,
     pub(super) accounts: Accounts,
-    /// Whether an entry ends what had ended before.
+    /// Whether an entry ends a hint that had ended before.
     pub(super) contradictory: bool,
 }
 
@@ -94,7 +94,7 @@ fn read_slot(disk: &dyn Disk, path: &Path, owner: u64) -> io::Result<Option<Slot
     Ok(accounts.map(|accounts| Slot { number: header.number, accounts, contradictory }))
 }
 
-/// The slot that counts, if there is an intact one.
+/// The valid slot, if one is intact.
 pub(super) fn current(disk: &dyn Disk, directory: &Path, owner: u64) -> io::Result<Option<Slot>> {
     let mut best: Option<Slot> = None;
     for file in SLOTS {
@@ -107,8 +107,8 @@ pub(super) fn current(disk: &dyn Disk, directory: &Path, owner: u64) -> io::Resu
 }
 
 impl Ledger {
-    /// Opens the ledger of a queue. Without any intact slot the books start anew, which the second
-    /// part of the result says; nothing is written yet.
+    /// Opens the ledger of a queue, and writes nothing yet. Without an intact slot the accounts start empty, and the
+    /// second value says so.
     pub(super) fn open(
         disk: Arc<dyn Disk>,
         directory: &Path,
@@ -178,8 +178,8 @@ impl Ledger {
         Ok(())
     }
 
-    /// Stores how hints ended, on top of `accounts`, which do not hold them yet; with `sync`
-    /// durably, together with everything stored before.
+    /// Stores the ends of hints, which `accounts` do not have yet. With `sync`, they and all earlier entries become
+    /// durable.
     pub(super) fn store(
         &mut self,
         accounts: &Accounts,
@@ -208,7 +208,7 @@ impl Ledger {
                 Ok(())
             }
             Err(error) => {
-                // What this slot now holds is not known; the next call starts the other one.
+                // The content of this slot is unknown now, so the next call switches to the other one.
                 self.writer = None;
                 Err(error)
             }

@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::accounts::Accounts;
 use super::ledger::Ledger;
 use super::quarantine::Quarantine;
-use super::queue::{ANY_ACK, Queue, Segment, State};
+use super::queue::{ANY_ACK, Queue, QueueState, Segment};
 use super::retry::{Choice, Take, Taken};
 use super::terminal::Terminal;
 use super::{HandoffConfig, HandoffError};
@@ -29,7 +29,7 @@ use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, capacity_for};
 use crate::segment::{Writer, name};
 
-/// What callers submit.
+/// A request to the committer.
 pub(super) enum Item {
     Append {
         target: NodeId,
@@ -42,7 +42,7 @@ pub(super) enum Item {
         target: NodeId,
         ends: Vec<(Sequence, Terminal)>,
     },
-    /// Quarantine what readers found to be lost.
+    /// Quarantine the records that readers could not read.
     Lost {
         target: NodeId,
     },
@@ -62,18 +62,18 @@ pub(super) enum Item {
     Tidy,
 }
 
-/// What came of an item.
+/// The result of an item.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outcome {
-    /// Of what was appended.
+    /// The sequence of an appended hint.
     pub(super) sequence: Sequence,
-    /// Of what was discarded or taken out of quarantine.
+    /// The counts of hints that were discarded or taken out of quarantine.
     pub(super) taken: Taken,
 }
 
 pub(super) type Output = Result<Outcome, HandoffError>;
 
-/// The queues, shared between the front and the committer.
+/// The queues, which `Handoff` and the committer share.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) queues: Mutex<BTreeMap<NodeId, Arc<Queue>>>,
@@ -103,11 +103,11 @@ pub(super) struct Tail {
     pub(super) writer: Option<Writer>,
     pub(super) next_sequence: u64,
     pub(super) next_number: u64,
-    /// Places in the group of the records that were pushed but not flushed.
+    /// The positions in the group of the records that were pushed but not flushed.
     pub(super) pushed: Vec<usize>,
-    /// The first sequence of this life: those before it are of earlier ones.
+    /// The first sequence of this process. Lower ones are from earlier processes.
     pub(super) opened_at: u64,
-    /// Hints (file, place in it) that are appended anew and have not left quarantine yet.
+    /// The hints that were appended again but are still in quarantine, by file and position.
     pub(super) retried: BTreeSet<(u64, usize)>,
 }
 
@@ -120,7 +120,7 @@ pub(super) struct HandoffLog {
     pub(super) tails: BTreeMap<NodeId, Tail>,
     /// Queues that could not be opened; left alone until a restart.
     pub(super) broken: BTreeSet<NodeId>,
-    /// Told of hints that cannot be read or are gone.
+    /// Collects the hints that are unreadable or missing.
     pub(super) losses: Losses,
 }
 
@@ -249,7 +249,7 @@ impl HandoffLog {
         ledger.create()?;
         let accounts = Accounts::default();
         ledger.turn(&accounts).map_err(refused)?;
-        let queue = Queue::new(target, directory.clone(), State::new(accounts));
+        let queue = Queue::new(target, directory.clone(), QueueState::new(accounts));
         self.adopt(queue, ledger, None, 1);
         Ok(())
     }
@@ -265,7 +265,7 @@ impl HandoffLog {
         let target = queue.target;
         let queue = Arc::new(queue);
         let next_sequence = queue.state().accounts.next();
-        // Metrics show what is there from the start.
+        // The metrics show the queue from the start.
         queue.figures().publish(target);
         let quarantine = Quarantine::new(
             Arc::clone(&self.disk),
@@ -311,7 +311,7 @@ impl HandoffLog {
         let usual = self.config.segment_bytes.min(limit).min(total_limit);
         let capacity = capacity_for(usual, length);
         if self.within_limits(target, capacity).is_err() {
-            // What has nothing pending gives its room back before anything is refused.
+            // Queues without pending hints free their space before a hint is refused.
             self.tidy()?;
             self.within_limits(target, capacity)?;
         }
@@ -331,7 +331,7 @@ impl Tail {
     }
 
     fn open_segment(&mut self, disk: &dyn Disk, capacity: u64, salt: u64) -> io::Result<()> {
-        // A number is used up even if the attempt fails: whatever it left must not be reused.
+        // A number is used up even if the attempt fails, because the file that it left must not be reused.
         let number = self.next_number;
         self.next_number += 1;
         let header = Header {
@@ -389,7 +389,7 @@ impl Tail {
                 HandoffError::Io(Arc::new(error))
             }
         };
-        // Nothing was accepted: the sequences are given again, in a new file if this one failed.
+        // Nothing was accepted, so the sequences are used again, in a new file if this one has failed.
         self.next_sequence = first;
         for index in self.pushed.drain(..) {
             answer(outputs, index, Err(failure.clone()));

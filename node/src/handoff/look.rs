@@ -1,8 +1,8 @@
-//! Lets operators look at a queue.
+//! Lists the hints of a queue for operators.
 //!
-//! Invariant: nothing is handed out, moved or written, so a drain does not notice. What is shown was synced and
-//! pending when it was read. Memory is bounded by one page. A look ends at what was accepted when it began. Made
-//! by [`Handoff::look`], and for a stopped node by [`super::Stopped`].
+//! Invariant: nothing is handed out, moved or written, so a drain does not notice. A listed hint was synced and pending
+//! when it was read. Memory is bounded by one page. A listing ends with the last hint that was accepted when it began.
+//! [`Handoff::look`] begins one, and so does [`super::Stopped`] for a stopped node.
 
 use std::collections::VecDeque;
 use std::io;
@@ -21,16 +21,16 @@ use crate::disk::Disk;
 use crate::executor::Executor;
 use crate::segment::{Found, Reader, Record, RecordMeta, header};
 
-/// Hints read in one step, and their bytes; a larger one comes alone.
+/// The most hints and bytes of one step. A larger hint comes alone.
 const PAGE_RECORDS: usize = 4096;
 const PAGE_BYTES: usize = 1 << 20;
 
-/// A hint that somebody looks at.
+/// A listed hint.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Seen {
-    /// Its place in the queue; of several lost together, the first; 0 where it is not known.
+    /// The hint's sequence, or 0 if that is unknown. For several hints that were lost together, it is the first.
     pub sequence: Sequence,
-    /// How many hints these are: more than one only where several were lost together.
+    /// The number of hints. It is more than one only if several were lost together.
     pub count: u64,
     /// The shard; 0 where it is not known.
     pub shard: ShardId,
@@ -38,30 +38,30 @@ pub struct Seen {
     pub appended_at: u64,
     /// Whether an `any` acknowledgement rests on it, as far as that is known.
     pub any_ack: bool,
-    /// Why it is quarantined; `None` for one that is pending.
+    /// Why the hint is quarantined. It is `None` for a pending hint.
     pub reason: Option<Terminal>,
-    /// Its bytes cannot be read, or not all of them.
+    /// Whether some or all of the hint's bytes are unreadable.
     pub damaged: bool,
-    /// The batch; of a damaged one in quarantine, what is left of it.
+    /// The batch, or the remains of a damaged batch in quarantine.
     pub bytes: Bytes,
 }
 
-/// A look at one queue, page by page.
+/// A listing of one queue, page by page.
 #[derive(Debug)]
 pub struct Look {
-    place: Place,
+    place: Position,
     disk: Arc<dyn Disk>,
     executor: Executor,
 }
 
-/// How far it has come.
+/// The position of a listing.
 #[derive(Clone, Debug)]
-enum Place {
+enum Position {
     Pending { queue: Arc<Queue>, at: Cursor, until: u64 },
     Quarantined { queue: PathBuf, files: Option<VecDeque<u64>>, at: Progress },
 }
 
-/// What one step has seen.
+/// The hints of one step.
 #[derive(Debug, Default)]
 struct Page {
     seen: Vec<Seen>,
@@ -69,8 +69,8 @@ struct Page {
 }
 
 impl Handoff {
-    /// Looks at the hints for `target` in the order they were accepted: at those that are pending,
-    /// or at the quarantined ones. `None` if there is no queue.
+    /// Lists the pending or the quarantined hints for `target`, in the order in which they were accepted. Returns
+    /// `None` if there is no queue.
     #[must_use]
     pub fn look(&self, target: NodeId, quarantined: bool) -> Option<Look> {
         let queue = self.shared.queue(target)?;
@@ -87,28 +87,29 @@ impl Look {
     ) -> Self {
         let place = if quarantined {
             let queue = queue.directory.clone();
-            Place::Quarantined { queue, files: None, at: Progress::default() }
+            Position::Quarantined { queue, files: None, at: Progress::default() }
         } else {
             let (floor, until) = {
                 let state = queue.state();
                 (state.accounts.floor(), state.accounts.next())
             };
             let at = Cursor { number: 0, offset: header::LENGTH, sequence: floor };
-            Place::Pending { queue, at, until }
+            Position::Pending { queue, at, until }
         };
         Self { place, disk, executor }
     }
 
-    /// What `each` makes of the next hints, where the disk is read; nothing at the end.
+    /// Reads the next hints, and maps them with `each` on the thread that reads the disk. The result is empty at the
+    /// end.
     ///
     /// # Errors
-    /// I/O errors; damage is no error but shown.
+    /// I/O errors. Damage is no error, and appears in the list.
     pub async fn next<T: Send + 'static>(
         &mut self,
         each: impl Fn(Seen) -> T + Send + 'static,
     ) -> Result<Vec<T>, HandoffError> {
         let (disk, mut place) = (Arc::clone(&self.disk), self.place.clone());
-        let step = move || -> io::Result<(Place, Vec<T>)> {
+        let step = move || -> io::Result<(Position, Vec<T>)> {
             let seen = place.step(&*disk)?;
             Ok((place, seen.into_iter().map(each).collect()))
         };
@@ -118,7 +119,7 @@ impl Look {
     }
 }
 
-impl Place {
+impl Position {
     fn step(&mut self, disk: &dyn Disk) -> io::Result<Vec<Seen>> {
         let mut page = Page::default();
         match self {
@@ -153,7 +154,7 @@ impl Page {
         });
     }
 
-    /// Hints without bytes, and what is known of the record they were, if it was one.
+    /// Adds hints whose bytes are lost, with the header of their record if that is known.
     fn lost(&mut self, pending: Vec<Range<u64>>, meta: RecordMeta) {
         for range in pending {
             self.add(Seen {
@@ -243,7 +244,7 @@ impl Queue {
             let segment = state.segments.get(index);
             let first = segment.map_or(until, |segment| segment.header.first_sequence.min(until));
             if segment.is_none_or(|segment| segment.header.number > at.number) {
-                // Nothing holds what lies between.
+                // No segment holds the sequences in between.
                 page.lost(state.accounts.pending_in(at.sequence..first), RecordMeta::default());
             }
             let Some(segment) = segment else {
@@ -264,7 +265,7 @@ impl Queue {
     }
 }
 
-/// The place behind a segment.
+/// The position after a segment.
 const fn behind(number: u64, sequence: u64) -> Cursor {
     Cursor { number: number.saturating_add(1), offset: header::LENGTH, sequence }
 }

@@ -15,7 +15,7 @@ use super::HandoffError;
 use super::ledger::{Ledger, is_slot};
 use super::log::HandoffLog;
 use super::quarantine::{DIRECTORY as QUARANTINE, UNREADABLE};
-use super::queue::{Cursor, Queue, Segment, State};
+use super::queue::{Cursor, Queue, QueueState, Segment};
 use crate::disk::{Disk, DiskFile, Open, is_full};
 use crate::handoff_error::refused;
 use crate::losses::Owner;
@@ -23,12 +23,12 @@ use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::renew::renew;
 use crate::segment::{Found, Reader, Writer, name, trailer};
 
-/// What opening the queues found besides hints.
+/// The findings of opening the queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct OpenReport {
     /// Queues in service.
     pub queues: u64,
-    /// Hints that wait in them.
+    /// The number of pending hints.
     pub pending: u64,
     /// Segment files with an unreadable header; moved to their queue's `quarantine/`.
     pub unreadable_segments: u64,
@@ -38,15 +38,15 @@ pub struct OpenReport {
     pub failed: Vec<(NodeId, String)>,
 }
 
-/// The node whose queue a directory of this name is: only the form that `create` makes, no sign and
-/// no leading zeros.
+/// The target that a queue's directory is named after. Only the form that `create` makes counts: no sign and no leading
+/// zeros.
 pub(super) fn target_of(name: &str) -> Option<NodeId> {
     name.parse::<u64>().ok().filter(|id| id.to_string() == name).map(NodeId)
 }
 
-/// What scanning the last segment showed.
+/// The result of scanning the last segment.
 struct LastSegment {
-    /// The writer to go on with, if nothing but zeros follows the last record.
+    /// The writer to continue with, if only zeros follow the last record.
     writer: Option<Writer>,
     next_sequence: u64,
     end: u64,
@@ -91,7 +91,7 @@ impl HandoffLog {
         let (mut segments, next_number) = self.list(target, directory, report)?;
         let mut accounts = books.clone().unwrap_or_default();
         if let (None, Some(first)) = (&books, segments.first()) {
-            // Which hints had ended, and whether others came before these, nobody knows any more.
+            // It is now unknown which hints had ended, and whether there were earlier ones.
             self.losses.note(Owner::At(target), None, None);
             accounts.restart_at(first.header.first_sequence);
         }
@@ -106,13 +106,13 @@ impl HandoffLog {
         if books.is_none()
             && let Err(error) = ledger.create()
         {
-            // It was being made when there was no room: it is made by the first hint that finds some.
+            // The disk was full while the queue was created. The first hint that finds room creates it.
             let blank = segments.is_empty() && next_number == 1;
             return if blank && is_full(&error) { Ok(0) } else { Err(error.into()) };
         }
-        // A fresh slot: what the old one holds behind a tear is nobody's business any more.
+        // A new slot is begun, so that the bytes after a torn record in the old one no longer matter.
         ledger.turn(&accounts).map_err(refused)?;
-        let mut state = State::new(accounts);
+        let mut state = QueueState::new(accounts);
         state.segments = segments.into();
         state.cursor = first_pending(&*disk, directory, &state);
         let pending = state.accounts.pending();
@@ -183,7 +183,7 @@ fn scan(disk: &dyn Disk, path: &Path, segment: &Segment) -> io::Result<LastSegme
     Ok(LastSegment { writer, next_sequence, end })
 }
 
-/// The sequence behind the last record of a segment, where that ends, and whether only zeros follow.
+/// Returns the sequence after the last record of a segment, the end of that record, and whether only zeros follow.
 pub(super) fn end_of(file: &dyn DiskFile, header: &Header) -> io::Result<(u64, u64, bool)> {
     let mut reader = Reader::new(file, header)?;
     let mut next_sequence = header.first_sequence;
@@ -199,7 +199,7 @@ pub(super) fn end_of(file: &dyn DiskFile, header: &Header) -> io::Result<(u64, u
 }
 
 /// Where handing out starts: at the lowest pending record, or somewhat before it.
-fn first_pending(disk: &dyn Disk, directory: &Path, state: &State) -> Cursor {
+fn first_pending(disk: &dyn Disk, directory: &Path, state: &QueueState) -> Cursor {
     let floor = state.accounts.floor();
     let index = (0..state.segments.len()).find(|index| state.sequences_end(*index) > floor);
     let index = index.unwrap_or(state.segments.len().saturating_sub(1));
@@ -227,8 +227,8 @@ fn first_pending(disk: &dyn Disk, directory: &Path, state: &State) -> Cursor {
     cursor
 }
 
-/// The record that a segment's trailer points at, if there is one at or before `floor`: a note ahead of
-/// the books would skip hints that were not booked.
+/// The record that a segment's trailer points at, if it is at or before `floor`. A trailer that is ahead of the
+/// accounts would skip pending hints.
 fn noted(file: &dyn DiskFile, header: &Header, end: u64, floor: u64) -> Option<Cursor> {
     let offset = trailer::read(file, header).ok()?;
     let mut reader = Reader::within(file, header, offset, end, header.first_sequence);

@@ -10,7 +10,7 @@ use quorate_protocol::id::{NodeId, ShardId};
 
 use super::{
     Handoff, HandoffError,
-    queue::{ANY_ACK, Cursor, HintRecord, Place, Queue},
+    queue::{ANY_ACK, Cursor, HintRecord, Queue, RecordLocation},
     reading::hint_of,
 };
 use crate::{
@@ -18,20 +18,20 @@ use crate::{
     segment::{Found, Reader, RecordMeta, header},
 };
 
-/// Hints that are handed out at once, and their bytes; the last one may be larger.
+/// The most hints and bytes that are handed out at once. The last hint may exceed the bytes.
 const RECORDS: usize = 256;
 const BYTES: usize = 4 << 20;
 
-/// Where to go on.
+/// Where the next pick continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Among those that were handed back, from this sequence on.
+    /// Among the hints that were handed back, from this sequence on.
     Returned(u64),
     /// Ahead of the cursor.
     Ahead(Cursor),
 }
 
-/// Some hints, in flight.
+/// Picked hints, which are now in flight.
 #[derive(Debug, Default)]
 pub(crate) struct Picked {
     pub(crate) records: Vec<HintRecord>,
@@ -83,7 +83,7 @@ impl Queue {
         Ok(picked)
     }
 
-    /// Those that were handed back; where to go on if they are too many for one answer.
+    /// Picks among the hints that were handed back. Returns where to continue if they are too many for one answer.
     fn pick_returned(
         &self,
         disk: &dyn Disk,
@@ -91,7 +91,7 @@ impl Queue {
         from: u64,
         picked: &mut Vec<HintRecord>,
     ) -> Result<Option<Next>, HandoffError> {
-        let found: Vec<(u64, Place)> = {
+        let found: Vec<(u64, RecordLocation)> = {
             let state = self.state();
             let returned = state.returned.range(from..);
             let others = returned.filter(|(_, it)| !kept.contains(&ShardId(it.shard)));
@@ -102,7 +102,7 @@ impl Queue {
             if picked.len() >= RECORDS || bytes >= BYTES {
                 return Ok(Some(Next::Returned(sequence)));
             }
-            // What is damaged is found so when it is handed out.
+            // A damaged record is reported when the drain reads it.
             let Some(record) = self.reread(disk, sequence, &place)? else { continue };
             let mut state = self.state();
             if state.returned.remove(&sequence).is_some() {
@@ -114,7 +114,7 @@ impl Queue {
         Ok(None)
     }
 
-    /// Those in the next segment that has something left, from `at` on; where to go on.
+    /// Picks from the next segment with pending hints, from `at` on. Returns where to continue.
     fn pick_ahead(
         &self,
         disk: &dyn Disk,
@@ -161,7 +161,7 @@ impl Queue {
                     if self.is_passed(kept, &record.meta) {
                         continue;
                     }
-                    let place = Place {
+                    let place = RecordLocation {
                         number,
                         offset,
                         length: reader.position() - offset,
@@ -173,15 +173,15 @@ impl Queue {
                     bytes += record.payload.len();
                     picked.push(hint_of(record));
                 }
-                // Told and quarantined when the cursor gets there.
+                // The damage is reported and quarantined when the cursor gets there.
                 Found::Damaged(_) => {}
-                // The end, or what a failed append left behind it.
+                // This is the end of the segment, or the remains of a failed append after it.
                 Found::Record(_) | Found::End { .. } => return Ok(Some(behind)),
             }
         }
     }
 
-    /// Whether a record stays where it is: of a shard that is kept, ended, or in somebody's hands.
+    /// Whether a record is skipped: its shard is kept, it has ended, or it was handed out.
     fn is_passed(&self, kept: &BTreeSet<ShardId>, meta: &RecordMeta) -> bool {
         let state = self.state();
         kept.contains(&ShardId(meta.shard))

@@ -23,9 +23,9 @@ use crate::segment::{Found, Reader, Writer, name};
 
 /// The name of the directory inside a queue's.
 pub(super) const DIRECTORY: &str = "quarantine";
-/// The extension of a file that is to take the place of another.
+/// The extension of a file that will replace another.
 pub(super) const NEW: &str = "new";
-/// What the names of segments begin with that could not be read at all.
+/// The prefix of the names of segments that could not be read at all.
 pub(super) const UNREADABLE: &str = "unreadable-";
 /// Bytes before the hint itself: sequence and code.
 const PREFIX: usize = 16;
@@ -33,7 +33,7 @@ const PREFIX: usize = 16;
 /// A quarantined hint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Quarantined {
-    /// Its place in the queue (of several lost together, the first).
+    /// The hint's sequence. For several hints that were lost together, it is the first.
     pub sequence: Sequence,
     /// The shard; 0 where it is not known.
     pub shard: ShardId,
@@ -41,21 +41,21 @@ pub struct Quarantined {
     pub appended_at: u64,
     /// Whether an `any` acknowledgement rests on it, as far as that is known.
     pub any_ack: bool,
-    /// Why.
+    /// Why the hint is quarantined.
     pub reason: Terminal,
     /// The batch, or the raw bytes of the file where they were damaged.
     #[serde(skip)]
     pub bytes: Bytes,
 }
 
-/// Something in a quarantine file.
+/// An item of a quarantine file.
 #[derive(Debug)]
 pub(super) enum Kept {
     /// A hint.
     Hint(Quarantined),
-    /// What cannot be read any more, and how many hints it was.
+    /// Unreadable bytes, and the number of hints that they held.
     Damaged { records: u64, bytes: Bytes },
-    /// A hint kept for a reason that a later version knows.
+    /// A hint with a reason that only a later version knows.
     Newer,
 }
 
@@ -155,15 +155,15 @@ impl Quarantine {
         }
     }
 
-    /// Ends a file, if it is the one that is being written: only then may it be replaced.
+    /// Closes a file if it is being written, because only a closed file may be replaced.
     pub(super) fn leave(&mut self, number: u64) {
         if self.writer.as_ref().is_some_and(|writer| writer.header().number == number) {
             self.writer = None;
         }
     }
 
-    /// Leaves only these hints of a file, durably: all of them stay or only these, whenever the
-    /// power goes.
+    /// Replaces a file with these hints, durably. After a power cut the file has either all of its old hints or only
+    /// these.
     pub(super) fn replace(&self, number: u64, hints: &[Quarantined]) -> Result<(), FlushError> {
         let path = self.directory.join(name::of(number));
         if hints.is_empty() {
@@ -232,8 +232,8 @@ pub(super) fn remove(disk: &dyn Disk, queue: &Path, files: &[PathBuf]) -> io::Re
     if files.is_empty() { Ok(()) } else { disk.sync_directory(&queue.join(DIRECTORY)) }
 }
 
-/// Reads a file on from `at` until `each` has had enough and says so with false; whether its end
-/// was reached. One that is gone, or no quarantine file, has nothing in it.
+/// Reads a file from `at` on, until `each` returns false. Returns whether it reached the end. A missing file, or a file
+/// of another kind, counts as empty.
 ///
 /// # Errors
 /// Any other I/O error.
@@ -312,7 +312,7 @@ fn payload_of(hint: &Quarantined) -> Vec<u8> {
     payload
 }
 
-/// Reads the stored form; `None` for what a later version has kept.
+/// Reads the stored form. Returns `None` for a hint that a later version has quarantined.
 pub(super) fn hint_of(meta: RecordMeta, payload: &Bytes) -> Option<Quarantined> {
     let (words, _) = payload.get(..PREFIX)?.as_chunks::<8>();
     let [sequence, code] = words else { return None };

@@ -37,9 +37,9 @@ pub struct HintRecord {
     pub bytes: Bytes,
 }
 
-/// Where a record lies, and what is needed to book its end.
+/// The location of a record, and the facts that are needed to record its end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct RecordLocation {
     pub(super) number: u64,
     pub(super) offset: u64,
     pub(super) length: u64,
@@ -62,13 +62,13 @@ pub(super) struct Lost {
 #[derive(Clone, Debug)]
 pub(super) struct Segment {
     pub(super) header: Header,
-    /// Where its synced records end; for a sealed one that was not read yet, where they must.
+    /// The end of the synced records. For a sealed segment that was not read yet, it is the upper bound.
     pub(super) end: u64,
     /// The size of the file.
     pub(super) bytes: u64,
     /// Open while it is written or read.
     pub(super) file: Option<Arc<dyn DiskFile>>,
-    /// Reads failed: it is kept for inspection instead of being removed.
+    /// Whether reads have failed. Such a segment is kept for inspection instead of being removed.
     pub(super) suspect: bool,
 }
 
@@ -81,15 +81,15 @@ pub(crate) struct Cursor {
 }
 
 #[derive(Debug)]
-pub(super) struct State {
+pub(super) struct QueueState {
     pub(super) accounts: Accounts,
-    /// By number, ascending.
+    /// The segments in the order of their numbers.
     pub(super) segments: VecDeque<Segment>,
     pub(super) cursor: Cursor,
-    pub(super) in_flight: BTreeMap<u64, Place>,
-    /// In the drain's hands, but not under way: only whoever wants old ones may take them.
-    pub(super) aside: BTreeMap<u64, Place>,
-    pub(super) returned: BTreeMap<u64, Place>,
+    pub(super) in_flight: BTreeMap<u64, RecordLocation>,
+    /// The hints that the drain has set aside. Only expiry may take them.
+    pub(super) aside: BTreeMap<u64, RecordLocation>,
+    pub(super) returned: BTreeMap<u64, RecordLocation>,
     pub(super) lost: Vec<Lost>,
     /// Reads that failed in a row at the cursor.
     pub(super) read_failures: u32,
@@ -100,21 +100,21 @@ pub(super) struct State {
 pub(super) struct Queue {
     pub(super) target: NodeId,
     pub(super) directory: PathBuf,
-    state: Mutex<State>,
+    state: Mutex<QueueState>,
     /// Held by the one reader that is handing out.
     reading: Mutex<()>,
 }
 
 impl Queue {
-    pub(super) fn new(target: NodeId, directory: PathBuf, state: State) -> Self {
+    pub(super) fn new(target: NodeId, directory: PathBuf, state: QueueState) -> Self {
         Self { target, directory, state: Mutex::new(state), reading: Mutex::new(()) }
     }
 
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+    pub(super) fn state(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The right to hand out; whoever has it moves the cursor.
+    /// Takes the right to hand out records and to move the cursor.
     pub(super) fn reading(&self) -> MutexGuard<'_, ()> {
         self.reading.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -196,7 +196,7 @@ impl Queue {
             let segment = state.segments.get(state.segments.partition_point(before))?.clone();
             let Header { number, first_sequence: sequence, .. } = segment.header;
             if number > cursor.number {
-                // Nothing of it was handed out yet.
+                // No record of this segment was handed out yet.
                 cursor = Cursor { number, offset: header::LENGTH, sequence };
             }
             (segment, cursor)
@@ -207,12 +207,12 @@ impl Queue {
         Some(reader.header().ok()??.meta.stamp)
     }
 
-    /// Whether a segment has been removed, so that an error to open it is none.
+    /// Whether a segment has been removed, so that a failure to open it is no error.
     pub(super) fn is_gone(&self, number: u64, error: &std::io::Error) -> bool {
         error.kind() == std::io::ErrorKind::NotFound && self.state().segment(number).is_none()
     }
 
-    /// The file of a segment, for whoever changes nothing.
+    /// The file of a segment, for readers that change nothing.
     pub(super) fn open_to_read(
         &self,
         disk: &dyn Disk,
@@ -237,7 +237,7 @@ impl Queue {
     }
 }
 
-impl State {
+impl QueueState {
     /// A queue without segments.
     pub(super) fn new(accounts: Accounts) -> Self {
         let cursor = Cursor { number: 0, offset: header::LENGTH, sequence: accounts.next() };
@@ -272,8 +272,8 @@ impl State {
         next.map_or(self.accounts.next(), |segment| segment.header.first_sequence)
     }
 
-    /// Notes records that have no bytes, unless they have all ended: a segment whose hints were
-    /// dropped is gone before the cursor has come to it.
+    /// Notes records whose bytes are missing, unless they have all ended. A segment whose hints were dropped is removed
+    /// before the cursor reaches it.
     pub(super) fn lose_missing(&mut self, number: u64, sequences: Range<u64>) {
         if !self.accounts.pending_in(sequences.clone()).is_empty() {
             self.lost.push(Lost { number, bytes: 0..0, sequences, shard: 0, any_ack: false });
@@ -281,21 +281,21 @@ impl State {
     }
 
     /// Where a record that was handed out lies.
-    pub(super) fn place(&self, sequence: u64) -> Option<Place> {
+    pub(super) fn place(&self, sequence: u64) -> Option<RecordLocation> {
         let held = self.in_flight.get(&sequence).or_else(|| self.aside.get(&sequence));
         held.or_else(|| self.returned.get(&sequence)).copied()
     }
 
-    /// The next record to hand out once more: one that was handed back, or for whoever wants only
-    /// what is older than this time, one that is set aside.
-    pub(super) fn again(&self, before: Option<u64>) -> Option<(u64, Place)> {
+    /// The next record to hand out again: one that was handed back, or, if `before` is given, an older one that is set
+    /// aside.
+    pub(super) fn again(&self, before: Option<u64>) -> Option<(u64, RecordLocation)> {
         let old = before.and_then(|before| self.aside.iter().find(|(_, it)| it.stamp < before));
         let next = old.or_else(|| self.returned.first_key_value());
         next.map(|(sequence, place)| (*sequence, *place))
     }
 
-    /// Takes what [`Self::again`] has named, if it is still there.
-    pub(super) fn take_again(&mut self, sequence: u64) -> Option<Place> {
+    /// Takes the record that [`Self::again`] has named, if it is still there.
+    pub(super) fn take_again(&mut self, sequence: u64) -> Option<RecordLocation> {
         self.aside.remove(&sequence).or_else(|| self.returned.remove(&sequence))
     }
 

@@ -7,12 +7,12 @@
 use quorate_protocol::id::{Sequence, ShardId};
 
 use super::HandoffError;
-use super::queue::{ANY_ACK, Cursor, HintRecord, Lost, Place, Queue, Segment};
+use super::queue::{ANY_ACK, Cursor, HintRecord, Lost, Queue, RecordLocation, Segment};
 use crate::disk::Disk;
 use crate::segment::header;
 use crate::segment::{Damage, Found, Reader, Record, record};
 
-/// Failed reads at one place after which the rest of the segment is given up.
+/// After this many failed reads at one position, the rest of the segment is given up.
 const READ_ATTEMPTS: u32 = 3;
 
 /// How much to hand out.
@@ -25,7 +25,7 @@ pub(super) struct Want {
     pub(super) before: Option<u64>,
 }
 
-/// What was handed out so far.
+/// The records that were handed out so far.
 struct Hand {
     want: Want,
     records: Vec<HintRecord>,
@@ -78,7 +78,7 @@ impl Queue {
             Step::Stop => Ok(()),
         });
         match outcome {
-            // What was read before the failure is in flight and must reach the caller.
+            // The records that were read before the failure are in flight, and must reach the caller.
             Err(error) if hand.records.is_empty() => Err(error),
             _ => Ok(hand.records),
         }
@@ -98,7 +98,7 @@ impl Queue {
             }
             let found = self.reread(disk, sequence, &place)?;
             let mut state = self.state();
-            // It may have ended in the meantime.
+            // The hint may have ended meanwhile.
             let Some(place) = state.take_again(sequence) else {
                 continue;
             };
@@ -117,18 +117,18 @@ impl Queue {
         }
     }
 
-    /// A record that was handed out before; `None` if it cannot be read any more.
+    /// Reads a record again that was handed out before. Returns `None` if it is unreadable now.
     pub(super) fn reread(
         &self,
         disk: &dyn Disk,
         sequence: u64,
-        place: &Place,
+        place: &RecordLocation,
     ) -> Result<Option<Record>, HandoffError> {
         let Some(segment) = self.state().segment(place.number).cloned() else {
             return Ok(None);
         };
         let file = match self.open(disk, &segment) {
-            // It was dropped in the meantime, with all of its segment.
+            // The hint was dropped meanwhile, with its whole segment.
             Err(error) if self.is_gone(place.number, &error) => return Ok(None),
             other => other?,
         };
@@ -167,7 +167,7 @@ impl Queue {
                         }
                     }
                     Ok(Found::Damaged(damage)) => self.lose(&segment, damage, &reader),
-                    // The end, or what a failed append left behind it.
+                    // This is the end of the segment, or the remains of a failed append after it.
                     Ok(Found::Record(_) | Found::End { .. }) => break,
                     Err(error) => {
                         if !self.give_up(&segment) {
@@ -185,8 +185,8 @@ impl Queue {
         Ok(())
     }
 
-    /// The segment the cursor is in, having moved over those that are gone; where its sequences
-    /// end; and whether it is the last one. `None` if everything was handed out.
+    /// Moves the cursor past removed segments. Returns its segment, the end of that segment's sequences, and whether it
+    /// is the last one. Returns `None` if everything was handed out.
     fn at_cursor(&self) -> Option<(Segment, u64, bool)> {
         let mut state = self.state();
         let at = state.cursor;
@@ -210,7 +210,7 @@ impl Queue {
         }
         let end = state.sequences_end(index);
         let last = index + 1 == state.segments.len();
-        // Everything in the last one was handed out: no file needs to be opened to know that.
+        // All records of the last segment were handed out, so no file needs to be opened.
         if last && state.cursor.sequence >= end {
             return None;
         }
@@ -221,12 +221,12 @@ impl Queue {
     fn take(&self, record: Record, position: u64, hand: &mut Hand) -> Step {
         let mut state = self.state();
         let sequence = record.meta.sequence;
-        // What was picked before is in somebody's hands already.
+        // A record that was picked earlier is in flight already.
         if state.accounts.is_pending(sequence) && state.place(sequence).is_none() {
             if !hand.takes(record.payload.len(), record.meta.stamp) {
                 return Step::Stop;
             }
-            let place = Place {
+            let place = RecordLocation {
                 number: state.cursor.number,
                 offset: record.offset,
                 length: position - record.offset,
@@ -271,7 +271,7 @@ impl Queue {
         true
     }
 
-    /// The end of a segment: notes what should have been there and moves on.
+    /// Handles the end of a segment: notes the records that are missing, and moves to the next.
     fn leave(&self, segment: &Segment, sequences_end: u64, position: u64, last: bool) {
         let mut state = self.state();
         let missing = state.cursor.sequence..sequences_end;

@@ -21,12 +21,12 @@ use super::{Handoff, HandoffError};
 use crate::handoff_error::refused;
 use crate::segment::{Found, Reader, RecordMeta, header};
 
-/// Which hints of a queue are meant.
+/// Selects hints of a queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Choice {
-    /// Only those of this shard.
+    /// Only hints of this shard.
     pub shard: Option<ShardId>,
-    /// Also those that an `any` acknowledgement rests on, if they are dropped.
+    /// Whether a drop includes the hints that an `any` acknowledgement rests on.
     pub force_any: bool,
 }
 
@@ -36,10 +36,10 @@ impl Choice {
     }
 }
 
-/// What became of the hints that were meant.
+/// What happened to the selected hints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Taken {
-    /// Pending again, or dropped; durably.
+    /// The hints that are pending again, or dropped, durably.
     pub done: u64,
     /// Kept, because an `any` acknowledgement rests on them.
     pub any: u64,
@@ -55,33 +55,32 @@ impl Taken {
     }
 }
 
-/// What happens to what is taken out.
+/// What happens to a hint that is taken out of quarantine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Take {
-    /// It is pending again, as appended at this time.
+    /// The hint becomes pending, as if it was appended at this time.
     Retry { now_ns: u64 },
-    /// It is gone.
+    /// The hint is deleted.
     Drop,
 }
 
-/// A quarantine file, parted. Hints have their places in the file.
+/// A quarantine file, split into the selected hints and the rest. Hints keep their positions in the file.
 #[derive(Debug, Default)]
 struct Parted {
     chosen: Vec<(usize, Quarantined)>,
     rest: Vec<Quarantined>,
-    /// Chosen things that are no hints any more.
+    /// The number of selected items that are too damaged to be hints.
     rubble: u64,
-    /// Something in it is of a later version: it stays as it is.
+    /// Whether the file has an item of a later version, so that it must stay as it is.
     newer: bool,
     taken: Taken,
 }
 
 impl Handoff {
-    /// Makes the quarantined hints for `target` that are chosen pending again. What is no batch any
-    /// more stays where it is.
+    /// Makes the selected quarantined hints for `target` pending again. Damaged hints stay in quarantine.
     ///
     /// # Errors
-    /// The first failure, a full queue among them; what was retried before stays retried.
+    /// The first failure, such as a full queue. The hints that were retried before it stay retried.
     pub async fn retry(
         &self,
         target: NodeId,
@@ -115,7 +114,7 @@ impl Handoff {
         };
         let disk = Arc::clone(&self.disk);
         let numbers = move || quarantine::numbers(&*disk, &queue.directory);
-        // What is quarantined from now on is in none of these, or not looked at.
+        // Hints that are quarantined from now on are not in these files, or are not read.
         for number in self.executor.run(numbers).await.map_err(io::Error::from)?? {
             let outcome = self.submit(Item::Take { target, number, choice, take }, 0).await?;
             taken.add(outcome.taken);
@@ -124,8 +123,8 @@ impl Handoff {
         Ok(taken)
     }
 
-    /// Segments that could not be read at all stay, or are dropped with the rest. Nobody knows whose
-    /// hints they hold, nor how many: each counts as one.
+    /// Keeps the segments that could not be read at all, or drops them with the rest. Their shards and numbers of hints
+    /// are unknown, so each counts as one hint.
     async fn take_unreadable(
         &self,
         target: NodeId,
@@ -152,7 +151,7 @@ impl Handoff {
 }
 
 impl HandoffLog {
-    /// Takes what is chosen out of one quarantine file.
+    /// Takes the selected hints out of one quarantine file.
     pub(super) fn take(
         &mut self,
         target: NodeId,
@@ -187,7 +186,7 @@ impl HandoffLog {
         Ok(taken)
     }
 
-    /// Appends hints to their queue as if they had just come; all of them, or there is an error.
+    /// Appends hints to their queue as if they had just arrived. It returns an error unless all were appended.
     fn append_again(
         &mut self,
         target: NodeId,
@@ -229,9 +228,8 @@ impl HandoffLog {
         }
     }
 
-    /// Which of these a retry that was cut short has appended: what it appended last is what an
-    /// earlier life of this queue ends with. Only a batch that is pending counts, so that nothing
-    /// can be lost by this.
+    /// Finds the hints that an interrupted retry has appended already. They are the last records that an earlier
+    /// process wrote to this queue. Only a pending batch counts, so that no hint can be lost by this.
     fn appended_before(
         &self,
         target: NodeId,
@@ -287,7 +285,7 @@ impl Parted {
                 return;
             }
             Kept::Damaged { records, bytes } => {
-                // Nobody knows any more whose it was.
+                // The shard of a damaged item is unknown.
                 if take == Take::Drop && choice.shard.is_none() {
                     self.rubble += records;
                     return;

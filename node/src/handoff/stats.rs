@@ -23,7 +23,7 @@ pub struct QueueStats {
     pub expired: u64,
     /// Hints that were not needed any more.
     pub discarded: u64,
-    /// Bytes that wait; what has not been read since the start counts with its free space.
+    /// The bytes of pending hints. A segment that was not read since the start counts with its free space.
     pub bytes: u64,
     /// Bytes of segment files.
     pub disk_bytes: u64,
@@ -36,11 +36,11 @@ pub struct QueueStats {
 /// How many hints of a shard ended in one way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct Reason {
-    /// The way.
+    /// How the hints have ended.
     pub terminal: Terminal,
     /// The shard; 0 where it is not known.
     pub shard: ShardId,
-    /// How many.
+    /// The number of hints.
     pub count: u64,
 }
 

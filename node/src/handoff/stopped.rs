@@ -14,7 +14,7 @@ use quorate_protocol::message::QueueVerified;
 use super::ledger;
 use super::look::Look;
 use super::open::{end_of, target_of};
-use super::queue::{Queue, Segment, State};
+use super::queue::{Queue, QueueState, Segment};
 use super::verify::{self, Limit};
 use crate::disk::{Disk, Open};
 use crate::executor::Executor;
@@ -30,7 +30,7 @@ pub struct Stopped {
 }
 
 impl Stopped {
-    /// Reads the books and headers of every queue in `directory`, which need not exist.
+    /// Reads the accounts and headers of every queue in `directory`, which need not exist.
     ///
     /// # Errors
     /// Only if the directory itself cannot be read.
@@ -85,7 +85,7 @@ impl Stopped {
     }
 }
 
-/// A queue as opening it would find it.
+/// Reads a queue as a start would find it.
 pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::Result<Queue> {
     let mut segments = segments(disk, target, &directory)?;
     let books = ledger::current(disk, &directory, target.0)?.map(|slot| slot.accounts);
@@ -100,7 +100,7 @@ pub(super) fn queue(disk: &dyn Disk, target: NodeId, directory: PathBuf) -> io::
         accounts.accept(next_sequence);
         last.end = end;
     }
-    let mut state = State::new(accounts);
+    let mut state = QueueState::new(accounts);
     state.segments = segments.into();
     Ok(Queue::new(target, directory, state))
 }

@@ -15,11 +15,11 @@ use super::queue::{Queue, Segment};
 use crate::disk::Disk;
 use crate::segment::{Reader, header};
 
-/// Pending hints by target and shard; of shard 0 are those whose shard is not known.
+/// The numbers of pending hints by target and shard. Hints of an unknown shard count for shard 0.
 pub(crate) type Tally = BTreeMap<(NodeId, ShardId), u64>;
 
 impl Handoff {
-    /// Counts the pending hints of all queues by shard. What cannot be read is not known.
+    /// Counts the pending hints of all queues by shard. Unreadable hints count for shard 0.
     pub(crate) async fn tally(&self) -> Tally {
         let (queues, disk) = (self.shared.all(), Arc::clone(&self.disk));
         let mut left = self.config.tally_bytes;
@@ -45,7 +45,7 @@ impl Queue {
                 break;
             }
             *left -= bytes;
-            // What it had counted stands; the rest of the segment is not known.
+            // The counts so far stay, and the rest of the segment counts for shard 0.
             if let Err(error) = self.count(disk, &segment, &mut counts) {
                 tracing::debug!(%error, target_node = %self.target, "hints were not counted");
             }

@@ -10,7 +10,7 @@ use serde::{Serialize, Serializer};
 /// The end of a hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Terminal {
-    /// The target, or its successor, has it.
+    /// The target, or its successor, has the hint.
     Delivered,
     /// In the queue's `quarantine/`, with the reason.
     Quarantined(QuarantineReason),
@@ -23,7 +23,7 @@ pub enum Terminal {
 /// Why a hint is quarantined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum QuarantineReason {
-    /// Its bytes on this node's disk were damaged.
+    /// The hint's bytes on this node's disk were damaged.
     Damaged,
     /// An `any` acknowledgement rests on it and it reached the age limit.
     TooOld,
@@ -34,15 +34,15 @@ pub enum QuarantineReason {
 /// Why a hint was not needed any more.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum DiscardReason {
-    /// Its database, policy or shard was dropped.
+    /// The hint's database, policy or shard was dropped.
     ShardGone,
-    /// It was accepted again by a queue for the current owner.
+    /// The present owners of the shard have the hint, or a queue for them has.
     Retargeted,
-    /// Its target left the cluster and nobody took its place.
+    /// The hint's target has left the cluster without a replacement.
     TargetGone,
     /// An operator dropped it.
     Dropped,
-    /// The account file of the queue was lost; how it ended is not known.
+    /// The accounts of the queue were lost, so it is unknown how the hint ended.
     Unaccounted,
 }
 

@@ -23,27 +23,27 @@ use crate::marks::{self, Mark};
 use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::{Found, Reader, Record, name, record, trailer};
 
-/// Problems that are described, and bytes of each description.
+/// The most problems that are described, and the longest description in bytes.
 const MAX_PROBLEMS: usize = 100;
 const MAX_DETAIL: usize = 400;
-/// How often books that change while they are read are read again.
+/// How often the accounts are read again if they change while they are read.
 const AGAIN: u32 = 3;
 
 /// Up to where a queue's last segment is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Limit {
-    /// What is synced: the rest is being written.
+    /// Up to the last sync, because the rest is being written.
     Synced,
-    /// All of the file: nobody writes.
+    /// The whole file, because the node is stopped.
     File,
 }
 
 impl Handoff {
-    /// Reads and checks everything that is stored of the queues and repair marks; one report per
-    /// queue, and one for target 0 that is about the marks and what is no queue.
+    /// Reads and checks all stored queues and repair marks. There is one report for each queue, and one for target 0,
+    /// which covers the marks and all other files.
     ///
     /// # Errors
-    /// Only if there is nothing to report on; what cannot be read is a problem.
+    /// Only if no report can be made. An unreadable file is a problem in its report.
     pub async fn verify(&self) -> Result<Vec<QueueVerified>, HandoffError> {
         let (disk, directory) = (Arc::clone(&self.disk), self.directory.clone());
         let rest = move || -> io::Result<(QueueVerified, Vec<NodeId>)> {
@@ -68,7 +68,7 @@ impl Handoff {
     }
 }
 
-/// A queue that was found broken at the start.
+/// The report on a queue that was found broken at the start.
 fn out_of_service(disk: &dyn Disk, target: NodeId, directory: &Path) -> QueueVerified {
     let mut report = match stopped::queue(disk, target, directory.to_owned()) {
         Ok(found) => queue(disk, &found, Limit::File),
@@ -78,7 +78,7 @@ fn out_of_service(disk: &dyn Disk, target: NodeId, directory: &Path) -> QueueVer
     report
 }
 
-/// The report on what cannot be read at all.
+/// The report on a queue that cannot be read at all.
 pub(super) fn unread(target: NodeId, error: &io::Error) -> QueueVerified {
     let mut report = QueueVerified { target, ..QueueVerified::default() };
     problem(&mut report, format!("it cannot be read: {error}"));
@@ -206,7 +206,7 @@ fn segments(
     Ok(())
 }
 
-/// Pending hints that nothing holds.
+/// Reports pending hints that no segment holds.
 fn missing(queue: &Queue, sequences: Range<u64>, report: &mut QueueVerified) {
     for range in queue.state().accounts.pending_in(sequences) {
         let count = range.end - range.start;
@@ -215,7 +215,7 @@ fn missing(queue: &Queue, sequences: Range<u64>, report: &mut QueueVerified) {
     }
 }
 
-/// The note at the end of a segment. It may be missing, and is not needed, but not be damaged.
+/// Checks the trailer of a segment. The trailer may be missing, but must not be damaged.
 fn position(
     file: &dyn DiskFile,
     segment: &Segment,
@@ -233,7 +233,7 @@ fn position(
     Ok(())
 }
 
-/// The quarantine.
+/// Checks the quarantine.
 fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Result<()> {
     let directory = queue.directory.join(quarantine::DIRECTORY);
     let entries = match disk.read_directory(&directory) {
@@ -275,7 +275,7 @@ fn quarantined(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io
     Ok(())
 }
 
-/// The books: the slot that counts, one that should have counted, and whether they balance.
+/// Checks the accounts: the valid slot, a damaged slot that should have been valid, and the balance.
 fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Result<()> {
     for attempt in 1.. {
         let Some(current) = ledger::current(disk, &queue.directory, queue.target.0)? else {
@@ -286,14 +286,14 @@ fn books(disk: &dyn Disk, queue: &Queue, report: &mut QueueVerified) -> io::Resu
         for what in SLOTS {
             let Some(file) = present(disk, &queue.directory.join(what))? else { continue };
             let header = match Header::read(&*file)? {
-                // What an older one holds behind a tear is nobody's business any more.
+                // The bytes after a torn record in an older slot do not matter.
                 Parsed::Header(header) if header.number >= current.number => header,
                 _ => continue,
             };
             let span = Span::all(&*file, &header)?;
             walk(&*file, &header, what, span, &mut found).each(&mut |_| {})?;
         }
-        // A running node may have gone on to the other slot and come back to the first.
+        // A running node may have switched to the other slot and back.
         let again = ledger::current(disk, &queue.directory, queue.target.0)?;
         if attempt < AGAIN && again.is_some_and(|again| again.number != current.number) {
             continue;
@@ -325,7 +325,7 @@ fn present(disk: &dyn Disk, path: &Path) -> io::Result<Option<Arc<dyn DiskFile>>
     }
 }
 
-/// The header of a file that must be of this kind; none if it is not, or was never used.
+/// Reads the header of a file that must be of this kind. Returns `None` if it is of another kind, or was never used.
 fn header_of(
     file: &dyn DiskFile,
     kind: Kind,
@@ -346,7 +346,7 @@ fn header_of(
     Ok(None)
 }
 
-/// What is read of a file.
+/// The part of a file to read.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     /// The byte behind the last record.
@@ -370,7 +370,7 @@ struct Walk<'a> {
     report: &'a mut QueueVerified,
 }
 
-/// What was in it.
+/// The findings of reading a file.
 #[derive(Debug, Default)]
 struct Walked {
     records: u64,
@@ -417,7 +417,7 @@ impl Walk<'_> {
                     let records = damage.records;
                     problem(report, format!("{what}: bytes {from}..{to}: {records} records lost"));
                 }
-                // What a failed append left behind the last record that counts.
+                // These are the remains of a failed append after the last valid record.
                 Found::Record(_) | Found::Damaged(_) => return Ok(walked),
                 Found::End { torn, blank, .. } => {
                     walked.torn = torn || !blank;

@@ -18,16 +18,16 @@ const LONGEST: Duration = Duration::from_secs(60);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Durability {
-    /// After the sync of its group: what was answered survives a power cut. The default.
+    /// After the sync of its group, so that an answered record survives a power cut. This is the default.
     #[default]
     Commit,
-    /// Once the operating system has it: what was answered survives the end of the process. A
-    /// sync begins at most this much later, so a power cut or a crash of the system may cost what
-    /// was answered in that time, on every replica that was hit.
+    /// Once the operating system has the record, so that it survives the end of the process. A sync begins at most this
+    /// much later. A power cut or a crash of the system may lose the records of that time, on every replica that it
+    /// hits.
     Interval(Duration),
 }
 
-/// Why a text is no durability.
+/// Why a text is not a valid durability.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DurabilityError {
@@ -68,7 +68,7 @@ impl FromStr for Durability {
             (None, Some(number)) => (number, 1000),
             (None, None) => return Err(DurabilityError::NotADuration(inner.to_owned())),
         };
-        // `parse` alone would take a sign.
+        // `parse` alone would accept a sign.
         if number.is_empty() || !number.bytes().all(|byte| byte.is_ascii_digit()) {
             return Err(DurabilityError::NotADuration(inner.to_owned()));
         }

@@ -1,7 +1,7 @@
 //! Errors of the journal.
 //!
-//! Invariant: an error says whether it is definite, so that nothing of the record can ever appear, or not. The
-//! session passes this on.
+//! Invariant: each error says whether it is definite, which means that the record can never appear. The session passes
+//! this on.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ pub enum JournalError {
     /// There is no room; nothing was stored, and appends work again when there is.
     #[error("the journal's disk is full; free some space")]
     DiskFull,
-    /// As much waits for the disk as may; nothing of this record was written.
+    /// The queue for the disk is full. Nothing of this record was written.
     #[error("the journal is busy; retry in {retry_after_ms} ms")]
     Busy {
         /// When to come back, in milliseconds.
@@ -51,8 +51,7 @@ impl JournalError {
     }
 }
 
-/// Why a journal could not be opened. Damage inside it is no reason: see
-/// [`Recovery`](super::Recovery).
+/// Why a journal could not be opened. Damaged records are not an error: see [`Recovery`](super::Recovery).
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JournalOpenError {
@@ -61,7 +60,7 @@ pub enum JournalOpenError {
     Io {
         /// The file or directory.
         path: PathBuf,
-        /// What the system said.
+        /// The error of the operating system.
         source: io::Error,
     },
     /// The files belong to another node.
@@ -69,7 +68,7 @@ pub enum JournalOpenError {
     OtherNode {
         /// The segment file.
         path: PathBuf,
-        /// The node named in it.
+        /// The node that the file names.
         found: NodeId,
         /// The node that tried to open it.
         expected: NodeId,

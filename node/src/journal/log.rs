@@ -27,7 +27,7 @@ use crate::segment::name;
 use crate::segment::record::RecordMeta;
 use crate::segment::writer::{FlushError, Writer, capacity_for};
 
-/// What callers submit.
+/// A request to the committer.
 pub(super) enum Item {
     Append {
         shard: ShardId,
@@ -35,13 +35,13 @@ pub(super) enum Item {
         /// The batch's checksum and the seed it was continued from, which may be an earlier
         /// segment's.
         checksum: Checksum,
-        /// Whether it is answered after its sync, whatever the journal does otherwise.
+        /// Whether the record is answered after its sync, whatever the durability of the journal.
         durable: bool,
     },
-    /// Make durable what is written.
+    /// Sync the written records.
     Sync,
     Release(Sequence),
-    /// Give back the room that nothing needs, if nothing above this sequence is there.
+    /// Free the unused space, unless there are records after this sequence.
     Trim(Sequence),
 }
 
@@ -51,7 +51,7 @@ pub(super) struct Sealed {
     /// The sequence of its last record, or the one before its first if it has none.
     pub(super) last: u64,
     pub(super) bytes: u64,
-    /// It holds no record, damaged ones included.
+    /// Whether the segment holds no record, not even a damaged one.
     pub(super) empty: bool,
 }
 
@@ -71,7 +71,7 @@ pub(super) struct JournalLog {
     pub(super) seed: Arc<Seed>,
     /// Bytes that were answered and not synced.
     pub(super) unsynced: usize,
-    /// Told when there is something that has to be synced in time.
+    /// Notified when a record must be synced within the interval.
     pub(super) sync_wanted: Arc<Notify>,
 }
 
@@ -127,7 +127,7 @@ impl Log for JournalLog {
     }
 
     fn close(&mut self) {
-        // What fails here has poisoned the journal, and is logged.
+        // A failure here has poisoned the journal, and was logged.
         let _ = self.sync();
     }
 }
@@ -150,7 +150,7 @@ impl JournalLog {
         if self.active.as_ref().is_some_and(|active| active.fits(length)) {
             return Ok(());
         }
-        // Synced in any case: what the power takes must be the end of the journal.
+        // A full segment is always synced, so that a power cut can lose only the end of the journal.
         self.flush(pending, outputs, true);
         self.poison.check()?;
         self.rotate(length)
@@ -165,12 +165,12 @@ impl JournalLog {
         Some(Committed { shard, sequence: Sequence(sequence), payload })
     }
 
-    /// Writes what was pushed, syncs it if so wanted or if too much is not, shows it to the sink
-    /// and answers its callers.
+    /// Writes the pushed records, passes them to the sink, and answers their callers. It syncs first if that is
+    /// requested, or if too many bytes are unsynced.
     fn flush(&mut self, pending: &mut Pending, outputs: &mut [<Self as Log>::Output], sync: bool) {
         if pending.is_empty() {
             if sync {
-                // There is nobody to answer; the next append hears of it.
+                // No caller is waiting, so the next append reports a failure.
                 let _ = self.sync();
             }
             return;
@@ -226,7 +226,7 @@ impl JournalLog {
         JournalError::Io(Arc::new(error))
     }
 
-    /// Makes durable what was answered before its sync.
+    /// Syncs the records that were answered before their sync.
     fn sync(&mut self) -> Result<(), JournalError> {
         if self.unsynced == 0 || self.poison.is_set() {
             return Ok(());
@@ -237,7 +237,7 @@ impl JournalLog {
                 self.unsynced = 0;
                 self.stats.lock().unwrap_or_else(PoisonError::into_inner).syncs += 1;
                 counter!("quorate_journal_syncs_total").increment(1);
-                // Nothing is pushed and not flushed between two groups, nor before this in a group.
+                // Every pushed record has been flushed at this point.
                 self.sink.synced(Sequence(self.next_sequence - 1));
                 Ok(())
             }
@@ -246,7 +246,7 @@ impl JournalLog {
         }
     }
 
-    /// Makes `writer` the active segment; the one before.
+    /// Makes `writer` the active segment. Returns the previous one.
     pub(super) fn install(&mut self, writer: Writer) -> Option<Writer> {
         self.seed.set(writer.seed());
         self.active.replace(writer)
@@ -287,9 +287,9 @@ impl JournalLog {
         Ok(writer)
     }
 
-    /// Where the next segment goes, and what it says about itself.
+    /// The path and the header of the next segment.
     pub(super) fn next_header(&mut self, capacity: u64) -> (PathBuf, Header) {
-        // A number is used up even if the attempt fails: whatever it left must not be reused.
+        // A number is used up even if the attempt fails, because the file that it left must not be reused.
         let number = self.next_number;
         self.next_number += 1;
         let header = Header {
@@ -314,7 +314,7 @@ impl JournalLog {
         for segment in segments {
             let keep = segment.bytes == self.config.segment_bytes;
             if let Err(error) = self.spares.give_back(&*self.disk, &segment.path, keep) {
-                // It is found again at the next start, and its records are applied already.
+                // The next start finds the file again, and its records are applied already.
                 let path = segment.path.display();
                 tracing::warn!(%error, %path, "a released journal segment could not be removed");
             }

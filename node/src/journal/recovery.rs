@@ -21,7 +21,7 @@ use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::renew::renew;
 use crate::segment::{Damage, Found, Reader, name};
 
-/// Damaged ranges that are described one by one; all are counted.
+/// The most damaged ranges that are described. All of them are counted.
 const DESCRIBED: usize = 1000;
 const QUARANTINE: &str = "quarantine";
 
@@ -31,7 +31,7 @@ fn failed(path: &Path) -> impl FnOnce(io::Error) -> JournalOpenError {
 }
 
 impl JournalLog {
-    /// Reads everything and opens a segment for what comes next.
+    /// Reads all segments, and opens a new one for the next records.
     pub(super) fn recover(
         &mut self,
         recovered: &mut dyn FnMut(Committed),
@@ -40,7 +40,7 @@ impl JournalLog {
         self.disk.create_directory(&directory).map_err(failed(&directory))?;
         let mut recovery = Recovery::default();
         let numbers = self.list(&mut recovery)?;
-        // All headers first: a journal that must not be touched is refused before any change.
+        // All headers are read first, so that a foreign or newer journal is refused before any change.
         let mut segments = Vec::new();
         for number in &numbers {
             let path = directory.join(name::of(*number));
@@ -123,7 +123,7 @@ impl JournalLog {
         }
     }
 
-    /// Hands out the records of a segment; where the last one ends, if it has any.
+    /// Hands out the records of a segment. Returns the end of the last record, if there is one.
     fn read_segment(
         &mut self,
         path: &Path,
@@ -236,8 +236,8 @@ impl JournalLog {
         Ok(())
     }
 
-    /// Opens the segment for new records, then gives back those that hold none: their headers
-    /// were needed until the new one carries the sequence on.
+    /// Opens the segment for new records, and then releases the empty segments. Their headers had to preserve the
+    /// sequence until the new one exists.
     fn start(&mut self) -> Result<(), JournalOpenError> {
         let directory = self.home.directory.clone();
         match self.rotate(0) {

@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use crate::segment::record;
 
-/// The seed of the segment that is written now, for callers to compute checksums with: they run in
-/// parallel, the committer does not.
+/// The seed of the active segment. Callers compute checksums with it, because they run in parallel and the committer
+/// does not.
 #[derive(Debug, Default)]
 pub(super) struct Seed(AtomicU32);
 
@@ -31,7 +31,7 @@ impl Seed {
 }
 
 impl Checksum {
-    /// The checksum under the seed that counts.
+    /// The checksum under `seed`. It is computed again if the seed has changed.
     pub(super) fn under(self, seed: u32, bytes: &[u8]) -> u32 {
         if self.seed == seed { self.value } else { record::checksum(seed, bytes) }
     }

@@ -24,7 +24,7 @@ pub(super) struct Spares {
     surplus: Surplus,
 }
 
-/// Released files that nobody needs.
+/// Released files that are to be removed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Surplus(Arc<Mutex<Vec<PathBuf>>>);
 
@@ -39,7 +39,7 @@ impl Surplus {
         let paths = std::mem::take(&mut *self.lock());
         for path in paths {
             if let Err(error) = disk.remove(&path) {
-                // It is found again at the next start, as a spare.
+                // The next start finds the file again, as a spare.
                 let path = path.display();
                 tracing::warn!(%error, %path, "a released journal segment could not be removed");
             }
@@ -65,7 +65,7 @@ impl Spares {
         self.paths.len()
     }
 
-    /// Takes in a file left by an earlier run; one too many or of another size is removed.
+    /// Adopts a spare of an earlier run. A surplus file, or one of another size, is removed.
     pub(super) fn adopt(&mut self, disk: &dyn Disk, path: PathBuf, bytes: u64) -> io::Result<()> {
         let length = disk.open(&path, Open::Read)?.length()?;
         if self.paths.len() < self.limit && length == bytes {
@@ -76,7 +76,7 @@ impl Spares {
         }
     }
 
-    /// Takes a segment out of the journal, as a spare if `keep` and there is need for one.
+    /// Takes a segment out of the journal. It becomes a spare if `keep` is set and a spare is needed.
     pub(super) fn give_back(&mut self, disk: &dyn Disk, path: &Path, keep: bool) -> io::Result<()> {
         let file = path.file_name().map(|file| file.to_string_lossy()).unwrap_or_default();
         let spare = path.with_file_name(format!("{PREFIX}{file}"));
@@ -89,7 +89,7 @@ impl Spares {
         Ok(())
     }
 
-    /// Removes all of them.
+    /// Removes all spares.
     pub(super) fn clear(&mut self, disk: &dyn Disk) -> io::Result<()> {
         while let Some(path) = self.paths.front() {
             disk.remove(path)?;

@@ -22,7 +22,7 @@ impl JournalLog {
             return;
         }
         if let Err(error) = self.shrink() {
-            // Tried again after the next idle time.
+            // The next idle period tries again.
             tracing::warn!(%error, "the idle journal could not give its disk space back");
         }
     }
@@ -35,15 +35,15 @@ impl JournalLog {
         if active.position() == header::LENGTH {
             return active.shrink();
         }
-        // Its records are applied, but its header says where the sequence goes on: until another
-        // one does, durably, it stays.
+        // The old segment's records are applied, but its header preserves the sequence. So it stays until the new
+        // header is durable.
         let old = self.home.directory.join(crate::segment::name::of(active.header().number));
         let (path, header) = self.next_header(self.config.segment_bytes);
         let small = Writer::create_small(&*self.disk, &path, header)?;
         let durable =
             small.file().sync_data().and_then(|()| self.disk.sync_directory(&self.home.directory));
         if let Err(error) = durable {
-            // Nothing was written to it; if it comes back it holds nothing.
+            // The new file has no records, so it does no harm if its removal fails.
             let _ = self.disk.remove(&path);
             return Err(error);
         }

@@ -1,8 +1,8 @@
-//! What one address takes before its certificate is known.
+//! Limits the connections and handshakes of one address before its certificate is known.
 //!
-//! Invariants: peers that have proven their address count separately from packets that only claim it, so forged
-//! packets take nothing from the owner of the address. The memory for addresses is bounded. [`super::Limits`]
-//! asks here for every handshake.
+//! Invariants: peers that have proved their address count separately from packets that only claim it, so forged packets
+//! take nothing from the owner of the address. The memory for addresses is bounded. [`super::Limits`] asks here for
+//! every handshake.
 
 use std::{
     collections::HashMap,
@@ -14,8 +14,8 @@ use tokio::time::Instant;
 
 use super::LimitsConfig;
 
-/// How often addresses that hold nothing are forgotten, at most. Not a setting: it bounds a cost, of looking at
-/// all of them, and takes no room from anybody.
+/// The shortest time between two sweeps of unused addresses. It is no setting, because it only bounds the cost of a
+/// sweep.
 const SWEEP: Duration = Duration::from_secs(1);
 
 /// An address, or an IPv6 network of one customer.
@@ -34,7 +34,7 @@ impl Key {
     }
 }
 
-/// Why an address gets no more.
+/// The limit that an address has reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Over {
     Connections,
@@ -46,23 +46,23 @@ pub(super) enum Over {
 #[derive(Debug)]
 struct Counts {
     connections: u32,
-    /// In progress: not proven, proven.
+    /// The handshakes in progress, without and with a proved address.
     handshakes: [u32; 2],
-    /// Millionths of handshakes that may begin now: not proven, proven.
+    /// The millionths of handshakes that may begin now, without and with a proved address.
     tokens: [u64; 2],
     filled: Instant,
 }
 
-/// Everything that is known of addresses.
+/// The use of all addresses.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
     all: HashMap<Key, Counts>,
-    /// When those that hold nothing were forgotten last.
+    /// The time of the last sweep.
     swept: Option<Instant>,
 }
 
 impl Addresses {
-    /// One more connection, in its handshake.
+    /// Counts one more connection, which begins its handshake.
     pub(super) fn enter(
         &mut self,
         key: Key,
@@ -75,7 +75,7 @@ impl Addresses {
         let full = burst.saturating_mul(1_000_000);
         let most = limits.addresses.max(1) as usize;
         if self.all.len() >= most && !self.all.contains_key(&key) {
-            // Looking at all of them for every newcomer would cost more than a handshake does.
+            // A sweep for every new address would cost more than a handshake.
             if self.swept.is_none_or(|swept| now - swept >= SWEEP) {
                 self.swept = Some(now);
                 self.all.retain(|_, counts| {
@@ -110,7 +110,7 @@ impl Addresses {
         Ok(())
     }
 
-    /// A handshake is over, well or not.
+    /// Records the end of a handshake, successful or not.
     pub(super) fn shaken(&mut self, key: Key, proven: bool) {
         if let Some(counts) = self.all.get_mut(&key) {
             let handshakes = &mut counts.handshakes[usize::from(proven)];
@@ -118,7 +118,7 @@ impl Addresses {
         }
     }
 
-    /// A connection is over.
+    /// Records the end of a connection.
     pub(super) fn leave(&mut self, key: Key) {
         if let Some(counts) = self.all.get_mut(&key) {
             counts.connections = counts.connections.saturating_sub(1);

@@ -11,17 +11,17 @@ use std::{
 
 use tokio::time::Instant;
 
-/// Part of what `log_lines` means.
+/// The time to which `log_lines` applies.
 const SPAN: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct Seldom {
     most: u32,
-    state: Mutex<State>,
+    state: Mutex<Budget>,
 }
 
 #[derive(Debug, Default)]
-struct State {
+struct Budget {
     since: Option<Instant>,
     lines: u32,
     left_out: u64,
@@ -33,7 +33,7 @@ impl Seldom {
         Self { most, state: Mutex::default() }
     }
 
-    /// Says it, unless enough was said lately.
+    /// Logs a line, unless the limit is reached.
     pub(crate) fn warn(&self, line: fmt::Arguments<'_>) {
         match self.take(Instant::now()) {
             Some(0) => tracing::warn!("{line}"),
@@ -42,7 +42,7 @@ impl Seldom {
         }
     }
 
-    /// Whether a line may be said, and how many were not since the last.
+    /// Decides whether a line may be logged. If so, returns the number of lines that were left out before it.
     fn take(&self, now: Instant) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.is_none_or(|since| now - since >= SPAN) {

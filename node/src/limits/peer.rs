@@ -1,8 +1,8 @@
-//! What the connections with one certificate share, and what all connections share.
+//! The limits that the connections of one certificate share, within those that all connections share.
 //!
-//! Invariants: room is reserved before memory is used, and for a whole frame at once, so that a frame which has
-//! begun to arrive can always end. A certificate that uses up its share does not affect the others. Sessions
-//! take room, and give it back when a [`Held`] is dropped.
+//! Invariants: room is reserved before memory is used, and for a whole frame at once, so that a frame which has begun
+//! to arrive can always end. A certificate that uses up its share does not affect the others. Sessions take room, and
+//! give it back when a [`Held`] is dropped.
 
 use std::{
     collections::HashMap,
@@ -13,10 +13,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::rate::Rate;
 
-/// Room that was taken, of the peer and of all.
+/// Reserved room, in the peer's limit and in the total limit.
 pub(crate) type Held = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
-/// Room of one kind: of one peer within that of all.
+/// One kind of room: a peer's limit within the total limit.
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     own: Arc<Semaphore>,
@@ -31,10 +31,10 @@ impl Room {
         Self { own: Arc::new(Semaphore::new(own as usize)), all: Arc::clone(all), most: own }
     }
 
-    /// Waits for room. May be dropped.
+    /// Waits for room. The future may be dropped.
     pub(crate) async fn take(&self, amount: usize) -> Option<Held> {
         let amount = self.amount(amount);
-        // Closed never.
+        // The semaphores are never closed.
         let own = Arc::clone(&self.own).acquire_many_owned(amount).await.ok()?;
         let all = Arc::clone(&self.all).acquire_many_owned(amount).await.ok()?;
         Some((own, all))
@@ -53,24 +53,24 @@ impl Room {
     }
 }
 
-/// What one certificate's connections share.
+/// The limits that the connections of one certificate share.
 #[derive(Debug)]
 pub(crate) struct Share {
     /// Requests that are not answered.
     pub(crate) open: Room,
     /// Requests that arrive or are not answered, in bytes.
     pub(crate) requests: Room,
-    /// Answers that wait, in bytes.
+    /// The bytes of answers that wait to be sent.
     pub(crate) answers: Room,
-    /// Queries that are worked on.
+    /// The queries in progress.
     pub(crate) queries: Room,
-    /// Streams that are opened.
+    /// The rate of new streams.
     pub(crate) streams: Rate,
-    /// Requests that are made.
+    /// The rate of requests.
     pub(crate) asked: Rate,
 }
 
-/// All of them.
+/// The shares of all certificates.
 #[derive(Debug)]
 pub(super) struct Shares {
     by_name: Mutex<HashMap<String, Weak<Share>>>,
@@ -100,15 +100,15 @@ impl Shares {
         }
     }
 
-    /// One more connection with this certificate's name; None if it has enough.
+    /// Counts one more connection with this certificate's name. Returns `None` if the name has too many.
     pub(super) fn enter(&self, name: &str) -> Option<Arc<Share>> {
         let mut shares = self.by_name.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(share) = shares.get(name).and_then(Weak::upgrade) {
-            // This one and those of sessions.
+            // The map holds one reference, and each session holds another.
             let connections = Arc::strong_count(&share) - 1;
             return (connections < self.limits.peer_connections as usize).then_some(share);
         }
-        // Bounded by the connections that there are.
+        // The number of connections bounds this sweep.
         shares.retain(|_, share| share.strong_count() > 0);
         let room = |own, (all, total): &(Arc<Semaphore>, u32)| Room::new(own, all, *total);
         let share = Arc::new(Share {
@@ -123,7 +123,7 @@ impl Shares {
         Some(share)
     }
 
-    /// What is taken of requests and answers, in bytes, and of queries.
+    /// The bytes in use for requests and for answers, and the number of queries.
     pub(super) fn taken(&self) -> [u64; 3] {
         [&self.requests, &self.answers, &self.queries]
             .map(|(room, total)| u64::from(*total) - room.available_permits() as u64)

@@ -12,26 +12,26 @@ use tokio::time::{Instant, sleep_until};
 
 #[derive(Debug)]
 pub(crate) struct Rate {
-    /// Between two; none for no limit.
+    /// The time between two turns. `None` means no limit.
     gap: Option<Duration>,
     used_until: Mutex<Option<Instant>>,
 }
 
 impl Rate {
-    /// 0 for no limit.
+    /// A rate of 0 means no limit.
     pub(crate) fn per_second(rate: u32) -> Self {
         let gap = (rate > 0).then(|| Duration::from_secs(1) / rate);
         Self { gap, used_until: Mutex::default() }
     }
 
-    /// Waits for its turn; true if it had to. If dropped meanwhile, the turn is lost.
+    /// Waits for the next turn, and returns whether it had to wait. A turn is lost if the future is dropped.
     pub(crate) async fn turn(&self) -> bool {
         let Some(wait) = self.reserve(Instant::now()) else { return false };
         sleep_until(wait).await;
         true
     }
 
-    /// When its turn is, if not now.
+    /// Reserves a turn. Returns its time if that is in the future.
     fn reserve(&self, now: Instant) -> Option<Instant> {
         let gap = self.gap?;
         let mut used_until = self.used_until.lock().unwrap_or_else(PoisonError::into_inner);

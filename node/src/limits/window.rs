@@ -12,7 +12,8 @@ use std::sync::{
 /// The smallest window: enough for a lane at 100 MB/s and 2 ms. Not a setting: SPEC.md promises it to
 /// diallers, and `max_connections` bounds how many there are.
 pub(crate) const LEAST: u64 = 256 << 10;
-/// A connection gets this part of what is left. Not a setting: `window_bytes` bounds all of them, whatever the part.
+/// A connection gets this fraction of the remaining pool. It is no setting, because `window_bytes` bounds the sum in
+/// any case.
 const PART: u64 = 16;
 
 /// A pool of windows, in bytes.

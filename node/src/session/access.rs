@@ -17,7 +17,7 @@ use quorate_protocol::{
     },
 };
 
-/// Whose certificate is enough. Nodes may ask for everything that anybody may ask for.
+/// The certificates that may make a request. A node may ask for everything that a client may ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     /// Every node and every client.
@@ -28,20 +28,20 @@ pub enum Who {
     Any,
     /// No client.
     Nodes,
-    /// Nobody: nodes bring it about themselves.
+    /// No peer, because nodes propose this change themselves.
     Nobody,
     /// The change that is asked for has a row of its own.
     ByChange,
 }
 
-/// What a client that is limited by grants must have been granted besides.
+/// The grant that a limited client needs besides its role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grant {
-    /// Nothing: it tells of no database's content, or needs a role that grants do not limit.
+    /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.
     None,
     /// The row's role on the database of each shard that is named.
     Shard,
-    /// The row's role on the database that is named, or whose policy is.
+    /// The row's role on the named database, or on the database of the named policy.
     Database,
     /// The row's role on all databases.
     All,
@@ -52,11 +52,11 @@ pub enum Grant {
 pub struct Rule {
     /// The op, or the variant number of the change.
     pub number: u16,
-    /// What it is called.
+    /// The name of the op or change.
     pub name: &'static str,
     /// Who may ask.
     pub who: Who,
-    /// What it takes on top of that.
+    /// The grant that a limited client needs too.
     pub grant: Grant,
 }
 
@@ -107,7 +107,7 @@ pub const CHANGES: &[Rule] = &[
     change(2, "UpdateNode", Who::Nodes, Grant::None),
     change(3, "CreateDatabase", ADMIN, Grant::None),
     change(4, "DropDatabase", ADMIN, Grant::None),
-    // A write into a new time range or with a new field brings these two about.
+    // A write into a new time range, or with a new field, causes these two changes.
     change(5, "CreateGroups", WRITE, Grant::Database),
     change(6, "RegisterFields", WRITE, Grant::Database),
     change(7, "RemoveNode", Who::Nodes, Grant::None),
@@ -152,7 +152,7 @@ pub enum Denied {
     /// Only nodes may ask.
     #[error("only nodes may ask for this")]
     NodesOnly,
-    /// Nodes do it of their own accord.
+    /// Only a node itself proposes this change.
     #[error("this cannot be requested: nodes join by themselves")]
     Nobody,
     /// This version does not know the op.
@@ -194,7 +194,7 @@ pub fn rule(request: &Frame) -> Result<&'static Rule, Denied> {
     if rule.who != Who::ByChange {
         return Ok(rule);
     }
-    // All of it, so that garbage is told as such whoever sends it.
+    // The whole change is decoded, so that every sender of garbage gets the same error.
     Change::decode(&request.payload).map_err(FrameError::from)?;
     let number = postcard::take_from_bytes::<u32>(&request.payload).map_err(FrameError::from)?.0;
     CHANGES.iter().find(|rule| u32::from(rule.number) == number).ok_or(Denied::Nobody)

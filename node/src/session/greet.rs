@@ -82,14 +82,14 @@ impl Refused {
             Self::Certificate(_) | Self::Claim(_) | Self::Name { .. } => Close::Unauthorised,
             Self::Node { .. } => Close::WrongNode,
             Self::Taken(_) => Close::Superseded,
-            // Nothing is wrong with who comes: it may dial again.
+            // The peer did nothing wrong, and may dial again.
             Self::Closed(_) => Close::Done,
             Self::Enough(_) => Close::Overloaded,
             Self::Frame(_) | Self::Stream(_) => Close::Protocol,
         }
     }
 
-    /// For the metric.
+    /// The label for the metric.
     pub(crate) const fn reason(&self) -> &'static str {
         match self {
             Self::Certificate(_) | Self::Claim(_) | Self::Name { .. } => "certificate",
@@ -109,7 +109,7 @@ impl Refused {
         matches!(self, Self::Stream(StreamError::Connection(error)) if has_left(error))
     }
 
-    /// Tells the peer.
+    /// Closes the connection with the reason.
     pub(crate) fn close(&self, quic: &quinn::Connection) {
         quic.close(close_code(self.code()), self.to_string().as_bytes());
     }
@@ -172,7 +172,7 @@ pub(crate) async fn greet(
     }
     writer.write(&[answer]).await?;
     if outdated {
-        // It reads there which cluster goes on with its own, and leaves; nothing else is for it here.
+        // The peer reads its successor cluster from `Welcome` and leaves. It is served nothing else.
         quic.closed().await;
         check(&hello, &ours, &peer)?;
     }
@@ -200,12 +200,12 @@ fn check(hello: &Hello, ours: &Greeting, peer: &Peer) -> Result<(), Refused> {
     Ok(())
 }
 
-/// Whether a peer has closed the connection without a complaint: a command that is done, say, while its
-/// last dials are under way.
+/// Whether a peer has closed the connection without an error, as a finished command does while its last dials are in
+/// progress.
 pub(crate) fn has_left(error: &ConnectionError) -> bool {
     match error {
         ConnectionError::ApplicationClosed(close) => close.error_code == close_code(Close::Done),
-        // What an application says before the handshake is over does not travel.
+        // QUIC does not transmit an application's close code before the handshake is over.
         ConnectionError::ConnectionClosed(close) => {
             [TransportErrorCode::NO_ERROR, TransportErrorCode::APPLICATION_ERROR]
                 .contains(&close.error_code)
@@ -214,7 +214,7 @@ pub(crate) fn has_left(error: &ConnectionError) -> bool {
     }
 }
 
-/// What a failed handshake means to an operator.
+/// Explains a failed handshake to an operator.
 pub(crate) fn refusal(error: &ConnectionError) -> String {
     const NO_APPLICATION_PROTOCOL: u8 = 120;
     match error {

@@ -25,10 +25,9 @@ use crate::limits::{self, Held};
 /// Why a request finds no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NoRoom {
-    /// Too many requests, or too many bytes of those that no credit is granted for: the peer may come
-    /// back.
+    /// The peer has too many open requests, or too many bytes outside of its credit. It may retry.
     Requests,
-    /// More bytes than it was granted: the peer breaks the rules.
+    /// The peer has sent more bytes than its credit, which breaks the protocol.
     Credit,
 }
 
@@ -51,10 +50,10 @@ pub(super) struct Open {
     bytes: u64,
     others: u64,
     answers: mpsc::Sender<Answer>,
-    /// Whether its answers count against what a peer may have waiting: those without an end are shared with
-    /// others, and bounded where they come from.
+    /// Whether the answers count against the peer's limit. The frames of endless streams do not, because they are
+    /// shared with other peers and bounded at their source.
     counted: bool,
-    /// Room of the request.
+    /// The shares of the limits that the request holds.
     held: Mutex<(Option<Held>, Option<Held>)>,
     closed: AtomicBool,
     answered: AtomicBool,
@@ -100,7 +99,7 @@ impl Open {
         } else {
             return Ok(Arc::new(open));
         };
-        // Nobody knows of it yet, so nobody waits for its answer.
+        // The request has not begun, so dropping it must send no failure.
         open.answered.store(true, Ordering::Relaxed);
         Err(refused)
     }
@@ -121,8 +120,8 @@ impl Open {
         self.answers.send(Answer { frame, _held: held }).await.map_err(|_| Gone)
     }
 
-    /// Waits until there is room for an answer, which there is when those before it were taken or their peers
-    /// are closed for not taking them.
+    /// Waits for room for an answer. Room appears when earlier answers are read, or their peers are closed for not
+    /// reading them.
     async fn room(&self, frame: &Frame) -> Option<Held> {
         let bytes = frame.payload.len();
         if !self.counted || bytes == 0 {
@@ -136,11 +135,11 @@ impl Open {
         room.take(bytes).await
     }
 
-    /// Gives back what the request holds and sends its last frame.
+    /// Releases the request's shares and sends its last frame.
     pub(super) async fn finish(&self, frame: Frame) {
         let held = self.room(&frame).await;
-        // Until its answer has a place, so has the request: else any number of answers could wait for a peer that
-        // takes none.
+        // The request keeps its shares until its answer has a slot. Otherwise any number of answers could wait for a
+        // peer that reads none.
         let place = self.answers.reserve().await;
         self.close();
         // An error means that the stream is gone and nobody waits.
@@ -156,7 +155,7 @@ impl Open {
         }
     }
 
-    /// Gives back what the request holds without an answer: its stream is gone.
+    /// Releases the request's shares without an answer, because its stream is gone.
     pub(super) fn abandon(&self) {
         self.close();
         self.answered.store(true, Ordering::Relaxed);

@@ -36,10 +36,10 @@ impl ReplySink {
         Self { open }
     }
 
-    /// Sends one frame of an answer that goes on; waits while the requester does not read.
+    /// Sends one frame of an answer that has more frames. It waits while the requester does not read.
     ///
     /// # Errors
-    /// [`Gone`] if nobody wants the rest.
+    /// [`Gone`] if the requester no longer wants the answer.
     pub async fn more<M: Message>(&mut self, message: &M, payload: Bytes) -> Result<(), Gone> {
         match self.open.frame(message, payload) {
             Ok(frame) => self.open.send(frame.with_flags(flags::MORE)).await,
@@ -50,8 +50,8 @@ impl ReplySink {
         }
     }
 
-    /// Sends the answer, or its last frame. A payload that is larger than a frame is cut, which
-    /// only requests on streams of their own may be answered with.
+    /// Sends the answer, or its last frame. A payload that is larger than a frame is split, which is allowed only for
+    /// requests on streams of their own.
     pub async fn send<M: Message>(self, message: &M, mut payload: Bytes) {
         while payload.len() > MAX_PAYLOAD {
             let part = payload.split_to(MAX_PAYLOAD);
@@ -70,7 +70,7 @@ impl ReplySink {
         }
     }
 
-    /// Waits until the node takes no more requests: an answer without an end should end then.
+    /// Waits until the node takes no more requests. An endless answer should end then.
     pub fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.open.stopping()
     }

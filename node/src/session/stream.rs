@@ -28,7 +28,7 @@ use crate::limits::{self, Held, Room};
 
 /// Answers that may wait for a stream's writer.
 const ANSWERS: usize = 64;
-/// Requests of a stream that are remembered before it is looked which of them have ended.
+/// The number of requests that a stream remembers before it first removes those that have ended.
 const SWEEP: usize = 64;
 /// When a peer that has too many open requests may come back, in milliseconds.
 const BUSY_MS: u32 = 20;
@@ -78,7 +78,7 @@ enum Broken {
     NoRoom(std::time::Duration),
 }
 
-/// What the peer is told, if it is to blame.
+/// The close code and reason, if the peer is at fault.
 const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
     match error {
         Broken::Stream(stream) if !stream.is_violation() => None,
@@ -92,11 +92,11 @@ const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
 struct Stream {
     session: Arc<Session>,
     answers: mpsc::Sender<Answer>,
-    /// Set when nobody wants the answers any more.
+    /// Cancelled when the peer no longer wants the answers.
     gone: CancellationToken,
     /// Open requests of this stream, to cancel them by id.
     running: BTreeMap<u64, (CancellationToken, std::sync::Weak<Open>)>,
-    /// How many of them make it worth to look for those that have ended.
+    /// The number of remembered requests at which those that have ended are removed.
     sweep_at: usize,
     /// A request of several frames that is not complete.
     partial: Option<(Frame, BytesMut)>,
@@ -133,8 +133,8 @@ impl Stream {
         }
     }
 
-    /// The next frame, with the room that was taken for it when it began to arrive. May be dropped: then
-    /// the session is over.
+    /// Reads the next frame, with the room that was reserved when it began to arrive. The future may be dropped only
+    /// when the session ends.
     async fn next(
         &self,
         reader: &mut FrameReader,
@@ -150,7 +150,7 @@ impl Stream {
                 progress = pace.begin();
             }
             if let Some(frame) = reader.decode().map_err(StreamError::from)? {
-                // Many small frames come at once, and others want to be read too.
+                // Many small frames may arrive at once, so the task yields to other streams.
                 tokio::task::coop::consume_budget().await;
                 return Ok(Some((frame, held)));
             }
@@ -158,7 +158,7 @@ impl Stream {
                 return Ok(None);
             }
             if !reader.is_partial() {
-                // Nothing has begun, and may not for as long as the connection lives.
+                // No frame has begun, and the stream may stay idle for as long as the connection lives.
                 reader.fill().await?;
                 progress = pace.begin();
                 continue;
@@ -170,7 +170,7 @@ impl Stream {
         }
     }
 
-    /// Waits for room for a frame, which others give back as they are answered.
+    /// Waits for room for a frame, which other requests release when they are answered.
     async fn room(&self, bytes: usize, limit: std::time::Duration) -> Result<Held, Broken> {
         let room = &self.session.share.requests;
         if let Some(held) = room.try_take(bytes) {
@@ -212,7 +212,7 @@ impl Stream {
         }))
     }
 
-    /// Starts work on a request, or answers why not.
+    /// Starts the work on a request, or sends the refusal.
     async fn admit(&mut self, mut request: Frame, held: Option<Held>) -> Result<(), Broken> {
         self.session.asked();
         if self.session.is_counted() && self.session.share.asked.turn().await {
@@ -225,7 +225,7 @@ impl Stream {
         let held = if bytes == 0 || !self.session.is_counted() {
             None
         } else if held.is_none() {
-            // It came all at once, so nothing was taken for it yet.
+            // The frame arrived in one piece, so no room was reserved for it yet.
             let taken = self.session.share.requests.try_take(bytes);
             if taken.is_none() {
                 limits::busy("request_bytes");
@@ -236,11 +236,11 @@ impl Stream {
         } else {
             held
         };
-        // Answered requests are forgotten here and not when they end: no lock, and bounded by the
-        // requests that may be open.
+        // Answered requests are forgotten here, and not when they end. That needs no lock, and the limit on open
+        // requests bounds their number.
         if self.running.len() > self.sweep_at {
             self.running.retain(|_, (_, open)| open.strong_count() > 0);
-            // Half of them will have ended by then, or looking at all of them costs little for each.
+            // Doubling the threshold keeps the cost of a sweep constant for each request.
             self.sweep_at = SWEEP.max(2 * self.running.len());
         }
         let reused = self.running.get(&request.id);
@@ -288,7 +288,7 @@ impl Stream {
         let mut busy = failure(Code::Busy, detail);
         busy.retry_after_ms = BUSY_MS;
         if let Ok(frame) = Frame::new(id, &busy, Bytes::new()) {
-            // The peer reads its answers, or it only holds up itself.
+            // A peer that does not read its answers delays only itself.
             let _ = self.answers.send(frame.into()).await;
         }
     }
@@ -312,8 +312,8 @@ impl Stream {
         session.requests.spawn(async move {
             let last = tokio::select! {
                 biased;
-                // Not answered: the work may have had its effect, and the requester must see its
-                // connection lost rather than a refusal.
+                // No answer is sent. The work may have had its effect, so the requester must see a lost connection and
+                // not a refusal.
                 () = gone.cancelled() => return open.abandon(),
                 () = cancel.cancelled() => failure(Code::Cancelled, ""),
                 () = work => failure(Code::Internal, "no answer was given"),
@@ -339,7 +339,7 @@ fn pace(session: &Session) -> Pace {
     Pace { bytes: limits.stall_bytes.max(1) as usize, within: limits.stall() }
 }
 
-/// Writes answers until there can be no more, or nobody wants them.
+/// Writes answers until the stream has no more, or the peer stops reading.
 async fn write(
     session: Arc<Session>,
     mut writer: FrameWriter,
@@ -364,7 +364,7 @@ async fn write(
                 }
                 return;
             }
-            // Gives their room back.
+            // Dropping the answers releases their room.
             answers.clear();
             frames.clear();
         }
@@ -376,6 +376,6 @@ async fn write(
         () = work => {}
         () = unwanted => {}
     }
-    // Whatever still runs for this stream runs for nobody.
+    // The requests that still run on this stream can no longer be answered.
     gone.cancel();
 }

@@ -1,7 +1,8 @@
-//! The directory of a cluster for tests.
+//! The temporary directory of a cluster for tests.
 //!
-//! Invariants: it goes with its owner; as long as it has one, the owner holds a lock on it. The system gives that back
-//! however a process ends, so a directory that can be locked was left behind, and the next owner of one removes it.
+//! Invariants: the directory is removed with its owner, which holds a lock on it until then. The operating system
+//! releases the lock however a process ends. So a directory that can be locked was left behind, and the next cluster
+//! removes it.
 
 use std::{
     env,
@@ -22,18 +23,19 @@ use rustix::{
 use super::ClusterError;
 
 const PREFIX: &str = "quorate-testing-";
-/// How often, and how long apart, it is tried to remove a directory: threads that are just ending may make a last file.
+/// The attempts to remove a directory, and the pause between them. A thread that is just ending may create one more
+/// file.
 const ATTEMPTS: usize = 20;
 const PAUSE: Duration = Duration::from_millis(10);
 
 pub(super) struct Directory {
     path: PathBuf,
-    /// The lock goes with the handle.
+    /// Closing this handle releases the lock.
     _lock: File,
 }
 
 impl Directory {
-    /// Makes one among the system's temporary files, and removes those that were left behind there.
+    /// Creates a temporary directory, and removes those that earlier processes left behind.
     pub(super) fn new() -> Result<Self, ClusterError> {
         let parent = env::temp_dir();
         remove_left(&parent);
@@ -44,7 +46,7 @@ impl Directory {
         let entropy = Env::system().entropy;
         loop {
             let path = parent.join(format!("{PREFIX}{:016x}", entropy.next_u64()));
-            // There are keys in it.
+            // The directory holds private keys.
             DirBuilder::new().mode(0o700).create(&path)?;
             if let Some(lock) = lock(&path)? {
                 return Ok(Self { path, _lock: lock });
@@ -70,7 +72,7 @@ impl Drop for Directory {
     }
 }
 
-/// Locks a new directory; none if somebody was faster, and has taken it for one that was left behind.
+/// Locks a new directory. Returns `None` if another process has taken it for an abandoned one first.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -79,12 +81,12 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
     match flock(&directory, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) if !path.exists() => Ok(None),
         Err(Errno::WOULDBLOCK) => Ok(None),
-        // A file system without locks on directories: there nobody can take it for one that was left behind.
+        // This file system cannot lock directories, so no other process can take this one for abandoned.
         Ok(()) | Err(_) => Ok(Some(directory)),
     }
 }
 
-/// Removes the directories that no process has any more.
+/// Removes the directories that no process owns any more.
 fn remove_left(parent: &Path) {
     let Ok(entries) = fs::read_dir(parent) else { return };
     for entry in entries.flatten() {
@@ -92,7 +94,7 @@ fn remove_left(parent: &Path) {
         if !is_directory || !entry.file_name().to_string_lossy().starts_with(PREFIX) {
             continue;
         }
-        // One that cannot be opened or removed is another user's.
+        // A directory that cannot be opened or removed belongs to another user.
         let Ok(directory) = File::open(entry.path()) else { continue };
         if flock(&directory, FlockOperation::NonBlockingLockExclusive).is_ok() {
             let _ = fs::remove_dir_all(entry.path());

@@ -1,7 +1,7 @@
 //! One node of a cluster for tests, running or not.
 //!
-//! Invariants: it starts where it was before, on the data that it had; while it is down, nobody else gets its port; one
-//! process of it at a time has its files open. Called by [`super::Cluster`], on the cluster's threads.
+//! Invariants: the node restarts at its old address and on its old data. While it is down, its port stays reserved.
+//! Only one instance of it has its files open at a time. [`super::Cluster`] calls it on the cluster's threads.
 
 use std::{
     io,
@@ -25,15 +25,15 @@ pub(super) struct Member {
     number: u64,
     data: PathBuf,
     credentials: Credentials,
-    /// Known from its first start on.
+    /// The node's address, from its first start on.
     addr: OnceLock<SocketAddr>,
-    state: Mutex<State>,
+    state: Mutex<Process>,
 }
 
 #[derive(Default)]
-struct State {
+struct Process {
     running: Option<Node>,
-    /// A node that was killed, as long as it has its files open.
+    /// The task that closes the files of a killed node.
     dying: Option<JoinHandle<()>>,
     /// Keeps the port of a node that is down.
     port: Option<UdpSocket>,
@@ -82,7 +82,7 @@ impl Member {
     pub(super) async fn kill(&self) -> io::Result<()> {
         let mut state = self.state.lock().await;
         let Some(node) = state.running.take() else { return Ok(()) };
-        // Nobody hears of it from here on, so nobody can tell that it still closes its files.
+        // The node is cut off first, so peers cannot tell that it is still closing its files.
         let cut_off = Port::cut_off(node.core.cx.pool.dialer().endpoint());
         state.dying = Some(tokio::spawn(node.shutdown()));
         cut_off
@@ -92,7 +92,7 @@ impl Member {
         NodeConfig {
             data: self.data.clone(),
             listen: self.addr().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
-            // Room that production keeps ready would only fill the disk of a build machine.
+            // The space that a production node preallocates would fill the disk of a build machine.
             journal: JournalConfig {
                 segment_bytes: 8 << 20,
                 spare_segments: 2,

@@ -1,7 +1,7 @@
-//! The threads that the nodes of a cluster run on, apart from those of the test.
+//! The threads on which the nodes of a cluster run, apart from those of the test.
 //!
-//! Invariants: they end with this value, whatever the nodes are doing; nothing here depends on the runtime of the
-//! caller, which may be blocked, or over before the nodes are. Used by [`super::Cluster`].
+//! Invariants: the threads end when this value is dropped, whatever the nodes are doing. Nothing here depends on the
+//! caller's runtime, which may be blocked, or may end before the nodes.
 
 use std::{io, sync::mpsc, thread, time::Duration};
 
@@ -9,14 +9,14 @@ use tokio::runtime::{Builder, Handle};
 
 /// Threads for the tasks of all nodes. Each node has a few more of its own for its disk.
 const WORKERS: usize = 2;
-/// How long work that blocks may take to end.
+/// How long blocking work may take to end.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Threads {
     runtime: Handle,
-    /// Dropped to end them.
+    /// Dropping this sender ends the threads.
     alive: Option<mpsc::Sender<()>>,
-    /// Owns the runtime: a task, which a test is, may not drop one.
+    /// The thread that owns the runtime, because a task, such as a test, may not drop a runtime.
     owner: Option<thread::JoinHandle<()>>,
 }
 
@@ -29,9 +29,9 @@ impl Threads {
             builder.worker_threads(WORKERS).thread_name("cluster").enable_all();
             match builder.build() {
                 Ok(runtime) => {
-                    // Whoever has asked waits for it.
+                    // The caller is waiting for this message, so sending cannot fail.
                     let _ = started.send(Ok(runtime.handle().clone()));
-                    // An error is the end that is waited for.
+                    // The error of a closed channel is the signal to end.
                     let _ = end.recv();
                     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
                 }
@@ -42,7 +42,7 @@ impl Threads {
         Ok(Self { runtime, alive: Some(alive), owner: Some(owner) })
     }
 
-    /// Runs work to its end there, also if the caller stops waiting.
+    /// Runs work on these threads to its end, even if the caller stops waiting.
     pub(super) async fn run<T: Send + 'static>(
         &self,
         work: impl Future<Output = T> + Send + 'static,
@@ -55,7 +55,7 @@ impl Drop for Threads {
     fn drop(&mut self) {
         self.alive = None;
         if let Some(owner) = self.owner.take() {
-            // If it has panicked, that was printed, and there is nothing left to end.
+            // If the thread has panicked, the panic was printed and nothing is left to end.
             let _ = owner.join();
         }
     }
