@@ -26,7 +26,7 @@ pub use self::{
     windows::Windows,
 };
 
-/// What is known of the values of one field in one window; mergeable in any order.
+/// The partial aggregate of one field in one window. Partials can be merged in any order.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Partial {
     /// The number of values, at least 1.

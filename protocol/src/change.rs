@@ -31,7 +31,7 @@ pub struct PolicySpec {
     pub replication: u32,
 }
 
-/// What is to be changed of a retention policy; the rest stays.
+/// The settings to change in a retention policy. The others stay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyChange {
     /// How long points are kept, in ns; 0 for ever.
@@ -116,7 +116,7 @@ pub enum Change {
         /// Times in ns.
         times: Vec<i64>,
     },
-    /// Registers the types of new fields; what is registered already stays.
+    /// Registers the types of new fields. Fields that are registered already keep their types.
     RegisterFields {
         /// The database.
         database: DatabaseId,
@@ -149,7 +149,7 @@ pub enum Change {
     SetZone {
         /// The member.
         node: NodeId,
-        /// The domain; none if it is one of its own.
+        /// The failure domain. With `None`, the node is a domain of its own.
         zone: Option<String>,
     },
     /// Makes a policy of a database. Asking again for the same is no error.
@@ -184,8 +184,8 @@ pub enum Change {
         /// The policy's name.
         name: String,
     },
-    /// Makes sure that there are live groups for these times, for many policies at once; what is
-    /// dropped meanwhile is passed over.
+    /// Creates the missing groups for these times, for many policies at once. A policy that was dropped meanwhile is
+    /// skipped.
     PrecreateGroups {
         /// Policies and times in ns.
         wanted: Vec<(PolicyId, i64)>,
@@ -195,8 +195,8 @@ pub enum Change {
         /// For how long they have been, in ns, by the command's time.
         grace_ns: u64,
     },
-    /// Begins to give every live group of a policy that reaches behind `at` an end as near to it as the
-    /// points allow that were accepted already. One that is being truncated already goes on as it is.
+    /// Begins to truncate every live group of a policy that reaches beyond `at`. Each gets an end as near to `at` as
+    /// its accepted points allow. A truncation that has begun already continues unchanged.
     TruncateGroups {
         /// The database's name.
         database: String,
@@ -214,7 +214,7 @@ pub enum Change {
     },
     /// Gives truncations up that not every member has answered: their groups stay as they are.
     ReopenGroups {
-        /// For how long they have been under way, in ns, by the command's time.
+        /// The minimum age of the truncations, in ns, by the command's time.
         older_ns: u64,
     },
     /// Deletes a live group with everything in it.
@@ -232,9 +232,9 @@ pub enum Change {
     Grant {
         /// The name in its certificate, or [`OTHERS`](crate::grant::OTHERS).
         client: String,
-        /// The database's name; none: all of them, those to come included.
+        /// The database's name. `None` means all databases, including future ones.
         database: Option<String>,
-        /// What is added to what it may do; not nothing.
+        /// The access to add, which must not be empty.
         access: Access,
     },
     /// Takes something that was granted away. What is left is what the client may do, also if that is
@@ -259,7 +259,7 @@ pub enum Change {
     Replace {
         /// The member that is lost.
         old: NodeId,
-        /// The new node's name as in its certificate: that of the old one, or one that nobody has had.
+        /// The name in the new node's certificate. It is the old node's name, or a name that no node has had.
         name: String,
         /// Where to dial it.
         addr: String,
@@ -273,20 +273,21 @@ pub enum Change {
     Whole {
         /// The shards, with the epoch in which all of this was done.
         shards: Vec<(ShardId, Epoch)>,
-        /// Who has agreed, ascending. Of each shard its owners count.
+        /// The nodes that have agreed, ascending. For each shard, only its owners count.
         agreed: Vec<NodeId>,
         /// Whether an operator has confirmed that what the lost disks alone had is lost: a majority of a shard's
         /// owners is enough then.
         confirmed: bool,
     },
-    /// As `LeaveNode`, which nodes propose as this one as soon as every member knows it: epochs grow, and the
-    /// shards are not whole before their owners have agreed. Refused, too, while one of them cannot spare the node.
-    /// A client that sends this change itself gives up the points that only the member has.
+    /// Like `LeaveNode`, but the epochs grow, and the shards are not whole until their owners have agreed. It is also
+    /// refused while a shard cannot spare the node. Nodes propose it in place of `LeaveNode` once every member knows
+    /// it. A client that sends this change itself gives up the points that only the member has.
     Leave {
         /// The member.
         node: NodeId,
     },
-    /// Makes a token: whoever shows its secret to a gateway may do this. Asking again for the same is no error.
+    /// Creates a token, which gives this access to a sender that shows its secret to a gateway. Repeating the same
+    /// request is no error.
     CreateToken {
         /// Its name: 1 to 64 of `A-Z a-z 0-9 . _ -`.
         name: String,
@@ -304,8 +305,8 @@ pub enum Change {
         /// Its name.
         name: String,
     },
-    /// A member has lost the files of shards, and goes on: it lacks these shards as one with an empty disk would, and
-    /// their epochs grow. A shard without another owner stays as it is. Asked for by the member itself.
+    /// A member reports that it has lost the files of shards. It then lacks these shards as if its disk were empty, and
+    /// their epochs grow. A shard without another owner is unchanged.
     Lose {
         /// The member.
         node: NodeId,
@@ -388,13 +389,13 @@ impl Change {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// It is done.
+    /// The change was applied.
     Done,
     /// The node's id.
     Node(NodeId),
     /// The database's id.
     Database(DatabaseId),
-    /// It was refused; nothing has changed.
+    /// The change was refused, and nothing has changed.
     Refused {
         /// Why.
         code: Code,

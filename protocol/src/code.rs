@@ -179,7 +179,7 @@ impl<'de> Deserialize<'de> for Code {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Close {
-    /// Nothing is wrong.
+    /// The connection is no longer needed.
     Done = 0,
     /// The peer is stopping.
     Shutdown = 1,
@@ -189,7 +189,7 @@ pub enum Close {
     Version = 3,
     /// The peers belong to different clusters.
     WrongCluster = 4,
-    /// Not the node that was dialled.
+    /// This is not the node that the peer dialled.
     WrongNode = 5,
     /// The certificate does not allow the connection.
     Unauthorised = 6,

@@ -73,7 +73,7 @@ impl FromStr for Level {
 /// The state of one owner's copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Copy {
-    /// Nothing is known yet.
+    /// The owner has not answered yet.
     Outstanding,
     /// The owner has it, durably.
     Stored,
@@ -86,7 +86,7 @@ pub enum Copy {
 /// Whether the level is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Not yet.
+    /// The level is neither reached nor impossible yet.
     Waiting,
     /// Yes.
     Reached,
@@ -123,8 +123,8 @@ impl Tracker {
         tracker
     }
 
-    /// Takes note of an owner's copy. A stored copy stays stored; one whose answer was lost may be
-    /// there whatever a later attempt is told, unless that one stores it.
+    /// Records the state of an owner's copy. A stored copy stays stored. A copy whose answer was lost may exist
+    /// whatever a later attempt is told, unless that attempt stores it.
     pub fn copy(&mut self, owner: usize, copy: Copy) -> Verdict {
         if let Some(slot) = self.copies.get_mut(owner) {
             match (*slot, copy) {

@@ -82,7 +82,7 @@ struct Head {
 /// One message: a decoded head, an undecoded body, and a payload that is never copied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Frame {
-    /// What is asked or answered.
+    /// The op of the request or the answer.
     pub op: u16,
     /// Pairs a reply with its request; chosen by the requester, unique among its open requests.
     pub id: u64,

@@ -12,7 +12,7 @@ use crate::id::DatabaseId;
 pub const OTHERS: &str = "*";
 /// Entries that a cluster may have.
 pub const MAX_CLIENTS: usize = 10_000;
-/// Databases that all entries together may name; the list of them fits in a frame.
+/// The most databases that all entries together may name, so that their list fits into a frame.
 pub const MAX_GRANTS: usize = 100_000;
 
 /// What may be done in a database.
@@ -25,7 +25,7 @@ pub struct Access {
 }
 
 impl Access {
-    /// Nothing.
+    /// No access.
     pub const NONE: Self = Self { read: false, write: false };
     /// Everything that can be granted.
     pub const ALL: Self = Self { read: true, write: true };
@@ -70,7 +70,7 @@ impl Access {
 pub struct DatabaseGrant {
     /// The database.
     pub database: DatabaseId,
-    /// Not nothing.
+    /// The access, which is never empty.
     pub access: Access,
 }
 
@@ -92,13 +92,13 @@ impl ClientGrants {
         Self { client: client.to_owned(), all: Access::NONE, databases: Vec::new() }
     }
 
-    /// What is allowed in a database.
+    /// The access to a database.
     #[must_use]
     pub fn access(&self, database: DatabaseId) -> Access {
         self.single(database).with(self.all)
     }
 
-    /// What is granted for a database by name.
+    /// The access that was granted for this database by name.
     #[must_use]
     pub fn single(&self, database: DatabaseId) -> Access {
         granted(&self.databases, database)
@@ -127,7 +127,7 @@ pub(crate) fn set_granted(grants: &mut Vec<DatabaseGrant>, database: DatabaseId,
     }
 }
 
-/// Of which grants something is taken.
+/// The grants from which access is taken away.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum GrantScope {

@@ -17,7 +17,7 @@ pub fn series_hash(key: &[u8]) -> u64 {
     key.iter().fold(OFFSET, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(PRIME))
 }
 
-/// The series whose hashes lie between two, both included; none if the first is above the last.
+/// The series whose hashes lie between two values, both included. It is empty if the first is above the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slice {
     /// The lowest hash.
@@ -47,7 +47,8 @@ impl Slice {
         if self.is_empty() { 0 } else { (self.last - self.first) as u128 + 1 }
     }
 
-    /// Which of so many equal parts a hash lies in, from 0 on; none if it is not in the slice.
+    /// The index of the part that has a hash, if the slice is divided into `parts` equal parts. Returns `None` if the
+    /// hash is outside of the slice.
     #[must_use]
     pub fn part_of(&self, hash: u64, parts: u32) -> Option<u32> {
         if !self.contains(hash) {
@@ -57,7 +58,7 @@ impl Slice {
         u32::try_from(part).ok().filter(|part| *part < parts)
     }
 
-    /// One of so many equal parts, as [`Self::part_of`] counts them; none if no hash lies in it.
+    /// One of `parts` equal parts, as [`Self::part_of`] counts them. Returns `None` if that part is empty.
     #[must_use]
     pub fn part(&self, part: u32, parts: u32) -> Option<Self> {
         if part >= parts || self.is_empty() {

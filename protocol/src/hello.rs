@@ -28,7 +28,7 @@ pub struct Hello {
     pub cluster: ClusterId,
     /// The dialler's node id, 0 for clients and for nodes that have not joined.
     pub node: NodeId,
-    /// The node the dialler means to reach, 0 for whoever answers.
+    /// The node that the dialler means to reach, or 0 for any node.
     pub expect: NodeId,
 }
 
@@ -53,16 +53,17 @@ pub struct Welcome {
     pub credit: u64,
 }
 
-/// What a side says of itself behind [`Hello`] or [`Welcome`], from minor version 1 on. Nothing of it
-/// is proved by a certificate: whoever uses it checks it.
+/// A side's description of itself, which follows [`Hello`] or [`Welcome`] from minor version 1 on. No certificate
+/// proves it, so the receiver must check what it uses.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
     /// Where a node is dialled, `HOST:PORT`; empty for clients.
     pub addr: String,
-    /// Drawn at each start of the process, so that two processes of one node are told apart.
+    /// A random number that is drawn at each start, to distinguish two processes of one node.
     pub start: u128,
-    /// Since when the process has served as this node by its own clock, in milliseconds since the Unix epoch; the
-    /// highest number while it waits for another one to end. Of two processes of one node the older one goes on.
+    /// When the process began to serve as this node, in milliseconds since the Unix epoch by its own clock. It is the
+    /// highest number while the process waits for another one to end. Of two processes of one node, the older
+    /// continues.
     pub since_ms: u64,
 }
 

@@ -108,14 +108,14 @@ pub struct LineError {
     pub column: usize,
     /// Where the raw line stands in the text, without its newline.
     pub range: Range<usize>,
-    /// What is wrong.
+    /// The reason.
     pub reason: Reason,
 }
 
-/// What is wrong with a line.
+/// Why a line is invalid.
 ///
-/// Clients of InfluxDB compare some of these texts. So its words come first, and what to do about them stands behind
-/// a semicolon.
+/// Clients of InfluxDB compare some of these texts. So each text begins with InfluxDB's words, and the advice follows
+/// after a semicolon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Reason {
@@ -125,10 +125,10 @@ pub enum Reason {
     /// The line ends before its fields.
     #[error("missing fields")]
     MissingFields,
-    /// Nothing before an equals sign, or nothing after a comma.
+    /// A tag has no key before its equals sign, or nothing follows a comma.
     #[error("missing tag key")]
     MissingTagKey,
-    /// Nothing after an equals sign, or no equals sign.
+    /// A tag has no value, or no equals sign.
     #[error("missing tag value")]
     MissingTagValue,
     /// An equals sign in a tag value needs a backslash.
@@ -150,7 +150,7 @@ pub enum Reason {
     /// Series key and field name are too long.
     #[error("series key and field name are longer than 65535 bytes")]
     KeyTooLong,
-    /// Nothing before an equals sign.
+    /// A field has no key before its equals sign.
     #[error("missing field key")]
     MissingFieldKey,
     /// A newline in the name of a field.
@@ -159,7 +159,7 @@ pub enum Reason {
     /// More than 4,096 fields. A measurement of a database has fewer, and each takes far more memory than text.
     #[error("more than 4096 fields")]
     TooManyFields,
-    /// Nothing after an equals sign.
+    /// A field has no value after its equals sign.
     #[error("missing field value")]
     MissingFieldValue,
     /// Something that is not `name=value,name=value`.
@@ -168,7 +168,7 @@ pub enum Reason {
     /// A field without a value behind odd quotes or backslashes.
     #[error("invalid field value")]
     InvalidFieldValue,
-    /// Not a number.
+    /// The value is not a valid number.
     #[error("invalid number")]
     InvalidNumber,
     /// An integer that does not fit 64 bits.
@@ -177,7 +177,7 @@ pub enum Reason {
     /// A float that is malformed or not finite.
     #[error("invalid float")]
     InvalidFloat,
-    /// Not a number, a quoted string, or one of t, T, true, True, TRUE, f, F, false, False, FALSE.
+    /// The value is no number, no quoted string, and none of t, T, true, True, TRUE, f, F, false, False, FALSE.
     #[error("invalid boolean; text needs double quotes")]
     InvalidBoolean,
     /// A string without its end.
@@ -186,7 +186,7 @@ pub enum Reason {
     /// A string value beyond [`crate::point::MAX_STRING_LEN`].
     #[error("string longer than 1 MiB")]
     StringTooLong,
-    /// Not an integer.
+    /// The timestamp is not an integer.
     #[error("bad timestamp")]
     BadTimestamp,
     /// A time outside [`MIN_TIME`]..=[`MAX_TIME`].
@@ -219,7 +219,7 @@ pub fn parse_into(batch: &mut Batch, text: &[u8], options: Options) -> Outcome {
 pub struct Portion {
     /// The most lines that are neither blank nor comments.
     pub lines: usize,
-    /// Lines that begin behind so many bytes are left.
+    /// Lines that begin after this many bytes are not parsed.
     pub bytes: usize,
     /// Lines are left once the text has brought more fields than this into the batch.
     pub fields: usize,

@@ -40,8 +40,7 @@ pub struct ClusterMap {
     pub databases: Vec<Arc<Database>>,
     /// The next id of each kind.
     pub next: NextIds,
-    /// Who may do what in which databases, by client. Known to nodes alone: not in what is sent to
-    /// clients, and so in no encoding of the map.
+    /// The grants of each client. Only nodes know them, so no encoding of the map has them.
     #[serde(skip)]
     pub grants: Vec<Arc<ClientGrants>>,
     /// The live shards that are not whole, ascending; as a rule none. Known to nodes alone, as grants are:
@@ -80,11 +79,11 @@ impl Default for NextIds {
 /// Whether a node takes part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NodeState {
-    /// It may own shards.
+    /// The node may own shards.
     Active,
-    /// It has left or was removed; its id and name stay taken.
+    /// The node has left or was removed. Its id and name stay taken.
     Removed,
-    /// It may own shards and follows metadata, but never votes.
+    /// The node may own shards and follows the metadata, but never votes.
     NonVoter,
 }
 
@@ -148,7 +147,7 @@ pub struct Policy {
     pub deleted: Vec<Tombstone>,
 }
 
-/// What is left of a deleted group for a while, for people.
+/// The record of a deleted group, which is kept for a while for operators.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tombstone {
     /// Its id.
@@ -170,9 +169,9 @@ pub struct Tombstone {
 pub enum DeleteReason {
     /// All of its points were beyond the policy's duration.
     Expired,
-    /// It was truncated and nothing was in it.
+    /// The group was truncated and had no points.
     Emptied,
-    /// Somebody asked for it.
+    /// An operator has deleted the group.
     Asked,
 }
 
@@ -187,7 +186,7 @@ pub struct Group {
     pub end: i64,
     /// Its shards; a series is in `shards[hash % len]`.
     pub shards: Vec<Shard>,
-    /// The truncation that is under way, or why the last one has changed nothing.
+    /// The truncation in progress, or the reason why the last one changed nothing.
     pub truncation: Option<Truncation>,
 }
 
@@ -200,7 +199,7 @@ pub struct Truncation {
     pub at: i64,
     /// When it began, ns since the Unix epoch by the leader's clock.
     pub since_ns: u64,
-    /// The latest time at or behind `at` that anybody has accepted, as far as they have answered.
+    /// The latest time at or after `at` that a member has accepted, among the members that have answered.
     pub highest: Option<i64>,
     /// Members that have answered, ascending.
     pub consents: Vec<NodeId>,
@@ -216,7 +215,7 @@ pub enum TruncationState {
     Closing,
     /// There are points or hints up to the group's end: it stayed as it was.
     Kept,
-    /// Somebody has not answered in time, or has left meanwhile: the group stayed as it was.
+    /// A member did not answer in time, or left meanwhile, so the group is unchanged.
     Reopened,
 }
 
@@ -298,8 +297,8 @@ impl ClusterMap {
         named.or_else(|| self.node(NodeId(text.parse().ok()?)))
     }
 
-    /// What limits a client of this name: its own grants, or those for all that have none; none: its
-    /// certificate alone.
+    /// The grants that limit a client: its own, or else those for all clients without their own. With `None`, only its
+    /// certificate limits it.
     #[must_use]
     pub fn limits(&self, client: &str) -> Option<&Arc<ClientGrants>> {
         self.grants_of(client).or_else(|| self.grants_of(OTHERS))
@@ -484,13 +483,13 @@ impl Tombstone {
 }
 
 impl Group {
-    /// The truncation that is under way.
+    /// The truncation in progress.
     #[must_use]
     pub fn closing(&self) -> Option<&Truncation> {
         self.truncation.as_ref().filter(|it| it.state == TruncationState::Closing)
     }
 
-    /// Members that have not answered the truncation that is under way, or that was given up.
+    /// The members that have not answered the present or the cancelled truncation.
     pub fn unanswered(&self, map: &ClusterMap) -> Vec<NodeId> {
         let Some(truncation) = &self.truncation else { return Vec::new() };
         let members = map.active_nodes().map(|node| node.id);

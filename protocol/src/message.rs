@@ -63,7 +63,7 @@ impl Request for Hello {
     type Reply = Welcome;
 }
 
-/// Declares a message's op, for a request its reply, and what the request is to whoever carries it.
+/// Declares the op of each message, and for a request its reply and how it is transported.
 macro_rules! ops {
     ($($op:literal $request:ident => $reply:ident: $class:ident, $payload:ident, $answer:ident,
         $who:ident, $grant:ident;)*) => {
@@ -80,7 +80,7 @@ macro_rules! ops {
         )*
 
         impl Nature {
-            /// What an op is; none if this version does not know it.
+            /// The op with this number. Returns `None` if this version does not know it.
             #[must_use]
             pub const fn of(op: u16) -> Option<Self> {
                 match op {
@@ -202,7 +202,7 @@ impl ReadClock {
 /// What a node's clocks say.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClockRead {
-    /// Its own wall clock, in ns since the Unix epoch.
+    /// The node's own wall clock, in ns since the Unix epoch.
     pub wall_ns: u64,
     /// The median of the members' clocks as it knows them: what it judges versions by.
     pub median_ns: u64,
@@ -230,7 +230,7 @@ pub struct Write {
 /// What became of one copy or hint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Answer {
-    /// Nothing, or why it failed.
+    /// The reason for a failure, or `None` after success.
     pub error: Option<Code>,
     /// Where it stands in the journal or queue if it did not.
     pub sequence: Sequence,
@@ -295,7 +295,7 @@ pub struct Delivered {
 pub struct Mark {
     /// The shard.
     pub shard: ShardId,
-    /// Who lacks it.
+    /// The owner that may lack points.
     pub owner: NodeId,
     /// First time, in ns.
     pub from: i64,
@@ -322,19 +322,19 @@ pub struct HintFate {
 /// How a hint stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Fate {
-    /// It waits.
+    /// The hint waits for its delivery.
     Pending,
     /// The target has acknowledged it.
     Delivered,
-    /// It is in quarantine, and an operator must look at it.
+    /// The hint is in quarantine, and an operator must look at it.
     Quarantined,
-    /// It grew too old; a repair mark stands for it.
+    /// The hint has expired, and a repair mark stands for it.
     Expired,
-    /// It is not needed any more: its shard is gone, or an operator dropped it.
+    /// The hint is no longer needed: its shard is gone, or an operator has dropped it.
     Discarded,
-    /// It went on to the shard's present owners, or to another holder.
+    /// The hint went to the shard's present owners, or to another holder.
     Retargeted,
-    /// Nobody knows any more, or no such hint was ever accepted.
+    /// The holder has forgotten the hint's end, or never accepted such a hint.
     Unknown,
 }
 
@@ -364,13 +364,12 @@ pub struct HandedOn {
 /// Asks for what has come to the cluster map after `after`, once. Op `0x0020`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaGet {
-    /// The index the asker has; 0 for none.
+    /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
 }
 
-/// What makes the answering node's map of the asker's: the payload is
-/// [`crate::map::MapUpdate`]s in postcard, one behind the other, over several frames if large; none
-/// if nothing is newer.
+/// The updates that bring the requester's map to that of the answering node. The payload is a sequence of
+/// [`crate::map::MapUpdate`]s in postcard, in several frames if it is large. It is empty if nothing is newer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaState {
     /// The index of the answering node.
@@ -381,7 +380,7 @@ pub struct MetaState {
 /// `0x0023`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaWatch {
-    /// The index the asker has; 0 for none.
+    /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
 }
 
@@ -402,12 +401,12 @@ pub struct Propose {
     pub deadline_ms: u32,
     /// Whether a node has passed it on already; such a request is not passed on again.
     pub forwarded: bool,
-    /// The index of the asker's map; 0 for none.
+    /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
 }
 
-/// The change is committed and applied. The payload is what makes the map at or beyond that index of
-/// the asker's, as in [`MetaState`], so that the asker need not wait for it.
+/// The change is committed and applied. As in [`MetaState`], the payload brings the requester's map to that index or
+/// beyond, so that the requester need not wait for it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Proposed {
     /// The index at which it was applied.
@@ -469,7 +468,7 @@ pub struct RaftInstalled {}
 /// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, of minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftStand {
-    /// The term in which the asker leads.
+    /// The term in which the requester leads.
     pub term: u64,
 }
 
@@ -561,7 +560,7 @@ pub struct NodeStatus {
     pub node: NodeId,
     /// Its part of the Raft group.
     pub role: RaftRole,
-    /// Who leads, as far as it knows.
+    /// The leader, as far as the node knows.
     pub leader: Option<NodeId>,
     /// Its metadata index.
     pub meta_index: MetaIndex,

@@ -18,19 +18,19 @@ const MAX_NESTING: u32 = 64;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PatternError {
-    /// It is longer than [`MAX_PATTERN_BYTES`].
+    /// The pattern is longer than [`MAX_PATTERN_BYTES`].
     #[error("a pattern of {bytes} bytes is too long: at most {MAX_PATTERN_BYTES}")]
     TooLong {
         /// Its length.
         bytes: usize,
     },
-    /// It unfolds to more than nodes compile, as `(a{100}){100}` does.
+    /// The compiled pattern would be too large, as that of `(a{100}){100}` is.
     #[error("{pattern:?} is too large once its repetitions are unfolded")]
     TooLarge {
         /// The pattern.
         pattern: String,
     },
-    /// It is no regular expression.
+    /// The pattern is not a valid regular expression.
     #[error("{pattern:?} is no regular expression: {reason}")]
     Syntax {
         /// The pattern.

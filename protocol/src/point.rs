@@ -161,7 +161,7 @@ impl Point {
         self.time
     }
 
-    /// The same as the standard library has it.
+    /// The point's time as a [`SystemTime`].
     #[must_use]
     pub fn system_time(&self) -> SystemTime {
         time::system_time(self.time)

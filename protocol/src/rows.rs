@@ -106,7 +106,7 @@ impl Rows {
         }
     }
 
-    /// Only these fields, and only the rows that have one of them.
+    /// Keeps only these fields, and only the rows that have one of them.
     #[must_use]
     pub fn select(&self, fields: &[FieldId]) -> Self {
         let kept: Vec<&Column> =

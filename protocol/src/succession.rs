@@ -22,11 +22,11 @@ use crate::{
 pub enum Kin {
     /// The same.
     Same,
-    /// It goes on with this one: to be followed.
+    /// The other cluster continues this one, so nodes follow it.
     Successor,
-    /// This one goes on with it: it is over.
+    /// This cluster continues the other one, which is over.
     Predecessor,
-    /// It was bootstrapped separately.
+    /// The other cluster was bootstrapped separately.
     Stranger,
 }
 
@@ -47,7 +47,7 @@ impl ClusterId {
         if self == other {
             return Kin::Same;
         }
-        // Ids that nobody has drawn come from nowhere.
+        // Ids that were not drawn at random have no relatives.
         if root(self) != root(other) || root(self) == 0 {
             return Kin::Stranger;
         }

@@ -1,9 +1,9 @@
-//! Tokens: what senders without a certificate may do, by a secret that they show to a gateway.
+//! Tokens: the access of senders without a certificate, who show a secret to a gateway.
 //!
-//! Pure. Invariants: only the holder of a token has its secret. What is kept and travels is the SHA-256 of the secret,
-//! from which nobody can find 256 random bits. A token whose last database was dropped stays and allows nothing: a
-//! cluster that has had its first token asks everybody for one until somebody revokes the last. Nodes keep tokens
-//! beside their cluster map and tell a client what [`Token::within`] leaves of them; gateways check them.
+//! Nodes keep tokens beside their cluster map, and give a client the part that [`Token::within`] leaves. Gateways check
+//! them. Invariants: only the holder of a token has its secret. The cluster stores and sends only the SHA-256 of the
+//! secret's 256 random bits. A token whose last database was dropped stays and allows nothing, so gateways keep
+//! requiring tokens until an operator revokes the last one.
 
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +37,7 @@ pub struct Token {
 }
 
 impl Token {
-    /// What is allowed in a database.
+    /// The token's access to a database.
     #[must_use]
     pub fn access(&self, database: DatabaseId) -> Access {
         granted(&self.databases, database).with(self.all)
@@ -48,8 +48,8 @@ impl Token {
         set_granted(&mut self.databases, database, access);
     }
 
-    /// What is left of this token for a client whose certificate has these roles and whose grants, if it has any, are
-    /// these; none if that is nothing.
+    /// The part of this token that a client with these roles and grants may use itself. Returns `None` if no part is
+    /// left.
     #[must_use]
     pub fn within(&self, roles: Access, limits: Option<&ClientGrants>) -> Option<Self> {
         let all = self.all.and(roles).and(limits.map_or(Access::ALL, |limits| limits.all));

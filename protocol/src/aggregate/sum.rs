@@ -10,14 +10,14 @@ use crate::point::ValueRef;
 pub enum Sum {
     /// Booleans and strings have none.
     None,
-    /// Of floats: `high + low`.
+    /// A sum of floats, which is `high + low`.
     Float {
         /// The sum as a double; infinity once it was beyond the range of doubles.
         high: f64,
-        /// What is missing in `high`.
+        /// The rounding error of `high`.
         low: f64,
     },
-    /// Of integers and unsigned integers, exact.
+    /// An exact sum of integers or unsigned integers.
     Integer(i128),
 }
 
@@ -29,7 +29,7 @@ pub(super) fn two_sum(a: f64, b: f64) -> (f64, f64) {
 }
 
 impl Sum {
-    /// Of one value.
+    /// The sum of one value.
     #[must_use]
     pub fn of(value: ValueRef<'_>) -> Self {
         match value {
@@ -64,7 +64,7 @@ impl Sum {
         };
     }
 
-    /// As a double, if it has one.
+    /// The sum as a double, if a double can hold it.
     #[must_use]
     pub fn to_f64(self) -> Option<f64> {
         match self {

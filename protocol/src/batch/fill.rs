@@ -1,7 +1,7 @@
-//! Adding rows of a layout to a batch: by handles of series, a row or whole columns at a time.
+//! Adds rows of a layout to a batch by handles of series, one row or whole columns at a time.
 //!
-//! Invariant: a batch holds the same whether its rows came this way or as points; what is refused
-//! leaves nothing. Made by [`super::Batch::fill`].
+//! Invariant: a batch has the same content whether its rows came this way or as points. A refused row leaves nothing
+//! behind. [`super::Batch::fill`] creates the filler.
 
 use std::time::SystemTime;
 

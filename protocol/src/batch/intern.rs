@@ -10,7 +10,8 @@ pub struct Interner {
     bytes: Vec<u8>,
     /// Where each string ends in `bytes`.
     ends: Vec<usize>,
-    /// Open addressing, a power of two: the hash and id + 1, or 0 for a free place.
+    /// An open-addressing table whose size is a power of two. An entry is the hash and the id plus 1, or 0 if it is
+    /// free.
     table: Vec<(u32, u32)>,
 }
 
@@ -27,7 +28,7 @@ impl Interner {
         &self.bytes[start..self.ends[id]]
     }
 
-    /// The string with this id, if there are so many.
+    /// The string with this id, if the id exists.
     #[must_use]
     #[inline]
     pub fn string(&self, id: u32) -> Option<&[u8]> {
@@ -98,7 +99,7 @@ impl Interner {
     }
 }
 
-/// Equality that does not call out for short strings.
+/// Compares short strings without a call of `memcmp`.
 fn same(a: &[u8], b: &[u8]) -> bool {
     if a.len() != b.len() {
         return false;
@@ -112,7 +113,7 @@ fn same(a: &[u8], b: &[u8]) -> bool {
     if a.len() < 8 { word(a) == word(b) } else { a == b }
 }
 
-/// A fast hash for short strings: sixteen bytes at a time, folded 128-bit products.
+/// A fast hash for short strings. It takes sixteen bytes at a time, with few loads, and folds 128-bit products.
 fn hash(string: &[u8]) -> u32 {
     const K: u64 = 0x9e37_79b9_7f4a_7c15;
     const L: u64 = 0xd6e8_feb8_6659_fd93;
@@ -126,7 +127,7 @@ fn hash(string: &[u8]) -> u32 {
         let (a, b) = (word(&pair[..8]), word(&pair[8..]));
         state = fold(a ^ L, b ^ state);
     }
-    // The last bytes, again if they have been in already.
+    // The last bytes may overlap those that were hashed already.
     let (a, b) = if let Some(last) = string.last_chunk::<16>() {
         (word(&last[..8]), word(&last[8..]))
     } else if string.len() >= 8 {

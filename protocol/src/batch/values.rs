@@ -94,7 +94,7 @@ impl Values {
         each!(self, slots => slots.push(Default::default()));
     }
 
-    /// Adds a value; false, and nothing added, if it has another type.
+    /// Adds a value. Returns false, and adds nothing, if the value has another type.
     #[must_use]
     pub fn push(&mut self, value: Value) -> bool {
         match (self, value) {

@@ -103,7 +103,7 @@ impl<'t> Parser<'_, 't> {
         if canonical != spelling {
             measurement.add_spelling(spelling, series);
         }
-        // It has just been found or added.
+        // The measurement has just been found or added.
         (self.batch.find_measurement(name).unwrap_or_default(), series)
     }
 

@@ -79,7 +79,7 @@ pub(super) fn whole(text: &[u8], at: usize) -> Option<(i64, usize)> {
     if few { Some((i64::try_from(number).ok()?, end)) } else { None }
 }
 
-/// Goes on with a number at `at`; wraps beyond nineteen digits, which the caller counts.
+/// Continues a number at `at`. It wraps beyond nineteen digits, so the caller counts the digits.
 #[inline]
 fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
     while let Some(eight) = text.get(at..).and_then(|text| text.first_chunk::<8>())
@@ -97,7 +97,8 @@ fn digits(text: &[u8], mut at: usize, mut number: u64) -> (u64, usize) {
     (number, at)
 }
 
-/// The number that eight bytes say, the first one lowest, if all of them are digits.
+/// The number that eight digits spell, with the first digit in the lowest byte. Reading eight at once makes timestamps
+/// cheap.
 #[inline]
 const fn eight_digits(bytes: u64) -> Option<u64> {
     const ZEROS: u64 = 0x3030_3030_3030_3030;
@@ -108,13 +109,13 @@ const fn eight_digits(bytes: u64) -> Option<u64> {
         return None;
     }
     let ones = bytes - ZEROS;
-    // Pairs of digits, then of pairs, then of those, each in the place of its second half.
+    // Each step joins neighbours: digits into pairs, pairs into fours, and fours into the result.
     let tens = ones.wrapping_mul(10).wrapping_add(ones >> 8) & 0x00ff_00ff_00ff_00ff;
     let hundreds = tens.wrapping_mul(100).wrapping_add(tens >> 16) & 0x0000_ffff_0000_ffff;
     Some(hundreds.wrapping_mul(10_000).wrapping_add(hundreds >> 32) & 0xffff_ffff)
 }
 
-/// A float that takes the standard library: an exponent, or many digits.
+/// Parses a float with an exponent or many digits, through the standard library.
 #[cold]
 fn long_float(text: &[u8]) -> Option<Number> {
     let numeric = |byte: &u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');

@@ -15,16 +15,16 @@ use crate::{
     schema::FieldType,
 };
 
-/// A field of a plain line: scalars that are written one by one and read one by one. As a
-/// [`Value`] it would be written in pieces and read as a whole, for which a processor waits.
+/// A field of a plain line. It stays in separate scalars until the row is complete. A [`Value`] would be written in
+/// pieces and read as a whole, which stalls the processor.
 pub(super) struct PlainCell<'t> {
     pub(super) name: &'t [u8],
-    /// Where the name was expected and found.
+    /// The column, if the name was the expected one.
     column: Option<ColumnRef>,
     kind: FieldType,
-    /// Of anything but a string.
+    /// The value, unless it is a string.
     bits: u64,
-    /// What stands between the quotes of a string.
+    /// The bytes between the quotes of a string.
     text: &'t [u8],
 }
 
@@ -106,7 +106,7 @@ impl Parser<'_, '_> {
     }
 }
 
-/// What a string says up to its closing quote, escapes included.
+/// The bytes of a string up to its closing quote, with their escapes.
 fn string(text: &[u8]) -> Option<&[u8]> {
     let mut at = 0;
     loop {

@@ -11,7 +11,7 @@ use std::{borrow::Cow, ops::Range};
 use super::{Cell, MOST_FIELDS, Parser, Reason, number};
 use crate::point::{MAX_STRING_LEN, Value, check_key_len, key};
 
-/// What is wrong, and where in the text.
+/// An error, and its position in the text.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) reason: Reason,
@@ -251,7 +251,7 @@ fn scan_tag(line: &[u8], start: usize) -> Result<Tag, Failure> {
     }
 }
 
-/// Behind this tag value stands an equals sign, which a value cannot have.
+/// The error for a tag value that is followed by an equals sign.
 fn stray_equals(line: &[u8], value: Range<usize>) -> Failure {
     let escapes = |at: &usize| line[*at] == b'\\' && matches!(line[*at + 1], b',' | b' ');
     match value.clone().find(escapes) {

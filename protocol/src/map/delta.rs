@@ -233,7 +233,7 @@ impl MapChange {
         }
     }
 
-    /// Whether only nodes may be told: no client's map has it, and earlier clients could not read it.
+    /// Whether only nodes may get this change. No client's map has its subject, and earlier clients could not read it.
     #[must_use]
     pub const fn is_for_nodes(&self) -> bool {
         matches!(
@@ -247,7 +247,7 @@ impl MapChange {
         )
     }
 
-    /// Whose grants it changes.
+    /// The client whose grants this changes.
     #[must_use]
     pub fn client(&self) -> Option<&str> {
         match self {
@@ -312,7 +312,7 @@ impl MapChange {
                     let new = Measurement { name: measurement.clone(), fields: Vec::new() };
                     known.insert(at, Arc::new(new));
                 }
-                // It is there, or was made just now.
+                // The entry existed, or was just created.
                 let Some(known) = known.get_mut(at) else { return Ok(()) };
                 let known = &mut Arc::make_mut(known).fields;
                 for field in fields {

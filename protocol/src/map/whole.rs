@@ -23,15 +23,15 @@ pub struct NotWhole {
     pub gone: u32,
 }
 
-/// How many owners that lack nothing else may be without a write that was acknowledged at quorum, if a shard has
-/// so many owners and so many have left since it was whole: as many as a majority leaves out.
+/// The number of complete owners that may be without a write that was acknowledged at quorum: as many as a majority
+/// leaves out. The shard has `owners` owners, and `gone` have left since it was whole.
 #[must_use]
 pub const fn may_lack(owners: usize, gone: u32) -> usize {
     (owners + gone as usize).saturating_sub(1) / 2
 }
 
 impl ClusterMap {
-    /// Why a shard is not whole; none if it is.
+    /// Why a shard is not whole. Returns `None` if it is whole.
     #[must_use]
     pub fn not_whole_of(&self, shard: ShardId) -> Option<&NotWhole> {
         let at = self.not_whole.binary_search_by_key(&shard, |known| known.shard).ok()?;

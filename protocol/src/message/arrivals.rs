@@ -1,18 +1,18 @@
 //! What the owners of a shard tell each other about the data that they have taken, so that each can prove that it has
 //! everything that the others have.
 //!
-//! Invariants: a node numbers everything that enters its shards, and these positions only grow. The asker keeps a cursor for
-//! each shard and co-owner, and the answering node keeps nothing about the asker. Since minor 3.
+//! Invariants: a node numbers everything that enters its shards, and these positions only grow. The requester keeps a cursor for
+//! each shard and co-owner, and the answering node keeps nothing about the requester. Since minor 3.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, ShardId, Version};
 
-/// Asks a node what has entered its shards behind the asker's cursors. Op `0x003d`, on its own stream, of minor 3. The
+/// Asks a node what has entered its shards behind the requester's cursors. Op `0x003d`, on its own stream, of minor 3. The
 /// payload is the postcard of a list of `(shard, cursor)`; a shard that is not listed has cursor 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Arrivals {
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
 }
 
@@ -26,7 +26,7 @@ impl Arrivals {
 pub struct ArrivalList {
     /// The node's latest position.
     pub position: u64,
-    /// The number of hints that the node keeps for the asker.
+    /// The number of hints that the node keeps for the requester.
     pub hints: u64,
 }
 

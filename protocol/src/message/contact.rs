@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{MetaIndex, NodeId, Sequence, ShardId};
 
-/// How far the data folder of a node reaches. Both numbers only grow, and are on its disk before anybody
-/// hears of them: a folder that reaches less far than one of them is an older one.
+/// How far the data directory of a node reaches. Both numbers only grow, and are on the disk before the node reports
+/// them. So a directory that falls short of a reported extent is an old copy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extent {
     /// The last record of the journal.
@@ -19,7 +19,7 @@ pub struct Extent {
 }
 
 impl Extent {
-    /// Whether a folder of this extent has everything that one of the other had.
+    /// Whether a directory of this extent has everything that one of the other extent had.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.journal >= other.journal && self.meta_index >= other.meta_index
@@ -35,8 +35,8 @@ impl Extent {
     }
 }
 
-/// Tells a member how far the sender's folder reaches, and asks what it knows. Op `0x0060`, from minor
-/// version 1 on.
+/// Reports the extent of the sender's data directory to a member, and asks what the member remembers. Op `0x0060`, from
+/// minor version 1 on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
     /// How far it reaches.
@@ -46,7 +46,7 @@ pub struct Contact {
 /// What the member knows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contacted {
-    /// The furthest extent that the asker's folder is remembered to have had; none if nothing is.
+    /// The largest extent of the sender's directory that the member remembers, if any.
     pub known: Option<Extent>,
     /// The next id of a shard in the member's map.
     pub next_shard: ShardId,
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_that_lacks_anything_does_not_cover() {
+    fn a_directory_that_lacks_anything_does_not_cover() {
         let extent =
             |journal, index| Extent { journal: Sequence(journal), meta_index: MetaIndex(index) };
         assert!(extent(5, 7).covers(&extent(5, 7)));

@@ -10,7 +10,7 @@ use crate::id::MetaIndex;
 /// Asks for the current map. Op `0x0026`, of minor 3, on its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaSync {
-    /// The index of the asker's map; 0 for none.
+    /// The index of the requester's map; 0 for none.
     pub after: MetaIndex,
     /// Time left for the answer, in milliseconds.
     pub deadline_ms: u32,

@@ -19,6 +19,6 @@ impl Fence {
     pub const MINOR: u16 = 1;
 }
 
-/// Each of those writes is stored, and in what the node tells of its shards, or was refused.
+/// Each of those writes was refused, or is stored and counts in the node's answers about its shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fenced {}

@@ -42,7 +42,7 @@ pub enum Bodies {
     None,
     /// All.
     All,
-    /// Those that the owner stores after it has been asked.
+    /// The batches that the owner stores after the request.
     New,
 }
 
@@ -52,8 +52,8 @@ pub enum Bodies {
 pub struct Followed {
     /// The shard.
     pub shard: ShardId,
-    /// The batch's place in the owner's journal; at the beginning, the record behind which
-    /// everything is told.
+    /// The batch's sequence in the owner's journal. In the first frame of a shard, it is the record after which all
+    /// batches follow.
     pub sequence: Sequence,
     /// Its batch id; 0 without a batch.
     pub batch: BatchId,
@@ -69,6 +69,6 @@ pub struct Followed {
     /// At the beginning: there may have been batches behind `after` that the owner cannot tell of
     /// any more.
     pub gap: bool,
-    /// Nothing more comes of this shard, and why.
+    /// The reason why no more batches of this shard follow.
     pub ended: Option<Code>,
 }

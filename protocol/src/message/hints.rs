@@ -44,11 +44,11 @@ pub struct HintInfo {
     pub reason: u32,
     /// Bytes of the batch, or of what is left of it.
     pub bytes: u64,
-    /// What is in it; none if it is damaged.
+    /// The content of the hint, or `None` if it is damaged.
     pub batch: Option<HintBatch>,
 }
 
-/// What is in a hint.
+/// The content of a hint.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintBatch {
     /// The database.
@@ -93,7 +93,7 @@ pub enum HintAction {
     DropQuarantined,
 }
 
-/// What was done, durably.
+/// The durable result of an action on hints.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsDone {
     /// Hints that are pending again, or dropped.
@@ -117,7 +117,7 @@ pub struct MarkList {}
 pub struct MarkInfo {
     /// The shard.
     pub shard: ShardId,
-    /// Who may lack it.
+    /// The owner that may lack points.
     pub owner: NodeId,
     /// Why, as marks are stored.
     pub reason: u32,
@@ -136,7 +136,7 @@ pub struct HintsVerify {}
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HintsVerified {}
 
-/// What was verified of a queue, and what is wrong with it.
+/// The result of verifying one queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueueVerified {
     /// For whom the queue is; 0 for the repair marks and what else is in their directory.
@@ -145,7 +145,7 @@ pub struct QueueVerified {
     pub segments: u64,
     /// Intact records in them; of target 0, marks.
     pub records: u64,
-    /// Those of them that are pending.
+    /// The number of those that are pending.
     pub pending: u64,
     /// Intact records in quarantine.
     pub aside: u64,

@@ -44,16 +44,16 @@ impl Class {
 /// What becomes of a request's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Payload {
-    /// It has none: what comes all the same is let go of at once.
+    /// The request has no payload. One that arrives all the same is dropped at once.
     Unused,
-    /// It is kept, and counts against nothing: Raft must not wait for hints.
+    /// The payload is kept and counts against no limit, because Raft must not wait for hints.
     Kept,
-    /// As `Kept`, and a node may send it in several frames.
+    /// Like `Kept`, and a node may send the payload in several frames.
     Long,
-    /// It is kept, and counts until the answer is there. No credit is granted for it: a peer with too much of it
-    /// hears "busy".
+    /// The payload is kept, and counts until the request is answered. It gets no credit: a peer with too many such
+    /// bytes is answered "busy".
     Counted,
-    /// It is kept, and counts against the credit of the connection until the answer is there.
+    /// The payload is kept, and counts against the credit of the connection until the request is answered.
     Credited,
 }
 
@@ -62,13 +62,13 @@ pub enum Payload {
 pub enum Answered {
     /// At once, or as soon as it can be.
     Once,
-    /// After reading so much that a node works on only so many at a time.
+    /// The answer takes so much reading that a node limits how many such requests run at once.
     Queried,
     /// Again and again, without an end: silence says nothing.
     Endless,
 }
 
-/// Who may ask, by their certificate. Nodes may ask for everything that anybody may ask for.
+/// The certificates that may make a request. A node may ask for everything that a client may ask for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Who {
     /// Every node and every client.
@@ -90,7 +90,7 @@ pub enum Who {
 /// What a client that is limited by grants must have been granted besides.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Granted {
-    /// Nothing: it tells of no database's content, or needs a role that grants do not limit.
+    /// No grant: the request reveals no content of a database, or needs a role that grants do not limit.
     None,
     /// The role on the database of each shard that is named.
     Shard,
@@ -107,7 +107,7 @@ pub struct Nature {
     pub payload: Payload,
     /// How it is answered.
     pub answer: Answered,
-    /// Who may ask.
+    /// The certificates that may make the request.
     pub who: Who,
     /// What it takes on top of that.
     pub grant: Granted,
@@ -134,13 +134,13 @@ pub const fn is_long(op: u16) -> bool {
     matches!(Nature::of(op), Some(Nature { payload: Payload::Long, .. }))
 }
 
-/// Whether an op's answer goes on without an end.
+/// Whether an op's answer is an endless stream.
 #[must_use]
 pub const fn is_endless(op: u16) -> bool {
     matches!(Nature::of(op), Some(Nature { answer: Answered::Endless, .. }))
 }
 
-/// Whether an op reads so much that a node works on only so many at once.
+/// Whether an op counts against a node's limit on concurrent queries.
 #[must_use]
 pub const fn is_query(op: u16) -> bool {
     matches!(Nature::of(op), Some(Nature { answer: Answered::Queried, .. }))

@@ -39,7 +39,7 @@ pub struct Scan {
     pub from: i64,
     /// The time behind the last, in ns; `i64::MAX` for no end.
     pub to: i64,
-    /// Only series whose key is behind this one: where the page before ended.
+    /// Only series whose key sorts after this one, at which the previous page ended.
     pub after: Option<Bytes>,
     /// Payload bytes after which the answer ends with the series it is in; 0 for no limit. Pages
     /// let a reader of many shards read each stream to its end, whatever it waits for.
@@ -49,8 +49,8 @@ pub struct Scan {
     pub rows: u32,
 }
 
-/// Some series of a [`Scan`] as the payload: `u32 key length | key | u32 block length | row block`
-/// each. The last frame has no MORE flag. A series may go on in the next frame.
+/// Some series of a [`Scan`] as the payload: `u32 key length | key | u32 block length | row block` each. The last frame
+/// has no MORE flag. A series may continue in the next frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rows {
     /// Entries in the payload.
@@ -79,7 +79,7 @@ pub struct Aggregate {
     pub to: i64,
     /// Length of the windows, in ns; 0 for one over all times. They are aligned as groups are.
     pub every: u64,
-    /// Only series whose key is behind this one.
+    /// Only series whose key sorts after this one.
     pub after: Option<Bytes>,
     /// Payload bytes after which the answer ends with the series it is in; 0 for no limit.
     pub limit: u32,
@@ -101,7 +101,7 @@ pub struct Aggregated {
 pub struct Digest {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
     /// First time, in ns.
     pub from: i64,
@@ -127,7 +127,7 @@ pub struct Digested {
 pub struct Verify {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
 }
 
@@ -140,7 +140,7 @@ pub struct ShardProblem {
     pub detail: String,
 }
 
-/// What was verified, and what is wrong with it.
+/// The result of verifying a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verified {
     /// Live runs.

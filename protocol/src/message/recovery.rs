@@ -1,19 +1,19 @@
 //! Recovery after the loss of a majority: how new the metadata of every member is, and which node continues.
 //!
-//! Invariant: a node that is asked to continue decides for itself, by what the others tell it then; earlier
-//! answers bind nobody. The node that is asked asks the others.
+//! Invariant: a node that is asked to continue asks the other members itself, and decides by their present answers.
+//! Earlier answers do not count.
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::{ClusterId, NodeId};
 
-/// Asks how far the members' metadata is, or to go on without a majority. Op `0x0056`, on its own
-/// stream, of minor 1.
+/// Asks for the state of the members' metadata, or to continue without a majority. Op `0x0056`, on its own stream, of
+/// minor 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recover {
     /// Time that members have to answer, in milliseconds.
     pub deadline_ms: u32,
-    /// What is wanted.
+    /// The step to take.
     pub step: RecoverStep,
 }
 
@@ -24,18 +24,18 @@ pub enum RecoverStep {
     Tell,
     /// The node asks all others and says what could be done.
     Look,
-    /// As `Look`, and if the node itself is the one to go on, and may, it does.
+    /// Like `Look`. If the node itself has the newest metadata and recovery is allowed, it also begins the recovery.
     Begin,
 }
 
 /// The answer to [`Recover`]. The payload is the postcard of a list of [`Standing`], ascending by node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovery {
-    /// Who has the newest metadata of those that have answered.
+    /// The node with the newest metadata among those that have answered.
     pub newest: NodeId,
-    /// Why nobody goes on without a majority, in one line for people; none if `newest` may.
+    /// Why recovery is refused, in one line for operators. It is `None` if `newest` may recover.
     pub refused: Option<String>,
-    /// The id of the cluster that the node goes on with; 0 if it has not begun.
+    /// The id of the successor cluster, or 0 if no recovery has begun.
     pub cluster: ClusterId,
 }
 
@@ -46,7 +46,7 @@ pub struct Standing {
     pub node: NodeId,
     /// Whether it is up.
     pub alive: bool,
-    /// Why it does not say how far it is, if so, in one line for people; what follows is empty then.
+    /// Why the node does not report its log, in one line for operators. The following fields are empty then.
     pub failure: Option<String>,
     /// The term of its last log entry.
     pub term: u64,
@@ -54,7 +54,7 @@ pub struct Standing {
     pub last: u64,
     /// The last entry that its map includes.
     pub applied: u64,
-    /// Who votes by its log; two lists while voters are being changed.
+    /// The voters by the node's log. There are two lists while the voters are being changed.
     pub voters: Vec<Vec<NodeId>>,
     /// The leader that it counts on.
     pub leader: Option<NodeId>,

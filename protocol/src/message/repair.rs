@@ -1,6 +1,6 @@
 //! What the owners of a shard ask each other to make their copies equal: where they differ, and the rows there.
 //!
-//! Invariants: both ops only read, and the asker does all the work. Both are for a slice of the series, so that
+//! Invariants: both ops only read, and the requester does all the work. Both are for a slice of the series, so that
 //! the cost follows the difference, not the size of the shard. Since minor 1; nodes of an earlier version are
 //! not asked.
 
@@ -18,7 +18,7 @@ use crate::{
 pub struct Compare {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
     /// First time, in ns.
     pub from: i64,
@@ -52,7 +52,7 @@ pub struct Compared {
 pub struct Span {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
 }
 
@@ -92,7 +92,7 @@ impl Spanned {
 pub struct Pull {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
     /// First time, in ns.
     pub from: i64,
@@ -100,7 +100,7 @@ pub struct Pull {
     pub to: i64,
     /// Only these series.
     pub slice: Slice,
-    /// Only series whose key is behind this one: where the page before ended.
+    /// Only series whose key sorts after this one, at which the previous page ended.
     pub after: Option<Bytes>,
     /// Payload bytes after which the answer ends with the series it is in; 0 for no limit.
     pub limit: u32,
@@ -120,13 +120,13 @@ pub struct Pulled {
     pub complete: bool,
 }
 
-/// Asks an owner of a shard to get from the other owners what it lacks. Op `0x0039`, on its own stream; from minor
-/// version 1 on. The work goes on when the asker goes away.
+/// Asks an owner of a shard to pull its missing rows from the other owners. Op `0x0039`, on its own stream, from minor
+/// version 1 on. The work continues if the requester disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repair {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
     /// First time, in ns.
     pub from: i64,
@@ -146,7 +146,7 @@ pub struct Repair {
 pub struct Recheck {
     /// The shard.
     pub shard: ShardId,
-    /// The metadata index of the asker's map.
+    /// The metadata index of the requester's map.
     pub meta_index: MetaIndex,
     /// First time, in ns.
     pub from: i64,
@@ -166,13 +166,14 @@ pub struct Rechecked {}
 /// What an owner does that is asked for a [`Repair`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RepairMode {
-    /// It repairs its copy, and tells how far it is.
+    /// The owner repairs its copy, and reports its progress.
     Now,
-    /// It finds out what lacks, and changes nothing.
+    /// The owner finds out what it lacks, and changes nothing.
     Look,
-    /// It notes durably that it may lack something, answers, and repairs its copy by itself.
+    /// The owner adds a durable mark, answers, and repairs its copy in the background.
     Later,
-    /// It gathers what the owners that are up have of a shard that has lost copies, and that counts as all there is.
+    /// For a shard that has lost copies: the owner gathers the rows of the running owners, and the shard then counts as
+    /// whole.
     Accept,
 }
 
@@ -185,7 +186,7 @@ impl Repair {
 /// frame is a postcard list of `(node, reason)`: the owners whose copies could not be compared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Repaired {
-    /// Values of other owners that this one's were held against.
+    /// The number of values of other owners that were compared.
     pub compared: u64,
     /// Values that it did not have as others do, roughly.
     pub lacking: u64,

@@ -28,7 +28,7 @@ pub struct Surveyed {
     pub meta_index: MetaIndex,
 }
 
-/// Something at a node that somebody must act on.
+/// A problem of a node that needs an operator.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Notice {
     /// What it is about: a short word that stays the same, for programs and labels of metrics.
@@ -61,7 +61,7 @@ pub struct Member {
 pub struct Lacking {
     /// The shard; 0 for hints whose shards are not known.
     pub shard: ShardId,
-    /// Who lacks it.
+    /// The owner that lacks points.
     pub owner: NodeId,
     /// Pending hints.
     pub hints: u64,
@@ -78,11 +78,11 @@ pub struct MemberReport {
     pub shards: Vec<ShardState>,
     /// What it keeps or notes because others lack it.
     pub lacking: Vec<Lacking>,
-    /// What somebody must act on there; none of a member of minor version 0, which cannot say it.
+    /// The node's notices. It is `None` for a member of minor version 0, which cannot report them.
     pub notices: Option<Vec<Notice>>,
     /// The names of nodes that are joining the cluster and have not arrived, as far as it knows.
     pub joining: Vec<String>,
-    /// How far its replicas are compared; none if it does not compare them.
+    /// How far the node's replicas are compared. It is `None` if the node does not compare them.
     pub comparisons: Option<Comparisons>,
 }
 

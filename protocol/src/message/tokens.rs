@@ -1,7 +1,7 @@
 //! The tokens that gateways check, from any node.
 //!
 //! Invariants: a client learns of a token only what it may do itself ([`Token::within`](crate::token::Token::within)).
-//! Nodes answer from their own map. A list that the asker has already is not sent again.
+//! Nodes answer from their own map. A list that the requester has already is not sent again.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,7 +13,7 @@ use crate::id::MetaIndex;
 pub struct Tokens {
     /// The answer is of a map at or beyond this index.
     pub meta_index: MetaIndex,
-    /// The edition of the list that the asker has; 0 for none.
+    /// The edition of the list that the requester has; 0 for none.
     pub edition: u64,
 }
 
@@ -22,7 +22,7 @@ impl Tokens {
     pub const MINOR: u16 = 2;
 }
 
-/// The payload is the postcard of a list of [`Token`](crate::token::Token), ascending by name; none if the asker has
+/// The payload is the postcard of a list of [`Token`](crate::token::Token), ascending by name; none if the requester has
 /// this edition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenList {
@@ -30,6 +30,6 @@ pub struct TokenList {
     pub index: MetaIndex,
     /// Stands for what is in the list; not 0. A list with other content has another one.
     pub edition: u64,
-    /// Whether the cluster has any token, even if none of them concerns the asker.
+    /// Whether the cluster has any token, even if none of them concerns the requester.
     pub any: bool,
 }

@@ -25,7 +25,7 @@ pub fn unix_ns(time: impl Into<SystemTime>) -> i64 {
     }
 }
 
-/// The time that is so many nanoseconds after the Unix epoch, or before it.
+/// Converts nanoseconds since the Unix epoch, which may be negative.
 #[must_use]
 pub fn system_time(ns: i64) -> SystemTime {
     let distance = Duration::from_nanos(ns.unsigned_abs());

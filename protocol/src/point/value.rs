@@ -65,7 +65,7 @@ impl Value {
         }
     }
 
-    /// A number, as near as a double comes; none of booleans and strings.
+    /// The nearest double of a number. Returns `None` for booleans and strings.
     #[must_use]
     pub fn as_f64(&self) -> Option<f64> {
         self.as_ref().as_f64()
@@ -126,7 +126,7 @@ impl<'a> ValueRef<'a> {
         }
     }
 
-    /// A number, as near as a double comes; none of booleans and strings.
+    /// The nearest double of a number. Returns `None` for booleans and strings.
     #[must_use]
     pub const fn as_f64(self) -> Option<f64> {
         match self {
@@ -210,8 +210,8 @@ impl PartialEq for Value {
 
 impl Eq for Value {}
 
-/// As people write it: a string without quotes, and what is not UTF-8 in it replaced. Width and precision are
-/// those of the number or text.
+/// Formats the value for people. A string has no quotes, and invalid UTF-8 in it is replaced. Width and precision apply
+/// to the number or text.
 impl fmt::Display for ValueRef<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

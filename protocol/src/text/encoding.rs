@@ -1,6 +1,6 @@
-//! Encodings by name, and what the first bytes of a text say about its own.
+//! Encodings by name, and their detection from the first bytes of a text.
 //!
-//! Invariant: a byte-order mark counts more than a name that somebody gave. Without a mark, a text is taken for
+//! Invariant: a byte-order mark overrides the encoding that the user has named. Without a mark, a text is taken for
 //! UTF-16 only if it begins with two ASCII characters in that form; no line begins with these bytes in UTF-8.
 
 use serde::{Deserialize, Serialize};
@@ -54,7 +54,7 @@ pub(super) enum Form {
     Bytes,
 }
 
-/// What the first bytes of a text say; none if it takes more of them.
+/// Detects the encoding from the first bytes of a text. Returns `None` if more bytes are needed.
 pub(super) fn detect(head: &[u8], asked: Encoding, whole: bool) -> Option<Form> {
     const MARKS: [(&[u8], Form); 3] =
         [(MARK, Form::Utf8), (b"\xff\xfe", Form::Utf16Le), (b"\xfe\xff", Form::Utf16Be)];

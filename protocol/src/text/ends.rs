@@ -16,7 +16,7 @@ enum Bare {
     /// Itself.
     #[default]
     Text,
-    /// Nobody knows yet: no line has ended.
+    /// No line has ended yet.
     Unknown,
     /// The end of a line.
     End,
@@ -37,7 +37,7 @@ pub(super) struct Ends {
 /// What to do with the next bytes.
 enum Step {
     Keep(usize),
-    /// So many bytes become these.
+    /// Replace this many bytes with these.
     Replace(usize, &'static [u8]),
     Wait,
 }
@@ -141,7 +141,7 @@ impl Ends {
     }
 }
 
-/// Whether the first line ends with a carriage return; none if it takes more of the text to know. A newline in a string
+/// Whether the first line ends with a carriage return. Returns `None` if more text is needed. A newline in a string
 /// ends no line.
 pub(super) fn is_from_windows(text: &[u8]) -> Option<bool> {
     let near = &text[..text.len().min(LOOK)];

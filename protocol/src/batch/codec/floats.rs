@@ -1,8 +1,9 @@
-//! Floats that are decimals in disguise.
+//! Stores floats that are short decimals as integers.
 //!
-//! Invariant: what is read back has the same bits. A scale `k` fits a column if every value equals
-//! `i / 10^k` for an integer `i`, bit for bit; then only the integers are kept. That is true of
-//! whole numbers (`k = 0`) and of measured values with a few decimals. Negative zero never fits.
+//! Invariant: decoded values have the same bits. A scale `k` fits a column if every value equals `i / 10^k` for an
+//! integer `i`, bit for bit; then only the integers are stored. That holds for whole numbers (`k = 0`) and for measured
+//! values with a few decimals. Negative zero never fits. The encoder guesses the scale from a sample and reuses one
+//! buffer, because an allocation for each value would dominate its time.
 
 use std::slice;
 
@@ -49,7 +50,7 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
         let start = out.len();
         let mut wrong = 0;
         out.extend(chunk.iter().map(|value| {
-            // In the last bits of the sum stands the integer, if it is within 2^51.
+            // The low bits of the sum hold the integer if it is within 2^51, which saves a conversion.
             let sum = value + ROUND;
             let integer = sum.to_bits().wrapping_sub(ROUND.to_bits()).cast_signed();
             wrong |= (sum - ROUND).to_bits() ^ value.to_bits();
@@ -57,7 +58,7 @@ fn whole(values: &[f64], out: &mut Vec<i64>) -> bool {
             integer
         }));
         if wrong != 0 {
-            // Large ones, which take longer, or fractions.
+            // The values are fractions, or integers that are too large for the fast way.
             out.truncate(start);
             for value in chunk {
                 let integer = *value as i64;
@@ -93,7 +94,7 @@ fn decimals(values: &[f64], scale: u8, out: &mut Vec<i64>) -> bool {
 #[must_use]
 pub fn unscale(integers: Vec<i64>, scale: u8) -> Vec<f64> {
     let power = POWERS[usize::from(scale.min(MAX_SCALE))];
-    // Collecting into the same allocation.
+    // The result reuses the allocation of the integers.
     if scale == 0 {
         integers.into_iter().map(|integer| integer as f64).collect()
     } else {

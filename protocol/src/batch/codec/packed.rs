@@ -54,7 +54,8 @@ struct Frame {
 }
 
 impl Frame {
-    /// Whether so many numbers are shorter as differences in this frame. Those pay a second base, about two bytes.
+    /// Whether these numbers are shorter as differences in this frame. Differences cost a second base of about two
+    /// bytes.
     fn is_shorter(self, plain: Self, count: usize) -> bool {
         usize::from(self.width) * (count - 1) + 16 < usize::from(plain.width) * count
     }
@@ -74,7 +75,7 @@ impl Frame {
 }
 
 fn frame(numbers: &[i64]) -> Frame {
-    // Four at a time: each would have to wait for the one before it.
+    // Four minima and maxima run side by side, because a single one would make each step wait for the step before.
     let (mut least, mut most) = ([i64::MAX; 4], [i64::MIN; 4]);
     let (fours, rest) = numbers.as_chunks::<4>();
     for four in fours {
@@ -103,7 +104,7 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
     }
     let mut buffer = [0_u8; CHUNK * 8 + 8];
     if width <= NARROW {
-        // Eight numbers are as many whole bytes as each is bits.
+        // Eight numbers of `width` bits fill exactly `width` bytes.
         for (at, eight) in numbers.chunks(8).enumerate() {
             let mut word = 0;
             for (index, number) in eight.iter().enumerate() {
@@ -126,7 +127,8 @@ fn pack(out: &mut Vec<u8>, numbers: &[i64], Frame { base, width }: Frame) {
             buffer[at..at + 8].copy_from_slice(&pending.to_le_bytes());
             at += 8;
             bits -= 64;
-            // What did not fit; nothing if `bits` is 0, when the shift may be of the whole width.
+            // These are the bits that did not fit. There are none if `bits` is 0, where the shift may be the whole
+            // width.
             pending = number.checked_shr(width_bits - bits).unwrap_or(0);
         }
     }

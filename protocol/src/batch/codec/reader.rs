@@ -5,7 +5,7 @@
 use super::unzigzag;
 use crate::batch::DecodeError;
 
-/// What is left of some bytes.
+/// The unread rest of some bytes.
 #[derive(Clone, Debug)]
 pub struct Reader<'a> {
     rest: &'a [u8],

@@ -36,7 +36,7 @@ pub struct Home<'a> {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PartError {
-    /// It breaks a rule of its format.
+    /// The part breaks a rule of its format.
     #[error(transparent)]
     Format(#[from] DecodeError),
     /// No such field is registered, or not under this id.

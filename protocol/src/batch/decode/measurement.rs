@@ -28,7 +28,7 @@ impl Budget {
         Self { rows, cells: MAX_CELLS, key_bytes: MAX_KEY_BYTES }
     }
 
-    /// For series keys of so many bytes.
+    /// Charges the budget for series keys of this many bytes.
     pub(super) fn spend_keys(&mut self, bytes: usize) -> Result<(), DecodeError> {
         spend(&mut self.key_bytes, bytes, "too many bytes of series keys")
     }
@@ -87,7 +87,7 @@ pub(super) fn begin<'a>(
 pub(super) struct Times {
     /// The number of rows of each series.
     counts: Vec<usize>,
-    /// Of all rows, series by series; strictly ascending within each.
+    /// The times of all rows, series by series, and strictly ascending within each series.
     pub(super) times: Vec<i64>,
     pub(super) range: (i64, i64),
 }

@@ -48,7 +48,7 @@ impl Plan {
         Ok(Some(plan))
     }
 
-    /// Sorts each series by time; false if a time occurs twice.
+    /// Sorts each series by time. Returns false if a time occurs twice.
     fn sort(&mut self, rows: &[Row]) -> bool {
         let time = |row: &u32| rows[*row as usize].time;
         if self.counts.len() == self.order.len() {

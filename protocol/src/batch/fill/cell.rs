@@ -22,7 +22,7 @@ pub(super) mod sealed {
     use super::{FieldColumn, FieldType, PointError};
 
     pub trait Cell {
-        /// An error if the value cannot stand in a column of this type; whether there is one.
+        /// Checks that the value fits a column of this type. Returns whether the cell has a value.
         fn check(&self, kind: FieldType) -> Result<bool, PointError>;
 
         /// Whether there is a value.

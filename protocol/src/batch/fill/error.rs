@@ -1,6 +1,6 @@
-//! Why rows cannot be added by handles.
+//! The errors of adding rows by handles, which [`super::Filler`] returns.
 //!
-//! Invariant: whoever gets one of these finds the batch as it was. Used by [`super::Filler`].
+//! Invariant: after an error, the batch is unchanged.
 
 use crate::point::PointError;
 
@@ -14,18 +14,18 @@ pub enum FillError {
         /// From 0, among the rows that were given.
         row: usize,
     },
-    /// Not as many values, or slices of values, as the layout has columns.
+    /// The number of values, or of slices of values, differs from the layout's number of columns.
     #[error("{given} columns were given, the layout has {columns}")]
     ColumnCount {
         /// The columns of the layout.
         columns: usize,
-        /// What was given.
+        /// The number that was given.
         given: usize,
     },
     /// A slice of values or of series that is longer or shorter than that of the times.
     #[error("{given} were given for {rows} times{}", of_what(*.column))]
     RowCount {
-        /// The position of the slice, from 0; none if it is that of the series.
+        /// The position of the slice, from 0. It is `None` for the slice of series.
         column: Option<usize>,
         /// The number of times.
         rows: usize,
@@ -37,7 +37,7 @@ pub enum FillError {
     Row {
         /// From 0, among the rows that were given.
         row: usize,
-        /// What is wrong with it.
+        /// The reason.
         reason: PointError,
     },
 }

@@ -1,12 +1,12 @@
-//! Series of one table taken over into another: how handles get into a batch.
+//! Copies series from one table into another, which is how handles get into a batch.
 //!
-//! Invariant: the same series as by its key, with less work: nothing is hashed but the key, nothing
-//! is taken apart, and a tag's value that came before is not looked up. Used by
-//! [`crate::batch::Filler`].
+//! Invariant: the result is the same series as a look-up by its key would give, with less work. Only the key is hashed,
+//! and it is not parsed. A tag value that came before is mapped by its number instead of its name, which halves the
+//! cost in a new batch. [`crate::batch::Filler`] uses this.
 
 use super::{SeriesTable, TagColumn};
 
-/// What a table has taken over from another one, tag by tag of that one.
+/// The mapping from the tags of the source table to those of this table.
 #[derive(Clone, Debug, Default)]
 pub(in crate::batch) struct Adopted {
     tags: Vec<Tag>,
@@ -14,9 +14,9 @@ pub(in crate::batch) struct Adopted {
 
 #[derive(Clone, Debug)]
 struct Tag {
-    /// The tag column here.
+    /// The tag's column in this table.
     column: usize,
-    /// Per value there: its id here + 1, or 0; perhaps shorter.
+    /// For each value of the source: its id in this table plus 1, or 0. The list may be shorter than the source's.
     values: Vec<u32>,
 }
 
@@ -27,7 +27,7 @@ impl Adopted {
 }
 
 impl Tag {
-    /// The id here of a value there.
+    /// Maps the id of a value in the source to its id in this table.
     fn value(&mut self, id: u32, there: &TagColumn, here: &mut TagColumn) -> u32 {
         let at = id as usize;
         if self.values.len() <= at {
@@ -41,7 +41,7 @@ impl Tag {
 }
 
 impl SeriesTable {
-    /// The series here that is `series` there; `adopted` is about the same two tables every time.
+    /// Maps a series of the source to this table. `adopted` must belong to the same two tables in every call.
     pub(in crate::batch) fn adopt(
         &mut self,
         there: &Self,

@@ -1,9 +1,9 @@
-//! Series as lines spell them: known spellings, and new ones with the tags that the line before had.
+//! Finds series by their spelling in a line: known spellings, and new ones with the tags of the line before.
 //!
-//! Invariant: what is found here is what [`crate::line`] reads from the same bytes by its rules for
-//! keys; any key that needs those rules (an escape, another set or order of tags, an equals sign in a
-//! value) is left to them. Agents write the same tags in the same order again and again, sorted or
-//! not, so that scanning, sorting and checking the tags need not be repeated.
+//! Invariant: the result is what [`crate::line`] reads from the same bytes by its rules for keys. A key that needs
+//! those rules (an escape, another set or order of tags, an equals sign in a value) is left to them. Agents write the
+//! same tags in the same order again and again, sorted or not, so scanning, sorting and checking the tags need not be
+//! repeated.
 
 use super::SeriesTable;
 use crate::{find::find, point::key};
@@ -15,18 +15,18 @@ pub(super) struct Shape {
     tags: Vec<Vec<u8>>,
     /// In key order: the position in the line and the tag column.
     sorted: Vec<(usize, usize)>,
-    /// Where each tag begins, and its value, and where that ends; reused.
+    /// For each tag, the offsets of its beginning, its value and its end. The list is reused.
     found: Vec<(usize, usize, usize)>,
-    /// New series in a row that had other tags.
+    /// The number of new series in a row that had other tags.
     misses: u8,
 }
 
-/// So many of them before others are learned: lines with several sets of tags in turn would pay for
-/// that each time.
-const PATIENCE: u8 = 3;
+/// The misses before other tags are learned. Otherwise lines that alternate between sets of tags would pay for learning
+/// each time.
+const MAX_MISSES: u8 = 3;
 
 impl Shape {
-    /// Finds the tags in a spelling of a key, behind the measurement; false if they are others.
+    /// Finds the tags in a spelling of a key, after the measurement. Returns false if it has other tags.
     fn find(&mut self, spelling: &[u8], name: usize) -> bool {
         self.found.clear();
         let mut at = name;
@@ -35,7 +35,7 @@ impl Shape {
                 return false;
             }
             let value = at + tag.len();
-            // Behind an equals sign no tag matches, and it is not the end.
+            // If the value has an equals sign, no tag matches after it, and the key does not end there.
             let len = find(&spelling[value..], b',', b'=');
             let end = len.map_or(spelling.len(), |len| value + len);
             if end == value {
@@ -49,9 +49,9 @@ impl Shape {
 }
 
 impl SeriesTable {
-    /// The series that a line spelled this way, tags perhaps unsorted, was found to be. Only for
-    /// plain spellings, without two backslashes in a row: about others the rules for the end of a
-    /// line and for the end of a name disagree.
+    /// The series that an earlier line with this spelling had; its tags may be unsorted. This is only for plain
+    /// spellings without two backslashes in a row, because for others the rules for the end of a line and for the end
+    /// of a name disagree.
     pub(in crate::batch) fn by_spelling(&mut self, spelling: &[u8]) -> Option<u32> {
         let id = self.keys.find(spelling)?;
         let (series, plain) = self.key_series[id as usize];
@@ -59,8 +59,8 @@ impl SeriesTable {
         plain.then_some(series)
     }
 
-    /// The same without a search, for the key that a line begins with, and how long it is; if it is
-    /// the next one: series keep coming in the order in which they came first.
+    /// Compares the beginning of a line with the key that is expected next, and returns its series and length. This
+    /// usually saves the search, because series keep coming in their first order.
     pub(in crate::batch) fn by_next_spelling(&mut self, line: &[u8]) -> Option<(u32, usize)> {
         let (last, step) = self.last;
         let next = last.wrapping_add(step);
@@ -123,9 +123,9 @@ impl SeriesTable {
     /// Remembers the tags of a valid spelling.
     pub(in crate::batch) fn learn_spelling(&mut self, spelling: &[u8]) {
         self.spelled.misses += 1;
-        let patient = self.spelled.misses < PATIENCE && !self.spelled.tags.is_empty();
+        let patient = self.spelled.misses < MAX_MISSES && !self.spelled.tags.is_empty();
         if patient || spelling.contains(&b'\\') {
-            self.spelled.misses = self.spelled.misses.min(PATIENCE);
+            self.spelled.misses = self.spelled.misses.min(MAX_MISSES);
             return;
         }
         let mut shape = Shape::default();

@@ -8,7 +8,7 @@ use super::{CHUNK, Frame, packed_len};
 /// How far a number may be from the first of its chunk, in bits: differences then fit 16 bits too.
 const REACH: u32 = 14;
 
-/// Appends a chunk; false, and nothing is appended, if its numbers are too far apart.
+/// Appends a chunk. Returns false, and appends nothing, if its numbers are too far apart.
 pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool {
     let origin = chunk[0].clamp(i64::MIN + (1 << REACH), i64::MAX - (1 << REACH)) - (1 << REACH);
     let (mut numbers, mut all) = ([0_i16; CHUNK], 0);
@@ -32,7 +32,7 @@ pub(super) fn encode(out: &mut Vec<u8>, chunk: &[i64; CHUNK], last: i64) -> bool
         let delta = Frame { base: step.into(), width };
         if delta.is_shorter(plain, CHUNK) {
             delta.put_delta(out, chunk[0], last);
-            // It becomes the padding.
+            // The last difference becomes the padding.
             deltas[CHUNK - 1] = step;
             pack(out, &deltas, CHUNK - 1, step, width);
             return true;
