@@ -1,20 +1,17 @@
 //! A cluster inside a test: real nodes on free ports of this machine, and nothing to set up.
 //!
-//! ```ignore
-//! #[tokio::test]
-//! async fn orders_are_stored_while_a_node_is_down() -> Result<(), Box<dyn std::error::Error>> {
-//!     let cluster = quorate_node::testing::start(3).await?;
-//!     let client = quorate_client::Client::builder()
-//!         .seeds(cluster.seeds())
-//!         .credentials(cluster.credentials())
-//!         .connect()
-//!         .await?;
-//!     // ... use the client as the application does, then take a node away ...
-//!     cluster.stop(2).await?;
-//!     // ... and see whether the application notices.
-//!     Ok(())
-//! }
+//! ```no_run
+//! # async fn test() -> Result<(), quorate_node::testing::ClusterError> {
+//! let cluster = quorate_node::testing::start(3).await?;
+//! // Give these to `Client::builder()`, and use the client as the application does.
+//! let (seeds, credentials) = (cluster.seeds(), cluster.credentials());
+//! // Then take a node away, and see whether the application notices.
+//! cluster.stop(2).await?;
+//! # Ok(())
+//! # }
 //! ```
+//!
+//! `client/examples/unit_test.rs` has a whole test.
 //!
 //! The nodes are those of production, with smaller files. They run on threads of their own: a test may use any
 //! runtime and block it, and a cluster in a `static` serves all tests of a process. Only a runtime with a paused clock

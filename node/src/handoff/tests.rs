@@ -248,12 +248,12 @@ async fn expiry_leaves_hints_in_flight_alone() {
 
 /// What one run of the crash test was told.
 #[derive(Default)]
-struct Told {
+struct Acknowledged {
     appended: u64,
     ended: BTreeSet<u64>,
 }
 
-async fn run_until_stopped(disk: &FaultDisk, told: &mut Told) -> Result<(), HandoffError> {
+async fn run_until_stopped(disk: &FaultDisk, told: &mut Acknowledged) -> Result<(), HandoffError> {
     let disk: Arc<dyn Disk> = Arc::new(disk.clone());
     let (handoff, report) =
         Handoff::open(config(), PathBuf::from("/handoff"), 5, Arc::clone(&disk), Executor::Inline)?;
@@ -288,7 +288,7 @@ async fn a_crash_at_every_operation_loses_no_hint_and_no_count() {
         let memory = MemoryDisk::new();
         let disk = FaultDisk::new(Arc::new(memory.clone()));
         disk.stop_after(stop);
-        let mut told = Told::default();
+        let mut told = Acknowledged::default();
         let outcome = run_until_stopped(&disk, &mut told).await;
         for keep in [Keep::All, Keep::Synced, Keep::First(11), Keep::Last(60)] {
             let after = memory.crash(keep);
