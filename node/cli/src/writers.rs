@@ -1,6 +1,6 @@
-//! The client that a node uses to write data again that only lost nodes knew.
+//! The client with which a node writes its data again after a recovery, if only the lost nodes had the metadata for it.
 //!
-//! Invariant: rows keep their versions. A node gets it through [`quorate_node::NodeEnv`].
+//! Invariant: rows keep their versions. A node gets this client through [`quorate_node::NodeEnv`].
 
 use std::sync::Arc;
 

@@ -1,12 +1,12 @@
-//! Whose health is served: a node's, or that of a gateway without one.
+//! The subject of `/health`: a node, or a gateway that runs without a node.
 //!
-//! Invariant: the answer comes from memory at once. Both have the same form, so that a monitor can read either.
+//! Invariant: the answer comes from memory at once. It has the same form for both, so that a monitor can read either.
 
 use quorate_client::{Client, Level};
 use quorate_node::tools::{Health, View};
 use serde_json::{Value, json};
 
-/// What is watched.
+/// The node or gateway whose health is reported.
 pub(crate) enum Subject {
     Node(View),
     /// A gateway is healthy while its client can write at the gateway's level.
@@ -14,7 +14,7 @@ pub(crate) enum Subject {
 }
 
 impl Subject {
-    /// Whether it can do its work, and all about that as JSON.
+    /// Whether the subject can do its work, and the details as JSON.
     pub(super) fn health(&self) -> (bool, String) {
         match self {
             Self::Node(node) => told(&node.health()),
@@ -25,7 +25,7 @@ impl Subject {
         }
     }
 
-    /// Sets the gauges of what changes without an event that would set them.
+    /// Updates the gauges whose values change without any event.
     pub(super) fn publish(&self) {
         if let Self::Node(node) = self {
             node.publish();
@@ -33,7 +33,7 @@ impl Subject {
     }
 }
 
-/// Of a process whose node or gateway does not serve yet.
+/// The health of a process whose node or gateway does not serve yet.
 pub(super) fn starting() -> (bool, String) {
     told(&Health::starting())
 }

@@ -59,20 +59,20 @@ pub(crate) struct Truncate {
     connect: Connect,
 }
 
-/// What became of a group.
+/// The outcome of the truncation for one group.
 #[derive(Debug, PartialEq)]
 enum Ending {
-    /// It ends here now.
+    /// The group now ends at this time.
     Cut(i64),
-    /// Nothing was in it.
+    /// The group was empty, and is deleted.
     Emptied,
     /// It was deleted for another reason meanwhile.
     Gone,
-    /// Something is stored, or kept as a hint, up to this time.
+    /// The group is unchanged, because it has points or hints up to this time.
     Kept(Option<i64>),
-    /// These nodes have not answered.
+    /// The truncation was given up, because these nodes did not answer.
     Reopened(Vec<NodeId>),
-    /// It is not known yet; these nodes have not answered.
+    /// The outcome is not known yet; these nodes have not answered.
     Waiting(Vec<NodeId>),
 }
 
@@ -97,7 +97,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
     };
     let deadline = Instant::now() + Duration::from_nanos(args.timeout);
     let mut watch = client.watch();
-    // What is still under way then is told as such.
+    // After the timeout, unfinished truncations are reported as waiting.
     let _ = timeout_at(deadline, watch.wait_for(|map| !is_open(map))).await;
     let map = client.map();
     let mut out = Output::new();
@@ -111,7 +111,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
         if args.connect.json {
             out.json(&describe(group, &ending))?;
         } else {
-            out.line(&tell(group, &ending, &map))?;
+            out.line(&sentence(group, &ending, &map))?;
         }
         if let Ending::Reopened(nodes) | Ending::Waiting(nodes) = ending {
             failed.extend(nodes.iter().filter(|node| !failed.contains(node)).collect::<Vec<_>>());
@@ -131,7 +131,7 @@ async fn truncate(args: &Truncate, env: &Env, client: &Client) -> Result<(), Fai
     )))
 }
 
-/// What a map says of a group that was to be truncated.
+/// Reads the outcome for one group from the map.
 fn ending(before: &Group, map: &ClusterMap) -> Ending {
     let Some((_, group)) = map.group(before.id) else {
         let stones = map.policies().flat_map(|policy| &policy.deleted);
@@ -141,7 +141,7 @@ fn ending(before: &Group, map: &ClusterMap) -> Ending {
         return if found { Ending::Emptied } else { Ending::Gone };
     };
     match &group.truncation {
-        // It may have been asked for once more behind that, if the first answer was lost.
+        // If the first answer was lost, a repeated request may have left a later state on a group that is cut already.
         _ if group.end < before.end => Ending::Cut(group.end),
         None => Ending::Cut(group.end),
         Some(it) => match it.state {
@@ -163,7 +163,7 @@ fn names(nodes: &[NodeId], map: &ClusterMap) -> String {
     nodes.iter().map(name).collect::<Vec<_>>().join(", ")
 }
 
-fn tell(group: &Group, ending: &Ending, map: &ClusterMap) -> String {
+fn sentence(group: &Group, ending: &Ending, map: &ClusterMap) -> String {
     let (id, end) = (group.id, format_time(group.end));
     match ending {
         Ending::Cut(at) => format!("group {id} ends at {} now, instead of {end}", format_time(*at)),
@@ -264,7 +264,7 @@ mod tests {
         let said: Vec<String> = (1..=6)
             .map(|id| {
                 let before = group(id, 100, None);
-                tell(&before, &ending(&before, &map), &map)
+                sentence(&before, &ending(&before, &map), &map)
             })
             .collect();
         let ends = [

@@ -23,18 +23,18 @@ use crate::{
     fleet::{FIELDS, INTERVAL, MEASUREMENT, Table, tags},
 };
 
-/// What was found.
+/// The result of reading the rows back.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Checked {
-    /// Acknowledged rows that are as they were written, in the worst of the reads.
+    /// Acknowledged rows that were read back unchanged, in the worst of the reads.
     pub(super) verified: u64,
-    /// Acknowledged rows that are not.
+    /// Acknowledged rows that were missing or changed.
     pub(super) missing: u64,
-    /// How fast they were read and compared, in rows a second at each level.
+    /// The rate at which rows were read and compared at each level, in rows per second.
     pub(super) rates: Vec<(Level, f64)>,
 }
 
-/// Reads once for each level. Without levels it reads from every owner, or from most of them where one is down.
+/// Reads once for each level. Without levels it reads from every owner, or from a quorum if one is down.
 pub(super) async fn verify(
     scene: &Scene,
     table: &Table,
@@ -73,7 +73,7 @@ pub(super) async fn verify(
     Ok(Checked { missing: wanted.saturating_sub(checked.verified), ..checked })
 }
 
-/// Goes on to the last of these times, if all come after what was `seen`.
+/// Advances `seen` to the last of these times. Fails unless all of them come after `seen`.
 fn advance(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
     for time in times {
         if *time <= *seen {
@@ -86,7 +86,8 @@ fn advance(seen: &mut i64, times: &[i64]) -> Result<(), Fail> {
     Ok(())
 }
 
-/// Acknowledged rows that are as they were written, of a host; `written` were to be, of all hosts.
+/// Counts the acknowledged rows of one host that were read back unchanged. `written` is the number of rows of all
+/// hosts.
 fn good(table: &Table, written: u64, acked: &dyn Fn(u64) -> bool, host: usize, rows: &Rows) -> u64 {
     let floats = |field| {
         let column = rows.column_named(field)?;
