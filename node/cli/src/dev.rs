@@ -60,6 +60,9 @@ continues with the same data. To start afresh, delete the directory.
 While 'quorate dev' runs in its default directory, other commands use its cluster
 unless --connect, --certs, QUORATE_CONNECT or QUORATE_CERTS names another one.
 
+After --nodes has added nodes, existing shards keep the copies that they have, and
+'quorate status' warns about that. 'quorate rp truncate DB' starts new shards early.
+
 The directory contains:
   pki/          the CA and the certificates, which are renewed automatically
   pki/admin/    the certificate for your own programs, and for --certs
@@ -207,7 +210,7 @@ async fn supervise(
     loop {
         sleep(POLL).await;
         while let Some(ended) = cluster.reap() {
-            let ended = format!("{ended}; start 'quorate dev' again to bring the node back");
+            let ended = format!("{ended}; restart 'quorate dev' to start it again");
             if cluster.members.iter().all(|member| member.pid().is_none()) {
                 return Err(Fail::Failed(ended));
             }

@@ -27,7 +27,7 @@ To write it into a database again, also text that is not UTF-8:
 Are the replicas the same? Each node answers from its own disk:
   for n in n1 n2 n3; do quorate export metrics --node $n | sha256sum; done";
 
-/// Write a database out as line protocol, sorted by series and time
+/// Print a whole database as line protocol, sorted by series and time
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Export {
@@ -53,7 +53,7 @@ pub(crate) struct Export {
     connect: Connect,
 }
 
-/// The node that a person means.
+/// Resolves the name or id of a node.
 pub(crate) fn node_id(map: &ClusterMap, text: &str) -> Result<NodeId, Fail> {
     map.node_named(text).map(|node| node.id).ok_or_else(|| {
         Fail::failed(format!("there is no node {text:?}; 'quorate node-ctl ls' lists the nodes"))
@@ -78,7 +78,7 @@ async fn export(client: &Client, args: &Export, now: u64) -> Result<(), Fail> {
         ..Query::all(args.database.as_str())
     };
     let is_empty = print(client, query.clone()).await?;
-    // Without --rp, people may take the export for the whole database.
+    // Without --rp, a user may mistake the export of the default policy for the whole database.
     if is_empty || args.rp.is_none() {
         crate::other_policies::note(client, &query).await;
     }

@@ -84,7 +84,7 @@ Output to a terminal has colours, unless NO_COLOR is set.";
 #[command(name = "quorate", version, after_help = EXAMPLES)]
 struct Cli {
     /// Filter for the log on standard error, for example 'info' or 'quorate_node=debug' [env: RUST_LOG]
-    #[arg(long, global = true, value_name = "FILTER")]
+    #[arg(long, global = true, value_name = "FILTER", display_order = 900)]
     log: Option<String>,
     #[command(subcommand)]
     command: Command,
