@@ -9,8 +9,6 @@ use std::{
 
 use quorate_client::WriteError;
 
-use crate::report::Report;
-
 /// Why a load cannot start or continue.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -111,15 +109,4 @@ impl Error {
     pub(crate) fn write(path: &Path, source: io::Error) -> Self {
         Self::Write { path: path.to_owned(), source }
     }
-}
-
-/// A load that ended early, with what it had done by then.
-#[derive(Debug, thiserror::Error)]
-#[error("{cause}")]
-#[non_exhaustive]
-pub struct LoadError {
-    /// Why the load ended.
-    pub cause: Error,
-    /// The results of the lines before [`Report::next_line`].
-    pub report: Box<Report>,
 }

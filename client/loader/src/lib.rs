@@ -53,10 +53,10 @@ pub use quorate_protocol::{line::Precision, text::Encoding};
 pub use crate::{
     blocks::BlockLoader,
     dry_run::dry_run,
-    error::{Error, LoadError},
+    error::Error,
     event::{Event, Progress, RejectedLine},
     input::{Format, Source},
-    loader::{Interrupter, Loader},
+    loader::{Interrupter, LoadError, Loader},
     options::LoadOptions,
     parse::csv::{CsvOptions, RepeatedHour, query_output},
     report::{Report, SavedState, Tally},

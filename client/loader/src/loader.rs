@@ -9,7 +9,7 @@ use quorate_client::{Client, Database};
 use tokio::sync::Notify;
 
 use crate::{
-    error::{Error, LoadError},
+    error::Error,
     input::{Input, Source},
     options::LoadOptions,
     read,
@@ -31,6 +31,17 @@ pub struct Loader {
     sender: Sender,
     finished: bool,
     interrupter: Interrupter,
+}
+
+/// A load that ended early, with what it had done by then.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}")]
+#[non_exhaustive]
+pub struct LoadError {
+    /// Why the load ended.
+    pub cause: Error,
+    /// The results of the lines before [`Report::next_line`].
+    pub report: Box<Report>,
 }
 
 /// Interrupts a load from another task or thread, for example on Ctrl-C.
