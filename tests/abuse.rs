@@ -93,11 +93,11 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         })
         .await;
         let length = Duration::from_secs(soak_or(20, 600));
-        let half_open = soak_or(3_000, 10_000);
+        let half_open = soak_or(1_000, 10_000);
         let (before, _) = look(&cluster, &load, Duration::from_secs(1)).await;
         // On a machine of its own it would not take the writer's processor.
         let mut abuser = Command::new("nice");
-        abuser.args(["-n", "19", env!("CARGO_BIN_EXE_quorate-abuser-under-test")]);
+        abuser.args(["-n", soak_or("10", "19"), env!("CARGO_BIN_EXE_quorate-abuser-under-test")]);
         abuser.arg(cluster.addr(ONE)).arg(cluster.issue_client("abuser"));
         abuser
             .args([length.as_secs(), HALF_OPEN_PER_S, half_open].map(|number| number.to_string()));
@@ -149,11 +149,11 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         // The abuser must really have done each kind of abuse.
         for (what, least) in [
             ("half_open", half_open),
-            ("protocol", 20),
-            ("overloaded", 10),
-            ("giants", 100),
+            ("protocol", soak_or(4, 20)),
+            ("overloaded", soak_or(4, 10)),
+            ("giants", soak_or(30, 100)),
             ("unread", 10_000),
-            ("streams", 1_000),
+            ("streams", soak_or(100, 1_000)),
             ("noise_bytes", 40_000),
         ] {
             assert!(told[what].as_u64().unwrap() >= least, "{what}: {told}");

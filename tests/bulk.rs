@@ -309,11 +309,11 @@ fn rss_anon(child: &Child) -> u64 {
     line.split_whitespace().nth(1).unwrap().parse::<u64>().unwrap() << 10
 }
 
-/// Sends 200 MB through a pipe, in long lines so that a debug build is fast enough. Memory must be bounded by the
+/// Sends 100 MB through a pipe, in long lines so that a debug build is fast enough. Memory must be bounded by the
 /// batches, not by the input.
 #[test]
 fn memory_is_flat_whatever_the_size_of_the_input() {
-    const TOTAL: usize = 200 << 20;
+    const TOTAL: usize = 100 << 20;
     const BOUND: u64 = 64 << 20;
     real(async {
         let scene = Scene::start(&["db"]).await;

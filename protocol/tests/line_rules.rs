@@ -134,7 +134,7 @@ fn a_series_key_is_kept_byte_for_byte() {
         "tank,site==mill",
         r#"tank,"site"="mill"#,
         "tank,si\0te=mi\tll",
-        "水槽,ort=Mühle",
+        "tank水,ort=Mühle",
     ] {
         let line = format!("{key} level=3 4");
         reads(&line, &line);

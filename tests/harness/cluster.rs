@@ -292,6 +292,12 @@ impl Cluster {
         assert!(member.running.is_none(), "node {id} runs already");
         let mut config =
             NodeConfig { data: member.data.clone(), listen: member.addr, ..NodeConfig::default() };
+        if inline {
+            // Segments are preallocated in memory, and a crash copies them. At their default sizes, that would be a
+            // third of the work of many tests.
+            config.journal.segment_bytes = 4 << 20;
+            config.handoff.segment_bytes = 1 << 20;
+        }
         (self.plan.configure)(id, &mut config);
         let writers: Option<Arc<dyn Writers>> = Some(Arc::new(Clients));
         let world = NodeEnv { env, disk: Arc::new(member.disk.clone()), inline, minor, writers };

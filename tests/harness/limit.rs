@@ -9,6 +9,7 @@
 
 use std::{
     io::Write,
+    pin::Pin,
     sync::{
         Arc, LazyLock,
         mpsc::{self, Receiver, RecvTimeoutError},
@@ -29,6 +30,8 @@ const REAL: Duration = Duration::from_secs(150);
 const VIRTUAL: Duration = Duration::from_secs(4 * 3600);
 /// The limit of a simulated test in real time.
 const WORK: Duration = Duration::from_secs(480);
+
+type Test<'a> = Pin<Box<dyn Future<Output = ()> + 'a>>;
 
 /// Each test that runs and is not stuck holds one clone of this.
 static RUNNING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
@@ -52,8 +55,10 @@ pub fn real<T>(test: impl Future<Output = T>) -> T {
 
 /// As [`real`], with a limit of the test's own.
 pub fn real_within<T>(limit: Duration, test: impl Future<Output = T>) -> T {
-    let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    watched(limit, runtime, test)
+    erased(test, |test| {
+        let runtime = Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+        watched(limit, runtime, test);
+    })
 }
 
 /// Runs a test in virtual time, in this thread alone. The clock advances only when all tasks wait.
@@ -63,17 +68,31 @@ pub fn simulated<T>(test: impl Future<Output = T>) -> T {
 
 /// As [`simulated`], with a limit in real time of the test's own.
 pub fn simulated_within<T>(limit: Duration, test: impl Future<Output = T>) -> T {
+    erased(test, |test| simulate(limit, test))
+}
+
+/// Hands `test` to `run` as a trait object, so that tokio's machinery is compiled once and not for each test.
+fn erased<T>(test: impl Future<Output = T>, run: impl FnOnce(Test<'_>)) -> T {
+    let (test, mut output) = (Box::pin(test), None);
+    run(Box::pin(async { output = Some(test.await) }));
+    output.unwrap()
+}
+
+fn simulate(limit: Duration, test: Test<'_>) {
     // A simulation does not notice delays, so it yields the processor to tests in real time. On Linux this affects only the
     // calling thread. It fails if the priority is lower already.
     let _ = rustix::process::setpriority_process(None, 5);
     let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
-    let (virtual_limit, test) = (VIRTUAL * soak_or(1, 20), Box::pin(test));
-    let done = watched(limit, runtime, async { timeout(virtual_limit, test).await });
-    done.unwrap_or_else(|_| panic!("the test did not end within {virtual_limit:?} of virtual time"))
+    let virtual_limit = VIRTUAL * soak_or(1, 20);
+    let limited = async move {
+        let done = timeout(virtual_limit, test).await;
+        assert!(done.is_ok(), "the test did not end within {virtual_limit:?} of virtual time");
+    };
+    watched(limit, runtime, Box::pin(limited));
 }
 
 /// Runs `test` and shuts the runtime down, under a watchdog.
-fn watched<T>(limit: Duration, runtime: Runtime, test: impl Future<Output = T>) -> T {
+fn watched(limit: Duration, runtime: Runtime, test: Test<'_>) {
     logging();
     let name = thread::current().name().unwrap_or("a test").to_owned();
     let (cancel, cancelled) = oneshot::channel();
@@ -82,16 +101,16 @@ fn watched<T>(limit: Duration, runtime: Runtime, test: impl Future<Output = T>) 
     let running = Arc::clone(&RUNNING);
     thread::spawn(move || watch(&name, limit, cancel, &ended, running));
     // A panic drops the runtime before the sender, so that the watchdog also covers that shutdown.
-    let (runtime, test) = (runtime, Box::pin(test));
-    let done = runtime.block_on(async {
+    let watched_runtime = runtime;
+    let done = watched_runtime.block_on(async {
         tokio::select! {
             biased;
-            _ = cancelled => None,
-            done = test => Some(done),
+            _ = cancelled => false,
+            () = test => true,
         }
     });
-    runtime.shutdown_timeout(Duration::from_secs(5));
-    done.unwrap_or_else(|| panic!("the test did not end within {limit:?} of real time"))
+    watched_runtime.shutdown_timeout(Duration::from_secs(5));
+    assert!(done, "the test did not end within {limit:?} of real time");
 }
 
 fn watch(

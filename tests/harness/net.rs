@@ -324,13 +324,16 @@ impl State {
 
 /// FNV-1a.
 fn hash(seed: u64, parts: &[u64]) -> u64 {
-    parts
-        .iter()
-        .copied()
-        .flat_map(u64::to_le_bytes)
-        .fold(seed ^ 0xcbf2_9ce4_8422_2325, |hash, byte| {
-            (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3)
-        })
+    // Plain loops, because this runs for every datagram and the harness is not optimised.
+    let mut hash = seed ^ 0xcbf2_9ce4_8422_2325;
+    for part in parts {
+        let mut shift = 0;
+        while shift < 64 {
+            hash = (hash ^ ((*part >> shift) & 0xff)).wrapping_mul(0x100_0000_01b3);
+            shift += 8;
+        }
+    }
+    hash
 }
 
 fn address(addr: SocketAddr) -> u64 {
