@@ -370,7 +370,7 @@ impl Meta {
     pub(crate) fn hold_elections(&self, held: bool) {
         self.heard.hold(held);
         if let Some((_, raft)) = self.raft.get() {
-            raft.runtime_config().elect(!held);
+            raft.runtime_config().elect(!self.heard.is_held());
         }
     }
 

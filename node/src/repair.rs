@@ -95,7 +95,7 @@ pub(crate) struct Repairs {
 
 /// Asks another owner to repair its copy, and waits for the end. Returns its progress, and the owners that it could not
 /// compare with.
-async fn ask_for_repair(
+pub(crate) async fn ask_for_repair(
     cx: &Context,
     owner: NodeId,
     task: Task,

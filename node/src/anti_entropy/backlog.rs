@@ -22,6 +22,11 @@ const HINTS_FIRST_AFTER_START: Duration = Duration::from_secs(4);
 const HINTS_FIRST_FOR_READ: Duration = Duration::from_millis(500);
 /// The pause after a failed comparison doubles from the first value to the second.
 const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
+/// A co-owner that cannot give its rows counts as down once the pause has grown to this, which is at the third failure. An
+/// earlier failure may be a passing one, and the co-owner may be the only one with a write that this node has lost.
+const EXCUSED_AT: Duration = Duration::from_secs(4);
+/// A replica whose sums have differed for this long no longer counts as compared.
+const OVERDUE: Duration = Duration::from_secs(120);
 /// Ranges of time that are closer than this, in ns, are compared as one.
 const NEAR: u64 = 60_000_000_000;
 
@@ -207,14 +212,29 @@ impl Backlog {
         self.cursors.retain(|shard, _| is_shared(*shard));
     }
 
-    /// The most urgent comparison that may begin now.
-    pub(super) fn next(&self, hints_come: bool, may: impl Fn(ShardId) -> bool) -> Option<Job> {
-        let ready = self.debts.iter().filter(|(id, debt)| debt.is_ready(hints_come) && may(**id));
-        let (shard, debt) = ready.min_by_key(|(_, it)| (!it.is_read, it.cause, it.is_whole))?;
+    /// Whether this node may have lost something of a shard before its start, as far as this co-owner can tell.
+    pub(super) fn owes_for_start(&self, shard: ShardId) -> bool {
+        self.process.is_none()
+            || self.debts.get(&shard).is_some_and(|debt| debt.cause == Cause::OwnStart)
+    }
+
+    /// The most urgent comparison that may begin now. `may` gets the shard, the cause, and whether the comparison would
+    /// cover the whole shard.
+    pub(super) fn next(
+        &self,
+        hints_come: bool,
+        may: impl Fn(ShardId, Cause, bool) -> bool,
+    ) -> Option<Job> {
+        let ready = self.debts.iter().filter(|(_, debt)| debt.is_ready(hints_come));
+        // Arrivals are compared by themselves first, so that they never wait for a whole shard's turn.
+        let ready =
+            ready.map(|(id, it)| (id, it, it.arrivals.is_empty() && it.cause == Cause::Routine));
+        let ready = ready.filter(|(id, debt, is_whole)| may(**id, debt.cause, *is_whole));
+        let (shard, debt, is_whole) =
+            ready.min_by_key(|(_, debt, is_whole)| (!debt.is_read, debt.cause, *is_whole))?;
         let highest = debt.arrivals.iter().map(|arrival| arrival.highest).max().unwrap_or_default();
         // A bound would hide a lost value that a later write has replaced on the co-owner alone.
         let up_to = if debt.cause == Cause::Routine { highest } else { Version(u64::MAX) };
-        let is_whole = debt.is_whole && debt.cause == Cause::Routine;
         let ranges = if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&debt.arrivals) };
         let (cause, reach, position) = (debt.cause, debt.reach, self.position);
         let process = self.process?;
@@ -244,9 +264,10 @@ impl Backlog {
     }
 
     /// Takes note of a comparison that has failed.
-    pub(super) fn failed(&mut self, shard: ShardId, reason: String, is_excused: bool) {
+    pub(super) fn failed(&mut self, shard: ShardId, reason: String, is_theirs: bool) {
         let Some(debt) = self.debts.get_mut(&shard) else { return };
         let pause = debt.setback.as_ref().map_or(PAUSES.0, |last| (last.pause * 2).min(PAUSES.1));
+        let is_excused = is_theirs && pause >= EXCUSED_AT;
         debt.setback = Some(Setback { reason, is_excused, retry: Instant::now() + pause, pause });
     }
 
@@ -262,9 +283,12 @@ impl Backlog {
         waits && !self.refuses
     }
 
-    /// Whether a comparison is outstanding that follows a start, or that has failed on this node.
+    /// Whether a comparison is outstanding that follows a start, that has failed, or that is overdue.
     pub(super) fn is_pending(&self, shard: ShardId) -> bool {
-        let counts = |debt: &Debt| debt.cause != Cause::Routine || debt.setback.is_some();
+        let counts = |debt: &Debt| {
+            let is_overdue = !debt.arrivals.is_empty() && debt.since.elapsed() >= OVERDUE;
+            debt.cause != Cause::Routine || debt.setback.is_some() || is_overdue
+        };
         self.debts.get(&shard).is_some_and(|debt| counts(debt) && !debt.is_excused())
     }
 

@@ -1,8 +1,8 @@
 //! The task that asks co-owners for their arrivals, and runs the comparisons that follow.
 //!
 //! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`, however long comparisons take.
-//! A shard is compared with one co-owner at a time, so that missing rows are pulled once. Shards that are being refilled are
-//! left to [`crate::repair::whole`].
+//! A shard is compared with one co-owner at a time, so that missing rows are pulled once. Replicas that are being refilled
+//! are left to [`crate::repair::whole`], except that a node which has started fetches the writes that they have acknowledged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,7 +43,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RELEASED_INTERVAL: Duration = Duration::from_secs(45);
 const TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const MAX_ANSWER: usize = 256 << 20;
-/// The number of comparisons that run at once.
+/// The number of comparisons of one kind that run at once. Each kind has its own places, so that a long comparison of a whole
+/// shard delays no other.
 const AT_ONCE: usize = 2;
 /// How often every shard is compared as a whole, and how soon that is tried again if no owner could be compared.
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
@@ -57,7 +58,10 @@ const UNDER_WAY: u64 = 60_000_000_000;
 
 enum Event {
     Answered(Arc<Connection>, Result<(ArrivalList, ShardArrivals), RequestError>),
-    Compared(NodeId, Job, Result<(), Incomplete>),
+    /// A comparison has ended. Its result lists the times at which the copies differed.
+    Compared(NodeId, Job, Result<Vec<Task>, Incomplete>),
+    /// A co-owner has answered the request to pull from this node.
+    Pulled(NodeId, ShardId, Result<(), String>),
 }
 
 /// The last request to a co-owner.
@@ -72,7 +76,8 @@ struct Rounds {
     anti_entropy: Arc<AntiEntropy>,
     running: JoinSet<Event>,
     asked: BTreeMap<NodeId, Asked>,
-    comparing: BTreeSet<ShardId>,
+    /// The running comparisons, each with its cause and whether it covers the whole shard.
+    comparing: BTreeMap<ShardId, (Cause, bool)>,
     planned: Instant,
 }
 
@@ -88,7 +93,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
         anti_entropy: Arc::clone(&anti_entropy),
         running: JoinSet::new(),
         asked: BTreeMap::new(),
-        comparing: BTreeSet::new(),
+        comparing: BTreeMap::new(),
         planned: Instant::now(),
     };
     loop {
@@ -97,6 +102,7 @@ pub(crate) async fn run(anti_entropy: Arc<AntiEntropy>) {
             Some(event) = rounds.running.join_next() => match event {
                 Ok(Event::Answered(connection, answer)) => rounds.answered(&connection, answer),
                 Ok(Event::Compared(owner, job, result)) => rounds.compared(owner, &job, result),
+                Ok(Event::Pulled(owner, shard, result)) => rounds.pulled(owner, shard, result),
                 Err(error) => tracing::error!(%error, "a comparison has failed unexpectedly"),
             },
             _ = timer.tick() => rounds.plan_whole_shards(),
@@ -201,8 +207,18 @@ impl Rounds {
         let snapshot = anti_entropy.cx.routing.current();
         // A node that rebuilds its metadata sees maps from before it joined.
         if snapshot.map.node(anti_entropy.cx.node).is_some() {
-            list.retain(|(shard, _)| is_shared(&snapshot, *shard, [anti_entropy.cx.node, node]));
-            backlog.retain(|shard| is_shared(&snapshot, shard, [anti_entropy.cx.node, node]));
+            let pair = [anti_entropy.cx.node, node];
+            // After a start, this node's map may be from before it became an owner. The co-owner lists by its own map.
+            let may_be_lost = |shard| {
+                has_log(connection)
+                    && snapshot.shard(shard).is_some()
+                    && backlog.owes_for_start(shard)
+            };
+            list.retain(|(shard, arrivals)| {
+                is_shared(&snapshot, *shard, pair) || !arrivals.is_empty() && may_be_lost(*shard)
+            });
+            let listed: BTreeSet<ShardId> = list.iter().map(|(shard, _)| *shard).collect();
+            backlog.retain(|shard| listed.contains(&shard) || is_shared(&snapshot, shard, pair));
         }
         anti_entropy.ledger.keep_unmatched(&mut list);
         (backlog.connection, backlog.has_hints) = (connection.stable_id(), head.hints > 0);
@@ -223,10 +239,8 @@ impl Rounds {
 
     /// Begins the most urgent comparisons.
     fn compare(&mut self) {
-        while self.comparing.len() < AT_ONCE
-            && let Some((connection, job)) = self.next_job()
-        {
-            self.comparing.insert(job.shard);
+        while let Some((connection, job)) = self.next_job() {
+            self.comparing.insert(job.shard, (job.cause, job.is_whole));
             let anti_entropy = Arc::clone(&self.anti_entropy);
             self.running.spawn(async move {
                 let result = compare(&anti_entropy, &connection, &job).await;
@@ -251,12 +265,15 @@ impl Rounds {
         let snapshot = anti_entropy.cx.routing.current();
         let jobs = backlogs.iter().filter_map(|(node, backlog)| {
             let connection = comparable(&anti_entropy.cx, *node)?;
-            let may = |shard| {
-                let is_whole = |owner| !snapshot.map.is_lacking(shard, owner);
-                !self.comparing.contains(&shard)
+            let may = |shard, cause, is_whole| {
+                let is_lacking = |owner| snapshot.map.is_lacking(shard, owner);
+                let alike = self.comparing.values().filter(|kind| **kind == (cause, is_whole));
+                alike.count() < AT_ONCE
+                    && !self.comparing.contains_key(&shard)
                     && snapshot.shard(shard).is_some()
-                    && is_whole(anti_entropy.cx.node)
-                    && is_whole(*node)
+                    && is_shared(&snapshot, shard, [anti_entropy.cx.node, *node])
+                    && !is_lacking(anti_entropy.cx.node)
+                    && (cause == Cause::OwnStart || !is_lacking(*node))
             };
             let is_answered = backlog.process == Some(process(&connection));
             Some((connection, backlog.next(hints_come, may).filter(|_| is_answered)?))
@@ -264,7 +281,7 @@ impl Rounds {
         jobs.min_by_key(|(_, job)| (job.cause, job.is_whole))
     }
 
-    fn compared(&mut self, owner: NodeId, job: &Job, result: Result<(), Incomplete>) {
+    fn compared(&mut self, owner: NodeId, job: &Job, result: Result<Vec<Task>, Incomplete>) {
         self.comparing.remove(&job.shard);
         let outcome = if result.is_ok() { "ok" } else { "failed" };
         let cause = if job.is_whole { "whole" } else { job.cause.name() };
@@ -272,17 +289,42 @@ impl Rounds {
             .increment(1);
         let mut backlogs = self.anti_entropy.backlogs();
         let backlog = backlogs.entry(owner).or_default();
-        if let Err(Incomplete { reason, is_theirs }) = result {
-            tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
-            return backlog.failed(job.shard, reason, is_theirs);
-        }
+        let differing = match result {
+            Ok(differing) => differing,
+            Err(Incomplete { reason, is_theirs }) => {
+                tracing::debug!(shard = %job.shard, %owner, reason, "a comparison has failed");
+                return backlog.failed(job.shard, reason, is_theirs);
+            }
+        };
         let connection = comparable(&self.anti_entropy.cx, owner);
+        // A co-owner with a log finds out by itself what it lacks of this node's arrivals.
+        if job.is_whole || !connection.as_deref().is_some_and(has_log) {
+            for task in differing {
+                let cx = Arc::clone(&self.anti_entropy.cx);
+                let task = Task { with: Some(cx.node), ..task };
+                self.running.spawn(async move {
+                    let result = repair::ask_for_repair(&cx, owner, task).await;
+                    Event::Pulled(owner, task.shard, result.map(drop))
+                });
+            }
+        }
         let connection = connection.filter(|it| backlog.process == Some(process(it)));
         if let (Some(cursor), Some(connection)) = (backlog.done(job), connection) {
             self.keep(&connection, job.shard, cursor);
         }
         if job.is_whole {
             self.anti_entropy.ledger.plan(job.shard, self.now_ms() + WEEK.as_millis() as u64);
+        }
+    }
+
+    /// A co-owner without a log never pulls by itself. If it has failed to, the shard is compared again from the beginning.
+    fn pulled(&self, owner: NodeId, shard: ShardId, result: Result<(), String>) {
+        let Err(reason) = result else { return };
+        tracing::debug!(%shard, %owner, reason, "an owner did not repair its copy");
+        let is_released = comparable(&self.anti_entropy.cx, owner).is_some_and(|it| !has_log(&it));
+        if let Some(backlog) = self.anti_entropy.backlogs().get_mut(&owner).filter(|_| is_released)
+        {
+            backlog.cursors.remove(&shard);
         }
     }
 
@@ -337,19 +379,21 @@ async fn compare(
     anti_entropy: &Arc<AntiEntropy>,
     connection: &Connection,
     job: &Job,
-) -> Result<(), Incomplete> {
+) -> Result<Vec<Task>, Incomplete> {
     let settled = Version(anti_entropy.cx.clocks.now().saturating_sub(UNDER_WAY));
     let up_to = if job.is_whole { job.up_to.max(settled) } else { job.up_to };
-    // Reads wait for the comparisons after a start, so these do not queue behind repairs.
-    let _turn = match job.cause {
-        Cause::Routine => Some(anti_entropy.repairs.take_turn().await),
-        Cause::OwnStart | Cause::PeerStart => None,
-    };
-    // Only a log tells the other owner that it lacks something.
-    let both_ways = job.is_whole || !has_log(connection);
+    // Reads wait for the comparisons after a start, and missing writes are due within minutes. So only the comparison of a
+    // whole shard queues behind repairs.
+    let _turn = if job.is_whole { Some(anti_entropy.repairs.take_turn().await) } else { None };
+    let (mut differing, mut unreadable) = (Vec::new(), None);
     for (from, to) in job.ranges.iter().copied() {
         let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };
-        repair::include::include(&anti_entropy.repairs, connection.node(), task, both_ways).await?;
+        match repair::include::include(&anti_entropy.repairs, connection.node(), task).await {
+            Ok(differed) => differing.extend(differed),
+            // The co-owner may be able to give the rows of the other ranges.
+            Err(error) if error.is_theirs => unreadable = Some(error),
+            Err(error) => return Err(error),
+        }
     }
-    Ok(())
+    unreadable.map_or(Ok(differing), Err)
 }

@@ -77,8 +77,8 @@ impl AntiEntropy {
             return false;
         }
         let mut owners = self.co_owners(shard);
-        let map = &self.cx.routing.current().map;
-        owners.retain(|owner| is_awaited(self, *owner) && !map.is_lacking(shard, *owner));
+        // An owner that is being refilled counts too, because it acknowledges writes.
+        owners.retain(|owner| is_awaited(self, *owner));
         let mut backlogs = self.backlogs();
         // Every backlog hears of the read, so `any` would end too early.
         owners.retain(|owner| backlogs.entry(*owner).or_default().holds_up(shard, times));

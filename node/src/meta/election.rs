@@ -27,21 +27,27 @@ use super::{MetaConfig, command::Raft};
 pub(super) struct Heard {
     last: Mutex<Instant>,
     is_held: AtomicBool,
+    /// The node has stepped down, and reaches no majority ([`super::lease`]).
+    is_isolated: AtomicBool,
     is_led: AtomicBool,
 }
 
 impl Heard {
     pub(super) fn new() -> Self {
-        let (is_held, is_led) = (AtomicBool::new(false), AtomicBool::new(false));
-        Self { last: Mutex::new(Instant::now()), is_held, is_led }
+        let [is_held, is_isolated, is_led] = [false; 3].map(AtomicBool::new);
+        Self { last: Mutex::new(Instant::now()), is_held, is_isolated, is_led }
     }
 
     pub(super) fn hold(&self, held: bool) {
         self.is_held.store(held, Ordering::Relaxed);
     }
 
+    pub(super) fn isolate(&self, is_isolated: bool) {
+        self.is_isolated.store(is_isolated, Ordering::Relaxed);
+    }
+
     pub(super) fn is_held(&self) -> bool {
-        self.is_held.load(Ordering::Relaxed)
+        self.is_held.load(Ordering::Relaxed) || self.is_isolated.load(Ordering::Relaxed)
     }
 
     /// Whether a leader has sent anything since the node has started.

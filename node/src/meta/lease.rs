@@ -4,11 +4,13 @@
 //! remembers its vote. A voter that has helped to elect another leader, and has then lost its metadata, would follow the
 //! old leader again, and the two would commit a second history. Invariant: a leader that no majority has answered for two
 //! election timeouts, and that gets no majority when it then asks, needs a new election. A node that has lost its metadata
-//! does not vote in it.
+//! does not vote in it. The former leader campaigns only once it reaches a majority again, because each campaign raises its
+//! term, and a higher term would depose the leader that the others have elected meanwhile.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::time::sleep;
+use quorate_protocol::id::NodeId;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -44,7 +46,7 @@ pub(super) async fn watch(
             sleep(Duration::from_millis(helm.config.heartbeat_ms)).await;
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
             if !stall.is_on() && has_expired(&helm.raft.metrics().borrow(), &heard, &helm.config) {
-                step_down_unless_confirmed(&helm).await;
+                step_down_unless_confirmed(&helm, &heard).await;
             }
         }
     };
@@ -55,7 +57,7 @@ pub(super) async fn watch(
     }
 }
 
-async fn step_down_unless_confirmed(helm: &Helm) {
+async fn step_down_unless_confirmed(helm: &Helm, heard: &Heard) {
     let before = helm.metrics();
     let configs = before.membership_config.membership().get_joint_config();
     let is_majority = |up: &BTreeSet<u64>| decides(configs, up);
@@ -65,7 +67,24 @@ async fn step_down_unless_confirmed(helm: &Helm) {
     }
     tracing::warn!("no majority of the voting nodes answers: this node no longer leads");
     // The library has no call for stepping down, but it steps down when it sees a higher term.
-    let higher = announcement(Vote::new(before.current_term + 1, NOBODY));
+    let higher = Vote::new(before.current_term + 1, NOBODY);
+    heard.isolate(true);
+    helm.raft.runtime_config().elect(false);
     // An error means that Raft has stopped, which `Meta::failure` reports.
-    let _ = helm.raft.append_entries(higher).await;
+    let _ = helm.raft.append_entries(announcement(higher)).await;
+
+    // Once a majority is connected again, its leader gets an election timeout to speak first.
+    let mut alone_at = Instant::now();
+    while alone_at.elapsed() < Duration::from_millis(helm.config.election_timeout_ms) {
+        sleep(Duration::from_millis(helm.config.heartbeat_ms)).await;
+        if helm.metrics().vote != higher {
+            break;
+        }
+        let is_connected = |id: &u64| *id == helm.node || helm.transport.is_connected(NodeId(*id));
+        if !is_majority(&before.membership_config.voter_ids().filter(is_connected).collect()) {
+            alone_at = Instant::now();
+        }
+    }
+    heard.isolate(false);
+    helm.raft.runtime_config().elect(!heard.is_held());
 }

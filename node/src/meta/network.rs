@@ -74,6 +74,11 @@ pub trait RaftTransport: Send + Sync + 'static {
     /// answer's payload. It should give up after `ttl`, a dial included.
     fn call(&self, op: RaftOp, peer: Peer, payload: Bytes, ttl: Duration) -> TransportFuture<'_>;
 
+    /// Whether a message to this node could be sent now. A transport that cannot tell says yes.
+    fn is_connected(&self, _node: NodeId) -> bool {
+        true
+    }
+
     /// Whether a node is known to take the lead when it is asked to; one that is not is never asked.
     fn hands_over(&self, _node: NodeId) -> bool {
         false

@@ -81,6 +81,10 @@ impl RaftTransport for Lanes {
         })
     }
 
+    fn is_connected(&self, node: NodeId) -> bool {
+        self.pool.peer(node).is_some_and(|handle| handle.connection().is_some())
+    }
+
     fn hands_over(&self, node: NodeId) -> bool {
         let connection = self.pool.peer(node).and_then(|handle| handle.connection());
         connection.is_some_and(|connection| connection.welcome().minor >= HANDOVER)

@@ -76,6 +76,10 @@ impl RaftTransport for Wire {
         })
     }
 
+    fn is_connected(&self, id: NodeId) -> bool {
+        self.target(&Peer { id, addr: String::new() }).is_ok()
+    }
+
     fn hands_over(&self, _: NodeId) -> bool {
         !self.net.old.load(std::sync::atomic::Ordering::Relaxed)
     }

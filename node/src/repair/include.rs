@@ -15,7 +15,6 @@ use tokio::sync::watch;
 use super::{
     Repairs, Task,
     agree::{self, AgreeError},
-    ask_for_repair,
     fetch::Source,
     narrow::Region,
 };
@@ -39,22 +38,21 @@ impl From<AgreeError> for Incomplete {
     }
 }
 
-/// Pulls what `owner` has of the task's times and this node lacks. With `both_ways`, an owner whose copy differed is then
-/// asked to do the same.
+/// Pulls what `owner` has of the task's times and this node lacks. If the copies differed, returns the task for the
+/// times that the shard has, because the other owner may lack something too.
 pub(crate) async fn include(
     repairs: &Arc<Repairs>,
     owner: NodeId,
     task: Task,
-    both_ways: bool,
-) -> Result<(), Incomplete> {
+) -> Result<Option<Task>, Incomplete> {
     let Some((start, end)) =
         repairs.cx.routing.current().shard(task.shard).map(|it| (it.start, it.end))
     else {
-        return Ok(());
+        return Ok(None);
     };
     let region = Region { from: task.from, to: task.to, slice: Slice::ALL };
     let Some(region) = region.within(Spanned { from: start, to: end, rows: 0 }) else {
-        return Ok(());
+        return Ok(None);
     };
     let (progress, seen) = watch::channel(Repaired::default());
     let source = Source::reach(repairs, owner, task.shard, &progress).await?;
@@ -62,7 +60,7 @@ pub(crate) async fn include(
     let here = async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
     let (here, there) = tokio::try_join!(here, agree::ask(&source, request))?;
     if here == there {
-        return Ok(());
+        return Ok(None);
     }
     agree::agree(repairs, owner, task, region, &progress).await?;
     let Repaired { rows, lacking, .. } = *seen.borrow();
@@ -70,15 +68,5 @@ pub(crate) async fn include(
         tracing::info!(shard = %task.shard, %owner, lacking, rows, "a comparison has pulled missing rows");
         metrics::counter!("quorate_compare_pulled_rows_total").increment(rows);
     }
-    if both_ways {
-        let task = Task { from: region.from, to: region.to, with: Some(repairs.cx.node), ..task };
-        let cx = Arc::clone(&repairs.cx);
-        // The caller holds a turn, and the other owner may be waiting for one here.
-        repairs.cx.spawn(async move {
-            if let Err(reason) = ask_for_repair(&cx, owner, task).await {
-                tracing::debug!(shard = %task.shard, %owner, reason, "an owner did not repair its copy");
-            }
-        });
-    }
-    Ok(())
+    Ok(Some(Task { from: region.from, to: region.to, ..task }))
 }

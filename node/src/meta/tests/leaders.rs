@@ -100,9 +100,13 @@ async fn a_leader_that_is_cut_off_steps_down_and_follows_when_it_is_back() {
     tokio::time::sleep(Duration::from_secs(6)).await;
     assert_eq!(old.leads(), None);
     assert!(old.leader().is_none() && old.failure().is_none());
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    let new = cluster.leader().unwrap();
+    let term = new.leads();
     cluster.net.cut.lock().unwrap().clear();
     let proposed = cluster.propose(database("afterwards")).await;
     cluster.same_everywhere(proposed.index).await;
+    assert_eq!(new.leads(), term, "the return has caused an election");
 }
 
 /// Node 2 helps node 3 to commit, loses its metadata, and then reaches only the former leader.
