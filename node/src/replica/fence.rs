@@ -139,6 +139,7 @@ mod tests {
         assert!(!ends(pass(&fences, 3)).await, "a newer map, and the later one is by an older");
     }
 
+    /// A fence must not switch sides while an abandoned fence has left writes on the other side.
     #[tokio::test(start_paused = true)]
     async fn a_fence_that_was_given_up_lets_nothing_slip_through() {
         let fences = Fences::default();

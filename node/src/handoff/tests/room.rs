@@ -97,6 +97,7 @@ async fn without_room_for_a_segment_hints_are_refused_and_taken_again_afterwards
     }
 }
 
+/// A queue whose creation met a full disk once stayed broken, even after a restart.
 #[tokio::test]
 async fn a_queue_that_could_not_be_made_is_made_once_there_is_room() {
     for room in [0, 4 * KIB, 300 * KIB, 512 * KIB, 540 * KIB] {

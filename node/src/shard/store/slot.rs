@@ -383,6 +383,7 @@ mod tests {
         }
     }
 
+    /// The guard releases the right when it is dropped, so it must be built only after the right has been taken.
     #[test]
     fn who_asks_in_vain_for_the_right_to_merge_takes_it_from_nobody() {
         let slot = Slot::new(ShardId(1), Budget::new(1));

@@ -33,6 +33,7 @@ fn look(store: &ShardStore, shard: ShardId) {
     }
 }
 
+/// This test has caught a deadlock between a merge and a drop.
 #[test]
 fn shards_are_dropped_in_the_middle_of_folds_merges_and_scans_and_stay_away() {
     const SHARDS: u64 = 24;

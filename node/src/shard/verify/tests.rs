@@ -275,6 +275,7 @@ fn a_directory_that_is_none_is_refused() {
     assert!(matches!(verify_dir(&path), Err(ShardError::Env(_))));
 }
 
+/// A kill during the creation of a shard leaves such files behind.
 #[test]
 fn a_shard_that_was_never_finished_is_no_problem_and_one_without_a_table_is() {
     let root = tempfile::tempdir().unwrap();
