@@ -320,6 +320,16 @@ const METRICS: &[(&str, Kind, &str)] = &[
     ("quorate_meta_watchers", Gauge, "Clients that follow the cluster map on this node."),
     ("quorate_node_healthy", Gauge, "1 if /health would answer 200, else 0."),
     ("quorate_notice", Gauge, "1 while something on this node needs attention, by kind."),
+    (
+        "quorate_recorder_lost_points_total",
+        Counter,
+        "Points of a metrics recorder that were invalid, found no room in its writer, or failed.",
+    ),
+    (
+        "quorate_recorder_refused_total",
+        Counter,
+        "Uses of a metric that a recorder ignored because it had max_series series.",
+    ),
     ("quorate_session_answer_bytes", Gauge, "Bytes of answers to clients that are not sent yet."),
     (
         "quorate_session_busy_total",
