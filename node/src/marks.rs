@@ -323,10 +323,11 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<(u64, BTreeMap<Key, Mark>, b
     };
     let header = match Header::read(&*file)? {
         Parsed::Header(header) if header.kind == Kind::Marks => header,
-        // The file gets its name only when its header is synced.
-        Parsed::Blank | Parsed::Damaged => return Ok((0, marks, true)),
-        _ => {
-            let text = format!("{} is not a file of repair marks; move it away", path.display());
+        // The file gets its name only when its header is synced, so any other header is damage.
+        Parsed::Blank | Parsed::Damaged | Parsed::Header(_) => return Ok((0, marks, true)),
+        Parsed::Newer(format) => {
+            let path = path.display();
+            let text = format!("{path} has format {format} of a later version; run that version");
             return Err(io::Error::new(io::ErrorKind::InvalidData, text));
         }
     };

@@ -12,7 +12,7 @@ use crate::{
     confirm::confirm,
     fail::Fail,
     replicas::{Health, Replicas},
-    survey::{PATIENCE, Survey},
+    survey::{STATUS_TIMEOUT, Survey},
     table::{bytes, count},
     time::format_time,
 };
@@ -22,7 +22,7 @@ pub(crate) struct Sizes(Replicas);
 
 impl Sizes {
     pub(crate) async fn ask(client: &Client) -> Self {
-        Self(Survey::with_replicas(client, PATIENCE).await.1)
+        Self(Survey::with_replicas(client, STATUS_TIMEOUT).await.1)
     }
 
     /// Describes the data in these groups, such as "2.0 MiB of points in 3 shard groups, from A to B".

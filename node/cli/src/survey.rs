@@ -24,7 +24,7 @@ use tokio::{
 use super::{replicas::Replicas, table::count};
 
 /// Timeout for a node to report its status.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The status of every member; none for a member that did not answer.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +47,7 @@ const REDUNDANT_NOTICES: [&str; 2] = ["journal_stopped", "shards_stopped"];
 impl Survey {
     /// Asks all active members.
     pub(crate) async fn take(client: &Client) -> Self {
-        Self::with_replicas(client, PATIENCE).await.0
+        Self::with_replicas(client, STATUS_TIMEOUT).await.0
     }
 
     /// Asks all active members for their status and their replicas.
@@ -110,7 +110,9 @@ impl Survey {
         let mut asked = JoinSet::new();
         for node in map.active_nodes().filter(|node| wanted(node.id)) {
             let (client, id) = (client.clone(), node.id);
-            asked.spawn(async move { (id, client.admin().node_status(id, PATIENCE).await.ok()) });
+            asked.spawn(
+                async move { (id, client.admin().node_status(id, STATUS_TIMEOUT).await.ok()) },
+            );
         }
         let nodes = asked.join_all().await.into_iter().collect();
         Self { map, nodes, ..Self::default() }

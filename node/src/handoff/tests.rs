@@ -365,7 +365,7 @@ async fn any_flipped_bit_costs_at_most_its_own_hint() {
     assert_eq!(segments(&disk).len(), 2);
     for path in segments(&disk) {
         let bytes = disk.content(&path).unwrap();
-        for bit in 0..bytes.len() * 8 {
+        for bit in (0..bytes.len() * 8).step_by(if soak() { 1 } else { 11 }) {
             let damaged = disk.crash(Keep::All);
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);

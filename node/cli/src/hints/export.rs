@@ -16,7 +16,8 @@ use quorate_protocol::{
 
 use super::holders::{Holders, hint_name, policy_names, stopped, stopped_target};
 use crate::{
-    connect::Connect, fail::Fail, output::Output, series::Series, survey::PATIENCE, table::count,
+    connect::Connect, fail::Fail, output::Output, series::Series, survey::STATUS_TIMEOUT,
+    table::count,
 };
 use quorate_node::tools::info_of;
 
@@ -67,7 +68,7 @@ async fn online(client: &Client, args: &ExportArgs) -> Result<(), Fail> {
     for (holder, target) in holders.pairs() {
         let origin = format!("on {} for {}", holders.name(holder), holders.name(target));
         let request = Hints { target, quarantined: args.quarantined, content: true, limit: 0 };
-        let mut stream = client.admin().hints(holder, request, PATIENCE).await?;
+        let mut stream = client.admin().hints(holder, request, STATUS_TIMEOUT).await?;
         while let Some(hint) = stream.next().await {
             let (info, batch) = hint?;
             let named = info.batch.as_ref().and_then(|batch| policy_names(holders.map(), batch));

@@ -13,7 +13,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    survey::{PATIENCE, Survey, accounting},
+    survey::{STATUS_TIMEOUT, Survey, accounting},
     table::{Table, bytes},
     time::format_time,
 };
@@ -121,7 +121,7 @@ async fn marks(client: &Client, survey: &Survey) -> Result<Vec<(NodeId, MarkInfo
     let mut asked = JoinSet::new();
     for id in survey.answers().map(|node| node.node) {
         let client = client.clone();
-        asked.spawn(async move { (id, client.admin().repair_marks(id, PATIENCE).await) });
+        asked.spawn(async move { (id, client.admin().repair_marks(id, STATUS_TIMEOUT).await) });
     }
     let mut all = Vec::new();
     for (node, marks) in asked.join_all().await {

@@ -15,7 +15,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    survey::PATIENCE,
+    survey::STATUS_TIMEOUT,
     table::{bytes, count, pack, printable},
     tell,
     time::format_time,
@@ -62,7 +62,7 @@ async fn show(client: &Client, args: &ShowArgs) -> Result<(), Fail> {
         // The request asks for one hint more than is shown, to learn whether there are more.
         let limit = if args.limit == 0 { 0 } else { args.limit.saturating_add(1) };
         let request = Hints { target, quarantined: args.quarantined, content: false, limit };
-        let mut stream = client.admin().hints(holder, request, PATIENCE).await?;
+        let mut stream = client.admin().hints(holder, request, STATUS_TIMEOUT).await?;
         let mut shown = 0;
         while let Some(hint) = stream.next().await {
             let (info, _) = hint?;

@@ -20,7 +20,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    connect::Connect, export::node_id, fail::Fail, output::Output, survey::PATIENCE, table::grouped,
+    connect::Connect, export::node_id, fail::Fail, output::Output, survey::STATUS_TIMEOUT,
+    table::grouped,
 };
 
 /// The pause before the command asks again while the cluster copies the node's points.
@@ -91,9 +92,9 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
             "{error}; a node must be up to leave. Remove a dead one with 'quorate node-ctl remove'"
         ))
     };
-    client.node_status(node, PATIENCE).await.map_err(down)?;
+    client.admin().node_status(node, STATUS_TIMEOUT).await.map_err(down)?;
     let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
-    let handed = client.hand_on(node, args.timeout).await.map_err(down)?;
+    let handed = client.admin().transfer_hints(node, args.timeout).await.map_err(down)?;
     if handed.pending > 0 {
         return Err(Fail::failed(format!(
             "{} hints are still on {}; start more nodes and run this command again",
@@ -107,7 +108,7 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
 
 /// Does the copying from here if a member may be too old to do it. Returns whether it did.
 async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> Result<bool, Fail> {
-    let members = client.survey(PATIENCE).await?.members;
+    let members = client.admin().cluster_status(STATUS_TIMEOUT).await?.members;
     let up = || members.iter().filter_map(|(id, answer)| Some((*id, answer.as_ref().ok()?)));
     // Only nodes of protocol 1.3 and later report comparisons. A member that is down may be older.
     if up().filter(|(_, answer)| answer.comparisons.is_some()).count() == members.len() {
@@ -121,11 +122,11 @@ async fn spread_on_released_nodes(client: &Client, node: NodeId, name: &str) -> 
 async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> {
     let bar = ProgressBar::new_spinner();
     let result = loop {
-        match client.change(Change::LeaveNode { node }).await {
+        match client.admin().change_metadata(Change::LeaveNode { node }).await {
             // The cluster would take a node that has died meanwhile for one that is being removed.
             Err(error)
                 if error.code() == Code::NotReady
-                    && client.node_status(node, PATIENCE).await.is_ok() =>
+                    && client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() =>
             {
                 bar.set_message(error.to_string());
             }
@@ -139,12 +140,12 @@ async fn leave_after_copying(client: &Client, node: NodeId) -> Result<(), Fail> 
 
 /// Removes a node without a comparison.
 async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Fail> {
-    match client.change(Change::Leave { node }).await {
+    match client.admin().change_metadata(Change::Leave { node }).await {
         // A cluster that may have members of protocol 1.0 knows only `LeaveNode`, and compares nothing for it.
         Err(error)
             if matches!(error.code(), Code::Unsupported | Code::Malformed | Code::NotReady) =>
         {
-            client.change(Change::LeaveNode { node }).await?
+            client.admin().change_metadata(Change::LeaveNode { node }).await?
         }
         result => result?,
     };

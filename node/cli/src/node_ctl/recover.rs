@@ -17,7 +17,8 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    confirm::confirm, connect::Connect, fail::Fail, output::Output, survey::PATIENCE, table::Table,
+    confirm::confirm, connect::Connect, fail::Fail, output::Output, survey::STATUS_TIMEOUT,
+    table::Table,
 };
 
 const ABOUT: &str = "\
@@ -72,7 +73,7 @@ async fn recover(
     args: &Recover,
 ) -> Result<(Arc<ClusterMap>, NodeId, ClusterId), Fail> {
     let map = client.map();
-    let (looked, standings) = client.recovery(ANSWER).await?;
+    let (looked, standings) = client.admin().recovery_status(ANSWER).await?;
     if let Some(why) = looked.refused {
         return Err(Fail::failed(format!("{why}; nothing was changed")));
     }
@@ -80,7 +81,7 @@ async fn recover(
         eprint!("{}", picture(&map, &standings, looked.newest));
         confirm(WORD)?;
     }
-    let begun = client.recover(looked.newest, ANSWER).await?;
+    let begun = client.admin().recover(looked.newest, ANSWER).await?;
     if let Some(why) = begun.refused {
         return Err(Fail::failed(format!("{why}; nothing was changed")));
     }
@@ -92,7 +93,7 @@ async fn recover(
 async fn wait_led(client: &Client, node: NodeId) -> Result<(), Fail> {
     let end = Instant::now() + LEADER;
     loop {
-        let status = client.node_status(node, PATIENCE).await;
+        let status = client.admin().node_status(node, STATUS_TIMEOUT).await;
         if status.is_ok_and(|status| status.leader == Some(node)) {
             return Ok(());
         }

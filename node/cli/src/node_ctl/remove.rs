@@ -7,7 +7,9 @@ use quorate_client::{Client, Env};
 use quorate_protocol::id::NodeId;
 use serde_json::json;
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, survey::PATIENCE};
+use crate::{
+    connect::Connect, export::node_id, fail::Fail, output::Output, survey::STATUS_TIMEOUT,
+};
 
 const ABOUT: &str = "\
 Use this for a dead node that does not come back. Its shards continue with their other owners, who also
@@ -60,7 +62,7 @@ pub(super) async fn run(args: Remove, env: Env) -> Result<(), Fail> {
 
 async fn remove(client: &Client, args: &Remove) -> Result<NodeId, Fail> {
     let node = node_id(&client.map(), &args.node)?;
-    if client.node_status(node, PATIENCE).await.is_ok() {
+    if client.admin().node_status(node, STATUS_TIMEOUT).await.is_ok() {
         return Err(Fail::failed(format!(
             "node {0} answers; 'quorate node-ctl leave {0}' has it hand its hints on first",
             args.node

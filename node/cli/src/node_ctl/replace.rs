@@ -67,7 +67,7 @@ async fn replace(client: &Client, args: &Replace) -> Result<(NodeId, NodeId), Fa
         zone: node.zone.clone(),
         instance: node.instance,
     };
-    match client.change(change).await? {
+    match client.admin().change_metadata(change).await? {
         Outcome::Refused { detail, .. } => Err(Fail::failed(detail)),
         _ => Ok((old, new)),
     }

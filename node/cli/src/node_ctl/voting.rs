@@ -20,7 +20,7 @@ pub(crate) struct Voting {
 pub(super) async fn run(args: Voting, votes: bool, env: Env) -> Result<(), Fail> {
     let change = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
-        client.change(Change::SetVoting { node, votes }).await?;
+        client.admin().change_metadata(Change::SetVoting { node, votes }).await?;
         Ok(node)
     });
     let node = change.await?;

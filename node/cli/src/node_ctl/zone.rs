@@ -32,7 +32,7 @@ pub(crate) struct Zone {
 pub(super) async fn run(args: Zone, env: Env) -> Result<(), Fail> {
     let change = args.connect.with(&env, async |client| {
         let node = node_id(&client.map(), &args.node)?;
-        client.change(Change::SetZone { node, zone: args.zone.clone() }).await?;
+        client.admin().change_metadata(Change::SetZone { node, zone: args.zone.clone() }).await?;
         Ok(node)
     });
     let node = change.await?;

@@ -122,7 +122,7 @@ async fn compare(client: &Client, args: &DigestArgs, range: DigestRange) -> Resu
 /// Advises how to make these shards equal. Waiting helps only if hints for their owners are pending.
 async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> String {
     let members =
-        client.admin().cluster_status(survey::PATIENCE).await.map(|report| report.members);
+        client.admin().cluster_status(survey::STATUS_TIMEOUT).await.map(|report| report.members);
     let reports = members.into_iter().flatten().filter_map(|(_, said)| said.ok());
     let is_awaited = |lacking: Lacking| {
         // Hints whose shard has not been looked up are listed under shard 0.

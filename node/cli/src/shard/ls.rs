@@ -9,7 +9,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    survey::{PATIENCE, Survey},
+    survey::{STATUS_TIMEOUT, Survey},
     table::{Table, bytes, grouped},
     time::format_time,
 };
@@ -30,7 +30,7 @@ fn ago(now_ns: u64, then_ns: i64) -> String {
 
 pub(super) async fn run(connect: Connect, env: Env) -> Result<(), Fail> {
     let client = connect.open(&env).await?;
-    let (survey, states) = Survey::with_replicas(&client, PATIENCE).await;
+    let (survey, states) = Survey::with_replicas(&client, STATUS_TIMEOUT).await;
     client.close().await;
     let (mut out, now) = (Output::new(), env.clock.wall_ns());
     let mut table = Table::new(&HEADER).with_max_width(100);

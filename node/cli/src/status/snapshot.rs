@@ -7,7 +7,7 @@ use quorate_protocol::id::{NodeId, ShardId};
 
 use crate::{
     replicas::{Health, Replicas},
-    survey::{PATIENCE, Survey},
+    survey::{STATUS_TIMEOUT, Survey},
 };
 
 /// The status of all nodes and of their replicas at one moment.
@@ -18,7 +18,7 @@ pub(super) struct Snapshot {
 
 impl Snapshot {
     pub(super) async fn take(client: &Client) -> Self {
-        Self::within(client, PATIENCE).await
+        Self::within(client, STATUS_TIMEOUT).await
     }
 
     /// Takes a snapshot, and gives each node this long to answer.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, Status, show};
 use crate::{
-    fail::Fail, output::Output, survey::PATIENCE, table::first_few, time::format_duration,
+    fail::Fail, output::Output, survey::STATUS_TIMEOUT, table::first_few, time::format_duration,
 };
 
 /// Time between two snapshots.
@@ -71,7 +71,7 @@ async fn reach(
         sleep(POLL).await;
     };
     // A snapshot must finish even within a short --timeout, so that the error can name the node that did not answer.
-    let timeout = PATIENCE.min(Duration::from_nanos(args.timeout) / 4);
+    let timeout = STATUS_TIMEOUT.min(Duration::from_nanos(args.timeout) / 4);
     loop {
         let status = Snapshot::within(&client, timeout).await;
         let mut unmet = wait.missing(&status);

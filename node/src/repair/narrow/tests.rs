@@ -126,6 +126,10 @@ fn what_has_one_time_or_one_series_is_narrowed_down_too() {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(
+        if std::env::var_os("QUORATE_SOAK").is_some() { 2_000 } else { 32 }
+    ))]
+
     #[test]
     fn a_copy_includes_the_other_afterwards(
         values in prop::collection::vec((any::<u64>(), -50_000_i64..50_000, 0_u8..4), 0..6_000),

@@ -78,7 +78,7 @@ async fn fetch(
         let mut fetched = false;
         for other in others {
             let told = |far: &Repaired| bar.set_message(so_far(far));
-            match client.repair(shard, *other, range, told).await {
+            match client.admin().repair_shard(shard, *other, range, told).await {
                 Ok(report) => match report.unheard.into_iter().next() {
                     None => fetched = true,
                     Some((_, reason)) => why = reason,
