@@ -69,6 +69,7 @@ mod owner_changes;
 mod pauses;
 mod peers;
 mod policies;
+mod proofs;
 mod queries;
 mod reads;
 mod recovery;

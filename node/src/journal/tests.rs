@@ -392,6 +392,26 @@ async fn the_sequence_never_falls_behind_what_shards_have_applied() {
     assert_eq!(append(&opened.journal, 1).await.unwrap(), Sequence(78));
 }
 
+#[tokio::test]
+async fn records_that_are_missing_below_the_fold_of_a_shard_are_reported_as_damage() {
+    let disk = MemoryDisk::new();
+    let first = open(&disk);
+    for index in 1..=5 {
+        append(&first.journal, index).await.unwrap();
+    }
+    // If a shard has folded record 8, the lost records 6 and 7 may have belonged to other shards.
+    for (applied, gaps) in [(5, vec![]), (8, vec![(None, Sequence(5), 3)])] {
+        let home = JournalHome { applied: Sequence(applied), ..home() };
+        let Opened { journal, recovery, records, .. } =
+            try_open(Arc::new(disk.crash(Keep::All)), home).unwrap();
+        assert_eq!(sequences(&records), up_to(5));
+        let found: Vec<_> =
+            recovery.damage.iter().map(|gap| (gap.shard, gap.after, gap.records)).collect();
+        assert_eq!((found, recovery.damaged_records), (gaps, applied - 5));
+        assert_eq!(append(&journal, applied + 1).await.unwrap(), Sequence(applied + 1));
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_appends_on_a_real_disk_share_syncs_and_reach_the_sink_in_order() {
     let directory = tempfile::tempdir().unwrap();
