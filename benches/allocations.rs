@@ -65,7 +65,7 @@ async fn main() {
         Some(file) => builder.file_name(file).build(),
         None => builder.testing().build(),
     };
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let found = loopback::found(dir.path(), 1).await.expect("a node starts");
     let client = database::client(&found, 1).await;
     for (hosts, rows, batches) in PARTS {

@@ -5,9 +5,9 @@
 #   at_rest.sh influx|vm integer|decimal WORKDIR [ROWS] [HOSTS]
 #
 # Needs influxd 1.x or victoria-metrics in the path (Debian packages `influxdb` and `victoria-metrics`), curl and
-# GNU split. Starts the server on loopback with a fresh folder below WORKDIR, writes ROWS rows (default 20,000,000)
+# GNU split. Starts the server on loopback with a fresh directory below WORKDIR, writes ROWS rows (default 20,000,000)
 # of HOSTS hosts (default 1,000) in pieces of 25,000 lines, lets it compact all it will, prints one RES line and
-# removes the folder. Takes 2 GB of disk at most. Both servers are set to compact sooner and further than they
+# removes the directory. Takes 2 GB of disk at most. Both servers are set to compact sooner and further than they
 # would by themselves, which can only make them smaller.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
@@ -53,7 +53,7 @@ began=$SECONDS
   URL="$url/write?db=bench&precision=ns" split -l 25000 --filter='curl -sSf -XPOST --data-binary @- "$URL"'
 loaded=$((SECONDS - began))
 
-# The server's CPU ticks, and what its folder takes: quiet when neither moves for half a minute.
+# The server's CPU ticks, and what its directory takes: quiet when neither moves for half a minute.
 ticks() { awk '{print $14 + $15}' "/proc/$server/stat"; }
 size() { du -sB1 "$dir" | cut -f1; }
 quiet() {

@@ -100,7 +100,7 @@ async fn read(client: &Client, level: Level, rows: u64) {
 
 fn cluster(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("threads");
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder");
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory");
     let (found, client) = runtime.block_on(start(dir.path()));
     let mut group = criterion.benchmark_group("cluster");
     group.sample_size(10).warm_up_time(Duration::from_millis(500));

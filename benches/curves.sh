@@ -5,7 +5,7 @@
 #
 # Runs each point REPETITIONS times (3), in turn, and adds a JSON line per run to DIRECTORY/NAME.jsonl; NAMEs are
 # batch-1, batch-3, hosts-1, hosts-3, tasks-3, points-3, nodes-1, level-3, timeline-loss and timeline-drain; all of them take
-# about half an hour. Then draws an .svg for each file. All nodes run on this machine, data in a temporary folder ($TMPDIR).
+# about half an hour. Then draws an .svg for each file. All nodes run on this machine, data in a temporary directory ($TMPDIR).
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 [ $# -ge 1 ] || { sed -n 2,9p "$0" >&2; exit 2; }

@@ -37,7 +37,7 @@ const GOAL_MS: f64 = 100.0;
 const TIME: i64 = 1_700_000_000_000_000_000;
 const LATER: i64 = TIME + 30 * 86_400 * 1_000_000_000;
 /// How long a cluster may take until all vote.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 fn main() -> Outcome<ExitCode> {
     let args: Vec<String> = std::env::args().skip(1).collect();
@@ -98,7 +98,7 @@ async fn run(root: &TempDir) -> Outcome<Line> {
 
 /// Waits until all three vote.
 async fn settled(client: &Client) -> Outcome<()> {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIME_LIMIT;
     while Instant::now() < end {
         let report = client.survey(Duration::from_secs(2)).await?;
         let votes = |node: &NodeId, role: RaftRole| role != RaftRole::Learner && node.0 > 0;

@@ -87,7 +87,7 @@ impl Plan {
         self.scale.of(full, quick)
     }
 
-    /// A folder of a run's own.
+    /// A directory of a run's own.
     fn scratch(&self) -> Outcome<TempDir> {
         Ok(tempfile::tempdir_in(&self.dir)?)
     }
@@ -136,7 +136,7 @@ fn main() -> Outcome<ExitCode> {
     std::fs::create_dir_all(&plan.dir)?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     let ended = runtime.block_on(run(&plan));
-    // Every run has removed its own folder.
+    // Every run has removed its own directory.
     let _ = std::fs::remove_dir(&plan.dir);
     ended.map(|()| ExitCode::SUCCESS)
 }

@@ -244,7 +244,7 @@ fn main() -> Outcome<ExitCode> {
         }
         print!("{}{}", summary.text(), goals(&summary, &plan, part));
     }
-    // Every run has removed its own folder.
+    // Every run has removed its own directory.
     let _ = std::fs::remove_dir(&plan.dir);
     Ok(ExitCode::SUCCESS)
 }

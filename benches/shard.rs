@@ -109,7 +109,7 @@ fn number(args: &[String], at: usize) -> usize {
 
 fn child(args: &[String]) {
     let (part, args) = args.split_first().expect("a part is named");
-    let dir = Path::new(args.first().expect("a folder is named"));
+    let dir = Path::new(args.first().expect("a directory is named"));
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("threads can be started");
     match part.as_str() {
@@ -136,7 +136,7 @@ fn main() -> ExitCode {
         eprintln!("{USAGE}");
         return ExitCode::from(2);
     };
-    std::fs::create_dir_all(&plan.dir).expect("the folder can be made");
+    std::fs::create_dir_all(&plan.dir).expect("the directory can be made");
     let mut summary = Summary::default();
     let mut goals = String::new();
     if plan.wants("ingest") {

@@ -62,7 +62,7 @@ const LARGE: u64 = 256;
 const WINDOW: u64 = 600_000_000_000;
 
 fn scratch() -> TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
+    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a directory")
 }
 
 fn parts(count: usize) -> Arc<Vec<Bytes>> {
@@ -79,7 +79,7 @@ async fn sum<F: Future<Output = Duration>>(count: u64, mut run: impl FnMut() -> 
     took
 }
 
-/// Few runs, each as long as the last one: they make their data anew.
+/// Few runs, each as long as the last one: they regenerate their data.
 fn settings(group: &mut BenchmarkGroup<'_, WallTime>) {
     group.sample_size(10).sampling_mode(SamplingMode::Flat);
     group.warm_up_time(Duration::from_millis(100)).measurement_time(Duration::from_secs(3));

@@ -45,7 +45,7 @@ const IN_FLIGHT: [usize; 2] = [1, 32];
 /// With segmentation offload or without.
 const MTUS: [(u16, bool); 5] =
     [(1_452, false), (1_452, true), (6_000, true), (9_000, false), (65_000, false)];
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 
 /// Stores nothing and says that it did.
 struct AtOnce;
@@ -171,7 +171,7 @@ async fn ask(connection: Arc<Connection>, payload: Bytes, _place: OwnedSemaphore
         any: false,
         hint_for: vec![],
     };
-    let answer = connection.request(&write, payload, Instant::now() + PATIENCE).await;
+    let answer = connection.request(&write, payload, Instant::now() + TIME_LIMIT).await;
     answer.expect("it is answered");
 }
 

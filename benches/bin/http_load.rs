@@ -113,7 +113,7 @@ fn answer(stream: &mut TcpStream, buffer: &mut Vec<u8>) -> io::Result<u16> {
         let status = head.split(' ').nth(1).and_then(|code| code.parse().ok()).unwrap_or(0);
         let body = head.lines().find_map(|line| line.strip_prefix("content-length:"));
         let body = body.and_then(|length| length.trim().parse().ok()).unwrap_or(0);
-        // An answer in chunks is an error's; whoever gets one connects anew.
+        // An answer in chunks is an error's; a client that gets one connects again.
         if buffer.len() >= end + 4 + body {
             return Ok(status);
         }

@@ -13,7 +13,7 @@ use quorate_protocol::{
 use super::{Outcome, Plan, back::drain, live, ratio, reference::Queue, tell, world::World};
 
 /// Time for one message.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// Rows of large parts: about 64, 200 and 500 KiB.
 pub(crate) const LARGE_ROWS: [u64; 3] = [2_700, 8_500, 21_000];
 
@@ -33,7 +33,7 @@ async fn one_by_one(plan: &Plan, world: &World, parts: &[(PartHeader, Bytes)]) -
         let item = HintItem { shard: header.shard, length: u32::try_from(length)? };
         let request =
             Deliver { meta_index: header.meta_index, deadline_ms: 10_000, items: vec![item] };
-        let deadline = tokio::time::Instant::now() + PATIENCE;
+        let deadline = tokio::time::Instant::now() + TIME_LIMIT;
         let (delivered, _) = connection.request(&request, block.into(), deadline).await?;
         if let Some(error) = delivered.answers.iter().find_map(|answer| answer.error) {
             return Err(format!("a hint was refused: {error}").into());

@@ -13,7 +13,7 @@ use tokio::{
 use super::{Outcome, world::World};
 
 /// Time for one message.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 /// Writes under way at the same time, as many messages as a drain has.
 const WINDOW: usize = 4;
 
@@ -32,7 +32,7 @@ pub(crate) async fn write(
         hint_for: Vec::new(),
     };
     loop {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let (written, _) = connection.request(&request, part.clone(), deadline).await?;
         match written.copy {
             Some(answer) if answer.error.is_none() => return Ok(()),

@@ -2,7 +2,7 @@
 //! every record that is appended and for every record that was sent, all under one mutex.
 //!
 //! Invariant: the same system calls in the same order as there: an append overwrites the 8 bytes at
-//! the end of the file with the length, writes the block, writes the 8 bytes anew, and syncs; an
+//! the end of the file with the length, writes the block, writes the 8 bytes again, and syncs; an
 //! advance rewrites the 8 bytes and syncs. One record is one message.
 
 use std::{

@@ -30,7 +30,7 @@ const THIRD: NodeId = NodeId(3);
 /// Its name, which it keeps.
 const NAME: &str = "n3";
 /// How long anything but a refill may take.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// How long a refill may take.
 const LONG: Duration = Duration::from_secs(1_800);
 const PAUSE: Duration = Duration::from_millis(20);
@@ -79,7 +79,7 @@ impl World {
     }
 
     async fn wait_up(&self, count: usize) -> Outcome<()> {
-        wait("connections", PATIENCE, async || self.client.up().len() == count).await
+        wait("connections", TIME_LIMIT, async || self.client.up().len() == count).await
     }
 
     fn third(&self) -> Outcome<NodeId> {
@@ -98,7 +98,7 @@ impl World {
 
     /// Waits for the copies that are behind their quorum, and for the repair of those that were given up.
     async fn wait_equal(&self) -> Outcome<()> {
-        if !self.client.settle(PATIENCE).await {
+        if !self.client.settle(TIME_LIMIT).await {
             return Err("a write does not end".into());
         }
         for node in self.client.up() {
@@ -109,7 +109,7 @@ impl World {
 
     async fn wait_unmarked(&self, node: NodeId) -> Outcome<()> {
         wait("the end of a mark", LONG, async || {
-            self.client.marks(node, PATIENCE).await.is_ok_and(|marks| marks.is_empty())
+            self.client.marks(node, TIME_LIMIT).await.is_ok_and(|marks| marks.is_empty())
         })
         .await
     }
@@ -123,20 +123,20 @@ impl World {
         let mut batch = Batch::new();
         let (from, to) = self.source.fill(&mut batch)?;
         self.client.write(DATABASE, &batch, &WriteOptions::default()).await?;
-        if !self.client.settle(PATIENCE).await {
+        if !self.client.settle(TIME_LIMIT).await {
             return Err("a write does not end".into());
         }
         for holder in self.client.up() {
             let drop =
                 HintsDo { target: third, action: HintAction::Drop, shard: None, force_any: false };
-            self.client.hints_do(holder, drop, PATIENCE).await?;
+            self.client.hints_do(holder, drop, TIME_LIMIT).await?;
         }
         self.nodes.restart(THIRD).await;
         self.wait_up(3).await?;
         // It needs its own connections, too.
         let look = RepairRange { to: START + 1, mode: RepairMode::Look, ..RepairRange::default() };
         let shard = self.shard()?;
-        wait("a node that can be repaired", PATIENCE, async || {
+        wait("a node that can be repaired", TIME_LIMIT, async || {
             let looked = self.client.repair(shard, third, look, |_| {}).await;
             looked.is_ok_and(|report| report.unheard.is_empty())
         })
@@ -190,7 +190,7 @@ impl World {
     pub(crate) async fn wait_compared(&self) -> Outcome<()> {
         wait("the comparisons", LONG, async || {
             sleep(PAUSE * 10).await;
-            let Ok(survey) = self.client.survey(PATIENCE).await else { return false };
+            let Ok(survey) = self.client.survey(TIME_LIMIT).await else { return false };
             survey.members.into_iter().all(|(_, report)| {
                 let comparisons = report.ok().and_then(|report| report.comparisons);
                 comparisons.is_some_and(|it| {

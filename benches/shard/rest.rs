@@ -129,7 +129,7 @@ pub(crate) async fn write(dir: &Path, values: &str, hosts: usize, reports: usize
 /// The processor time of a dense pass that stores no digests, on a copy of the idle shard.
 async fn dense_without_digests(dir: &Path) -> Duration {
     let (root, shard) = (dir.with_extension("copy"), SHARD.to_string());
-    fs::create_dir_all(root.join(&shard)).expect("the folder can be made");
+    fs::create_dir_all(root.join(&shard)).expect("the directory can be made");
     for name in ["format", "data.mdb"] {
         let from = dir.join("shards").join(&shard).join(name);
         fs::copy(from, root.join(&shard).join(name)).expect("the shard can be copied");

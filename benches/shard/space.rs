@@ -1,4 +1,4 @@
-//! Whether space that is freed is used again: one shard, all of whose rows are written anew with
+//! Whether space that is freed is used again: one shard, all of whose rows are rewritten with
 //! higher versions, ten times over.
 
 use std::{path::Path, sync::Arc};

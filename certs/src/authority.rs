@@ -1,4 +1,4 @@
-//! The cluster's certificate authority: makes itself, nodes and clients.
+//! The cluster's certificate authority: creates its own certificate and issues those of nodes and clients.
 //!
 //! Invariant: everything it signs names its own cluster, ends no later than it does, and says by
 //! its extended key usage on which side of a connection it may stand: nodes on both, clients only
@@ -64,9 +64,9 @@ impl Default for Config {
 pub struct Authority {
     cluster: String,
     config: Config,
-    /// Who is trusted: the CA itself and, during a rollover, its predecessors.
+    /// The trusted roots: the CA itself and, during a rollover, its predecessors.
     roots: Vec<CertificateDer<'static>>,
-    /// The same as text, for every `ca.crt` that is written.
+    /// The roots as PEM text, for every `ca.crt` that is written.
     pem: String,
     validity: Validity,
     issuer: Issuer<'static, KeyPair>,
@@ -76,7 +76,7 @@ impl Authority {
     /// Makes a CA and writes `dir/ca.key` (mode 0600) and `dir/ca.crt`.
     ///
     /// # Errors
-    /// A bad cluster name, files that are there already, or whatever the disk says.
+    /// A bad cluster name, files that are there already, or an I/O error.
     pub fn create(
         dir: &Path,
         cluster: &str,
@@ -139,13 +139,13 @@ impl Authority {
         &self.cluster
     }
 
-    /// What its identities trust, as in every `ca.crt` it writes: usually one certificate.
+    /// The roots that its identities trust, as in every `ca.crt` that it writes: usually one certificate.
     #[must_use]
     pub fn roots(&self) -> &[CertificateDer<'static>] {
         &self.roots
     }
 
-    /// What signs.
+    /// The issuer that signs certificates.
     #[cfg(feature = "forge")]
     pub(crate) fn issuer(&self) -> &Issuer<'static, KeyPair> {
         &self.issuer
@@ -155,7 +155,7 @@ impl Authority {
     /// `sans` is a DNS name or an IP address.
     ///
     /// # Errors
-    /// A bad name, an expired CA, files that are there already, or whatever the disk says.
+    /// A bad name, an expired CA, files that are there already, or an I/O error.
     pub fn issue_node(
         &self,
         dir: &Path,
@@ -233,8 +233,8 @@ impl Authority {
         Ok(self.certify(&identity, names, usages, now, key)?.1.pem())
     }
 
-    /// Puts a certificate, its key unless that is elsewhere, and what its holder must know of others into
-    /// `dir/name`, which it returns.
+    /// Writes a certificate, its key unless that is kept elsewhere, and the files needed to verify peers into
+    /// `dir/name`. Returns that directory.
     pub(crate) fn place(
         &self,
         dir: &Path,
@@ -315,13 +315,13 @@ impl Authority {
     }
 }
 
-/// A number of its own: by default it would follow from the key, so that who is revoked would take along
-/// every later certificate for the same key.
+/// A unique serial number. By default the number would be derived from the key, so revoking one certificate would
+/// revoke every later certificate for the same key.
 fn serial() -> Result<SerialNumber, IssueError> {
     let mut bytes = [0; 16];
     let random = default_provider().secure_random;
     random.fill(&mut bytes).map_err(|_| rustls::Error::FailedToGetRandomBytes)?;
-    // Positive, and never shorter.
+    // Keeps the number positive and its length fixed.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))
 }
@@ -375,7 +375,7 @@ pub(crate) fn params(
     Ok(params)
 }
 
-/// What a request says of its bearer: a name.
+/// The subject of a certificate request, which is only a name.
 pub(crate) fn request_params(name: &str) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -414,7 +414,7 @@ pub enum IssueError {
     /// A client without roles.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// A `--san` that is neither.
+    /// A `--san` that is neither a DNS name nor an IP address.
     #[error("'{0}' is neither a DNS name nor an IP address")]
     San(String),
     /// More `--san` than configured.
@@ -437,7 +437,7 @@ pub enum IssueError {
     /// The CA may not sign at this time.
     #[error("the CA of '{cluster}' is valid from {} to {}: check the clock, or make a new CA with 'quorate certs ca'", validity.not_before, validity.not_after)]
     OutOfTime {
-        /// Whose CA.
+        /// The CA's cluster.
         cluster: String,
         /// When it is valid.
         validity: Validity,
@@ -457,10 +457,10 @@ pub enum IssueError {
         "the old CA is still needed by {names}: renew these with 'quorate certs renew' and bring them to where they are used first"
     )]
     StillOld {
-        /// Whose certificates it has signed.
+        /// The holders whose certificates the old CA has signed.
         names: String,
     },
-    /// A request whose certificate would come beside a key that it is not for.
+    /// The certificate for a request would be written beside a different key.
     #[error("{} is the key of another certificate than the request's: renew that with 'quorate certs renew', or remove the key and sign again", .0.display())]
     OtherKey(PathBuf),
     /// A certificate that would be renewed for the key that it was revoked with.

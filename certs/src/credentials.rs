@@ -31,8 +31,8 @@ use crate::verifier::Revoking;
 
 /// The DNS name that every node's certificate carries and every dialer asks for.
 ///
-/// It is the same for all nodes: addresses and names of nodes change, names may hold characters that
-/// DNS does not, and who answered is told by the identity, not by this.
+/// It is the same for all nodes, because their addresses and names change, and names may hold characters that DNS does
+/// not allow. The identity in the certificate tells which node has answered.
 pub const SERVER_NAME: &str = "quorate-node";
 
 /// A certificate chain with its key, and the CA it trusts. Cheap to clone.
@@ -42,7 +42,7 @@ pub struct Credentials {
     not_after: Moment,
     certified: Arc<CertifiedKey>,
     roots: Arc<RootCertStore>,
-    /// The same, whole: whose lists of revocations count.
+    /// The full certificates of the roots, against which revocation lists are verified.
     trusted: Arc<[CertificateDer<'static>]>,
     revoked: Revocations,
     provider: Arc<CryptoProvider>,
@@ -76,25 +76,25 @@ impl Credentials {
         })
     }
 
-    /// Refuses these besides.
+    /// Also refuses these certificates.
     #[must_use]
     pub fn revoking(mut self, revoked: &Revocations) -> Self {
         self.revoked = self.revoked.union(revoked);
         self
     }
 
-    /// Refuses besides what the list in `dir` says, if that says anything new.
+    /// Also refuses the certificates on the list in `dir`, if it has any new ones.
     pub(crate) fn revoking_by(&self, dir: &Path) -> Result<Option<Self>, LoadError> {
         let all = self.revoked.union(&Revocations::load(dir, &self.trusted, &self.provider)?);
         Ok((all != self.revoked).then(|| self.clone().revoking(&all)))
     }
 
-    /// With the clock of those in use until now, and all that they refuse.
+    /// Takes over the clock and the revocations of the credentials that were in use until now.
     pub(crate) fn succeeding(self, last: &Self) -> Self {
         self.with_time(Arc::clone(&last.time)).revoking(&last.revoked)
     }
 
-    /// Which certificates are refused although their time is not over.
+    /// The revoked certificates.
     #[must_use]
     pub fn revocations(&self) -> &Revocations {
         &self.revoked
@@ -125,7 +125,7 @@ impl Credentials {
         self.not_after
     }
 
-    /// What to warn of, if the certificate ends less than `within` after `now`.
+    /// A warning, if the certificate expires less than `within` after `now`.
     #[must_use]
     pub fn expires_soon(&self, now: UnixTime, within: Duration) -> Option<ExpiresSoon> {
         (Moment::from(now).plus(within.as_secs()) > self.not_after)
@@ -191,7 +191,7 @@ impl Credentials {
     /// `name` is given, that node.
     ///
     /// # Errors
-    /// As there, and for a client or another node.
+    /// As [`Self::verify_peer`], and if the peer is a client or another node.
     pub fn verify_node(
         &self,
         chain: &[CertificateDer<'_>],
@@ -207,9 +207,9 @@ impl Credentials {
         }
     }
 
-    /// Whether the peer of an open connection, whose chain was accepted once, would be let in by these
-    /// credentials too. That its time is over does not end a connection, or a node whose renewal is late
-    /// would fall out of the cluster at once instead of at its next start.
+    /// Whether these credentials also accept the peer of an open connection, whose chain was accepted earlier. Expiry
+    /// does not end a connection. Otherwise a node whose renewal is late would drop out of the cluster at once instead
+    /// of at its next start.
     ///
     /// # Errors
     /// It was revoked, or its CA is not trusted any more, or as [`Self::verify_peer`].
@@ -218,7 +218,7 @@ impl Credentials {
         let Some((leaf, intermediates)) = chain.split_first() else {
             return Err(PeerError::Identity(IdentityError::NoCertificate));
         };
-        // A moment at which its time was not over, whatever the clock says now.
+        // Verifies at a time when the certificate had not expired, whatever the clock says now.
         let begin = u64::try_from(Validity::of(&parse_der(leaf)?).not_before.0).unwrap_or(0);
         let within = UnixTime::since_unix_epoch(Duration::from_secs(begin));
         // Nodes may stand on the dialling side as well, so this judges both.
@@ -248,7 +248,7 @@ impl Credentials {
         Ok(())
     }
 
-    /// The verdict of a handshake on somebody who dials.
+    /// Verifies the dialling side, as a handshake would.
     #[cfg(test)]
     #[cfg(feature = "authority")]
     pub(crate) fn judge(
@@ -259,7 +259,7 @@ impl Credentials {
         self.client_verifier()?.verify_client_cert(&chain[0], &chain[1..], now).map(drop)
     }
 
-    /// The verdict of a handshake on somebody who is dialled.
+    /// Verifies the accepting side, as a handshake would.
     #[cfg(test)]
     #[cfg(feature = "authority")]
     pub(crate) fn judge_dialled(
@@ -330,7 +330,7 @@ fn made_for(
 }
 
 impl fmt::Debug for Credentials {
-    /// Without the key.
+    /// Leaves out the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials")
             .field("identity", &self.identity)
@@ -362,27 +362,27 @@ impl fmt::Display for ExpiresSoon {
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PeerError {
-    /// Its certificate says nothing usable.
+    /// Its certificate has no valid identity.
     #[error("the peer's certificate is not of a Quorate cluster: {0}")]
     Identity(#[from] IdentityError),
-    /// It was thrown out.
+    /// Its certificate was revoked.
     #[error("the certificate of {peer} was revoked (serial number {serial})")]
     Revoked {
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
         /// Which certificate of its chain.
         serial: Serial,
     },
-    /// Its CA, which was trusted when it came, is so no more.
+    /// Its CA was trusted when it connected, but no longer is.
     #[error("the CA that signed the certificate of {peer} is not trusted any more")]
     Distrusted {
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
     },
     /// It belongs to another cluster.
     #[error("the peer is {peer}, but this is cluster '{ours}': check address and certificates")]
     OtherCluster {
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
         /// The name of our cluster.
         ours: String,
@@ -393,7 +393,7 @@ pub enum PeerError {
          one with 'quorate certs'"
     )]
     Usage {
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
         /// `client` or `server`.
         lacks: &'static str,
@@ -401,7 +401,7 @@ pub enum PeerError {
     /// A client listens where a node should.
     #[error("the peer is {peer}, which is not a node: check the address")]
     NotANode {
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
     },
     /// Another node listens at this address.
@@ -409,7 +409,7 @@ pub enum PeerError {
     OtherNode {
         /// The name of the node that was dialled.
         expected: String,
-        /// Who it is.
+        /// The identity of the peer.
         peer: Identity,
     },
 }

@@ -1,4 +1,4 @@
-//! The names of files in a folder of certificates.
+//! The names of files in a directory of certificates.
 
 /// The CA's certificate, in the CA's directory and beside every identity it made.
 pub const CA_CERT: &str = "ca.crt";

@@ -1,11 +1,10 @@
-//! A folder of certificates that is looked at again and again: what a process follows while it runs.
+//! A directory of certificates that a running process polls for changes.
 //!
-//! Invariants: what is in use changes only for files that are whole, belong together and are for the
-//! same holder, so a look in the middle of a renewal changes nothing; what one look alone finds unusable is
-//! not told, since files change one after the other; a whole list of revocations counts whatever is wrong
-//! with the rest; a revocation that was seen stays for as long as the process does, also if the list
-//! disappears. No clock and no task here: whoever follows brings both. Called by the node's and
-//! the client's followers, on a timer and on SIGHUP.
+//! Invariants: the credentials in use are replaced only by files that are complete, belong together and are for the
+//! same holder, so a poll in the middle of a renewal changes nothing. Unusable files are reported only if two polls in
+//! a row find them, because files change one after the other. A complete revocation list takes effect even if the other
+//! files are unusable. A revocation lasts for the life of the process, even if the list disappears. The caller supplies
+//! the clock and the task: nodes and clients poll on a timer and on SIGHUP.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,8 +18,7 @@ use crate::files::{CA_CERT, LEAF_CERT, LEAF_KEY};
 use crate::load::LoadError;
 use crate::revocation::CRL;
 
-/// What tells one state of a file from another: inode, length, and the times of its content and of its
-/// inode in ns.
+/// Identifies a version of a file: its inode, its length, and its modification and change times in ns.
 type Mark = (u64, u64, i128, i128);
 
 #[cfg(unix)]
@@ -31,7 +29,7 @@ fn mark(file: &fs::Metadata) -> Mark {
     (file.ino(), file.len(), times.0, times.1)
 }
 
-/// Where there are no inodes, the time at which the file was made stands for its own.
+/// On systems without inodes, the creation time stands in for the inode's change time.
 #[cfg(not(unix))]
 fn mark(file: &fs::Metadata) -> Mark {
     let ns = |time: std::io::Result<std::time::SystemTime>| {
@@ -41,7 +39,7 @@ fn mark(file: &fs::Metadata) -> Mark {
     (0, file.len(), ns(file.modified()), ns(file.created()))
 }
 
-/// One state of the folder; none for a file that is not there.
+/// One state of the directory; none for a file that is not there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Stamp([Option<Mark>; 4]);
 
@@ -54,18 +52,18 @@ impl Stamp {
     }
 }
 
-/// A folder and what was last taken from it.
+/// A directory of certificates, and the credentials last loaded from it.
 #[derive(Debug)]
 pub struct Folder {
     dir: PathBuf,
     current: Credentials,
     taken: Stamp,
-    /// The state that could not be used when last looked at, and whether that was told.
+    /// The state that the last poll could not use, and whether that was reported.
     unusable: Option<(Stamp, bool)>,
 }
 
 impl Folder {
-    /// Reads the folder for the first time, with a clock to judge peers by if that is not the system's.
+    /// Reads the directory for the first time, with a clock to judge peers by if that is not the system's.
     ///
     /// # Errors
     /// As [`Credentials::load`].
@@ -74,7 +72,7 @@ impl Folder {
         now: UnixTime,
         time: Option<Arc<dyn TimeProvider>>,
     ) -> Result<Self, LoadError> {
-        // Before the files: one that changes in between is read again.
+        // The state is read before the files, so that a file that changes in between is read again.
         let taken = Stamp::of(dir);
         let mut current = Credentials::load(dir, now)?;
         if let Some(time) = time {
@@ -83,24 +81,24 @@ impl Folder {
         Ok(Self { dir: dir.to_owned(), current, taken, unusable: None })
     }
 
-    /// What was last taken.
+    /// The credentials that were last loaded.
     #[must_use]
     pub fn credentials(&self) -> &Credentials {
         &self.current
     }
 
-    /// Where it is.
+    /// The path of the directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Reads the files again if one has changed; gives what is to be used from now on, or nothing. Blocks
-    /// for as long as a few small reads do.
+    /// Reads the files again if any has changed, and returns the new credentials, if there are any. Blocks for a few
+    /// small reads.
     ///
     /// # Errors
-    /// What is wrong with files that two looks in a row could not use, once for each state of them; what was
-    /// in use stays so.
+    /// The problem with files that two polls in a row could not use, reported once for each state of the files. The
+    /// previous credentials stay in use.
     pub fn changed(&mut self, now: UnixTime) -> Result<Option<Credentials>, LoadError> {
         let stamp = Stamp::of(&self.dir);
         if stamp == self.taken {
@@ -112,7 +110,7 @@ impl Folder {
                 self.current = new.clone();
                 Ok(Some(new))
             }
-            // It may become usable without a further change: when its time comes.
+            // The certificate may become valid later, without any change to the files.
             Err(_) if self.unusable == Some((stamp, true)) => Ok(None),
             Err(error) => {
                 let told = self.in_doubt();
@@ -122,17 +120,17 @@ impl Folder {
         }
     }
 
-    /// Whether the last look, and not the one before it, found something unusable: a renewal may be under way,
-    /// and it is worth looking again soon.
+    /// Whether the last poll, but not the one before it, found unusable files. A renewal may be in progress, so the
+    /// caller should poll again soon.
     #[must_use]
     pub fn in_doubt(&self) -> bool {
         matches!(self.unusable, Some((_, false)))
     }
 
-    /// While what is there cannot be used: what was in use, with what the list in the folder revokes besides
-    /// if there is any. Whoever is on it is out, even if the holder's own certificate is there too.
+    /// For use while the files are unusable: the current credentials with any new revocations from the directory's
+    /// list. The list takes effect even if it names the holder's own certificate.
     pub fn revoked(&mut self) -> Option<Credentials> {
-        // What is wrong with the list is told by `changed`.
+        // `changed` reports any problem with the list.
         let new = self.current.revoking_by(&self.dir).ok().flatten()?;
         self.current = new.clone();
         Some(new)

@@ -1,7 +1,7 @@
 //! Certificates that everybody must refuse: for tests, behind the feature `forge`.
 //!
-//! [`Authority`] cannot make any of these, and [`Credentials::load`] would refuse to start with them;
-//! whoever wants to break in does not ask either. Used by the behaviour tests only.
+//! [`Authority`] cannot make any of these, and [`Credentials::load`] would refuse to start with them, but an attacker
+//! would use neither. Used by the behaviour tests only.
 
 use rcgen::{ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose, PKCS_ED25519, SanType};
 use rustls_pki_types::{PrivateKeyDer, UnixTime};
@@ -13,10 +13,10 @@ use crate::{
     validity::{Moment, Validity},
 };
 
-/// A leaf with whatever in it.
+/// A leaf certificate with arbitrary content.
 #[derive(Clone, Debug)]
 pub struct Forgery<'a> {
-    /// Who signs it; nobody: it signs itself.
+    /// The CA that signs it, or `None` for a self-signed certificate.
     pub signer: Option<&'a Authority>,
     /// The URIs among its alternative names; an honest one has one.
     pub uris: Vec<String>,
@@ -26,9 +26,9 @@ pub struct Forgery<'a> {
     pub usages: (bool, bool),
     /// From when to when it is valid.
     pub dates: (UnixTime, UnixTime),
-    /// Who its holder takes itself for, and so which cluster it expects others to be of.
+    /// The identity that its holder assumes, which decides the cluster that it expects of peers.
     pub holder: Identity,
-    /// Whom its holder trusts.
+    /// The roots that its holder trusts.
     pub trusts: &'a Authority,
 }
 

@@ -16,7 +16,7 @@ const SCHEME: &str = "spiffe://";
 /// The longest cluster, node or client name, in bytes: what a common name may hold (RFC 5280).
 pub const MAX_NAME: usize = 64;
 
-/// What somebody may ask a node to do.
+/// A permission to make one kind of request to a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Role {
@@ -331,7 +331,7 @@ pub enum NameError {
     /// Empty or too long; the length in bytes.
     #[error("a name has 1 to {MAX_NAME} bytes, this one has {0}")]
     Length(usize),
-    /// Something else than `[A-Za-z0-9._-]`, or `.` or `..`.
+    /// A character outside `[A-Za-z0-9._-]`, or the name `.` or `..`.
     #[error("name '{0}': use letters, digits, '.', '_' and '-', and not '.' or '..' alone")]
     Characters(String),
 }

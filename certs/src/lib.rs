@@ -1,15 +1,14 @@
 //! Certificates and identities of a Quorate cluster.
 //!
-//! A cluster is one certificate authority ([`authority`]); who somebody is, and what they may do, is
-//! one URI in their certificate ([`identity`]); [`load`] reads and checks what a process is started
-//! with, [`folder`] what it changes to while it runs, [`revocation`] who is thrown out,
-//! [`credentials`] turns it into TLS configurations, [`mod@show`] describes certificates to
-//! people. `SPEC.md`, section 2, is the normative text. Invariants: TLS 1.3 only, both sides
-//! authenticated, no resumption, no early data; a private key is never readable by others and never
-//! replaced unless that was asked for.
+//! A cluster has one certificate authority ([`authority`]). One URI in a certificate says who its holder is and what
+//! the holder may do ([`identity`]). [`load`] reads and checks the certificates that a process starts with, and
+//! [`folder`] reloads them while it runs. [`revocation`] reads the lists of revoked certificates, [`credentials`]
+//! builds TLS configurations, and [`mod@show`] describes certificates to people. `SPEC.md`, section 2, is the normative
+//! text. Invariants: TLS 1.3 only, both sides authenticated, no resumption, no early data. A private key is never
+//! readable by others, and never replaced unless that was asked for.
 //!
-//! What makes certificates, [`authority`] and [`mod@request`], is behind the feature `authority`, which is on by
-//! default and alone needs `rcgen`. Without it this crate loads, judges and follows certificates.
+//! The modules that make certificates, [`authority`] and [`mod@request`], are behind the feature `authority`, which is
+//! on by default and alone needs `rcgen`. Without it this crate loads, verifies and reloads certificates.
 //!
 //! The time is a parameter everywhere. Randomness is not: keys come from the operating system's
 //! generator through aws-lc, so two runs with one seed differ in key bytes (but, with Ed25519, in no

@@ -1,8 +1,8 @@
-//! Reads what a process is started with, and says what is wrong with it before anybody connects.
+//! Reads the certificates that a process starts with, and reports problems before any peer connects.
 //!
-//! Invariant: what loads is accepted by every peer with the same CA at that time; what does not
-//! fails with the file's name and what to do. Files are bounded before they are read. Called by
-//! `quorate` at start and by `authority` to open a CA.
+//! Invariant: credentials that load are accepted at that time by every peer with the same CA. Any others fail with the
+//! file's name and advice on what to do. The size of a file is checked before it is read. Called by `quorate` at start
+//! and by `authority` to open a CA.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -298,7 +298,7 @@ pub enum LoadError {
     /// A file is not there.
     #[error("missing {}: {hint}", file.display())]
     Missing {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// How to make it.
         hint: String,
@@ -306,15 +306,15 @@ pub enum LoadError {
     /// A file cannot be read.
     #[error("cannot read {}: {source}", file.display())]
     Unreadable {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
-        /// What the system answered.
+        /// The I/O error.
         source: io::Error,
     },
     /// A file holds something else than it should.
     #[error("{} cannot be used: {why}; restore it or make it again with 'quorate certs'", file.display())]
     Damaged {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// What is wrong.
         why: String,
@@ -350,41 +350,41 @@ pub enum LoadError {
     /// A certificate in the CA's place that may not sign.
     #[error("{} is not a CA certificate: copy ca.crt from the CA's directory", file.display())]
     NotAnAuthority {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
     },
-    /// Too late.
+    /// The certificate has expired.
     #[error("{} expired on {not_after}: {hint}", file.display())]
     Expired {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// Its last moment.
         not_after: Moment,
         /// How to renew it.
         hint: String,
     },
-    /// Thrown out.
+    /// The certificate was revoked.
     #[error("{} was revoked: {hint}", file.display())]
     Revoked {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// How to make another.
         hint: String,
     },
-    /// A certificate of somebody else in the place of the one in use.
+    /// The certificate in use was replaced by that of another holder.
     #[error("{} is for {is}, but this process is {was}: restart it to use the new identity", file.display())]
     OtherHolder {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// Who it was for.
         was: Box<Identity>,
         /// Who it is for now.
         is: Box<Identity>,
     },
-    /// Too early: more likely a clock than a certificate.
+    /// The certificate is not valid yet, which more likely means a wrong clock than a wrong certificate.
     #[error("{} is valid only from {not_before}, and here it is {now}: set this machine's clock", file.display())]
     NotYetValid {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// Its first moment.
         not_before: Moment,
@@ -394,7 +394,7 @@ pub enum LoadError {
     /// No identity in the certificate.
     #[error("{}: {source}; make it with 'quorate certs'", file.display())]
     Identity {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
         /// What is wrong.
         source: IdentityError,
@@ -402,9 +402,9 @@ pub enum LoadError {
     /// Peers would refuse it for another reason, such as a usage it was not made for.
     #[error("peers would not accept {}: {source}; {hint}", file.display())]
     NotAccepted {
-        /// Which.
+        /// The path of the file.
         file: PathBuf,
-        /// What they would say.
+        /// The error that peers would report.
         source: rustls::Error,
         /// How to mend it.
         hint: String,

@@ -1,8 +1,8 @@
 //! Puts finished files into a directory, whole or not at all.
 //!
-//! Invariant: a file appears under its name only when all its bytes are on the disk, with its final
-//! mode from the first byte on; without [`Existing::Replace`] nothing that has the name is touched,
-//! whoever else is writing at the time. Called by `authority`.
+//! Invariant: a file appears under its name only when all its bytes are on the disk, and it has its final mode from the
+//! start. Without [`Existing::Replace`], an existing file is never touched, even if another process is writing at the
+//! same time. Called by `authority`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -23,7 +23,7 @@ pub enum Existing {
 pub(crate) struct NewFile<'a> {
     /// Its name within the directory.
     pub(crate) name: &'a str,
-    /// All of it.
+    /// Its whole content.
     pub(crate) content: &'a str,
     /// Whether only its owner may read it (mode 0600 instead of 0644). Where files have no modes, the rights of
     /// the directory hold.
@@ -47,12 +47,12 @@ pub enum PublishError {
     /// A file of that name is there.
     #[error("{} already exists: --force replaces it", .0.display())]
     Exists(PathBuf),
-    /// The file system said no.
+    /// The file system returned an error.
     #[error("cannot write {}: {source}", file.display())]
     Io {
         /// What was being written.
         file: PathBuf,
-        /// What the system answered.
+        /// The I/O error.
         source: io::Error,
     },
 }
@@ -104,7 +104,7 @@ pub(crate) fn publish(
     }
 }
 
-/// Makes the names in a directory last. Where a directory cannot be opened as a file, the system sees to it.
+/// Makes the names in a directory durable. Systems that cannot open a directory as a file do this themselves.
 fn sync_dir(dir: &Path) -> io::Result<()> {
     if cfg!(unix) { File::open(dir)?.sync_all() } else { Ok(()) }
 }
@@ -146,7 +146,7 @@ impl Staged {
         Err(io::ErrorKind::AlreadyExists.into())
     }
 
-    /// Takes the final name; a link, unlike a rename, fails if somebody has it.
+    /// Takes the final name. A link, unlike a rename, fails if the name exists.
     fn link(&self, path: &Path) -> io::Result<()> {
         fs::hard_link(&self.0, path)
     }

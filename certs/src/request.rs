@@ -1,8 +1,8 @@
 //! Certificates for keys that never leave their host: a request is made there, and signed elsewhere.
 //!
-//! Invariant: of a request the CA takes the public key, the name and the DNS names and addresses, all of
-//! them checked as if they had been typed; what its bearer becomes, a node or a client of what roles,
-//! is decided by whoever signs. Called by `quorate certs request|sign`.
+//! Invariant: the CA takes only the public key, the name, and the DNS names and addresses from a request, and checks
+//! them like command-line input. The signer decides whether the requester becomes a node or a client, and with which
+//! roles. Called by `quorate certs request|sign`.
 
 use std::fs;
 use std::net::IpAddr;
@@ -25,7 +25,7 @@ pub const REQUEST: &str = "tls.csr";
 /// The largest request that is read, in bytes.
 const MAX_REQUEST: u64 = 64 << 10;
 
-/// What the bearer of a request becomes.
+/// The kind of identity that a request is granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bearer {
     /// A node.
@@ -37,7 +37,7 @@ pub enum Bearer {
 /// Makes a key and a request for it: `dir/name/{tls.key,tls.csr}`; returns `dir/name`. Needs no CA.
 ///
 /// # Errors
-/// A bad name, files that are there already, or whatever the disk says.
+/// A bad name, files that are there already, or an I/O error.
 pub fn request(
     dir: &Path,
     name: &str,
@@ -75,7 +75,7 @@ impl Authority {
             return Err(bad("it is too large"));
         }
         let pem = fs::read_to_string(file).map_err(unreadable)?;
-        // Whoever made it has the key: its signature is checked here.
+        // This checks the request's signature, which proves that the requester has the key.
         let asked = CertificateSigningRequestParams::from_pem(&pem)
             .map_err(|error| bad(&error.to_string()))?;
         let algorithms = [&PKCS_ED25519, &PKCS_ECDSA_P256_SHA256, &PKCS_ECDSA_P384_SHA384];
@@ -134,7 +134,7 @@ mod tests {
         let sans = ["n1.example.org".to_owned(), "10.0.0.1".to_owned()];
         let made = request(host.path(), "n1", &sans, Existing::Refuse).unwrap();
         assert!(request(host.path(), "n1", &sans, Existing::Refuse).is_err());
-        // Only this travels.
+        // Only the request leaves the host.
         let travels = offline.path().join("n1.csr");
         fs::copy(made.join(REQUEST), &travels).unwrap();
         assert!(!fs::read_to_string(&travels).unwrap().contains("PRIVATE"));
@@ -203,7 +203,7 @@ mod tests {
         let ca = ca.finish_rollover(pki, Config::default()).unwrap();
         bring(&[LEAF_CERT, CA_CERT]).unwrap();
 
-        // Whoever has a revoked key gets no more certificates for it.
+        // A revoked key gets no more certificates.
         let serial = ca.serial(pki, "n1").unwrap();
         ca.revoke(pki, &[serial], now()).unwrap();
         let error = ca.renew(pki, "n1", now()).unwrap_err().to_string();
@@ -211,7 +211,7 @@ mod tests {
         let made = request(host.path(), "n1", &sans, Existing::Replace).unwrap();
         let file = made.join(REQUEST);
         ca.sign_request(pki, &file, Bearer::Node, now(), Existing::Replace).unwrap();
-        // With what is revoked, which a host that comes later must know too.
+        // The revocation list is included, because a host that is added later needs it too.
         bring(&[LEAF_CERT, CA_CERT, crate::revocation::CRL]).unwrap();
         ca.renew(pki, "n1", now()).unwrap();
     }

@@ -1,10 +1,9 @@
-//! Which certificates count no more although their time is not over: the lists in `ca.crl`.
+//! Revoked certificates: the lists in `ca.crl`.
 //!
-//! Invariants: a list counts only if a CA in the `ca.crt` beside it has signed it; a list that is over
-//! its `nextUpdate` goes on counting, because a network without the newest list is no reason to let in
-//! who was thrown out. Serial numbers are told apart whoever issued them, so that after a rollover the
-//! new CA speaks for the certificates of the old one too. Read by `load`, asked by `verifier` in every
-//! handshake and by `credentials` about open connections.
+//! Invariants: a list counts only if a CA in the `ca.crt` beside it has signed it. A list still counts after its
+//! `nextUpdate`, because the lack of a newer list is no reason to accept a revoked certificate. Serial numbers are
+//! compared without regard to their issuer, so that after a rollover the new CA can revoke the old CA's certificates
+//! too. `load` reads the lists, `verifier` checks them in every handshake, and `credentials` checks open connections.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -70,7 +69,7 @@ impl fmt::Display for Serial {
     }
 }
 
-/// The serial numbers that count no more. Cheap to clone.
+/// The revoked serial numbers. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Revocations(Arc<BTreeSet<Serial>>);
 
@@ -108,19 +107,19 @@ impl Revocations {
         self.0.is_empty()
     }
 
-    /// How many are.
+    /// The number of revoked certificates.
     #[must_use]
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// Whether this one is.
+    /// Whether this serial number is revoked.
     #[must_use]
     pub fn contains(&self, serial: &Serial) -> bool {
         self.0.contains(serial)
     }
 
-    /// What is revoked here or there.
+    /// The union of both sets.
     #[must_use]
     pub fn union(&self, other: &Self) -> Self {
         if other.0.is_subset(&self.0) {
@@ -183,7 +182,7 @@ pub(crate) fn parse_list<'a>(
     let Ok(([], list)) = x509_parser::parse_x509_crl(der) else {
         return Err(damaged(file, "a revocation list in it is damaged"));
     };
-    // Such as one that says that it is about some certificates only, or about changes since another.
+    // For example, an extension that limits the list to some certificates, or makes it a delta list.
     if list.extensions().iter().any(|extension| extension.critical) {
         return Err(damaged(file, "a revocation list in it is not about all certificates"));
     }

@@ -140,7 +140,7 @@ pub fn show(path: &Path, now: UnixTime) -> Result<Vec<CertificateInfo>, LoadErro
     Ok(shown)
 }
 
-/// Who is on the lists beside a file.
+/// The serial numbers on the revocation lists beside a file.
 fn beside(file: &Path) -> Result<Revocations, LoadError> {
     let dir = file.parent().unwrap_or(Path::new(""));
     let ca = dir.join(CA_CERT);

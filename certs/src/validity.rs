@@ -1,7 +1,7 @@
-//! When a certificate may be used, as seconds since the Unix epoch, and how that is said.
+//! The validity period of a certificate, in seconds since the Unix epoch, and its formatting.
 //!
-//! Invariant: no clock here; whoever asks brings the time. Called by `authority`, `load`,
-//! `credentials` and `show`.
+//! Invariant: this module reads no clock; the caller supplies the time. Called by `authority`, `load`, `credentials`
+//! and `show`.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ impl Moment {
         ASN1Time::from_timestamp(self.0).ok()
     }
 
-    /// `seconds` later, or as late as can be said.
+    /// `seconds` later, but not after the last time that X.509 can express.
     pub(crate) fn plus(self, seconds: u64) -> Self {
         Self(self.0.saturating_add_unsigned(seconds))
     }
@@ -58,14 +58,14 @@ pub struct Validity {
     pub not_after: Moment,
 }
 
-/// Where a moment lies.
+/// Where a moment lies relative to the validity period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     /// The certificate may be used.
     Valid,
-    /// Its time has not come.
+    /// The certificate is not valid yet.
     NotYetValid,
-    /// Its time is over.
+    /// The certificate has expired.
     Expired,
 }
 

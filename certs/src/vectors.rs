@@ -1,4 +1,4 @@
-//! Holds this crate against the vectors in its specification, in both directions where there are two.
+//! Checks this crate against the vectors in its specification, encoding and decoding where both apply.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,7 @@
-//! What judges a peer's certificate during the handshake: the usual rules, then the revocations.
+//! Verifies a peer's certificate during the handshake: first by the usual rules, then against the revocations.
 //!
-//! Invariant: nobody passes whom the wrapped verifier refuses. A revoked peer is told so by the TLS
-//! alert `certificate_revoked`. Made by `credentials` for every configuration.
+//! Invariant: a peer that the wrapped verifier refuses is never accepted. A revoked peer gets the TLS alert
+//! `certificate_revoked`. Made by `credentials` for every configuration.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::revocation::{Revocations, Serial};
 
-/// A verifier of rustls, and who is refused besides.
+/// A verifier of rustls, and the revoked certificates to refuse in addition.
 #[derive(Debug)]
 pub(crate) struct Revoking<V: ?Sized> {
     revoked: Revocations,

@@ -14,10 +14,9 @@
 //!   confirms. `succeed` founds a new group after the majority is lost.
 //! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
 //!
-//! Invariants: whatever a node has shown in its map is committed and never taken back; one node
-//! bootstraps a cluster, once; a directory belongs to one node id for ever. Elections need no
-//! randomness: each node has a fixed timeout, staggered by id (see [`MetaConfig`]), and a tie goes
-//! to the larger id.
+//! Invariants: a map that a node has published is committed and never taken back. A cluster is bootstrapped once, by
+//! one node. A directory belongs to one node id for ever. Elections need no randomness: each node has a fixed timeout,
+//! staggered by id (see [`MetaConfig`]), and a tie goes to the larger id.
 
 mod append;
 mod command;
@@ -181,7 +180,7 @@ impl Meta {
         self.feed.watch()
     }
 
-    /// What leads from the map at `after` to the newest one of this node.
+    /// The updates that lead from the map at `after` to this node's newest map.
     #[must_use]
     pub fn since(&self, after: MetaIndex) -> News {
         self.feed.since(after)
@@ -225,7 +224,7 @@ impl Meta {
             Change::CreateToken { .. } | Change::GrantToken { .. } | Change::RevokeToken { .. }
         );
         if of_tokens && command.change.minor() > self.level() && self.leads().is_some() {
-            // In the log, a refused one would keep nodes of earlier versions out as well.
+            // In the log, even a refused change would keep nodes of earlier versions out.
             let mut map = ClusterMap::clone(&self.map());
             let index = map.index;
             let outcome = state::apply(&mut map, index.0, &command);
@@ -234,7 +233,7 @@ impl Meta {
             }
         }
         if self.stall.is_on() {
-            // Raft would only answer when there is room.
+            // Raft would not answer until the disk has room again.
             let other = self.leader().filter(|leader| Some(leader.id) != self.node());
             return Err(other.map_or(MetaError::NoLeader, |leader| MetaError::Forward { leader }));
         }
@@ -282,7 +281,7 @@ impl Meta {
         map.index.0 > 0 && self.gate.check_minor(map, minor, None).is_ok()
     }
 
-    /// Whether this is not known yet; see [`Meta::note_minor`].
+    /// Whether this node's version differs from the recorded one; see [`Meta::note_minor`].
     pub(crate) fn is_news(&self, node: NodeId, minor: u16) -> bool {
         self.gate.is_news(node, minor)
     }
@@ -334,10 +333,9 @@ impl Meta {
         self.raft.get()?.1.metrics().borrow().current_leader.map(NodeId)
     }
 
-    /// Why this node has no leader to count on, if so: it knows none, or it leads and no majority has
-    /// answered it for as long as others wait before they elect another, or it has heard of none for
-    /// as long. The last is how a node without a vote notices: it elects nobody, so Raft has it go on
-    /// with the last leader that it knew.
+    /// Why this node has no usable leader, if it has none. Either it knows no leader, or it leads and no majority has
+    /// answered it for two election timeouts, or it has heard from no leader for that long. A non-voter notices only in
+    /// the last way: it never campaigns, so Raft keeps reporting the last leader that it knew.
     #[must_use]
     pub fn leaderless(&self) -> Option<&'static str> {
         let Some((_, raft)) = self.raft.get() else {
@@ -352,12 +350,12 @@ impl Meta {
             return Some("no leader is known: more than half of the voting nodes must be up");
         }
         // The lease and the timeout, as for a follower.
-        let patience = 2 * self.config.election_timeout_ms;
+        let silence_limit_ms = 2 * self.config.election_timeout_ms;
         if metrics.state != openraft::ServerState::Leader {
-            let silent = self.heard.silence() >= Duration::from_millis(patience);
+            let silent = self.heard.silence() >= Duration::from_millis(silence_limit_ms);
             return silent.then_some("the last known leader has fallen silent");
         }
-        let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < patience);
+        let answered = metrics.millis_since_quorum_ack.is_some_and(|ms| ms < silence_limit_ms);
         (!answered).then_some("this node leads, and no majority answers it")
     }
 
@@ -366,7 +364,7 @@ impl Meta {
         self.heard.is_led() || self.leads().is_some()
     }
 
-    /// Whether this node shall not campaign. Who may have its vote is decided before a message gets here.
+    /// Sets whether this node is barred from campaigning. Vote requests are filtered before they get here.
     pub(crate) fn hold_elections(&self, held: bool) {
         self.heard.hold(held);
         if let Some((_, raft)) = self.raft.get() {
@@ -416,14 +414,14 @@ impl Meta {
         let metrics = raft.metrics();
         let state = metrics.borrow().running_state.clone();
         match state {
-            // Its task is gone without a word.
+            // Raft's task has ended without reporting an error.
             Ok(()) if metrics.has_changed().is_err() => Some("its task has panicked".to_owned()),
             Ok(()) | Err(Fatal::Stopped) => None,
             Err(error) => Some(error.to_string()),
         }
     }
 
-    /// Whether another process on the same files may do better than one whose group has stopped.
+    /// Whether a restart on the same files may help after the Raft group has stopped.
     #[must_use]
     pub fn restart_helps(&self) -> bool {
         self.failure().is_some() && !self.stall.is_damaged()
@@ -461,7 +459,8 @@ impl Meta {
     pub async fn serve(&self, op: RaftOp, payload: &[u8]) -> Result<Bytes, MetaError> {
         let (_, raft) = self.raft.get().ok_or(MetaError::NotStarted)?;
         if self.stall.is_on() {
-            // Raft would keep it until there is room. Late, since some askers ask again at once.
+            // Raft would hold the message until the disk has room. The refusal is delayed, because some senders retry
+            // at once.
             tokio::time::sleep(Duration::from_millis(self.config.heartbeat_ms / 2)).await;
             return Err(MetaError::Disk);
         }

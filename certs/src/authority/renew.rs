@@ -1,8 +1,8 @@
-//! A new certificate and key for somebody who has one: `quorate certs renew`.
+//! Renews an existing certificate and its key: `quorate certs renew`.
 //!
-//! Invariants: the new one says of its holder exactly what the old one said. Where the key is here, it is a
-//! new one too: a key that was copied somewhere is worth nothing once its certificate is revoked. Where the
-//! key never was here it stays, unless its certificate is revoked.
+//! Invariants: the new certificate describes its holder exactly as the old one did. If the key is in the directory, it
+//! is replaced too, so that a stolen copy is worthless once its certificate is revoked. A key that is kept elsewhere
+//! stays in use, unless its certificate is revoked.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -73,10 +73,10 @@ impl Authority {
         }
     }
 
-    /// Who has a folder in `dir`, by name.
+    /// The names of the holders that have a directory in `dir`.
     ///
     /// # Errors
-    /// If the folder cannot be listed.
+    /// If the directory cannot be listed.
     pub fn names(dir: &Path) -> Result<Vec<String>, IssueError> {
         let unreadable = |source| LoadError::Unreadable { file: dir.to_owned(), source };
         let mut names = Vec::new();

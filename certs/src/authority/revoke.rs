@@ -1,8 +1,8 @@
-//! Throwing somebody out: `quorate certs revoke`.
+//! Revokes certificates: `quorate certs revoke`.
 //!
-//! Invariant: a list only grows; what was revoked once, also by a CA before this one, stands in every
-//! later list. The list is good for as long as the CA is, because whoever did not get a newer one must go
-//! on refusing whom it names.
+//! Invariant: the revocation list only grows. A certificate that was revoked once, even by an earlier CA, is on every
+//! later list. The list is valid for as long as the CA is, because a process that gets no newer list must keep refusing
+//! the certificates on it.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -16,16 +16,16 @@ use crate::publish::{Existing, NewFile, publish};
 use crate::revocation::{CRL, Serial, parse_list, read_lists};
 use crate::validity::{Moment, Standing};
 
-/// Who is thrown out, and since when.
+/// The revoked certificates, each with the time of its revocation.
 pub(super) type Entries = BTreeMap<Serial, Moment>;
 
 impl Authority {
-    /// Puts certificates on the list `dir/ca.crl`, and the list beside every certificate in `dir`. Nodes and
-    /// clients that follow their folders refuse them when the list has reached them. Returns how many are
-    /// on it.
+    /// Adds certificates to the list `dir/ca.crl`, and copies the list beside every certificate in `dir`. Nodes and
+    /// clients that watch their directories refuse these certificates once the list has reached them. Returns the
+    /// number of certificates on the list.
     ///
     /// # Errors
-    /// An expired CA, a damaged list, or whatever the disk says.
+    /// An expired CA, a damaged list, or an I/O error.
     pub fn revoke(
         &self,
         dir: &Path,
@@ -53,7 +53,7 @@ impl Authority {
         Ok(serial.ok_or_else(|| damaged(&file, "it has no serial number"))?)
     }
 
-    /// Signs the list that is there as its own, under the next number; nothing where there is none.
+    /// Signs the existing list again with this CA, under the next number. Does nothing if there is no list.
     pub(super) fn take_over_list(
         &self,
         dir: &Path,
@@ -109,7 +109,7 @@ impl Authority {
     }
 }
 
-/// Who is on the lists in `dir`, and the highest of their numbers; 0 without a list.
+/// The entries of the lists in `dir`, and the highest list number, which is 0 without a list.
 fn read(dir: &Path) -> Result<(Entries, u64), IssueError> {
     let file = dir.join(CRL);
     let (mut entries, mut highest) = (Entries::new(), 0);

@@ -1,8 +1,8 @@
-//! A new CA in place of one that runs: `quorate certs rollover`.
+//! Replaces the CA of a running cluster: `quorate certs rollover`.
 //!
-//! Order, each step everywhere before the next: all trust both CAs; all have certificates of the new one;
-//! nobody trusts the old one. Invariant: the last step is refused while a certificate in the folder would
-//! lose its CA by it.
+//! There are three steps, and each must finish everywhere before the next begins. First every process trusts both CAs,
+//! then every process gets a certificate from the new CA, and finally the old CA is no longer trusted. Invariant: the
+//! last step is refused while a certificate in the directory still depends on the old CA.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ impl Authority {
     /// in `dir` name both, and the new one signs. The old key is gone.
     ///
     /// # Errors
-    /// A rollover that is under way, or whatever the disk says.
+    /// A rollover that is under way, or an I/O error.
     pub fn roll_over(self, dir: &Path, now: UnixTime) -> Result<Self, IssueError> {
         if self.roots.len() > 1 {
             return Err(IssueError::Rollover { cas: self.roots.len() });
@@ -28,12 +28,12 @@ impl Authority {
         next.pem.push_str(&self.pem);
         next.roots.extend(self.roots);
         let list = next.take_over_list(dir, now)?;
-        // Who has the new certificates and the old list goes on with both; the other way round would not.
+        // A process can work with the new certificates and the old list, but not the other way round.
         let mut files = vec![NewFile::public(CA_CERT, &next.pem)];
         files.extend(list.as_ref().map(|list| NewFile::public(CRL, list)));
         let key = next.issuer.key().serialize_pem();
-        // A CA's key without its certificate is of no use, and a certificate that nobody needs yet harms
-        // nobody: if this is cut short, the key's own CA is in the file in any case.
+        // The certificate is written before the key. A key without its certificate is useless, while an unused
+        // certificate is harmless, so after a crash the file still holds the certificate of the stored key.
         publish(dir, &[files.remove(0), NewFile::secret(CA_KEY, &key)], Existing::Replace)?;
         let mut all = vec![NewFile::public(CA_CERT, &next.pem)];
         all.append(&mut files);
@@ -44,7 +44,7 @@ impl Authority {
     /// Ends a rollover: from now on only this CA is in the `ca.crt` of `dir` and of all in it.
     ///
     /// # Errors
-    /// A certificate in `dir` that another CA has signed, or whatever the disk says.
+    /// A certificate in `dir` that another CA has signed, or an I/O error.
     pub fn finish_rollover(self, dir: &Path, config: Config) -> Result<Self, IssueError> {
         let own = self.roots.iter().position(|root| self.is(root));
         let Some(pem) = own.filter(|_| self.roots.len() > 1).and_then(|at| section(&self.pem, at))

@@ -109,7 +109,7 @@ fn members_of_one_cluster_see_each_others_identity() {
 
 #[test]
 fn another_ca_is_refused_by_either_side() {
-    // The same name, too: then the names of the issuers agree and only the signature tells.
+    // Both CAs have the same name, so only the signature tells them apart.
     for (name, expected) in
         [("c", CertificateError::BadSignature), ("d", CertificateError::UnknownIssuer)]
     {
@@ -153,7 +153,7 @@ fn a_client_cannot_pose_as_a_node() {
     let (app, thief) = (client(&ca, "app"), client(&ca, "thief"));
     let outcome = between(&app, &thief);
     assert!(outcome.dialler.is_err());
-    // Should another CA tool have let it: the identity still does not.
+    // Even if another CA tool had allowed this usage, the identity does not.
     assert!(matches!(app.verify_node(thief.chain(), None), Err(PeerError::NotANode { .. })));
 }
 

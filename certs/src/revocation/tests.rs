@@ -1,4 +1,4 @@
-//! Lists that are taken and lists that are not.
+//! Tests which revocation lists are accepted.
 
 use std::fs;
 use std::time::Duration;
@@ -13,12 +13,12 @@ fn now() -> UnixTime {
     UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000))
 }
 
-struct Place {
+struct Fixture {
     dir: tempfile::TempDir,
     ca: Authority,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let ca = Authority::create(dir.path(), "prod", Config::default(), now(), Existing::Refuse)
@@ -52,11 +52,11 @@ fn serial_numbers_are_one_however_they_are_written() {
 
 #[test]
 fn who_is_revoked_is_refused_in_the_handshake_and_afterwards_and_nobody_else_is() {
-    let place = Place::new();
-    let app = place.load("app").unwrap();
-    let n2 = place.load("n2").unwrap();
-    assert_eq!(place.revoke("app"), 1);
-    let n1 = place.load("n1").unwrap();
+    let fixture = Fixture::new();
+    let app = fixture.load("app").unwrap();
+    let n2 = fixture.load("n2").unwrap();
+    assert_eq!(fixture.revoke("app"), 1);
+    let n1 = fixture.load("n1").unwrap();
     assert_eq!(n1.revocations().len(), 1);
 
     let verdict = n1.judge(app.chain(), now());
@@ -66,46 +66,46 @@ fn who_is_revoked_is_refused_in_the_handshake_and_afterwards_and_nobody_else_is(
     assert!(matches!(n1.verify_peer(app.chain()), Err(PeerError::Revoked { .. })));
     n1.judge(n2.chain(), now()).unwrap();
     n1.still_accepts(n2.chain()).unwrap();
-    assert!(matches!(place.load("app"), Err(LoadError::Revoked { .. })));
+    assert!(matches!(fixture.load("app"), Err(LoadError::Revoked { .. })));
 
-    // As somebody who is dialled.
-    assert_eq!(place.revoke("n2"), 2);
-    let n1 = place.load("n1").unwrap();
+    // The same holds on the accepting side.
+    assert_eq!(fixture.revoke("n2"), 2);
+    let n1 = fixture.load("n1").unwrap();
     assert_eq!(
         n1.judge_dialled(n2.chain(), now()).unwrap_err(),
         Error::InvalidCertificate(CertificateError::Revoked)
     );
-    // A new one is another one.
-    place.ca.renew(place.dir.path(), "n2", now()).unwrap();
-    let n2 = place.load("n2").unwrap();
+    // A renewed certificate has another serial number.
+    fixture.ca.renew(fixture.dir.path(), "n2", now()).unwrap();
+    let n2 = fixture.load("n2").unwrap();
     n1.judge_dialled(n2.chain(), now()).unwrap();
     assert_eq!(n2.revocations().len(), 2, "the list goes with it");
 }
 
 #[test]
 fn that_its_time_is_over_ends_no_open_connection_but_lets_nobody_in() {
-    let place = Place::new();
-    let (n1, app) = (place.load("n1").unwrap(), place.load("app").unwrap());
+    let fixture = Fixture::new();
+    let (n1, app) = (fixture.load("n1").unwrap(), fixture.load("app").unwrap());
     let later = UnixTime::since_unix_epoch(Duration::from_secs(1_840_000_000));
     n1.still_accepts(app.chain()).unwrap();
     assert!(n1.judge(app.chain(), later).is_err());
-    let other = Place::new().load("app").unwrap();
+    let other = Fixture::new().load("app").unwrap();
     let distrusted = n1.still_accepts(other.chain()).unwrap_err();
     assert!(matches!(distrusted, PeerError::Distrusted { .. }), "{distrusted}");
 }
 
 #[test]
 fn a_list_of_somebody_else_or_half_of_one_is_refused() {
-    let place = Place::new();
-    place.revoke("app");
-    let file = place.dir.path().join("n1").join(CRL);
+    let fixture = Fixture::new();
+    fixture.revoke("app");
+    let file = fixture.dir.path().join("n1").join(CRL);
     let good = fs::read_to_string(&file).unwrap();
-    place.load("n1").unwrap();
+    fixture.load("n1").unwrap();
 
-    let other = Place::new();
+    let other = Fixture::new();
     other.revoke("app");
     let foreign = fs::read(other.dir.path().join(CRL)).unwrap();
-    let certificate = fs::read(place.dir.path().join("ca.crt")).unwrap();
+    let certificate = fs::read(fixture.dir.path().join("ca.crt")).unwrap();
     let cut = good.len() / 2;
     for (content, why) in [
         (&foreign[..], "has signed it"),
@@ -114,14 +114,14 @@ fn a_list_of_somebody_else_or_half_of_one_is_refused() {
         (&certificate, "something else"),
     ] {
         fs::write(&file, content).unwrap();
-        let error = place.load("n1").unwrap_err().to_string();
+        let error = fixture.load("n1").unwrap_err().to_string();
         assert!(error.contains(why) && error.contains("ca.crl"), "{error}");
     }
 
     // Any changed byte of what is signed.
-    let der = read_lists(&place.dir.path().join(CRL)).unwrap().remove(0);
+    let der = read_lists(&fixture.dir.path().join(CRL)).unwrap().remove(0);
     let provider = rustls::crypto::aws_lc_rs::default_provider();
-    let root = &place.ca.roots()[0];
+    let root = &fixture.ca.roots()[0];
     let root = parse_der(root).unwrap();
     let list = parse_list(&file, &der).unwrap();
     assert!(signed_by(&list, &root, &provider));
@@ -138,13 +138,13 @@ fn a_list_of_somebody_else_or_half_of_one_is_refused() {
 
 #[test]
 fn lists_grow_and_outlive_the_ca_that_began_them() {
-    let place = Place::new();
-    let app = place.load("app").unwrap();
-    place.revoke("app");
-    place.revoke("app");
-    assert_eq!(place.revoke("n2"), 2);
-    let dir = place.dir.path();
-    let ca = place.ca.roll_over(dir, now()).unwrap();
+    let fixture = Fixture::new();
+    let app = fixture.load("app").unwrap();
+    fixture.revoke("app");
+    fixture.revoke("app");
+    assert_eq!(fixture.revoke("n2"), 2);
+    let dir = fixture.dir.path();
+    let ca = fixture.ca.roll_over(dir, now()).unwrap();
     let both = Credentials::load(&dir.join("n1"), now()).unwrap();
     assert!(both.judge(app.chain(), now()).is_err());
     let refused =
@@ -154,7 +154,7 @@ fn lists_grow_and_outlive_the_ca_that_began_them() {
     for name in ["app", "n1", "n2"] {
         ca.renew(dir, name, now()).unwrap();
     }
-    // Between the old and the new, whoever trusts both.
+    // During the rollover, both CAs are trusted.
     let n1 = Credentials::load(&dir.join("n1"), now()).unwrap();
     both.judge_dialled(n1.chain(), now()).unwrap();
     n1.judge_dialled(both.chain(), now()).unwrap();

@@ -13,8 +13,8 @@ pub const GATEWAY_SOURCE: &str = include_str!("config.rs");
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
-    /// The certificate for HTTPS: a PEM file with the whole chain, or a folder made by 'quorate certs node --san HOST',
-    /// whose ca.crt senders must then trust. None by default: the gateway speaks HTTP without TLS.
+    /// The certificate for HTTPS: a PEM file with the whole chain, or a directory made by 'quorate certs node --san
+    /// HOST', whose ca.crt senders must then trust. None by default: the gateway speaks HTTP without TLS.
     pub tls_cert: Option<PathBuf>,
     /// The private key of `tls_cert`, a PEM file. Needed only if `tls_cert` is a file without the key.
     pub tls_key: Option<PathBuf>,

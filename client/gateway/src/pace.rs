@@ -65,17 +65,17 @@ impl Pace {
     pub(crate) async fn overdue(&self, config: &GatewayConfig) {
         loop {
             let (phase, since) = self.get();
-            let patience = match phase {
+            let time_limit = match phase {
                 Phase::Idle => config.idle_timeout(),
                 Phase::Head => config.head_timeout(),
                 // Body, write and answer have limits of their own; this one is for a sender that does not read.
                 Phase::Request => config.body_timeout() + config.timeout() + config.head_timeout(),
             };
-            if since.elapsed() >= patience {
+            if since.elapsed() >= time_limit {
                 return;
             }
             // A shorter limit may begin meanwhile.
-            sleep_until((since + patience).min(Instant::now() + config.head_timeout())).await;
+            sleep_until((since + time_limit).min(Instant::now() + config.head_timeout())).await;
         }
     }
 

@@ -92,14 +92,14 @@ impl Tls {
         Ok(Self { acceptor, presented, look: Notify::new(), told: Mutex::default() })
     }
 
-    /// Shakes hands, for at most `patience`.
+    /// Shakes hands, for at most `time_limit`.
     pub(crate) async fn accept(
         &self,
         stream: TcpStream,
         peer: SocketAddr,
-        patience: Duration,
+        time_limit: Duration,
     ) -> Option<TlsStream<TcpStream>> {
-        let (reason, why) = match timeout(patience, self.shake_hands(stream)).await {
+        let (reason, why) = match timeout(time_limit, self.shake_hands(stream)).await {
             Ok(Ok(stream)) => return stream,
             Ok(Err(error)) => ("refused", error.to_string()),
             Err(_) => ("slow", "it took longer than head_timeout_ms".to_owned()),

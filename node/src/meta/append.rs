@@ -1,10 +1,10 @@
 //! Appends that take longer than openraft waits for them.
 //!
-//! openraft gives an append up after the time of a heartbeat, and sends it again: over a slow link, a large one
-//! would never arrive. So what has left is answered to the append that repeats it. Invariants: of one follower
-//! there is one append with entries under way; it is believed only for the same leader and the same entries;
-//! meanwhile the follower gets heartbeats, so that it misses no leader, and their answers tell openraft that it
-//! lives. Used by [`super::network`].
+//! openraft abandons an append after one heartbeat interval and sends it again, so a large append would never arrive
+//! over a slow link. Here the first request stays in flight, and its answer is given to the retry. Invariants: each
+//! follower has at most one append with entries in flight. Its answer counts only for the same leader and the same
+//! entries. Meanwhile the follower gets heartbeats, so that it does not campaign, and their answers tell openraft that
+//! it is alive. Used by [`super::network`].
 
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub(super) type Answer = Result<AppendEntriesResponse<u64>, RaftError<u64>>;
 /// A message that goes on when nobody waits for its answer.
 pub(super) type Call = AbortOnDropHandle<Result<Answer, CallError>>;
 
-/// What is under way to one follower.
+/// The requests in flight to one follower.
 #[derive(Default)]
 pub(super) struct Underway(Option<Entries>);
 
@@ -47,14 +47,14 @@ impl Entries {
     }
 }
 
-/// The answer of a call. One that panicked, or whose runtime ends, brings none.
+/// The answer to a call. A call that panicked, or whose runtime is stopping, has no answer.
 async fn answer(call: &mut Call) -> Result<Answer, CallError> {
     call.await.unwrap_or(Err(CallError::TimedOut))
 }
 
 impl Underway {
-    /// Has `send` send what `request` says, unless that is under way, and returns what is known within `ttl`. May
-    /// be dropped at any time.
+    /// Sends `request` through `send`, unless it is already in flight, and returns the progress known within `ttl`. The
+    /// future may be dropped at any time.
     pub(super) async fn append(
         &mut self,
         request: Request,
@@ -87,7 +87,7 @@ impl Underway {
             let beaten = answer(call).await;
             *beat = None;
             if previous.is_none() && matches!(beaten, Ok(Ok(AppendEntriesResponse::Success))) {
-                // openraft takes no word of a follower that has nothing yet.
+                // openraft accepts no partial success from a follower whose log is empty.
                 std::future::pending::<()>().await;
             }
             beaten

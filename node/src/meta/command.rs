@@ -12,16 +12,16 @@ use serde::{Deserialize, Serialize};
 pub(super) struct Command {
     /// The proposing leader's wall clock, ns since the Unix epoch.
     pub(super) at_ns: u64,
-    /// What is wanted.
+    /// The proposed change.
     pub(super) change: Change,
 }
 
-/// What applying an entry gave; entries of Raft's own give [`Outcome::Done`].
+/// The result of applying an entry. Raft's own entries give [`Outcome::Done`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Applied {
     /// Index of the entry.
     pub(super) index: u64,
-    /// What it came to.
+    /// The outcome of its command.
     pub(super) outcome: Outcome,
 }
 

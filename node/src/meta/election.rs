@@ -1,13 +1,13 @@
-//! Sees to it that voters campaign in time, and that elections end.
+//! Makes sure that voters campaign in time, and that elections end.
 //!
 //! The library makes a node wait two timeouts longer once a peer had a newer log than its own, until
 //! it has campaigned again; by then it may long have caught up. So a voter that has followed a leader, and has
 //! not heard of one for its lease and timeout, is made to campaign, a tick later than it would by itself.
 //!
-//! The library's timeouts never change, so a candidate that cannot win may for ever come just before one that
-//! could: each of its questions puts off those that it reaches. So a voter that has been without a leader for
-//! longer than elections take also campaigns at moments that differ from node to node and from round to
-//! round. Invariant: they are rare enough for an election between them to end, also over slow links.
+//! The library's timeouts never change, so a candidate that cannot win may always campaign just before one that could,
+//! and each of its vote requests resets the timers of the voters that it reaches. So a voter that has had no leader for
+//! longer than elections take also campaigns at moments that differ by node and by round. Invariant: these moments are
+//! rare enough for an election to end between them, even over slow links.
 
 use std::{
     sync::{
@@ -65,7 +65,7 @@ impl Heard {
         *self.last.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
     }
 
-    /// For how long nothing has been heard of one.
+    /// The time since a leader was last heard from.
     pub(super) fn silence(&self) -> Duration {
         self.last.lock().unwrap_or_else(PoisonError::into_inner).elapsed()
     }
@@ -80,10 +80,10 @@ pub(super) async fn watch(
     cancel: CancellationToken,
 ) {
     let timeout = config.raft(node).election_timeout_max;
-    // The library looks every one and a half heartbeats.
+    // The library checks its timers every one and a half heartbeats.
     let limit = Duration::from_millis(2 * timeout + config.heartbeat_ms * 3 / 2);
     // Ticks of two elections.
-    let patience = 2 * timeout / config.heartbeat_ms.max(1);
+    let election_ticks = 2 * timeout / config.heartbeat_ms.max(1);
     let mut timer = interval(Duration::from_millis(config.heartbeat_ms));
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let metrics = raft.metrics();
@@ -104,7 +104,7 @@ pub(super) async fn watch(
         let is_led = now.vote.is_committed();
         leaderless = if is_led { 0 } else { leaderless + 1 };
         let silent = is_led && !now.state.is_leader() && heard.silence() > limit;
-        let undecided = leaderless > patience && stands_out(node, leaderless, patience);
+        let undecided = leaderless > election_ticks && stands_out(node, leaderless, election_ticks);
         let votes = now.membership_config.voter_ids().any(|voter| voter == node);
         if (silent || undecided) && votes && !heard.is_held() {
             heard.note();
@@ -116,11 +116,11 @@ pub(super) async fn watch(
     }
 }
 
-/// Whether this is one of a node's own moments to campaign: one tick in `patience`, drawn from the node and the
-/// tick, so that a simulation repeats.
-fn stands_out(node: u64, tick: u64, patience: u64) -> bool {
+/// Whether the node campaigns at this tick. One tick in `election_ticks` is chosen, by a hash of the node and the tick,
+/// so that simulations are reproducible.
+fn stands_out(node: u64, tick: u64, election_ticks: u64) -> bool {
     let mut drawn = [0; 16];
     drawn[..8].copy_from_slice(&node.to_le_bytes());
     drawn[8..].copy_from_slice(&tick.to_le_bytes());
-    xxh3_64(&drawn).is_multiple_of(patience.max(1))
+    xxh3_64(&drawn).is_multiple_of(election_ticks.max(1))
 }

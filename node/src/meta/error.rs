@@ -1,7 +1,7 @@
 //! Why metadata could not do what it was asked.
 //!
-//! Invariant: every error has a code of the wire's registry and says what to do next. What a change
-//! itself came to is not here but in [`quorate_protocol::change::Outcome`].
+//! Invariant: every error has a wire error code and says what to do next. The result of an applied change is not an
+//! error but a [`quorate_protocol::change::Outcome`].
 
 use quorate_protocol::{code::Code, id::NodeId};
 
@@ -15,7 +15,7 @@ pub enum MetaError {
     /// A setting cannot work.
     #[error("metadata settings: {what}")]
     Config {
-        /// Which and why.
+        /// The setting, and what is wrong with it.
         what: &'static str,
     },
     /// The node has neither bootstrapped nor joined yet.
@@ -67,20 +67,20 @@ pub enum MetaError {
     /// The directory belongs to another node.
     #[error("metadata directory belongs to node id {stored}, not {asked}: use its own directory")]
     WrongNode {
-        /// Whose it is.
+        /// The node that owns the directory.
         stored: NodeId,
-        /// Who was asked to start.
+        /// The node that was asked to start.
         asked: NodeId,
     },
     /// The outcome of the first commands was a refusal.
     #[error("bootstrap refused: {detail}")]
     Refused {
-        /// Why.
+        /// The error code of the refusal.
         code: Code,
         /// One line for people.
         detail: String,
     },
-    /// The disk is full, or fails; metadata goes on by itself when it does not any more.
+    /// The disk is full or failing. Metadata resumes by itself when the disk recovers.
     #[error("the metadata of this node waits for its disk: see 'quorate status'")]
     Disk,
     /// The environment or its content failed.
@@ -146,15 +146,15 @@ pub enum StoreError {
     Codec {
         /// Which record.
         what: &'static str,
-        /// Why.
+        /// The error of the codec.
         source: postcard::Error,
     },
     /// Written by another version of the software.
     #[error("metadata format {found} is not supported: this version reads {expected}")]
     Format {
-        /// What the directory says.
+        /// The format of the directory.
         found: u16,
-        /// What is supported.
+        /// The format that this version reads.
         expected: u16,
     },
     /// A blocking task ended without a result.
@@ -163,10 +163,10 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// Whether the same call may succeed later without anybody's help but, perhaps, room on the disk.
+    /// Whether the error is transient: a retry may succeed, at most after disk space has been freed.
     pub(super) const fn passes(&self) -> bool {
         match self {
-            // Nothing was committed, and what is done over is written and synced again as a whole.
+            // Nothing was committed, and a retry writes and syncs the whole transaction again.
             Self::Env(EnvError::Sync { .. }) => true,
             Self::Env(error) => !error.is_permanent(),
             _ => false,

@@ -1,10 +1,10 @@
-//! The newest map of this node and the last steps to it: what watchers are told.
+//! This node's newest map and the latest steps that led to it, for watchers.
 //!
-//! Invariants: the steps lie one behind the other and end at the map; each is encoded once, however
-//! many watchers there are; they take a bounded number of bytes, and who is behind the first of them
-//! gets the whole map, encoded once for each index. Nothing waits for a watcher, and what is for nodes
-//! alone is told to none. Filled by [`super::machine`], read through [`super::Meta`]; what a client with grants may
-//! see of it is cut out in [`crate::service::grants`].
+//! Invariants: the steps are consecutive and end at the map. Each is encoded once, however many watchers there are.
+//! Their total size is bounded, and a watcher that is behind the oldest step gets the whole map, which is encoded once
+//! for each index. Nothing waits for a watcher, and no watcher gets the parts that only nodes may see.
+//! [`super::machine`] fills the feed, and [`super::Meta`] reads it. [`crate::service::grants`] filters it for clients
+//! with grants.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +19,7 @@ use quorate_protocol::{
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// What leads a watcher to a newer map.
+/// The updates that bring a watcher to a newer map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
     /// The index of that map.
@@ -28,13 +28,13 @@ pub struct News {
     pub updates: Vec<(MetaIndex, Bytes)>,
     /// That map itself.
     pub map: Arc<ClusterMap>,
-    /// Clients whose grants are others than before; the updates do not say so. Not known, and empty, if
-    /// the update is the whole map.
+    /// Clients whose grants have changed, which the updates do not show. Empty if the update is the whole map, because
+    /// the changes are then unknown.
     pub regranted: Vec<String>,
 }
 
 impl News {
-    /// All updates, one behind the other.
+    /// All updates, concatenated.
     #[must_use]
     pub fn joined(mut self) -> Bytes {
         match &mut self.updates[..] {
@@ -57,7 +57,7 @@ struct Recent {
     map: Arc<ClusterMap>,
     steps: VecDeque<Step>,
     bytes: usize,
-    /// The map, once somebody has needed it.
+    /// The encoded map, cached at its first use.
     whole: Option<Bytes>,
 }
 
@@ -85,20 +85,20 @@ impl Feed {
         self.map.subscribe()
     }
 
-    /// Shows a map to which no known steps lead: from the disk, or from another node.
+    /// Publishes a map to which no known steps lead, such as one from the disk or from another node.
     pub(super) fn replace(&self, map: &Arc<ClusterMap>) {
         *self.lock() = Recent { map: Arc::clone(map), ..Recent::default() };
         self.map.send_replace(Arc::clone(map));
     }
 
-    /// Shows the map that these steps have led to, from the one that was shown last.
+    /// Publishes the map that these steps have made of the previous one.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>) {
-        // The steps first: who sees the map may ask for them at once.
+        // The steps are stored first, because a watcher that sees the map may ask for them at once.
         self.lock().extend(map, steps, self.limit);
         self.map.send_replace(Arc::clone(map));
     }
 
-    /// What leads from the map at `after` to the newest one.
+    /// The updates that lead from the map at `after` to the newest map.
     pub(super) fn since(&self, after: MetaIndex) -> News {
         let mut recent = self.lock();
         let map = Arc::clone(&recent.map);

@@ -1,10 +1,9 @@
 //! Which changes may be proposed yet: those that every member can apply.
 //!
-//! Invariants: a change of a later minor version is proposed only once every member has said that it
-//! speaks that version, since a node that meets a command which it does not know must stop; what a
-//! member has said outlives restarts and its absence; once such a command is in the log, a node of an
-//! earlier version is not let in. Asked by [`Meta::propose`](super::Meta::propose) and by whoever lets
-//! nodes join.
+//! Invariants: a change of a later minor version is proposed only after every member has announced that version,
+//! because a node must stop at a command that it does not know. A member's announcement is kept across restarts and
+//! while the member is down. Once such a command is in the log, no node of an earlier version may join. Used by
+//! [`Meta::propose`](super::Meta::propose) and by the handler of joins.
 
 use std::{
     collections::BTreeMap,
@@ -28,11 +27,11 @@ use super::{
 /// Record of the `state` database: the minor version of each node that has said one.
 pub(super) const SPOKEN: &str = "spoken";
 
-/// What the cluster's members speak.
+/// The minor versions that the cluster's members speak.
 #[derive(Debug, Default)]
 pub(super) struct Gate {
     spoken: Mutex<BTreeMap<NodeId, u16>>,
-    /// Held while the record is written, so that none is written that lacks another's entry.
+    /// Held while the record is written, so that concurrent writers do not lose each other's entries.
     writing: tokio::sync::Mutex<()>,
     level: AtomicU16,
 }
@@ -53,7 +52,7 @@ impl Gate {
         self.level.store(level, Ordering::Relaxed);
     }
 
-    /// Whether a node has not said this before.
+    /// Whether this version differs from the one recorded for the node.
     pub(super) fn is_news(&self, node: NodeId, minor: u16) -> bool {
         self.lock().get(&node) != Some(&minor)
     }
@@ -63,7 +62,7 @@ impl Gate {
         self.lock().get(&node).copied()
     }
 
-    /// Takes note of what a node speaks, on disk first.
+    /// Records the minor version that a node speaks, on disk first.
     pub(super) async fn note(
         &self,
         store: &Store,
@@ -81,7 +80,7 @@ impl Gate {
         Ok(())
     }
 
-    /// What is proposed for a change that was asked for: the later one that says more, where every member knows it.
+    /// The change to propose for a requested one: its newer, more detailed variant if every member knows that variant.
     pub(super) fn newest(&self, map: &ClusterMap, change: Change) -> Change {
         let Change::LeaveNode { node } = change else { return change };
         let later = Change::Leave { node };
@@ -104,7 +103,7 @@ impl Gate {
         minor: u16,
         lost: Option<NodeId>,
     ) -> Result<(), MetaError> {
-        // With one of them in the log, nobody is a member who does not know them.
+        // Once a command of this version is in the log, every member knows the version.
         if minor <= self.level() {
             return Ok(());
         }

@@ -1,13 +1,13 @@
 //! Another voter takes the lead before the leader stops or loses its vote.
 //!
-//! The library cannot hand over, and a voter refuses every candidate for as long as its leader's lease
-//! lasts. So the leader lets nothing more be proposed, waits until a voter has all of its log, and asks that
-//! one to stand ([`super::RaftTransport::stand`]). The successor first tells the others the vote that it is about
-//! to ask for: a voter that takes a higher vote, of whatever kind, has let go of the lease.
+//! The library cannot transfer leadership, and a voter refuses every candidate while its leader's lease lasts. So the
+//! leader blocks new proposals, waits until a voter has its whole log, and asks that voter to stand for election
+//! ([`super::RaftTransport::stand`]). The successor first announces the vote that it is about to request, because a
+//! voter that accepts any higher vote gives up the lease.
 //!
-//! Invariants: a vote is taken and persisted by the library's own rules, which never go back to a lower one,
-//! and a leader is elected as always, by a majority whose logs are no longer than its own: a handover decides
-//! nothing but when. One that fails leaves the leader in place, or an election that no lease delays.
+//! Invariants: votes are accepted and persisted by the library's own rules, which never return to a lower vote. A
+//! leader is elected as always, by a majority whose logs are no longer than its own, so a handover decides only when
+//! the election happens. A failed handover leaves the leader in place, or leads to an election that no lease delays.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -29,7 +29,7 @@ use super::{
 pub(super) enum Handover {
     /// Another node leads.
     Done,
-    /// It did not come about in time; it can be tried again.
+    /// The handover timed out and can be tried again.
     Failed,
     /// No voter that is up could take over, or one of them is too old to be part of it.
     Impossible,
@@ -39,7 +39,7 @@ impl Helm {
     /// Has another voter take the lead: the most advanced of those that keep their vote.
     pub(super) async fn hand_over(&self, map: &ClusterMap, up: &BTreeSet<u64>) -> Handover {
         let deadline = Instant::now() + Duration::from_millis(self.config.handover_ms);
-        // Whatever was proposed has its outcome first, and what comes waits for the next leader.
+        // Pending proposals finish first, and new ones wait for the next leader.
         let Ok(_closed) = timeout_at(deadline, self.proposals.write()).await else {
             return Handover::Failed;
         };
@@ -100,7 +100,7 @@ impl Helm {
         if now.vote != Vote::new_committed(term, leader.0) || !votes {
             return Err(MetaError::NoLeader);
         }
-        // What the election will ask for.
+        // The vote that the election will request.
         let vote = Vote::new(term + 1, self.node);
         let membership = now.membership_config.membership();
         let others = now.membership_config.voter_ids().filter(|id| *id != self.node);
@@ -139,7 +139,8 @@ fn successors(map: &ClusterMap, now: &Metrics, up: &BTreeSet<u64>) -> Vec<u64> {
     all
 }
 
-/// Whether those that are up could decide without `node`: else it would only take the lead away.
+/// Whether the voters that are up have a majority without `node`. Otherwise a handover would only leave the group
+/// without a leader.
 pub(super) fn spares(configs: &[BTreeSet<u64>], node: u64, up: &BTreeSet<u64>) -> bool {
     let others: BTreeSet<u64> = up.iter().copied().filter(|id| *id != node).collect();
     configs.iter().all(|voters| majority(voters, &others))

@@ -1,8 +1,8 @@
-//! What a node's part of the group does past the library: it asks who is up, refuses what would leave too
-//! few voters, and hands over.
+//! Leader duties that the library lacks: finding out which members are up, refusing changes that would leave too few
+//! voters, and handing over leadership.
 //!
-//! Invariant: all of it is decided by the leader, before it proposes anything; the state machine knows
-//! nothing of who is up.
+//! Invariant: the leader decides all of this before it proposes anything. The state machine does not know which members
+//! are up.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -14,14 +14,14 @@ use super::{
     Meta, MetaConfig, MetaError, RaftTransport, command::Raft, handover, network::Network, quorum,
 };
 
-/// A node's hand on its part of the group.
+/// A node's handle for controlling its Raft instance.
 pub(super) struct Helm {
     pub(super) node: u64,
     pub(super) raft: Raft,
     pub(super) network: Network,
     pub(super) transport: Arc<dyn RaftTransport>,
     pub(super) config: Arc<MetaConfig>,
-    /// Held for reading by whatever is being proposed, for writing by a handover.
+    /// Each proposal holds this lock for reading, and a handover holds it for writing.
     pub(super) proposals: Arc<RwLock<()>>,
 }
 
@@ -32,8 +32,8 @@ impl Helm {
         self.raft.metrics().borrow().clone()
     }
 
-    /// Members that answer this node as their leader now, itself included; all of them that do, unless
-    /// fewer are `enough`.
+    /// The members that answer this node as their leader now, itself included. Returns early once those that have
+    /// answered are `enough`.
     pub(super) async fn up(&self, enough: impl Fn(&BTreeSet<u64>) -> bool) -> BTreeSet<u64> {
         let now = self.metrics();
         let with_me = |others: &BTreeSet<u64>| -> BTreeSet<u64> {
@@ -49,14 +49,14 @@ impl Helm {
 }
 
 impl Meta {
-    /// Why this leader does not propose a change that takes a vote away. Who seems to be down has a moment
-    /// to answer: it may have just started.
+    /// The reason, if any, why this leader refuses a change that removes a voter. A member that seems to be down gets a
+    /// moment to answer, because it may have just started.
     pub(super) async fn refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
         let node = quorum::loses_vote(change)?;
         let (id, raft) = self.raft.get()?;
         let helm = self.helm(id.0, raft.clone());
-        let patience = Duration::from_millis(self.config.election_timeout_ms);
-        let until = deadline.min(Instant::now() + patience);
+        let max_wait = Duration::from_millis(self.config.election_timeout_ms);
+        let until = deadline.min(Instant::now() + max_wait);
         loop {
             let now = helm.metrics();
             if !now.state.is_leader() {
@@ -74,8 +74,8 @@ impl Meta {
         }
     }
 
-    /// Has another voter take the lead if this node leads and the others can decide without it: for a
-    /// node that is about to stop. Takes a bounded moment, whatever comes of it.
+    /// Hands leadership to another voter, if this node leads and the others have a majority without it. Called by a
+    /// node that is about to stop. Takes a bounded time, whatever the result.
     pub async fn hand_over(&self) {
         let Some((id, raft)) = self.raft.get() else { return };
         let helm = self.helm(id.0, raft.clone());
@@ -107,11 +107,11 @@ impl Meta {
         self.helm(id.0, raft.clone()).stand(leader, term).await
     }
 
-    /// Waits a moment until this node knows another leader than `old`, itself included; whether it does.
+    /// Waits briefly until this node knows a leader other than `old`, which may be itself. Returns whether it does.
     pub async fn follows_other(&self, old: Option<NodeId>, deadline: Instant) -> bool {
         let Some((_, raft)) = self.raft.get() else { return false };
-        let patience = Duration::from_millis(2 * self.config.heartbeat_ms);
-        let until = deadline.min(Instant::now() + patience);
+        let max_wait = Duration::from_millis(2 * self.config.heartbeat_ms);
+        let until = deadline.min(Instant::now() + max_wait);
         let mut metrics = raft.metrics();
         let other = metrics
             .wait_for(|now| now.current_leader.is_some_and(|leader| old != Some(NodeId(leader))));

@@ -36,7 +36,7 @@ pub(crate) enum Stored {
     Intact(Box<Intact>),
 }
 
-/// The metadata of a node, as far as a start needs it.
+/// The parts of a node's metadata that are needed to start it.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Intact {
     pub(crate) node: NodeId,

@@ -1,9 +1,8 @@
 //! Raft's log and vote on disk.
 //!
-//! Invariants: what Raft is told is written is synced; entries are read without holes or not at
-//! all; an entry that cannot be decoded stops this node instead of being skipped. openraft calls
-//! it, one write at a time, and does nothing else meanwhile: see [`super::stall`] for what that means
-//! while the disk is full.
+//! Invariants: a write is synced before Raft is told of it. Entries are read without holes or not at all. An entry that
+//! cannot be decoded stops this node instead of being skipped. openraft issues one write at a time and does nothing
+//! else meanwhile; see [`super::stall`] for the consequences on a full disk.
 
 use std::{
     fmt::Debug,

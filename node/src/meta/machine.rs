@@ -1,8 +1,8 @@
 //! The replicated state machine: the cluster map, kept on disk and published to the node.
 //!
-//! Invariants: map, applied index and membership are committed together, synced, before anybody
-//! sees the map; what was published is never taken back, also not by a restart. A snapshot is the
-//! state itself, so none is kept beside it. openraft calls it, one entry list after the other.
+//! Invariants: the map, the applied index and the membership are committed and synced together before the map is
+//! published. A published map is never taken back, even by a restart. A snapshot is made from the state itself, so none
+//! is stored separately. openraft applies one list of entries at a time.
 
 use std::sync::Arc;
 
@@ -29,7 +29,7 @@ pub(super) const APPLIED: &str = "applied";
 pub(super) const MEMBERSHIP: &str = "membership";
 pub(super) const LEVEL: &str = "level";
 
-/// What has been applied.
+/// The state after the applied entries.
 #[derive(Clone)]
 pub(super) struct View {
     map: Arc<ClusterMap>,
@@ -37,7 +37,7 @@ pub(super) struct View {
     membership: Membership,
     /// The highest minor version of any command; see [`super::gate`].
     level: u16,
-    /// Ids that lost nodes may have given; see [`super::succeed`].
+    /// Ids that lost nodes may have assigned; see [`super::succeed`].
     gaps: Arc<[Gap]>,
 }
 
@@ -62,7 +62,7 @@ impl View {
         })
     }
 
-    /// What the snapshot of this view is called: the same view always the same.
+    /// The metadata of this view's snapshot. Equal views get equal snapshot ids.
     fn meta(&self) -> SnapshotMeta {
         let id = self.applied.map(|id| {
             let leader = id.leader_id;
@@ -83,9 +83,9 @@ impl View {
     }
 }
 
-/// The content of a snapshot: crc32 and postcard of the whole map, with the grants, which are in no
-/// encoding of it, behind it if there are any, then the highest minor version of any command if that is not
-/// 0, then the gaps if there are any, then the shards that are not whole, and then the tokens.
+/// Encodes a snapshot: a crc32 and the map in postcard. Optional parts follow in this order: the grants, which the
+/// map's encoding omits, the highest minor version of any command, the gaps, the shards that are not whole, and the
+/// tokens.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -144,7 +144,7 @@ impl Machine {
         Ok(Self { store, view, feed, gate })
     }
 
-    /// Commits `next`, to which `steps` lead or which stands alone, and then publishes it.
+    /// Commits `next` and then publishes it. `steps` lead to it, unless it replaces the whole state.
     async fn install(
         &mut self,
         next: View,
@@ -239,7 +239,7 @@ impl RaftStateMachine<Types> for Machine {
             applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             level,
-            // A leader of an earlier version does not tell them.
+            // A leader of an earlier version sends no gaps.
             gaps: if gaps.is_empty() { Arc::clone(&self.view.gaps) } else { gaps.into() },
         };
         let installed = self.install(next, None).await;
@@ -247,7 +247,7 @@ impl RaftStateMachine<Types> for Machine {
             .map_err(|error| StorageIOError::write_snapshot(Some(meta.signature()), &error).into())
     }
 
-    /// The state as it is now; newer than the last one built, which only ever helps.
+    /// A snapshot of the current state. It may be newer than the last one built, which is harmless.
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<Types>>, StorageError> {
         if self.view.applied.is_none() {
             return Ok(None);

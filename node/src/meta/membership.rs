@@ -1,12 +1,11 @@
 //! Keeps the Raft group's members equal to the map's active nodes.
 //!
-//! Invariants: only the leader acts, one change at a time; a node becomes a voter only after it has
-//! followed the log since it was added, while there are fewer than `max_voters` and the map lets it
-//! vote; a node the map does not know (a bootstrap half done) is left alone. Voters change only while both
-//! the old and the new ones have a majority that answers, so that no change stops half-way; those that are
-//! down lose their vote first, the leader last, and after it has handed over: a leader that removes itself
-//! could take the only log along that says so. [`next_step`] decides and is pure;
-//! [`reconcile`] is the task that carries it out, for as long as the node lives.
+//! Invariants: only the leader acts, one change at a time. A node becomes a voter only if it has followed the log since
+//! it was added, there are fewer than `max_voters`, and the map lets it vote. A node that the map does not know (after
+//! an unfinished bootstrap) is left alone. Voters change only while a majority of both the old and the new voters
+//! answers, so that no change stops halfway. Voters that are down lose their vote first. The leader loses its vote
+//! last, after a handover, because a leader that removes itself could leave with the only log that records the removal.
+//! [`next_step`] is the pure decision, and [`reconcile`] is the task that carries it out while the node runs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +56,7 @@ enum Step {
 }
 
 impl Step {
-    /// Whether it depends on who is up.
+    /// Whether this step changes the voters, and so depends on which members are up.
     const fn changes_voters(&self) -> bool {
         !matches!(self, Self::RemoveLearner(_) | Self::AddLearner(..) | Self::Wait)
     }
@@ -193,7 +192,7 @@ fn forwards(error: &openraft::error::ClientWriteError<u64, BasicNode>) -> bool {
     matches!(error, openraft::error::ClientWriteError::ForwardToLeader(_))
 }
 
-/// As if every member were up.
+/// The followers' progress, assuming that every member is up.
 fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
     let replication = metrics.replication.iter().flatten();
     Progress {
@@ -206,7 +205,7 @@ fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
     }
 }
 
-/// What to do next; who is up is asked only if that matters.
+/// Decides the next step. Members are probed only if the step depends on which of them are up.
 async fn decide(helm: &Helm, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) {
     let now = helm.metrics();
     let mut progress = progress(&now);
@@ -221,7 +220,7 @@ async fn decide(helm: &Helm, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) 
     (step, progress.up)
 }
 
-/// Carries a step out. Nothing is handed over meanwhile.
+/// Carries out a step. No handover runs meanwhile.
 async fn take(
     helm: &Helm,
     map: &ClusterMap,
@@ -309,7 +308,8 @@ pub(super) async fn reconcile(
             biased;
             () = cancel.cancelled() => return,
             () = tokio::time::sleep(pause) => {}
-            // After a failure only time counts: the map changes much more often than the reason.
+            // After a failure only the timer ends the pause, because the map changes much more often than the cause
+            // does.
             changed = map.changed(), if !failed => if changed.is_err() { return },
             changed = server.changed(), if !failed => if changed.is_err() { return },
         }

@@ -1,4 +1,4 @@
-//! Raft's messages to peers, over whatever carries bytes.
+//! Sends Raft's messages to peers, over any transport for bytes.
 //!
 //! Invariant: this is the client half; one call is one request and one answer, both postcard; only an append
 //! with entries may outlive the library's time to live ([`super::append`]). A peer that cannot be reached at all is
@@ -44,9 +44,9 @@ pub struct Peer {
 /// Which of Raft's messages; ops `0x0040` to `0x0042` of the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RaftOp {
-    /// Log entries or a heartbeat; small, often, and late is useless.
+    /// Log entries or a heartbeat. These are small and frequent, and useless when late.
     Append,
-    /// A candidate's question.
+    /// A candidate's request for a vote.
     Vote,
     /// A whole snapshot; may be large.
     Snapshot,
@@ -64,7 +64,7 @@ pub enum TransportError {
     Network(String),
 }
 
-/// The answer to come of [`RaftTransport::call`].
+/// The future that [`RaftTransport::call`] returns.
 pub type TransportFuture<'a> =
     Pin<Box<dyn Future<Output = Result<Bytes, TransportError>> + Send + 'a>>;
 
@@ -79,7 +79,7 @@ pub trait RaftTransport: Send + Sync + 'static {
         true
     }
 
-    /// Whether a node is known to take the lead when it is asked to; one that is not is never asked.
+    /// Whether a node is known to support handovers. Other nodes are never asked to take the lead.
     fn hands_over(&self, _node: NodeId) -> bool {
         false
     }
@@ -104,17 +104,17 @@ pub(super) struct SnapshotMessage {
 pub(super) struct Network {
     transport: Arc<dyn RaftTransport>,
     map: watch::Receiver<Arc<ClusterMap>>,
-    patience: Duration,
+    append_timeout: Duration,
 }
 
 impl Network {
-    /// `patience`: how long entries may be under way.
+    /// `append_timeout` limits how long an append with entries may be in flight.
     pub(super) fn new(
         transport: Arc<dyn RaftTransport>,
         map: watch::Receiver<Arc<ClusterMap>>,
-        patience: Duration,
+        append_timeout: Duration,
     ) -> Self {
-        Self { transport, map, patience }
+        Self { transport, map, append_timeout }
     }
 
     fn way(&self, target: u64, node: &BasicNode) -> Way {
@@ -126,9 +126,8 @@ impl Network {
         }
     }
 
-    /// Tells `peers` of a vote and of nothing else, and returns those that take it: at once when they
-    /// are `enough`, else when all have answered or `limit` is over. From a leader with its own vote
-    /// this asks who is up.
+    /// Sends `peers` a vote and nothing else, and returns the peers that accept it. Returns as soon as they are
+    /// `enough`, all have answered, or `limit` has passed. A leader sends its own vote to find out which peers are up.
     pub(super) async fn tell(
         &self,
         vote: Vote,
@@ -141,7 +140,7 @@ impl Network {
         for (id, node) in peers {
             let answer = self.way(id, &node).call(RaftOp::Append, &message, limit);
             asked.spawn(async move {
-                // No log goes on from there, so who takes the vote answers with a conflict.
+                // The append continues no log, so a peer that accepts the vote answers with a conflict.
                 let answer: Result<append::Answer, CallError> = answer.await;
                 matches!(answer, Ok(Ok(AppendEntriesResponse::Conflict))).then_some(id)
             });
@@ -169,15 +168,15 @@ impl RaftNetworkFactory<Types> for Network {
 
     async fn new_client(&mut self, target: u64, node: &BasicNode) -> Connection {
         let way = self.way(target, node);
-        Connection { way, patience: self.patience, underway: Underway::default() }
+        Connection { way, append_timeout: self.append_timeout, underway: Underway::default() }
     }
 }
 
 /// The library's connection to one peer.
 pub(super) struct Connection {
     way: Way,
-    /// How long entries may be under way.
-    patience: Duration,
+    /// How long an append with entries may be in flight.
+    append_timeout: Duration,
     underway: Underway,
 }
 
@@ -255,9 +254,9 @@ impl RaftNetwork<Types> for Connection {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        let Self { way, patience, underway } = self;
+        let Self { way, append_timeout, underway } = self;
         let send = |request: &append::Request| {
-            AbortOnDropHandle::new(tokio::spawn(way.call(RaftOp::Append, request, *patience)))
+            AbortOnDropHandle::new(tokio::spawn(way.call(RaftOp::Append, request, *append_timeout)))
         };
         let answer = underway.append(rpc, option.hard_ttl(), send).await?;
         Ok(way.remote(answer)?)

@@ -1,4 +1,4 @@
-//! Which voters are up, and what may be done while only they are.
+//! Decides which membership changes are safe, given the voters that are up.
 //!
 //! Invariant: a vote is taken away only if more than half of the voters that stay are up, so that no
 //! command leaves a group that can decide nothing. The leader judges this before it proposes; the state
@@ -22,7 +22,7 @@ pub(super) fn decides(configs: &[BTreeSet<u64>], up: &BTreeSet<u64>) -> bool {
     configs.iter().all(|voters| majority(voters, up))
 }
 
-/// Whose vote a change takes away.
+/// The node whose vote a change takes away, if any.
 pub(super) const fn loses_vote(change: &Change) -> Option<NodeId> {
     match change {
         Change::LeaveNode { node }

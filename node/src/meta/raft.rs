@@ -21,13 +21,13 @@ use crate::meta::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 
 /// Largest answer on a stream of its own, in bytes.
 const MAX_ANSWER: usize = 1 << 20;
-/// Bytes of an append from which on it gets a stream of its own, so that heartbeats pass it.
+/// An append of at least this many bytes gets its own stream, so that heartbeats can overtake it.
 const LARGE: usize = 32 << 10;
 
-/// The minor version of the protocol in which nodes can be asked to lead, and who votes.
+/// The minor protocol version that added handovers and the choice of voters.
 pub(crate) const HANDOVER: u16 = 1;
 
-/// The way to all members.
+/// The transport to all members.
 pub(crate) struct Lanes {
     pool: Arc<Pool>,
 }
@@ -48,7 +48,7 @@ impl Lanes {
 fn failed(error: RequestError) -> TransportError {
     match error {
         RequestError::NotSent(reason) => TransportError::Unreachable(reason.to_string()),
-        // It will be so for a while.
+        // The peer's disk will stay full for a while.
         RequestError::Failure(failure) if failure.code == Code::DiskFull => {
             TransportError::Unreachable(failure.detail)
         }

@@ -1,8 +1,8 @@
-//! The cluster map as rows of the store: what a command changes is all that it writes.
+//! Stores the cluster map as rows, so that a command writes only the parts that it changes.
 //!
-//! Invariants: a row is the [`MapChange`] that makes its part, so that the rows in the order of their
-//! keys make the map of nothing; a step's changes are the rows it touches, however large the map is.
-//! Called by the state machine inside its transactions.
+//! Invariants: each row is the [`MapChange`] that creates its part, so applying the rows in key order to an empty map
+//! rebuilds the map. A step writes only the rows that it changes, however large the map is. The state machine calls
+//! this module inside its transactions.
 //!
 //! ```text
 //! 01                                            index and next ids
@@ -164,7 +164,7 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
     Ok(())
 }
 
-/// Removes all rows whose keys begin like this.
+/// Removes all rows whose keys start with `prefix`.
 fn remove(store: &Tables, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), StoreError> {
     let keys = store.map.prefix_iter(txn, prefix)?;
     let keys: Vec<Vec<u8>> =

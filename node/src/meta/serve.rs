@@ -1,7 +1,7 @@
 //! Raft's messages from peers: the server half of [`super::network`].
 //!
-//! Invariant: a payload that cannot be read, a damaged snapshot included, is refused here, before
-//! Raft sees it: its state machine would take the damage for its own disk's and stop.
+//! Invariant: an unreadable payload, including a damaged snapshot, is refused before Raft sees it. The state machine
+//! would otherwise treat it as damage to its own disk and stop.
 
 use bytes::Bytes;
 use openraft::{Snapshot, raft::AppendEntriesResponse};
@@ -38,7 +38,7 @@ pub(super) async fn serve(
             }
             let snapshot =
                 Snapshot { meta: message.meta, snapshot: Box::new(Vec::from(message.data)) };
-            // A large one takes a while to install, and its sender is no less alive for that.
+            // A large snapshot takes a while to install, and that time must not count as the leader's silence.
             heard.note();
             let answer = raft.install_full_snapshot(message.vote, snapshot).await;
             heard.note();

@@ -1,11 +1,10 @@
 //! What a node does while its metadata cannot be written: the disk is full, or fails for a while.
 //!
-//! openraft ends for good at the first error of its storage, and does nothing else while its log is being
-//! written. So a write that may succeed later waits here. Invariants: a node that waits is silent, as if it
-//! were down: it sends no heartbeats, campaigns for nothing and takes no messages, so the others elect another
-//! leader and nothing gathers here; afterwards it listens for a leader for as long as any follower does before
-//! it campaigns. The wait ends by itself when there is room, or with the node. [`super::store`] waits, [`hold`]
-//! keeps Raft quiet.
+//! openraft stops for good at the first storage error, and does nothing else while its log is being written. So a write
+//! that may succeed later waits here. Invariants: a waiting node is as silent as one that is down. It sends no
+//! heartbeats, does not campaign and accepts no messages, so the others elect another leader and no messages queue up
+//! here. Afterwards it waits for a leader as long as any follower does before it campaigns. The wait ends when the disk
+//! has room or the node stops. [`super::store`] does the waiting, and [`hold`] keeps Raft quiet.
 
 use std::{
     path::{Path, PathBuf},
@@ -29,28 +28,28 @@ use crate::lmdb::EnvError;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Pause between attempts to take the reserve again.
 const LOOK: Duration = Duration::from_secs(5);
-/// How often [`super::election`] is told that no leader is missed; more often than any election timeout.
+/// How often the timer of [`super::election`] is reset during a stall. Shorter than any election timeout.
 const HUSH: Duration = Duration::from_millis(500);
 
 /// Whether metadata can be written.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct State {
-    /// Calls that wait.
+struct DiskStatus {
+    /// The number of calls that are waiting.
     waiting: usize,
-    /// Why the last one does.
+    /// The latest error of a waiting call.
     cause: String,
     /// The disk is full.
     full: bool,
-    /// There is less in reserve than there should be.
+    /// The file's reserve of disk space is smaller than configured.
     short: bool,
 }
 
 /// Waits for a disk.
 pub(super) struct Stall {
-    state: watch::Sender<State>,
+    state: watch::Sender<DiskStatus>,
     dir: PathBuf,
     reserve: u64,
-    /// An error was given to Raft that comes again on the same files.
+    /// Raft was given an error that will recur on the same files.
     damaged: AtomicBool,
     /// Ends all waiting.
     pub(super) stop: CancellationToken,
@@ -91,19 +90,19 @@ impl Stall {
         }
     }
 
-    /// Takes note of the end of a call, which Raft will see.
+    /// Records the result of a call, which Raft will see.
     pub(super) fn note_end<T>(&self, ended: &Result<T, StoreError>) {
         if ended.as_ref().is_err_and(|error| !matches!(error, StoreError::Cancelled)) {
             self.damaged.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether what has stopped Raft will stop it again.
+    /// Whether the error that stopped Raft would recur after a restart.
     pub(super) fn is_damaged(&self) -> bool {
         self.damaged.load(Ordering::Relaxed)
     }
 
-    /// Takes note of whether there is less in reserve than there should be.
+    /// Records whether the reserve is smaller than configured.
     pub(super) fn set_short(&self, short: bool) {
         self.state.send_if_modified(|state| std::mem::replace(&mut state.short, short) != short);
     }
@@ -113,33 +112,33 @@ impl Stall {
         self.state.borrow().waiting > 0
     }
 
-    /// What somebody should do about the disk: whether metadata waits for it, and one line.
+    /// The problem with the disk, if any, and what the operator should do about it.
     pub(super) fn trouble(&self) -> Option<Trouble> {
         let state = self.state.borrow();
         let (dir, mib) = (self.dir.display(), self.reserve.div_ceil(1 << 20));
         let (stops, detail) = match &*state {
-            State { waiting: 0, short: false, .. } => return None,
-            State { waiting: 0, .. } => (
+            DiskStatus { waiting: 0, short: false, .. } => return None,
+            DiskStatus { waiting: 0, .. } => (
                 false,
                 format!(
                     "the disk is full and metadata uses its reserve; free {mib} MiB or more for {dir}"
                 ),
             ),
-            State { full: true, .. } => (
+            DiskStatus { full: true, .. } => (
                 true,
                 format!(
                     "the disk is full and metadata waits; free {mib} MiB or more for {dir}, and it \
                      goes on by itself"
                 ),
             ),
-            State { cause, .. } => {
+            DiskStatus { cause, .. } => {
                 (true, format!("metadata waits for its disk ({cause}); check the disk of {dir}"))
             }
         };
         Some(Trouble { full: state.full || state.short, stops, detail })
     }
 
-    async fn until(&self, holds: impl FnMut(&State) -> bool) {
+    async fn until(&self, holds: impl FnMut(&DiskStatus) -> bool) {
         // The sender is here, so it cannot be gone.
         let _ = self.state.subscribe().wait_for(holds).await;
     }
@@ -148,22 +147,22 @@ impl Stall {
 /// What is wrong with the disk of the metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// It has no room, rather than being broken.
+    /// The disk is full rather than broken.
     pub full: bool,
-    /// Metadata waits for it.
+    /// Metadata writes are waiting for the disk.
     pub stops: bool,
     /// One line for people, with what to do.
     pub detail: String,
 }
 
-/// Keeps Raft quiet while a write waits, and for `patience` afterwards from campaigning: its timers went on, and
-/// take this node's own silence for the leader's. Takes the reserve again when there is room. Runs until
-/// `cancel`.
+/// Keeps Raft quiet while a write waits. Afterwards it keeps Raft from campaigning for `grace_period`, because Raft's
+/// timers would mistake this node's own pause for the leader's silence. Takes the reserve again when there is room.
+/// Runs until `cancel`.
 pub(super) async fn hold(
     raft: Raft,
     store: Store,
     heard: Arc<Heard>,
-    patience: Duration,
+    grace_period: Duration,
     cancel: CancellationToken,
 ) {
     let stall = Arc::clone(&store.stall);
@@ -177,7 +176,7 @@ pub(super) async fn hold(
                         store.take_reserve();
                         Ok(())
                     });
-                    // Only the end of the runtime keeps it from being tried.
+                    // This fails only when the runtime is stopping.
                     let _ = taken.await;
                 }
                 continue;
@@ -192,7 +191,7 @@ pub(super) async fn hold(
             heard.note();
             timers.tick(true);
             let begins = stall.until(|state| state.waiting > 0);
-            if timeout(patience, begins).await.is_err() {
+            if timeout(grace_period, begins).await.is_err() {
                 timers.elect(!heard.is_held());
             }
         }

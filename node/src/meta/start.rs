@@ -37,7 +37,7 @@ pub(super) const IDENTITY: &str = "identity";
 /// Record of the `state` database: see [`Meta::has_forgotten`].
 pub(super) const FORGOT: &str = "forgot";
 
-/// Who this directory belongs to.
+/// The node that owns this directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Identity {
     /// The node.
@@ -143,7 +143,7 @@ impl Meta {
         let store = self.lock_store().take();
         let Some(store) = store else { return };
         let is_closed = store.close();
-        // The library's tasks drop their handles as they end, without telling; bounded, because a
+        // The library's tasks drop their handles as they end, without a signal. The wait is bounded, because a
         // directory that stays open a little longer does no harm.
         for _ in 0..500 {
             if is_closed() {
@@ -185,8 +185,9 @@ impl Meta {
         let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
         let machine =
             machine::Machine::open(store.clone(), Arc::clone(&self.feed), Arc::clone(&self.gate))?;
-        let patience = Duration::from_millis(self.config.snapshot_timeout_ms);
-        let network = network::Network::new(Arc::clone(&self.transport), self.watch(), patience);
+        let append_timeout = Duration::from_millis(self.config.snapshot_timeout_ms);
+        let network =
+            network::Network::new(Arc::clone(&self.transport), self.watch(), append_timeout);
         let config = Arc::new(self.config.raft(node.0));
         let raft = Raft::new(node.0, config, network, log, machine)
             .await
@@ -221,8 +222,8 @@ impl Meta {
         Ok((node, raft))
     }
 
-    /// The library purges only after snapshots it takes by count, and counts from its start: without
-    /// this, the log of a node that restarts often would never get shorter.
+    /// Purges old log entries at startup. The library purges only after a snapshot, which it takes after a number of
+    /// entries counted from its start, so the log of a node that restarts often would otherwise never shrink.
     async fn purge_surplus(&self, raft: &Raft, entries: RangeInclusive<u64>) {
         let keep = self.config.log_keep;
         let limit = keep.saturating_add(self.config.snapshot_after);

@@ -32,8 +32,8 @@ use quorate_protocol::{
 use self::{replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
-/// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that
-/// whoever proposed it can wait for it.
+/// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that the proposer can wait
+/// for it.
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     whole::forget_gone(map);

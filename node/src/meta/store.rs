@@ -1,9 +1,8 @@
 //! The metadata's LMDB environment: what is kept where, and on which thread.
 //!
-//! Invariants: every commit is fully synced before it is reported; every record carries its crc32
-//! and a bad one is an error, never a value; the file has room in reserve for when the disk is full. One environment holds the Raft log, Raft's and the
-//! node's state, and the cluster map in rows. The log and the machine of this module's siblings use
-//! it.
+//! Invariants: every commit is fully synced before it is reported. Every record carries a crc32, and a mismatch is an
+//! error. The file reserves space for when the disk is full. One environment holds the Raft log, the state of Raft and
+//! of the node, and the cluster map in rows. [`super::log`] and [`super::machine`] use it.
 //!
 //! ```text
 //! log    index u64 BE             -> crc32 u32 LE | postcard(entry)
@@ -28,7 +27,7 @@ use crate::{
 
 /// Version of the layout above.
 pub(super) const FORMAT: u16 = 2;
-/// The record of the `state` database that has it.
+/// The record of the `state` database that holds the format version.
 pub(super) const FORMAT_KEY: &str = "format";
 /// The names of the databases.
 pub(super) const TABLES: [&str; 3] = ["log", "state", "map"];
@@ -46,7 +45,7 @@ pub(super) struct Store {
     pub(super) stall: Arc<Stall>,
 }
 
-/// What transactions work on.
+/// The environment and its tables, on which transactions work.
 pub(super) struct Tables {
     pub(super) log: Database<'static, U64<BE>, Bytes>,
     pub(super) state: Database<'static, Str, Bytes>,
@@ -110,7 +109,7 @@ impl Store {
         }
     }
 
-    /// Takes room for later writes, and notes whether there is any.
+    /// Reserves disk space for later writes, and records whether that succeeded.
     pub(super) fn take_reserve(&self) {
         match self.env.reserve(self.reserve) {
             Ok(()) => self.stall.set_short(false),
@@ -138,7 +137,7 @@ impl Store {
     /// does so again; see [`super::stall`].
     ///
     /// # Errors
-    /// Those that waiting does not mend, and [`StoreError::Cancelled`] if the node stops meanwhile.
+    /// Errors that waiting cannot fix, and [`StoreError::Cancelled`] if the node stops meanwhile.
     pub(super) async fn persist<T: Send + 'static>(
         &self,
         work: impl Fn(&Tables, &mut RwTxn<'_>) -> Result<T, StoreError> + Send + Sync + 'static,
@@ -157,7 +156,7 @@ impl Store {
         }
     }
 
-    /// Reads until that succeeds, as [`Self::persist`] writes.
+    /// Retries a read until it succeeds, as [`Self::persist`] does for writes.
     pub(super) async fn look<T>(
         &self,
         read: impl Fn() -> Result<T, StoreError>,
@@ -174,8 +173,8 @@ impl Store {
         }
     }
 
-    /// Runs `work` in one transaction and commits it, synced. It may run more than once; then nothing of
-    /// the earlier times counts.
+    /// Runs `work` in one transaction and commits it, synced. `work` may run more than once, and only its last run
+    /// counts.
     pub(super) fn write<T>(
         &self,
         mut work: impl FnMut(&Tables, &mut RwTxn<'_>) -> Result<T, StoreError>,
@@ -196,7 +195,7 @@ impl Store {
                 Ok(done)
             }
             Err(error) => {
-                // LMDB believes nothing any more after some of these.
+                // After some of these errors, LMDB refuses all further transactions.
                 if matches!(error, EnvError::Sync { .. })
                     && let Err(error) = self.env.reopen()
                 {
@@ -246,7 +245,7 @@ pub(super) fn unseal<T: DeserializeOwned>(
     unseal_part(what, record).map(|(value, _)| value)
 }
 
-/// As [`unseal`], with what stands behind the value.
+/// As [`unseal`], but also returns the bytes that follow the value.
 pub(super) fn unseal_part<'r, T: DeserializeOwned>(
     what: &'static str,
     record: &'r [u8],

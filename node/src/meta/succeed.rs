@@ -1,9 +1,9 @@
-//! A cluster that has lost its majority goes on: this node's metadata, alone, becomes another cluster's.
+//! Recovery after the majority is lost: this node's metadata alone becomes that of a new cluster.
 //!
-//! Invariants: everything in this node's log counts, agreed on or not, since what was acknowledged may be
-//! in its last entries; indexes and ids go on far beyond those that the lost nodes can have given, so that
-//! nothing means two things, and what lies between is written down; all of it is one transaction, which
-//! a second attempt finds done. Called while a node starts, before Raft does.
+//! Invariants: every entry in this node's log is applied, committed or not, because its last entries may have been
+//! acknowledged. Indexes and ids continue far beyond any that the lost nodes can have assigned, so that none has two
+//! meanings, and the skipped ranges are recorded. The recovery is one transaction, and a second attempt finds it done.
+//! It runs while a node starts, before Raft does.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,15 +34,15 @@ use super::{
 /// Record of the `state` database: where ids were left out.
 pub(super) const GAPS: &str = "gaps";
 
-/// What lies between the ids of a lost cluster and those of the one that goes on with it: the lost nodes
-/// may have given them, and nobody will again.
+/// The ids skipped between a lost cluster and its successor. The lost nodes may have assigned them, so they are never
+/// assigned again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Gap {
     /// The cluster that was lost.
     pub(crate) cluster: ClusterId,
-    /// The first ids that it may have given.
+    /// The first ids that the lost cluster may have assigned.
     pub(crate) from: NextIds,
-    /// The first ids behind them.
+    /// The first ids after the gap.
     pub(crate) to: NextIds,
 }
 
@@ -63,7 +63,7 @@ impl Gap {
     }
 }
 
-/// How far a node's metadata is.
+/// The end of a node's metadata log, and its voters.
 pub(crate) struct End {
     /// The term of the last entry of its log.
     pub(crate) term: u64,
@@ -71,12 +71,12 @@ pub(crate) struct End {
     pub(crate) last: u64,
     /// The last entry that the map includes.
     pub(crate) applied: u64,
-    /// Who votes, as its log says last; two lists while that is being changed.
+    /// The latest voters in the log; two lists during a change of voters.
     pub(crate) voters: Vec<Vec<NodeId>>,
 }
 
 impl Meta {
-    /// How far this node's metadata is; none if it does not run.
+    /// The end of this node's metadata log, or `None` if Raft is not running.
     pub(crate) fn end(&self) -> Option<End> {
         let (_, raft) = self.raft.get()?;
         let now = raft.metrics().borrow().clone();
@@ -99,10 +99,10 @@ impl Meta {
         configs.iter().map(|ids| ids.iter().copied().map(NodeId).collect()).collect()
     }
 
-    /// The ids that lost nodes may have given, by each recovery of this cluster.
+    /// The ids that lost nodes may have assigned, one gap for each recovery of this cluster.
     pub(crate) fn gaps(&self) -> Vec<Gap> {
         let gaps = self.store().and_then(|store| Ok(store.get(GAPS)?));
-        // A node that cannot read its metadata has said so.
+        // A failure to read the metadata is reported elsewhere.
         gaps.ok().flatten().unwrap_or_default()
     }
 
@@ -111,7 +111,7 @@ impl Meta {
     pub(crate) async fn succeed(&self, cluster: ClusterId, node: NodeId) -> Result<(), MetaError> {
         let store = self.store()?;
         store.persist(move |store, txn| go_on(store, txn, cluster, node)).await?;
-        // Shows the map as it is then.
+        // Opening the state machine publishes the new map.
         Machine::open(store, Arc::clone(&self.feed), Arc::clone(&self.gate))?;
         Ok(())
     }
@@ -176,17 +176,17 @@ fn go_on(
     store.put(txn, VOTE, &Vote::new_committed(term, node))
 }
 
-/// How far indexes, and ids of 64 bits, go on beyond the last ones. What two recoveries of one cluster give
-/// afterwards lies apart too, unless both were drawn alike.
+/// How far indexes and 64-bit ids skip ahead. The stride depends on the new cluster's random id, so two recoveries of
+/// one cluster are unlikely to assign the same ids.
 const fn stride(cluster: ClusterId) -> u64 {
     let (since, tail) = ((cluster.0 >> 16) as u64 & 0xfff, cluster.0 as u64 & 0xffff);
     (tail + 1) << 32 | since << 20
 }
 
-/// The next ids of a cluster that goes on with one whose next ones were these, as far as is known.
+/// The next ids of the successor cluster, given the last known next ids of the lost cluster.
 fn beyond(from: NextIds, cluster: ClusterId) -> NextIds {
     let far = |next: u64| next.saturating_add(stride(cluster));
-    // There are fewer of these: never more than a small part of what is left.
+    // 32-bit ids are scarce, so only a small part of the remaining range is skipped.
     let near = |next: u32| {
         let wanted = ((cluster.0 as u32 & 0xff) + 1) << 20;
         next + wanted.min((u32::MAX - next) / 64)

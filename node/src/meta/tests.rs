@@ -33,13 +33,13 @@ struct Net {
     /// Nodes that answer no request for a vote.
     no_votes: Mutex<BTreeSet<u64>>,
     snapshots: std::sync::atomic::AtomicU64,
-    /// Milliseconds that a message of more than 200 bytes takes longer.
+    /// Extra delay in milliseconds for messages of more than 200 bytes.
     slow_ms: std::sync::atomic::AtomicU64,
     /// Whether nodes are too old to be asked to lead.
     old: AtomicBool,
 }
 
-/// One node's way out.
+/// One node's transport.
 struct Wire {
     net: Arc<Net>,
     from: u64,
@@ -142,7 +142,7 @@ impl Cluster {
         Self { net: Arc::default(), dirs: BTreeMap::new(), disks: BTreeMap::new(), config }
     }
 
-    /// Opens a node's directory, once whoever had it before has let go of it.
+    /// Opens a node's directory, once its previous user has closed it.
     async fn open(&mut self, id: u64) -> Arc<Meta> {
         let dir = self.dirs.entry(id).or_insert_with(|| TempDir::new().unwrap()).path();
         let dir = self.disks.get(&id).map_or(dir, |disk| disk);
@@ -288,7 +288,7 @@ async fn three_nodes_elect_agree_and_survive_the_loss_of_their_leader() {
     assert_eq!(back.map().active_nodes().count(), 4);
 }
 
-/// In the log it would keep nodes of earlier versions out for good, and nothing would have come of it.
+/// In the log, a refused change would keep nodes of earlier versions out for good, to no purpose.
 #[tokio::test(start_paused = true)]
 async fn a_token_command_that_is_refused_never_enters_the_log() {
     let cluster = Cluster::start(1, MetaConfig::default()).await;
@@ -314,7 +314,7 @@ async fn a_token_command_that_is_refused_never_enters_the_log() {
     assert_eq!(leader.level(), minor);
 }
 
-/// Node 2 reaches one other node, whose turn its questions put off again and again.
+/// Node 2 reaches one other node, whose campaign it keeps delaying with its vote requests.
 #[tokio::test(start_paused = true)]
 async fn a_candidate_that_cannot_win_keeps_nobody_from_winning() {
     let cluster = Cluster::start(5, MetaConfig::default()).await;
@@ -335,7 +335,7 @@ async fn entries_that_take_longer_than_heartbeats_arrive_also_at_a_new_member() 
     let policy = quorate_protocol::id::PolicyId(99);
     let long = Change::CreateGroups { policy, times: vec![i64::MIN; 100] };
     let long = cluster.propose(long).await;
-    // It has nothing at first, and what it lacks is long.
+    // The new node starts with an empty log and has many entries to fetch.
     cluster.join(3).await;
     cluster.all_vote(3).await;
     cluster.same_everywhere(long.index).await;
@@ -399,7 +399,7 @@ async fn without_a_quorum_a_change_fails_within_its_deadline() {
 #[tokio::test(start_paused = true)]
 async fn who_has_no_vote_notices_that_the_leader_is_silent_and_that_it_is_back() {
     let config = MetaConfig { max_voters: 1, ..MetaConfig::default() };
-    let (heartbeat, patience) = (config.heartbeat_ms, 2 * config.election_timeout_ms);
+    let (heartbeat, silence_limit_ms) = (config.heartbeat_ms, 2 * config.election_timeout_ms);
     let mut cluster = Cluster::new(config);
     cluster.bootstrap().await;
     cluster.join(2).await;
@@ -407,7 +407,7 @@ async fn who_has_no_vote_notices_that_the_leader_is_silent_and_that_it_is_back()
     cluster.same_everywhere(index).await;
     let learner = Arc::clone(&cluster.net.nodes.lock().unwrap()[&2]);
     assert_eq!(learner.role(), RaftRole::Learner);
-    // Where nothing happens there are heartbeats.
+    // An idle group still sends heartbeats.
     let quiet = Instant::now() + Duration::from_secs(60);
     while Instant::now() < quiet {
         assert_eq!(learner.leaderless(), None);
@@ -417,8 +417,8 @@ async fn who_has_no_vote_notices_that_the_leader_is_silent_and_that_it_is_back()
     let begun = Instant::now();
     until("it notices", || learner.leaderless().is_some()).await;
     let took = begun.elapsed().as_millis() as u64;
-    let soonest = patience - 2 * heartbeat;
-    assert!((soonest..patience + 100).contains(&took), "noticed after {took} ms");
+    let soonest = silence_limit_ms - 2 * heartbeat;
+    assert!((soonest..silence_limit_ms + 100).contains(&took), "noticed after {took} ms");
     assert_eq!(learner.leader().map(|peer| peer.id), Some(NodeId(1)), "Raft does not");
 
     cluster.net.cut.lock().unwrap().clear();

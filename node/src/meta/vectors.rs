@@ -1,4 +1,4 @@
-//! What logs and snapshots on disks hold, against the vectors of the specification.
+//! Checks the encoding of logs and snapshots against the vectors of the specification.
 //!
 //! Invariant: a vector never changes; a new variant of [`Change`] adds one there and a line here.
 

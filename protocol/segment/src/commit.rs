@@ -1,12 +1,11 @@
 //! Group commit: many callers, one writer, one sync for whatever is waiting.
 //!
-//! Invariant: a caller is answered only after its item's group was committed; groups are committed
-//! one after another in the order of submission; what waits is bounded in bytes; closing commits
-//! everything that was submitted before. The log that does the work runs on a thread of its own, so
-//! that the disk never blocks the runtime; or, where nothing is under way, in the caller, who then
-//! waits for the disk and not for two threads to wake up; or, in simulations, always in the caller,
-//! so that virtual time cannot jump past disk work. Used by the journal, the hint queues and the
-//! repair marks.
+//! Invariants: a caller is answered only after its item's group was committed. Groups are committed one after another,
+//! in the order of submission. The queue is bounded in bytes. Closing commits everything that was submitted before.
+//!
+//! The log runs on its own thread, so that the disk never blocks the runtime. When it is idle, it may run in the caller
+//! instead, which saves waking two threads. In simulations it always runs in the caller, so that virtual time cannot
+//! jump past disk work. Used by the journal, the hint queues and the repair marks.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,7 +21,7 @@ use crate::executor::Executor;
 pub trait Log: Send + 'static {
     /// What callers submit.
     type Item: Send + 'static;
-    /// What each gets back.
+    /// The result for each item.
     type Output: Send + 'static;
 
     /// Commits a group; answers in the order of the items. Must not panic.
@@ -35,7 +34,7 @@ pub trait Log: Send + 'static {
 /// Bounds of a committer.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Bytes one group may have, its last item apart.
+    /// Bytes that one group may have, not counting its last item.
     pub group_bytes: usize,
     /// Bytes that may wait; submitting more waits, or is refused.
     pub queue_bytes: usize,
@@ -55,10 +54,10 @@ pub enum SubmitError {
 /// Why an item that would not wait for room has no answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum TrySubmitError {
-    /// As much waits as may; the item was not touched.
+    /// The queue is full; the item was not touched.
     #[error("the queue is full")]
     Full,
-    /// As for those that wait.
+    /// An error that a waiting submission can have too.
     #[error(transparent)]
     Submit(#[from] SubmitError),
 }
@@ -92,7 +91,7 @@ struct Front<L: Log> {
 /// What callers and the thread share.
 struct Shared<L: Log> {
     state: Mutex<CommitState<L>>,
-    /// Tells the thread that there is something to do and nobody who does it.
+    /// Wakes the thread when there is work and no caller is committing it.
     wanted: Condvar,
     group_bytes: usize,
     /// Whether a caller may commit itself.
@@ -101,7 +100,7 @@ struct Shared<L: Log> {
 
 struct CommitState<L: Log> {
     jobs: VecDeque<Job<L>>,
-    /// `None` while somebody commits, and at the end.
+    /// `None` during a commit, and after closing.
     log: Option<L>,
     stopping: bool,
     /// The log panicked.
@@ -115,7 +114,7 @@ fn units(bytes: usize) -> u32 {
     u32::try_from(bytes.div_ceil(UNIT)).unwrap_or(u32::MAX >> 4).clamp(1, u32::MAX >> 4)
 }
 
-/// Whether this thread may block: the runtime then has another one go on with its other tasks.
+/// Whether this thread may block, which needs a runtime that can move its other tasks to another thread.
 fn may_block() -> bool {
     Handle::try_current().is_ok_and(|handle| handle.runtime_flavor() == RuntimeFlavor::MultiThread)
 }
@@ -129,9 +128,9 @@ impl<L: Log> Committer<L> {
         Self::launch(log, executor, name, limits, false)
     }
 
-    /// As [`start`](Self::start), but whoever submits while nothing is under way commits in place:
-    /// the shortest way for one caller, who blocks a thread of the runtime meanwhile and with it
-    /// whatever else its own task has to do.
+    /// As [`start`](Self::start), but a caller that submits while the committer is idle commits on its own thread. This
+    /// is fastest for a single caller, but it blocks a thread of the runtime, and the rest of the caller's task,
+    /// meanwhile.
     ///
     /// # Errors
     /// As [`start`](Self::start).
@@ -210,7 +209,7 @@ impl<L: Log> Committer<L> {
             }
             Way::Thread(front) => {
                 front.stop();
-                // An error is the end of the thread, which is what is waited for.
+                // An error means that the thread has ended, which is the event awaited here.
                 while front.gone.clone().changed().await.is_ok() {}
             }
         }
@@ -224,7 +223,7 @@ fn inline<L: Log>(log: &Mutex<Option<L>>, item: L::Item) -> Result<L::Output, Su
 }
 
 impl<L: Log> Front<L> {
-    /// What an item takes of the queue; one that is larger than all of it takes all.
+    /// An item's share of the queue. An item that is larger than the queue takes all of it.
     fn share(&self, bytes: usize) -> u32 {
         units(bytes).min(self.units)
     }
@@ -250,7 +249,7 @@ impl<L: Log> Front<L> {
 }
 
 impl<L: Log> Drop for Committer<L> {
-    /// Without [`close`](Self::close): the thread still commits what waits, on its own time.
+    /// Without [`close`](Self::close), the thread still commits the queued items in the background.
     fn drop(&mut self) {
         if let Way::Thread(front) = &self.way {
             front.stop();
@@ -263,7 +262,7 @@ impl<L: Log> Shared<L> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a job; the turn to commit, if nobody else has it and the caller may take it.
+    /// Queues a job. Returns the turn to commit, if it is free and the caller may take it.
     fn enqueue(&self, job: Job<L>) -> Result<Option<Turn<'_, L>>, SubmitError> {
         let mut state = self.lock();
         if state.died {
@@ -297,7 +296,7 @@ impl<L: Log> Shared<L> {
         Some(Turn { shared: self, log: Some(log), jobs: state.jobs.drain(..count).collect() })
     }
 
-    /// The thread: commits whatever waits while nobody else does.
+    /// The thread's loop: commits queued items whenever no caller is committing.
     fn work(&self) {
         let mut state = self.lock();
         loop {
@@ -329,8 +328,8 @@ struct Turn<'a, L: Log> {
 }
 
 impl<L: Log> Turn<'_, L> {
-    /// Commits the group, gives the log back and answers. What came meanwhile is the thread's: the
-    /// caller has its answer and should go on.
+    /// Commits the group, gives the log back and answers. Items that arrived meanwhile are left to the thread, so that
+    /// the caller can return with its answer.
     fn commit(mut self) {
         let mut waiting = Vec::with_capacity(self.jobs.len());
         let mut group = Vec::with_capacity(self.jobs.len());
@@ -360,7 +359,7 @@ impl<L: Log> Drop for Turn<'_, L> {
                 }
             }
             None => {
-                // Those that wait hear of it through their dropped replies.
+                // Waiting callers notice because their reply channels are dropped.
                 state.died = true;
                 state.jobs.clear();
             }

@@ -15,10 +15,9 @@ use tokio::sync::oneshot;
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Executor {
-    /// On threads of its own: commits of the journal and the hint queues each on a dedicated one
-    /// (the journal's also in the task that asks, if nothing is under way and the runtime has
-    /// another thread to go on with), compaction on threads of low priority, all else on tokio's
-    /// threads for blocking work. The normal way.
+    /// On other threads, which is the normal choice. The journal and the hint queues each commit on a dedicated thread.
+    /// An idle journal also commits in the calling task, if the runtime has another thread to continue on. Compaction
+    /// runs on low-priority threads, and everything else on tokio's blocking threads.
     #[default]
     Thread,
     /// In the task that asks, one item at a time: for simulations under a paused clock, which other
@@ -58,9 +57,9 @@ impl Executor {
         }
     }
 
-    /// A worker for long work that must not keep short work waiting: a thread of its own whose
-    /// priority is lower by `nice` (see `nice(1)`; 0 to 19), so that whoever wakes up on a busy
-    /// processor comes first. Without such a thread it works as [`Self::run`] does.
+    /// A worker for long jobs that must not delay short ones. It has its own thread, whose priority is lower by `nice`
+    /// (see `nice(1)`; 0 to 19), so that other threads run first on a busy processor. Without such a thread it works as
+    /// [`Self::run`] does.
     #[must_use]
     pub fn worker(self, name: &str, nice: u8) -> Worker {
         if self == Self::Inline {
@@ -78,7 +77,7 @@ impl Executor {
     }
 }
 
-/// Of this thread only, on Linux. Without it the work is done all the same.
+/// Lowers the priority of this thread only, on Linux. A failure does not stop the work.
 fn lower_priority(nice: u8) {
     #[cfg(unix)]
     let _ = rustix::process::nice(nice.min(19).into());
@@ -88,12 +87,12 @@ fn lower_priority(nice: u8) {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// Work without its type, and where its result arrives. None does if the job panics or is dropped.
+/// A type-erased job, and the receiver of its result. No result arrives if the job panics or is dropped.
 fn job<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> (Job, oneshot::Receiver<T>) {
     let (done, result) = oneshot::channel();
-    // Nobody may be waiting any more.
+    // The caller may have stopped waiting.
     (Box::new(move || drop(done.send(work()))), result)
 }
 
@@ -125,12 +124,12 @@ impl Worker {
         result.await.map_err(|_| Stopped)
     }
 
-    /// Ends its thread, and returns when that is over. The last thread of a process gives all of its memory
-    /// back, which one of low priority may need many seconds for on a busy machine: it must not be the last.
+    /// Ends the worker's thread and waits for it. It must not be the last thread of the process, because that thread
+    /// frees all memory, which can take many seconds at low priority on a busy machine.
     pub async fn end(self) {
         if let Some((jobs, thread)) = self.thread {
             drop(jobs);
-            // Neither a job that panicked nor a runtime that ends is a reason to stay.
+            // Errors are ignored: they mean that a job panicked or that the runtime is stopping.
             let _ = self.executor.run(move || thread.join()).await;
         }
     }

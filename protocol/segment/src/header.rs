@@ -18,7 +18,7 @@ pub const VERSION: u16 = 1;
 
 const CHECKED: usize = 60;
 
-/// What a segment is part of.
+/// The kind of log that a segment belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// The journal of the node named as owner.
@@ -59,7 +59,7 @@ impl Kind {
 /// What a segment says about itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Header {
-    /// What it is part of.
+    /// The kind of log that it belongs to.
     pub kind: Kind,
     /// The node it belongs to or is for; 0 where neither applies.
     pub owner: u64,

@@ -1,15 +1,15 @@
-//! Files that last: a disk as a parameter, segments of checksummed records, and one sync for many appends.
+//! Durable files: a replaceable disk, segments of checksummed records, and one sync for many appends.
 //!
 //! A segment is the append-only file that a node's journal, its hint queues, their accounts, its repair marks and
 //! the spools of clients are made of. `SPEC.md` describes the format.
 //!
-//! Invariant: what a reader returns is byte for byte what one writer synced into this very life of
-//! the file. Every checksum covers the segment's header, so what a reused file held before cannot
-//! pass for content; a damaged record costs itself and not its neighbours; a claimed length is
-//! checked against the file before anything is read or allocated.
+//! Invariants: a reader returns exactly the bytes that one writer synced during the current use of the file. Every
+//! checksum covers the segment's header, so the old content of a reused file cannot pass for records. Damage to one
+//! record does not affect its neighbours. A claimed length is checked against the file before anything is read or
+//! allocated.
 //!
-//! Reading order: [`disk`], [`header`], [`record`], [`reader`], [`writer`], [`trailer`], [`commit`]. Whoever owns a
-//! folder of segments takes its [`lock`] first.
+//! Reading order: [`disk`], [`header`], [`record`], [`reader`], [`writer`], [`trailer`], [`commit`]. The owner of a
+//! directory of segments takes its [`lock`] first.
 
 pub mod commit;
 pub mod disk;

@@ -1,4 +1,4 @@
-//! A folder that one process at a time may use.
+//! A lock that lets one process at a time use a directory.
 //!
 //! Invariant: the lock ends when it is dropped, or with its process, however that ends. Locks are the operating
 //! system's and not the disk's: this one file is outside the seam of [`crate::disk`].
@@ -9,7 +9,7 @@ use std::{
     path::Path,
 };
 
-/// A file that nobody else can lock while this is there.
+/// A file that stays locked for as long as this value lives.
 #[derive(Debug)]
 pub struct Lock {
     file: File,
@@ -18,10 +18,10 @@ pub struct Lock {
 /// Why a file cannot be locked.
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Somebody else has it.
+    /// The lock is already held.
     #[error("in use by {}", .0.map_or_else(|| "another process".to_owned(), |id| format!("process {id}")))]
     Held(Option<u32>),
-    /// The system said no.
+    /// The operating system returned an error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -51,7 +51,7 @@ impl Drop for Lock {
     }
 }
 
-/// The process that has the lock, as far as it has said so.
+/// The process that holds the lock, if it has written its id into the file.
 fn holder(path: &Path) -> Option<u32> {
     let mut text = String::new();
     File::open(path).ok()?.read_to_string(&mut text).ok()?;

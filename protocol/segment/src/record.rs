@@ -14,7 +14,7 @@ pub const ALIGNMENT: u64 = 8;
 pub const MAGIC: [u8; 4] = *b"QREC";
 /// The smallest record: header and end mark.
 pub const SMALLEST: u64 = total(0);
-/// The highest sequence: more than will ever be appended, and there is room to count on behind it.
+/// The highest sequence. No log reaches it, and counting past it does not overflow.
 pub const MAX_SEQUENCE: u64 = i64::MAX as u64;
 /// The largest payload the format can carry; limits in configurations are lower.
 pub const MAX_PAYLOAD: usize = 1 << 30;
@@ -35,7 +35,7 @@ pub struct RecordMeta {
     pub sequence: u64,
     /// The shard the payload belongs to; 0 where none applies.
     pub shard: u64,
-    /// When it was appended, nanoseconds since the Unix epoch; 0 where nobody asks.
+    /// When it was appended, in nanoseconds since the Unix epoch; 0 in logs that do not need the time.
     pub stamp: u64,
     /// Meaning depends on the kind of segment.
     pub flags: u32,

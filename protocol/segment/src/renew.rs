@@ -1,10 +1,9 @@
-//! Making durable what an earlier process may have left to the page cache alone.
+//! Makes data durable that an earlier process may have left only in the page cache.
 //!
-//! Invariant: after [`renew`] what can be read of a file is on the disk. A process that was killed leaves what
-//! it had written and not synced, and after a sync that has failed the system takes the pages for clean: they
-//! can be read, are on no disk, and no later sync writes them. So they are written again. Called for the last
-//! segment of a log when it is opened, before anything counts on its records; those before it were synced
-//! before it was begun.
+//! Invariant: after [`renew`], everything that can be read from the file is on the disk. A killed process leaves
+//! unsynced writes behind. After a failed sync the system considers those pages clean: they can be read, but no later
+//! sync writes them. So they are written again. Called for the last segment of a log when it is opened, before anything
+//! relies on its records. Earlier segments were synced before the last one was begun.
 
 use std::io;
 
@@ -16,7 +15,7 @@ const PIECE: usize = 1 << 20;
 /// Writes the first `length` bytes again, as they are, and syncs them.
 ///
 /// # Errors
-/// Any I/O error, but for a disk without room for another copy of what is there: then it is only synced.
+/// Any I/O error, except a full disk: without room to rewrite the data, the file is only synced.
 pub fn renew(file: &dyn DiskFile, length: u64) -> io::Result<()> {
     match write_again(file, length) {
         Err(error) if is_full(&error) => {

@@ -1,8 +1,7 @@
 //! The last eight bytes of a hint segment: how far it has been read.
 //!
-//! Invariant: only a hint. It is rewritten in place and not synced; if its checksum fails or it
-//! does not point at a record, reading starts at the first record, and the accounts tell what was
-//! delivered already.
+//! Invariant: the trailer is only advisory. It is rewritten in place and not synced. If its checksum fails or it does
+//! not point at a record, reading starts at the first record, and the accounts tell which hints were already delivered.
 
 use std::io;
 

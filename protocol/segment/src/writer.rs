@@ -1,9 +1,8 @@
 //! Appends groups of records to one segment.
 //!
-//! Invariant: [`Writer::flush`] returns success only after every pushed record was written and
-//! synced. When the disk is full it takes the group back, so that nothing of it can appear; after
-//! any other failure the state of the file is unknown and the writer must not be used again.
-//! Owned by whoever commits: the journal's or the hint queues' committer.
+//! Invariant: [`Writer::flush`] succeeds only after every pushed record was written and synced. When the disk is full
+//! it rolls the group back, so that no part of it can appear. After any other failure the state of the file is unknown,
+//! and the writer must not be used again. The committer of the journal or of the hint queues owns the writer.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -26,7 +25,7 @@ const KEPT: usize = 4 << 20;
 pub enum FlushError {
     /// No room; nothing of the group remains and the writer can be used again.
     Full,
-    /// It may or may not be on the disk; the writer is spent.
+    /// The group may or may not be on the disk, and the writer must not be used again.
     Failed(io::Error),
 }
 
@@ -38,7 +37,7 @@ pub struct Writer {
     seed: u32,
     /// Where the next group goes.
     position: u64,
-    /// The group, but for the payloads in `shared`.
+    /// The bytes of the group, except for the payloads in `shared`.
     buffer: Vec<u8>,
     /// Payloads that are written from where they are, each with its place in the buffer.
     shared: Vec<(usize, Bytes)>,
@@ -46,7 +45,7 @@ pub struct Writer {
     pushed: usize,
     /// Something was written since the last sync.
     unsynced: bool,
-    /// The file does not have the room of its capacity and needs it before the next write.
+    /// The file's capacity is not allocated, and must be before the next write.
     cut: bool,
 }
 
@@ -218,7 +217,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Gives the room back that no record takes; the next write takes it again.
+    /// Frees the space that no record uses. The next write allocates it again.
     ///
     /// # Errors
     /// Any I/O error; the file is then as long as it was, and usable.

@@ -71,7 +71,7 @@ fn numbers_become_a_gauge_or_a_counter() {
     let expected = [
         "a gauge=1.5 5",
         "b counter=7,start_time_unix_nano=3i 5",
-        // One that begins anew each time does not only rise.
+        // One that begins again each time does not only rise.
         "c gauge=7,start_time_unix_nano=3i 5",
         "d gauge=7,start_time_unix_nano=3i 5",
     ];

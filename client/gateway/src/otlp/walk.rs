@@ -24,7 +24,7 @@ pub(super) enum Kind {
     /// Of a kind that is unknown, or of none. It has no data points.
     #[default]
     Nothing,
-    /// Gauges, and sums that may fall or begin anew with every data point.
+    /// Gauges, and sums that may fall or begin again with every data point.
     Gauge,
     /// Sums that only rise.
     Counter,

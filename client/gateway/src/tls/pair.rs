@@ -163,7 +163,7 @@ pub(crate) struct Pair {
 }
 
 impl Pair {
-    /// Reads the files for the first time: one for each, one for both, or a folder made by `quorate certs`.
+    /// Reads the files for the first time: one for each, one for both, or a directory made by `quorate certs`.
     pub(crate) fn open(cert: &Path, key: Option<&Path>) -> Result<Self, TlsError> {
         let files = Files::new(cert, key);
         let found = files.read();

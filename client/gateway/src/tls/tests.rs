@@ -22,20 +22,20 @@ use tokio_rustls::{TlsConnector, client};
 use super::*;
 use crate::{Gateway, GatewayConfig, GatewayError};
 
-/// A CA and a folder `h1` with a certificate for localhost.
-struct Place {
+/// A CA and a directory `h1` with a certificate for localhost.
+struct Fixture {
     dir: tempfile::TempDir,
     ca: Authority,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (config, now) = (Config::default(), UnixTime::now());
         let ca = Authority::create(dir.path(), "prod", config, now, Existing::Refuse).unwrap();
-        let place = Self { dir, ca };
-        place.renew();
-        place
+        let fixture = Self { dir, ca };
+        fixture.renew();
+        fixture
     }
 
     /// Another certificate, with another key.
@@ -102,13 +102,13 @@ async fn ping(stream: &mut client::TlsStream<TcpStream>) {
 
 #[test]
 fn half_of_a_renewal_changes_nothing_and_is_told_once() {
-    let place = Place::new();
-    let mut pair = place.pair();
+    let fixture = Fixture::new();
+    let mut pair = fixture.pair();
     let old = pair.current();
-    let key = fs::read(place.file(LEAF_KEY)).unwrap();
-    place.renew();
-    let new_key = fs::read(place.file(LEAF_KEY)).unwrap();
-    fs::write(place.file(LEAF_KEY), key).unwrap();
+    let key = fs::read(fixture.file(LEAF_KEY)).unwrap();
+    fixture.renew();
+    let new_key = fs::read(fixture.file(LEAF_KEY)).unwrap();
+    fs::write(fixture.file(LEAF_KEY), key).unwrap();
 
     assert!(pair.changed().unwrap().is_none());
     assert!(pair.in_doubt());
@@ -118,46 +118,46 @@ fn half_of_a_renewal_changes_nothing_and_is_told_once() {
     assert!(!pair.in_doubt());
     assert_eq!(pair.current().cert, old.cert);
 
-    fs::write(place.file(LEAF_KEY), new_key).unwrap();
+    fs::write(fixture.file(LEAF_KEY), new_key).unwrap();
     let new = pair.changed().unwrap().expect("both are there");
     assert_ne!(new.cert, old.cert);
     assert!(pair.changed().unwrap().is_none(), "taken once");
 }
 
 #[test]
-fn a_certificate_is_taken_from_a_folder_from_two_files_or_from_one() {
-    let place = Place::new();
-    let (cert, key) = (place.file(LEAF_CERT), place.file(LEAF_KEY));
-    let in_folder = place.pair().current();
-    assert_eq!(Pair::open(&cert, Some(&key)).unwrap().current().cert, in_folder.cert);
+fn a_certificate_is_taken_from_a_directory_from_two_files_or_from_one() {
+    let fixture = Fixture::new();
+    let (cert, key) = (fixture.file(LEAF_CERT), fixture.file(LEAF_KEY));
+    let in_directory = fixture.pair().current();
+    assert_eq!(Pair::open(&cert, Some(&key)).unwrap().current().cert, in_directory.cert);
     let alone = Pair::open(&cert, None).unwrap_err().to_string();
     assert!(alone.contains("no PEM private key"), "{alone}");
     let both = [fs::read(&cert).unwrap(), fs::read(&key).unwrap()].concat();
     fs::write(&cert, both).unwrap();
-    assert_eq!(Pair::open(&cert, None).unwrap().current().cert, in_folder.cert);
+    assert_eq!(Pair::open(&cert, None).unwrap().current().cert, in_directory.cert);
 
     let role = Role::Write.into();
-    let (dir, now) = (place.dir.path(), UnixTime::now());
-    place.ca.issue_client(dir, "app", role, now, Existing::Refuse).unwrap();
+    let (dir, now) = (fixture.dir.path(), UnixTime::now());
+    fixture.ca.issue_client(dir, "app", role, now, Existing::Refuse).unwrap();
     let client = Pair::open(&dir.join("app"), None).unwrap_err().to_string();
     assert!(client.contains("'quorate certs node'"), "{client}");
 }
 
 #[tokio::test]
 async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
-    let place = Place::new();
-    let (client, _silent) = place.client();
-    let config = GatewayConfig { tls_cert: Some(place.file("")), ..GatewayConfig::default() };
+    let fixture = Fixture::new();
+    let (client, _silent) = fixture.client();
+    let config = GatewayConfig { tls_cert: Some(fixture.file("")), ..GatewayConfig::default() };
     let gateway = Gateway::start(client, "127.0.0.1:0".parse().unwrap(), config).await.unwrap();
-    let mut before = place.connect(gateway.addr()).await;
+    let mut before = fixture.connect(gateway.addr()).await;
     assert_eq!(before.get_ref().1.alpn_protocol(), Some(&b"http/1.1"[..]));
-    ping(&mut place.connect_with(gateway.addr(), &[b"http/1.0"]).await).await;
+    ping(&mut fixture.connect_with(gateway.addr(), &[b"http/1.0"]).await).await;
     ping(&mut before).await;
 
-    place.renew();
+    fixture.renew();
     gateway.look_at_certificates();
     let changed = async {
-        while presented(&place.connect(gateway.addr()).await) == presented(&before) {
+        while presented(&fixture.connect(gateway.addr()).await) == presented(&before) {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -173,19 +173,19 @@ async fn a_new_certificate_counts_for_new_connections_and_closes_none() {
 
 #[tokio::test(start_paused = true)]
 async fn a_sender_that_says_nothing_is_not_waited_for() {
-    const PATIENCE: Duration = Duration::from_secs(10);
-    let tls = Tls::new(&Place::new().pair()).unwrap();
+    const TIME_LIMIT: Duration = Duration::from_secs(10);
+    let tls = Tls::new(&Fixture::new().pair()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let _silent = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     let (stream, peer) = listener.accept().await.unwrap();
     let begun = Instant::now();
-    assert!(tls.accept(stream, peer, PATIENCE).await.is_none());
-    assert!((PATIENCE..2 * PATIENCE).contains(&begun.elapsed()), "{:?}", begun.elapsed());
+    assert!(tls.accept(stream, peer, TIME_LIMIT).await.is_none());
+    assert!((TIME_LIMIT..2 * TIME_LIMIT).contains(&begun.elapsed()), "{:?}", begun.elapsed());
 }
 
 #[tokio::test]
 async fn a_request_without_tls_is_told_what_is_wrong_and_may_come_again() {
-    let tls = Tls::new(&Place::new().pair()).unwrap();
+    let tls = Tls::new(&Fixture::new().pair()).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let mut sender = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
     sender.write_all(b"POST /write?db=a HTTP/1.1\r\nContent-Length: 2\r\n\r\nm ").await.unwrap();
@@ -204,9 +204,9 @@ async fn a_request_without_tls_is_told_what_is_wrong_and_may_come_again() {
 
 #[test]
 fn other_machines_are_served_without_tls_only_if_that_was_asked_for() {
-    let place = Place::new();
+    let fixture = Fixture::new();
     let check = |addr: &str, config: &GatewayConfig| Gateway::check(addr.parse().unwrap(), config);
-    let secured = GatewayConfig { tls_cert: Some(place.file("")), ..GatewayConfig::default() };
+    let secured = GatewayConfig { tls_cert: Some(fixture.file("")), ..GatewayConfig::default() };
     let plain = GatewayConfig { plain: true, ..GatewayConfig::default() };
     let default = GatewayConfig::default();
     for local in ["127.0.0.1:8086", "[::1]:8086", "[::ffff:127.0.0.1]:8086"] {
@@ -219,7 +219,7 @@ fn other_machines_are_served_without_tls_only_if_that_was_asked_for() {
         check(open, &plain).unwrap();
     }
     let both = GatewayConfig { plain: true, ..secured };
-    let key_alone = GatewayConfig { tls_key: Some(place.file(LEAF_KEY)), ..default };
+    let key_alone = GatewayConfig { tls_key: Some(fixture.file(LEAF_KEY)), ..default };
     for config in [both, key_alone] {
         let refused = check("127.0.0.1:1", &config).unwrap_err();
         assert!(matches!(refused, GatewayError::Contradiction(_)), "{refused}");

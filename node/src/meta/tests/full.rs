@@ -89,7 +89,7 @@ async fn a_follower_with_a_full_disk_is_as_if_down_and_comes_back_without_an_ele
     cluster.kill(1);
     let full = cluster.restart(1).await;
     until("it waits again", || waits(&full)).await;
-    // Longer than Raft's timers have patience.
+    // Longer than Raft's timeouts.
     tokio::time::sleep(Duration::from_secs(60)).await;
 
     disks[0].clear();

@@ -63,7 +63,7 @@ fn shards_of_an_earlier_version_are_named_at_the_first_start() {
 }
 
 #[test]
-fn a_shard_whose_folder_is_gone_or_empty_lacks_everything_until_it_is_whole_again() {
+fn a_shard_whose_directory_is_gone_or_empty_lacks_everything_until_it_is_whole_again() {
     type Harm = fn(&Path);
     let harms: [Harm; 2] = [
         |directory| fs::remove_dir_all(directory).unwrap(),
@@ -98,12 +98,12 @@ fn a_shard_whose_folder_is_gone_or_empty_lacks_everything_until_it_is_whole_agai
 }
 
 #[test]
-fn what_is_known_of_shards_outlives_the_folder_of_all() {
+fn what_is_known_of_shards_outlives_the_directory_of_all_shards() {
     let dir = scratch();
     let (root, known) = (dir.path().join("shards"), dir.path().join("stored"));
     let open = || {
-        let folders = [&root, &known].map(|directory| directory.as_path());
-        ShardStore::open_named(tiny(), folders, Executor::Inline, 0, false).unwrap()
+        let directories = [&root, &known].map(|directory| directory.as_path());
+        ShardStore::open_named(tiny(), directories, Executor::Inline, 0, false).unwrap()
     };
     let (store, mut journal) = (open(), Journal::default());
     for shard in [SHARD, OTHER] {

@@ -151,9 +151,9 @@ impl MemoryDisk {
         after
     }
 
-    /// The disk as the next process finds it after one was killed while syncs failed; this one goes on
-    /// unchanged. All that was written can be read, but what was not synced is in the cache alone, and the
-    /// cache takes it for clean: no sync makes it durable, only another write does.
+    /// The disk as the next process finds it after a process was killed while syncs failed. This disk is unchanged.
+    /// Everything written can be read, but unsynced data is only in the cache, which considers it clean: a sync does
+    /// not make it durable unless it is written again.
     #[must_use]
     pub fn kill(&self) -> Self {
         let after = Self::new();

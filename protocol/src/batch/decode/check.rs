@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::{
     EncodedBatch,
-    known::{KnownSeries, Place, Section},
+    known::{KnownSeries, Section, ShardSlot},
     measurement::{self, Budget, Extent, Times, UNORDERED},
 };
 use crate::{
@@ -89,7 +89,7 @@ fn measurement<'a>(
 ) -> Result<Extent<'a>, PartError> {
     let mut reader = Reader::new(block);
     let (name, series) = measurement::begin(&mut reader, budget)?;
-    let place = home.map_or(Place::default(), |home| Place::new(home.shards, home.index));
+    let place = home.map_or(ShardSlot::default(), |home| ShardSlot::new(home.shards, home.index));
     if let Some(section) = Section::find(block, &reader, series)
         && let Some(key_bytes) = known.find(&section, place)
     {

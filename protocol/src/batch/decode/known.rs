@@ -22,19 +22,19 @@ const ENTRY_BYTES: usize = 128;
 
 /// A shard among those of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) struct Place {
+pub(super) struct ShardSlot {
     shards: u64,
     index: u64,
 }
 
-impl Default for Place {
+impl Default for ShardSlot {
     /// The only one: every series belongs there.
     fn default() -> Self {
         Self { shards: 1, index: 0 }
     }
 }
 
-impl Place {
+impl ShardSlot {
     pub(super) const fn new(shards: usize, index: usize) -> Self {
         Self { shards: shards as u64, index: index as u64 }
     }
@@ -90,9 +90,9 @@ struct Entry {
 
 #[derive(Debug, Default)]
 struct Entries {
-    by_sum: HashMap<(u32, Place), Entry>,
+    by_sum: HashMap<(u32, ShardSlot), Entry>,
     /// The keys of the map, in no order: where victims are drawn.
-    sums: Vec<(u32, Place)>,
+    sums: Vec<(u32, ShardSlot)>,
     bytes: usize,
 }
 
@@ -116,13 +116,13 @@ impl KnownSeries {
     }
 
     /// What the keys of the section take, if its bytes are known.
-    pub(super) fn find(&self, section: &Section<'_>, place: Place) -> Option<usize> {
+    pub(super) fn find(&self, section: &Section<'_>, place: ShardSlot) -> Option<usize> {
         let entry = self.entries().by_sum.get(&(section.sum, place)).cloned()?;
         (*entry.bytes == *section.bytes).then_some(entry.key_bytes)
     }
 
     /// Remembers a section that was checked for this place.
-    pub(super) fn add(&self, section: &Section<'_>, place: Place, key_bytes: usize) {
+    pub(super) fn add(&self, section: &Section<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
         // One sender must not take all of the room with one part.
         if size > self.room / 4 {

@@ -92,7 +92,7 @@ fn a_name_goes_on_with_an_empty_disk_under_a_new_id() {
     assert_eq!((state(2), state(4)), (NodeState::Removed, NodeState::Active));
     assert_eq!(cluster.map.node_named("n2").unwrap().id, NodeId(4));
 
-    // It asks again, perhaps after a restart; the old folder is started once more.
+    // It asks again, perhaps after a restart; the old directory is started once more.
     assert_eq!(cluster.apply(replace(2, 20)), Outcome::Node(NodeId(4)));
     assert_eq!(cluster.apply(add_node("n2", 20)), Outcome::Node(NodeId(4)));
     assert_eq!(cluster.shard().epoch, after.epoch);

@@ -1,4 +1,4 @@
-//! Files as every Unix has them.
+//! File operations on Unix.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::FallocateFlags;
 use rustix::io::Errno;
 
-/// Parts of one system call: what every Unix takes.
+/// The most buffers in one system call that every Unix accepts.
 const PARTS: usize = 1024;
 
 pub(super) fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
@@ -20,7 +20,7 @@ pub(super) fn write_parts_at(
     mut offset: u64,
     mut parts: &mut [IoSlice<'_>],
 ) -> io::Result<()> {
-    // Empty parts at the front would look like a write that gets nowhere.
+    // Leading empty parts would look like a write that makes no progress.
     IoSlice::advance_slices(&mut parts, 0);
     while !parts.is_empty() {
         let some = parts.get(..PARTS).unwrap_or(parts);

@@ -1,4 +1,4 @@
-//! Files as Windows has them.
+//! File operations on Windows.
 
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -33,7 +33,7 @@ pub(super) fn read_at(file: &File, offset: u64, buffer: &mut [u8]) -> io::Result
     file.seek_read(buffer, offset)
 }
 
-/// There is no way that takes no rights of its own.
+/// Windows cannot preallocate without special privileges.
 pub(super) fn allocate(_file: &File, _length: u64) -> io::Result<bool> {
     Ok(false)
 }
@@ -43,7 +43,7 @@ pub(super) fn sync_directory(_path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Unknown here: callers go on without it.
+/// Free space is unknown on Windows, and callers continue without it.
 pub(super) fn available(_path: &Path) -> io::Result<u64> {
     Err(io::ErrorKind::Unsupported.into())
 }
