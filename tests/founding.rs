@@ -100,13 +100,15 @@ impl World {
         machine: &Machine,
         mode: StartMode,
     ) -> impl Future<Output = Result<Node, StartError>> + Send + use<> {
-        let config = NodeConfig {
+        let mut config = NodeConfig {
             data: self.data(machine),
             listen: addr(machine.number),
             cluster_file: Some(self.file(machine)),
             members: machine.members.clone(),
             ..NodeConfig::default()
         };
+        // Each start fills a segment in memory with zeros, and these tests start hundreds of nodes.
+        config.journal.segment_bytes = 64 << 10;
         fs::create_dir_all(&config.data).unwrap();
         let credentials = self.authority.issue_node_in_memory(&machine.name, &[], UnixTime::now());
         let world = NodeEnv {

@@ -138,7 +138,9 @@ async fn listed(subcommand: &[&str]) -> BTreeSet<String> {
     let entries =
         help.lines().filter(|line| line.starts_with("  ") && !line.starts_with("       "));
     let words = entries.flat_map(|line| line.split_whitespace().take_while(is_parameter));
-    words.map(|word| word.trim_end_matches(',').to_owned()).collect()
+    // An optional value stands right behind its flag, as in `--trace[=<D>]`.
+    let names = words.map(|word| word.split_once("[=").map_or(word, |(flag, _)| flag));
+    names.map(|name| name.trim_end_matches(',').to_owned()).collect()
 }
 
 fn is_parameter(word: &&str) -> bool {
