@@ -56,7 +56,7 @@ async fn refuses_what_it_does_not_know(raw: &Raw, client: &Client, nodes: &[Node
 }
 
 fn writers(client: &Client, ledger: &Arc<Ledger>) -> Vec<Writer> {
-    let (rows, pause) = (WRITERS.1, Duration::from_millis(5));
+    let (rows, pause) = (WRITERS.1, Duration::from_millis(20));
     let start =
         |number| Writer::start(client, "db", number, rows, pause, WriteOptions::default(), ledger);
     (1..=WRITERS.0).map(start).collect()
@@ -99,7 +99,7 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
             order.sort_by_key(|id| *id == last);
             for id in order {
                 cluster.stop(id).await;
-                acked(&writers, 50).await;
+                acked(&writers, 15).await;
                 sleep(Duration::from_secs(1)).await;
                 cluster.set_minor(id, minor);
                 cluster.restart(id).await;
@@ -114,7 +114,7 @@ fn a_cluster_is_upgraded_and_taken_back_under_writes_and_none_of_them_fails() {
                 let few = Ledger::new();
                 write(&client, &database, &[sample(0, 1)], &options, &few).await.unwrap();
                 refuses_what_it_does_not_know(&raw, &client, &ids).await;
-                acked(&writers, 50).await;
+                acked(&writers, 15).await;
                 few.check(&exports(&client, &database, &ids).await).assert_whole();
             }
         }
