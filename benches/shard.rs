@@ -1,4 +1,4 @@
-//! The shard store and its journal, through their public API, against the goals of `README.md`.
+//! The shard store and its journal, through their public API.
 //!
 //! `cargo bench -p quorate-benches --bench shard -- [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]`
 //!

@@ -7,7 +7,7 @@ use quorate_node::limits::LimitsConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::{real, soak_or},
-    observe::{PATIENCE, create_database, wait_for},
+    observe::{TIME_LIMIT, create_database, wait_for},
     process::Processes,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -87,7 +87,7 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
         let client = cluster.client().await;
         create_database(&client, "db", 1).await;
         let load = Load::start(&cluster, "db", BUDGET, WRITER.0, WRITER.1);
-        wait_for("the load", PATIENCE, async || {
+        wait_for("the load", TIME_LIMIT, async || {
             let told = load.told();
             if told.acked > 500 { Ok(()) } else { Err(format!("{told:?}")) }
         })
@@ -120,7 +120,7 @@ fn who_abuses_a_node_takes_neither_its_memory_nor_the_others_rate() {
             }
         }
         let (_, metrics) = crate::http::get(cluster.http(ONE), "/metrics").await;
-        let told = timeout(turn + PATIENCE, abuser.wait_with_output());
+        let told = timeout(turn + TIME_LIMIT, abuser.wait_with_output());
         let told = told.await.expect("the abuser ends with its time").unwrap();
         let (after, _) = look(&cluster, &load, Duration::from_secs(1)).await;
         let told: serde_json::Value = serde_json::from_slice(&told.stdout).unwrap();

@@ -20,7 +20,7 @@ use quorate_tests::harness::{
     load::{EPOCH, sample, write},
     loaded::{DATABASE, Loaded, plan},
     net::Link,
-    observe::{PATIENCE, exports, wait_for},
+    observe::{TIME_LIMIT, exports, wait_for},
     seams::Seeded,
 };
 use tokio::{
@@ -111,7 +111,7 @@ fn shards(client: &Client, database: &str) -> BTreeSet<ShardId> {
 
 /// The number of copies that their nodes report as incomplete, or an error if a node does not answer.
 async fn lacking(client: &Client) -> Result<usize, String> {
-    let report = client.survey(PATIENCE).await.map_err(|error| error.to_string())?;
+    let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
     let own = |(node, said): (NodeId, Result<MemberReport, String>)| {
         said.map(|said| said.lacking.iter().filter(|lacks| lacks.owner == node).count())
     };
@@ -187,15 +187,18 @@ fn databases_are_dropped_groups_expire_and_get_other_ends_amid_a_refill() {
             }
             assert!(lacking(&client).await.unwrap() > 0, "everything was whole before the end");
             // The repairs of deleted shards may fail, but they must end.
-            assert!(timeout(PATIENCE, asked.join_all()).await.is_ok(), "a repair goes on for ever");
+            assert!(
+                timeout(TIME_LIMIT, asked.join_all()).await.is_ok(),
+                "a repair goes on for ever"
+            );
 
-            wait_for("nothing that lacks", PATIENCE, async || match lacking(&client).await? {
+            wait_for("nothing that lacks", TIME_LIMIT, async || match lacking(&client).await? {
                 0 => Ok(()),
                 count => Err(format!("{count} copies")),
             })
             .await;
             world.wait_whole(new).await;
-            wait_for("no shard that is gone on any disk", PATIENCE, async || {
+            wait_for("no shard that is gone on any disk", TIME_LIMIT, async || {
                 let live: BTreeSet<_> = client.map().shards().map(|place| place.shard.id).collect();
                 let disks = world.cluster.ids().into_iter();
                 let disks: Vec<_> = disks.map(|node| names(&world.cluster, node)).collect();

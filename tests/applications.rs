@@ -7,7 +7,7 @@ use quorate_client::Client;
 use quorate_node::testing::{self, Cluster};
 use quorate_tests::harness::{
     limit::real,
-    observe::{PATIENCE, create_database, export, wait_for},
+    observe::{TIME_LIMIT, create_database, export, wait_for},
 };
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::{
@@ -36,7 +36,7 @@ impl Application {
         command.arg(address).envs(cluster.env()).current_dir(directory);
         let mut process = command.stdout(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
         let mut said = BufReader::new(process.stdout.take().unwrap()).lines();
-        let line = timeout(PATIENCE, said.next_line()).await.unwrap().unwrap().unwrap();
+        let line = timeout(TIME_LIMIT, said.next_line()).await.unwrap().unwrap().unwrap();
         let address = line.strip_prefix("listening on ").unwrap().to_owned();
         Self { process, said, address }
     }
@@ -45,8 +45,8 @@ impl Application {
     async fn interrupt(mut self) -> String {
         let id = i32::try_from(self.process.id().unwrap()).unwrap();
         kill_process(Pid::from_raw(id).unwrap(), Signal::INT).unwrap();
-        let said = timeout(PATIENCE, self.said.next_line()).await.unwrap().unwrap().unwrap();
-        assert!(timeout(PATIENCE, self.process.wait()).await.unwrap().unwrap().success());
+        let said = timeout(TIME_LIMIT, self.said.next_line()).await.unwrap().unwrap().unwrap();
+        assert!(timeout(TIME_LIMIT, self.process.wait()).await.unwrap().unwrap().success());
         said
     }
 }
@@ -123,7 +123,7 @@ async fn while_all_restart(
 /// Waits until the minimum number of rows can be read, and checks that the maximum is not exceeded.
 async fn check_stored(client: &Client, rows: &RangeInclusive<usize>) {
     let mut found = 0;
-    wait_for("every row", PATIENCE, async || {
+    wait_for("every row", TIME_LIMIT, async || {
         let lines = export(client, "metrics", None).await.map_err(|error| error.to_string())?;
         found = lines.lines().count();
         if found >= *rows.start() { Ok(()) } else { Err(format!("{found} rows of {rows:?}")) }

@@ -12,7 +12,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{EPOCH, large, sample, write},
-    observe::{PATIENCE, create_database, exports, queues, total},
+    observe::{TIME_LIMIT, create_database, exports, queues, total},
     shard::no_room,
 };
 use tokio::time::{Instant, sleep};
@@ -53,7 +53,7 @@ async fn start(
             n += 1;
             assert!(n < 200, "node three is never busy");
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
     }
     (cluster, client)
 }
@@ -93,7 +93,7 @@ fn steps(receipt: &Receipt, wanted: impl Fn(&Step) -> bool) -> usize {
 
 /// Nothing is held any more.
 async fn assert_settled(client: &Client) {
-    assert!(client.settle(PATIENCE).await, "{:?}", client.usage());
+    assert!(client.settle(TIME_LIMIT).await, "{:?}", client.usage());
     let usage = client.usage();
     assert_eq!(usage.budget_bytes, 0);
     for peer in usage.peers {
@@ -129,8 +129,8 @@ fn writers_keep_their_rate_beside_a_slow_owner_and_what_it_lacks_is_marked() {
             assert!(done.len() * 100 >= rate * percent, "{} writes instead of {rate}", done.len());
             assert_settled(&client).await;
 
-            let mut marks = client.marks(ONE, PATIENCE).await.unwrap();
-            marks.extend(client.marks(TWO, PATIENCE).await.unwrap());
+            let mut marks = client.marks(ONE, TIME_LIMIT).await.unwrap();
+            marks.extend(client.marks(TWO, TIME_LIMIT).await.unwrap());
             let mut sum = 0;
             for (n, written) in &done {
                 let receipt = written.as_ref().unwrap();
@@ -141,7 +141,7 @@ fn writers_keep_their_rate_beside_a_slow_owner_and_what_it_lacks_is_marked() {
                 if let_go == 0 {
                     continue;
                 }
-                let lacks = client.converged(receipt, PATIENCE).await.unwrap_err();
+                let lacks = client.converged(receipt, TIME_LIMIT).await.unwrap_err();
                 let Lacking::Marked { holder } = lacks.reason else { panic!("{lacks}") };
                 assert!(lacks.owner == THREE && holder != THREE, "{lacks}");
                 let at = EPOCH + i64::try_from(*n).unwrap() * 1_000_000;
@@ -220,8 +220,8 @@ fn closing_waits_until_a_slow_owner_s_copy_is_marked() {
             assert_eq!(client.close().await, all);
             let took = begun.elapsed();
             assert!(took < close_timeout + Duration::from_secs(1), "{took:?}");
-            let mut marks = reader.marks(ONE, PATIENCE).await.unwrap();
-            marks.extend(reader.marks(TWO, PATIENCE).await.unwrap());
+            let mut marks = reader.marks(ONE, TIME_LIMIT).await.unwrap();
+            marks.extend(reader.marks(TWO, TIME_LIMIT).await.unwrap());
             let covers = |from: i64, to: i64| from <= time && time <= to;
             let marked = marks.iter().any(|mark| mark.owner == THREE && covers(mark.from, mark.to));
             assert_eq!(marked, all, "after {took:?}: {marks:?}");

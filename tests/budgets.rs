@@ -8,7 +8,9 @@ use quorate_node::config::NodeConfig;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::{real, soak},
-    observe::{PATIENCE, create_database, leader, queues, statuses, total, wait_for, wait_healthy},
+    observe::{
+        TIME_LIMIT, create_database, leader, queues, statuses, total, wait_for, wait_healthy,
+    },
     process::Processes,
 };
 use tokio::{
@@ -191,7 +193,7 @@ fn a_stopped_node_costs_bounded_memory_and_none_of_the_others_rate() {
         let live: Vec<NodeId> = cluster.ids().into_iter().filter(|node| *node != stopped).collect();
         let (stop, budget, row) = plan();
         let load = Load::start(&cluster, "db", budget, TASKS, row);
-        wait_for("the load", PATIENCE, async || {
+        wait_for("the load", TIME_LIMIT, async || {
             let told = load.told();
             if told.acked > 500 { Ok(()) } else { Err(format!("{told:?}")) }
         })

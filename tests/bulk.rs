@@ -13,7 +13,7 @@ use quorate_client::Client;
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::{real, soak},
-    observe::{PATIENCE, create_database, export, wait_for},
+    observe::{TIME_LIMIT, create_database, export, wait_for},
     process::Processes,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -107,7 +107,7 @@ fn a_load_that_is_killed_again_and_again_goes_on() {
             // The load runs at full speed, so that batches are in flight at every kill.
             let mut child = scene.cluster.spawn_quorate(&args, Stdio::null());
             let goal = stops.last().copied().unwrap_or(1) + 600;
-            wait_for("the load to get on", PATIENCE, async || {
+            wait_for("the load to get on", TIME_LIMIT, async || {
                 line_of(&state).filter(|line| *line >= goal).ok_or("not yet".to_owned())
             })
             .await;
@@ -352,7 +352,7 @@ fn an_interrupted_load_says_how_to_go_on() {
             let mut child = scene.cluster.spawn_quorate(&["write", "db"], Stdio::piped());
             let mut stdin = child.stdin.take().unwrap();
             stdin.write_all(lines(n * 10, n * 10 + 10).as_bytes()).await.unwrap();
-            wait_for("the lines", PATIENCE, async || {
+            wait_for("the lines", TIME_LIMIT, async || {
                 let found = scene.export("db").await.lines().count();
                 if found >= n * 10 + 10 { Ok(()) } else { Err(format!("{found}")) }
             })
@@ -372,7 +372,7 @@ fn an_interrupted_load_says_how_to_go_on() {
 /// Starts a load of 20,000 lines and kills the only node amid it.
 async fn outage(scene: &mut Scene, args: &[&str], state: &Path) -> Child {
     let child = scene.cluster.spawn_quorate(args, Stdio::null());
-    wait_for("the load to get on", PATIENCE, async || {
+    wait_for("the load to get on", TIME_LIMIT, async || {
         line_of(state).filter(|line| *line > 2_000).ok_or("not yet".to_owned())
     })
     .await;
@@ -382,7 +382,7 @@ async fn outage(scene: &mut Scene, args: &[&str], state: &Path) -> Child {
 
 /// All lines, once this test's client has found the node again.
 async fn all_there(scene: &Scene) {
-    let found = wait_for("the node", PATIENCE, async || {
+    let found = wait_for("the node", TIME_LIMIT, async || {
         export(&scene.client, "db", Some(NODE)).await.map_err(|error| error.to_string())
     })
     .await;

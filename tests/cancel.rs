@@ -29,7 +29,7 @@ use quorate_tests::harness::{
     gauges::Gauges,
     limit::{simulated, soak_or},
     load::{EPOCH, sample},
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
 };
 use tokio::{
     task::JoinSet,
@@ -247,8 +247,8 @@ impl Scene {
     /// Waits until nothing is under way, and checks that then nothing is held.
     async fn at_rest(&self, what: &str) {
         self.writer.flush().await;
-        assert!(self.client.settle(PATIENCE).await, "{what}: the budget does not come back");
-        wait_for(&format!("{what}: nothing is held"), PATIENCE, async || {
+        assert!(self.client.settle(TIME_LIMIT).await, "{what}: the budget does not come back");
+        wait_for(&format!("{what}: nothing is held"), TIME_LIMIT, async || {
             let usage = self.client.usage();
             let mut streams = 0;
             for peer in &usage.peers {

@@ -7,7 +7,7 @@ use quorate_tests::harness::{
     history::{Ledger, first_difference},
     limit::{real, simulated},
     load::{EPOCH, write},
-    observe::{PATIENCE, create_database, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_for, wait_healthy},
     process::Processes,
 };
 
@@ -116,7 +116,7 @@ fn a_refusal_is_definite_while_an_owner_is_down_and_leaves_no_hint() {
         }
         let options = WriteOptions::default();
         write(&client, "db", &[point(1, 2)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
         assert_eq!(wait_drained(&client, &cluster.ids()).await.accepted, 1);
@@ -147,7 +147,7 @@ fn a_hint_is_taken_whatever_the_limit_is() {
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let options = WriteOptions::default();
         write(&client, "db", &[point(9, 1)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
         assert_eq!(wait_drained(&client, &cluster.ids()).await.delivered, 1);
@@ -180,7 +180,7 @@ fn the_command_says_what_to_do() {
         let file = cluster.root().join("lines");
         let mut tries = 0;
         // Every try brings another series, until the fold has counted those before.
-        let ended = wait_for("the limit", PATIENCE, async || {
+        let ended = wait_for("the limit", TIME_LIMIT, async || {
             tries += 1;
             let text = format!("cpu,host=new{tries} n=1i {EPOCH}\n");
             std::fs::write(&file, text).unwrap();

@@ -10,7 +10,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{Writer, large, sample, write},
-    observe::{PATIENCE, create_database},
+    observe::{TIME_LIMIT, create_database},
     shard::no_room,
 };
 
@@ -50,7 +50,7 @@ fn whatever_waits_fails_or_is_tried_again_is_counted() {
         create_database(&client, "db", 3).await;
         let quorum = WriteOptions::default();
         write(&client, "db", &[sample(1, 0)], &quorum, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(count("writes_total", "outcome=\"ok\""), 1.0);
         assert_eq!(count("copies_total", "outcome=\"stored\""), 3.0);
         assert_eq!(count("meta_waits_total", "outcome=\"done\""), 1.0);
@@ -77,7 +77,7 @@ fn whatever_waits_fails_or_is_tried_again_is_counted() {
                 break;
             }
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert!(count("marks_total", "outcome=\"kept\"") > 0.0, "{}", metrics.render());
         assert!(count("copies_total", "outcome=\"marked\"") > 0.0);
         assert!(count("copy_retries_total", "") > 0.0);
@@ -87,7 +87,7 @@ fn whatever_waits_fails_or_is_tried_again_is_counted() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         write(&client, "db", &[sample(1, 1)], &quorum, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(count("hints_total", "outcome=\"kept\""), before.0 + 1.0);
         let all = WriteOptions::at(Level::All);
         write(&client, "db", &[sample(1, 2), sample(1, 3)], &all, &ledger).await.unwrap_err();

@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{EPOCH, sample, write},
     observe::{
-        PATIENCE, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
     },
 };
 use tokio::time::sleep;
@@ -77,7 +77,7 @@ fn nodes_with_wrong_clocks_take_every_write() {
             cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 0));
             sleep(Duration::from_secs(12)).await;
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         cluster.finish().await;
@@ -100,12 +100,12 @@ fn an_owner_that_refuses_by_its_clock_gets_a_hint() {
         let options = WriteOptions::default();
         for n in 0..5 {
             let receipt = write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
-            client.converged(&receipt, PATIENCE).await.unwrap();
+            client.converged(&receipt, TIME_LIMIT).await.unwrap();
         }
         let all = WriteOptions::at(Level::All);
         let alone = write(&client, "db", &[sample(1, 9)], &all, &Ledger::new()).await;
         assert_eq!(alone.unwrap_err().code(), Code::ClockSkew, "it must refuse by itself");
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let third = export(&client, "db", Some(THREE)).await.unwrap();
         assert_eq!(third.lines().count(), 5, "{third}");
@@ -135,7 +135,7 @@ fn a_write_that_was_refused_but_hinted_may_appear() {
         cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 0));
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let text = export(&client, "db", Some(THREE)).await.unwrap();
         assert!(text.lines().count() > 1, "no hint was kept: this shows nothing");
@@ -182,7 +182,7 @@ fn a_leader_a_month_ahead_deletes_nothing_live() {
         }
         // The data expires by the time of the majority.
         cluster.ids().into_iter().for_each(|node| cluster.set_clock(node, 5 * 3_600 * SECOND));
-        wait_for("what is over to go", PATIENCE, async || match groups(&client) {
+        wait_for("what is over to go", TIME_LIMIT, async || match groups(&client) {
             0 => Ok(()),
             left => Err(format!("{left} groups")),
         })

@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{large, sample, write},
-    observe::{PATIENCE, create_database, exports, queues, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, queues, wait_healthy},
     shard::no_room,
 };
 use tokio::time::{Instant, sleep};
@@ -43,7 +43,7 @@ async fn missed(client: &Client, n: u64, level: Level, ledger: &Ledger) -> (Rece
     let before = queues(client, &[ONE, TWO]).await.unwrap();
     let options = WriteOptions::at(level);
     let receipt = write(client, "db", &[sample(1, n)], &options, ledger).await.unwrap();
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     let after = queues(client, &[ONE, TWO]).await.unwrap();
     let known = |place| before.get(place).map_or(0, |queue| queue.accepted);
     let mut grown = after.iter().filter(|(place, queue)| queue.accepted > known(*place));
@@ -79,7 +79,7 @@ async fn lacks(client: &Client, receipt: &Receipt, reason: Lacking) {
 async fn drop_hints(client: &Client, holder: NodeId) -> u64 {
     let action = HintAction::Drop;
     let drop = HintsDo { target: THREE, action, shard: None, force_any: false };
-    client.hints_do(holder, drop, PATIENCE).await.unwrap().done
+    client.hints_do(holder, drop, TIME_LIMIT).await.unwrap().done
 }
 
 #[test]
@@ -145,7 +145,7 @@ fn a_holder_that_is_lost_is_named_and_one_that_leaves_is_followed() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         let (receipt, holder) = missed(&client, 1, Level::Quorum, &ledger).await;
-        let handed = client.hand_on(holder, PATIENCE).await.unwrap();
+        let handed = client.hand_on(holder, TIME_LIMIT).await.unwrap();
         assert_eq!((handed.moved, handed.pending), (1, 0));
         let (said, _) = ask(&client, &receipt, 2).await;
         assert_eq!(said.unwrap_err().reason, Lacking::OnItsWay { holder });
@@ -218,7 +218,7 @@ fn a_copy_that_was_refused_for_good_is_told_at_once() {
         cluster.node(THREE).fold().await;
         let quorum = WriteOptions::default();
         let receipt = write(&client, "db", &[sample(1, 0)], &quorum, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         lacks(&client, &receipt, Lacking::Refused).await;
         cluster.finish().await;
     });
@@ -325,7 +325,7 @@ fn a_holder_that_was_removed_is_told_until_the_batch_was_sent_again() {
         cluster.wait_up(&client, &[ONE, TWO, THREE, NodeId(4)]).await;
         let options = WriteOptions::default();
         let receipt = write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let kept = queues(&client, &[ONE, TWO, THREE, NodeId(4)]).await.unwrap();
         let mut kept = kept.iter().filter(|(_, queue)| queue.pending > 0);
         let ((holder, target), _) = kept.next().unwrap();
@@ -357,7 +357,7 @@ fn an_owner_that_came_after_the_write_has_it_when_it_has_what_the_others_have() 
         cluster.wait_up(&client, &left).await;
         let quorum = WriteOptions::default();
         let mut receipt = write(&client, "db", &[sample(1, 0)], &quorum, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         // As if it had been no owner when the batch was sent.
         assert_eq!(receipt.parts[0].copies.pop().unwrap().owner, last);
         let (said, took) = ask(&client, &receipt, 2).await;

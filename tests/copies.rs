@@ -23,7 +23,7 @@ use quorate_tests::harness::{
     load::{sample, write},
     net::SimNet,
     observe::{
-        PATIENCE, create_database, exports, healthy, leader, statuses, wait_drained, wait_for,
+        TIME_LIMIT, create_database, exports, healthy, leader, statuses, wait_drained, wait_for,
         wait_healthy,
     },
     raw::Raw,
@@ -46,7 +46,7 @@ async fn notices(client: &Client) -> Vec<(NodeId, Notice)> {
 }
 
 async fn noticed(client: &Client, kind: &str) -> Vec<(NodeId, Notice)> {
-    wait_for(kind, PATIENCE, async || {
+    wait_for(kind, TIME_LIMIT, async || {
         let all = notices(client).await;
         let found: Vec<_> = all.iter().filter(|(_, it)| it.kind == kind).cloned().collect();
         if found.is_empty() { Err(format!("{all:?}")) } else { Ok(found) }
@@ -56,7 +56,7 @@ async fn noticed(client: &Client, kind: &str) -> Vec<(NodeId, Notice)> {
 
 /// Waits for a notice of this kind, and returns its text.
 async fn noticed_with(client: &Client, kind: &str, says: &str) -> String {
-    wait_for(says, PATIENCE, async || {
+    wait_for(says, TIME_LIMIT, async || {
         let said = noticed(client, kind).await.into_iter().map(|(_, notice)| notice.detail);
         let said: Vec<String> = said.collect();
         said.iter().find(|it| it.contains(says)).cloned().ok_or_else(|| format!("{said:?}"))
@@ -144,7 +144,7 @@ fn nobody_waits_for_a_process_that_has_ended() {
         let begun = Instant::now();
         let next = cluster.duplicate(THREE, at).await.unwrap().unwrap();
         assert!(begun.elapsed() < Duration::from_millis(600), "{:?}", begun.elapsed());
-        wait_for("the successor's connections", PATIENCE, async || {
+        wait_for("the successor's connections", TIME_LIMIT, async || {
             let up = next.minors().len();
             if up == 2 { Ok(()) } else { Err(format!("{up} are up")) }
         })
@@ -160,7 +160,7 @@ fn nobody_waits_for_a_process_that_has_ended() {
 fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(3, 920).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         // The node gets no new id while a member is too old to know that command.
         set_minor(&mut cluster, TWO, 0).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -169,7 +169,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
         write_some(&client, 2, &ledger).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
         let newest = cluster.image(THREE);
         cluster.restore(THREE, &old);
@@ -197,7 +197,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
         // It does not vote, also after it has grown beyond what others remember, and started again.
         write_some(&client, 4, &ledger).await;
         write_some(&client, 5, &ledger).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
         cluster.restart(THREE).await;
         noticed(&client, "old_copy").await;
@@ -210,7 +210,7 @@ fn an_old_copy_in_the_place_of_a_directory_is_known_and_does_no_harm() {
             assert!(status.leader.is_none() && status.role != RaftRole::Leader, "{status:?}");
         }
         cluster.restart(lead).await;
-        wait_for("a leader", PATIENCE, async || {
+        wait_for("a leader", TIME_LIMIT, async || {
             let all = statuses(&client, &[ONE, TWO, THREE]).await?;
             if all.values().all(|it| it.leader.is_some()) {
                 Ok(())
@@ -247,7 +247,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
     for restored in [&[ONE, TWO, THREE][..], &[ONE, TWO]] {
         simulated(async {
             let (mut cluster, client, ledger) = begin(3, 930 + restored.len() as u64).await;
-            assert!(client.settle(PATIENCE).await);
+            assert!(client.settle(TIME_LIMIT).await);
             for id in cluster.ids() {
                 cluster.stop(id).await;
             }
@@ -265,7 +265,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
                 cluster.restart(*id).await;
             }
             let client = cluster.client().await;
-            wait_for("a leader", PATIENCE, async || {
+            wait_for("a leader", TIME_LIMIT, async || {
                 let all = statuses(&client, restored).await?;
                 if all.values().all(|it| it.leader.is_some()) {
                     Ok(())
@@ -287,7 +287,7 @@ fn copies_of_all_nodes_or_of_a_majority_are_a_cluster() {
 /// has, and others are lacking.
 async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
     let (mut cluster, client, ledger) = begin(3, seed).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     cluster.stop(ONE).await;
     cluster.stop(TWO).await;
     cluster.wait_up(&client, &[THREE]).await;
@@ -295,10 +295,10 @@ async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
         let one = WriteOptions::at(Level::One);
         write(&client, "db", &[sample(2, n)], &one, &ledger).await.unwrap();
     }
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     for target in [ONE, TWO] {
         let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-        client.hints_do(THREE, drop, PATIENCE).await.unwrap();
+        client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
     }
     cluster.stop(THREE).await;
     let old: Image = cluster.image(THREE);
@@ -307,7 +307,7 @@ async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
     }
     wait_healthy(&client, &cluster.ids()).await;
     write_some(&client, 3, &ledger).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     // Others hear how far its directory reaches.
     sleep(Duration::from_secs(1)).await;
     cluster.crash(THREE, Keep::Synced);
@@ -318,7 +318,7 @@ async fn put_back(seed: u64) -> (Cluster, Client, Ledger) {
 
 /// Waits until all that was acknowledged is on all of these nodes.
 async fn wait_whole(client: &Client, ids: &[NodeId], ledger: &Ledger) {
-    wait_for("everything on all nodes", PATIENCE, async || {
+    wait_for("everything on all nodes", TIME_LIMIT, async || {
         let verdict = ledger.check(&exports(client, "db", ids).await);
         if !verdict.missing.is_empty() || verdict.different.is_some() {
             return Err(verdict.to_string());
@@ -331,7 +331,7 @@ async fn wait_whole(client: &Client, ids: &[NodeId], ledger: &Ledger) {
 
 /// Waits until the third node has its next id and all are well, and everything is on all of them.
 async fn goes_on(mut cluster: Cluster, client: &Client, ledger: &Ledger) {
-    let ids = wait_for("a new id", PATIENCE, async || {
+    let ids = wait_for("a new id", TIME_LIMIT, async || {
         // As a service manager does.
         cluster.renew().await;
         let ids = cluster.ids();
@@ -342,7 +342,7 @@ async fn goes_on(mut cluster: Cluster, client: &Client, ledger: &Ledger) {
     assert_eq!(ids, [ONE, TWO, FOUR], "it has got more than one");
     wait_drained(client, &ids).await;
     wait_whole(client, &ids, ledger).await;
-    wait_for("no notices", PATIENCE, async || {
+    wait_for("no notices", TIME_LIMIT, async || {
         let all = notices(client).await;
         if all.is_empty() { Ok(()) } else { Err(format!("{all:?}")) }
     })
@@ -363,32 +363,32 @@ fn an_old_directory_goes_on_under_a_new_id_and_nothing_that_it_has_is_lost() {
 fn two_voters_go_on_although_one_has_an_old_directory() {
     simulated(async {
         let (mut cluster, client, ledger) = begin(2, 945).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(TWO).await;
         let old = cluster.image(TWO);
         cluster.restart(TWO).await;
         wait_healthy(&client, &cluster.ids()).await;
         write_some(&client, 2, &ledger).await;
         create_database(&client, "later", 2).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         // A leader that starts again goes on without an election. So the first node hands over.
         for (votes, role) in [(false, RaftRole::Learner), (true, RaftRole::Follower)] {
             client.change(Change::SetVoting { node: ONE, votes }).await.unwrap();
-            wait_for("its new role", PATIENCE, async || {
-                let now = client.node_status(ONE, PATIENCE).await.unwrap().role;
+            wait_for("its new role", TIME_LIMIT, async || {
+                let now = client.node_status(ONE, TIME_LIMIT).await.unwrap().role;
                 if now == role { Ok(()) } else { Err(format!("{now:?}")) }
             })
             .await;
         }
         // Each hears how far the other's directory reaches.
         sleep(Duration::from_secs(1)).await;
-        assert_eq!(client.node_status(TWO, PATIENCE).await.unwrap().role, RaftRole::Leader);
+        assert_eq!(client.node_status(TWO, TIME_LIMIT).await.unwrap().role, RaftRole::Leader);
         cluster.stop(ONE).await;
         cluster.stop(TWO).await;
         cluster.put_back(TWO, &old).await;
         cluster.restart(ONE).await;
         cluster.restart(TWO).await;
-        let ids = wait_for("a new id", PATIENCE, async || {
+        let ids = wait_for("a new id", TIME_LIMIT, async || {
             cluster.renew().await;
             let ids = cluster.ids();
             healthy(&client, &ids).await?;
@@ -427,7 +427,7 @@ fn a_node_that_is_killed_on_its_way_to_a_new_id_gets_there() {
 fn a_member_that_is_away_and_lacks_shards_costs_no_commands() {
     simulated(async {
         let (mut cluster, client, ledger) = put_back(980).await;
-        wait_for("a new id in the map", PATIENCE, async || {
+        wait_for("a new id in the map", TIME_LIMIT, async || {
             let has_it = client.map().node(FOUR).is_some();
             if has_it { Ok(()) } else { Err("it has the old one".to_owned()) }
         })
@@ -460,7 +460,7 @@ async fn scan(cluster: &mut Cluster, map: &ClusterMap, node: NodeId) -> Result<u
         limit: 0,
         rows: 0,
     };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let failed = |error: RequestError| error.code();
     let mut stream = connection.open_stream(&all, Bytes::new(), deadline).await.map_err(failed)?;
     let mut entries = 0;
@@ -473,13 +473,13 @@ async fn scan(cluster: &mut Cluster, map: &ClusterMap, node: NodeId) -> Result<u
 /// The third node has just started with an old copy of its directory, and the others do not hear it before [`hears`].
 async fn begins_old(seed: u64) -> (Cluster, Client) {
     let (mut cluster, client, ledger) = begin(3, seed).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     cluster.stop(THREE).await;
     let old = cluster.image(THREE);
     cluster.restart(THREE).await;
     wait_healthy(&client, &cluster.ids()).await;
     write_some(&client, 2, &ledger).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     sleep(Duration::from_secs(1)).await;
     cluster.stop(THREE).await;
     cluster.put_back(THREE, &old).await;
@@ -507,7 +507,7 @@ fn an_old_directory_that_has_just_started_vouches_for_nothing() {
         let fence = async {
             let connection = raw.connect(&map, THREE).await;
             let (request, deadline) =
-                (Fence { meta_index: MetaIndex(0) }, Instant::now() + PATIENCE);
+                (Fence { meta_index: MetaIndex(0) }, Instant::now() + TIME_LIMIT);
             let answer = connection.request(&request, Bytes::new(), deadline).await;
             answer.map(drop).map_err(|error| error.code())
         };
@@ -554,11 +554,11 @@ fn the_directory_of_a_node_that_was_replaced_answers_nobody_while_it_is_cut_off(
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
         write_some(&client, 1, &Ledger::new()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
         let (old, home) = (cluster.image(THREE), cluster.data(THREE).to_owned());
         assert_eq!(cluster.replace(THREE).await, FOUR);
-        wait_for("its new id beside its certificates", PATIENCE, async || {
+        wait_for("its new id beside its certificates", TIME_LIMIT, async || {
             let text = std::fs::read_to_string(&file).map_err(|error| error.to_string())?;
             let said: serde_json::Value = serde_json::from_str(&text).unwrap();
             if said["ids"] == serde_json::json!([4]) { Ok(()) } else { Err(text) }

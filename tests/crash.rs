@@ -9,7 +9,7 @@ use quorate_tests::harness::{
     limit::{real, soak},
     load::{Done, Writer, sample, write},
     observe::{
-        PATIENCE, create_database, exports, leader, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, leader, wait_drained, wait_for, wait_healthy,
         wait_until,
     },
     process::Processes,
@@ -102,7 +102,7 @@ fn the_leader_killed_under_load_costs_no_write_and_another_takes_over() {
         assert!(gone(pid));
         scene.acked(20).await;
         let live: Vec<NodeId> = scene.cluster.ids().into_iter().filter(|id| *id != old).collect();
-        let new = wait_for("a new leader", PATIENCE, async || {
+        let new = wait_for("a new leader", TIME_LIMIT, async || {
             let leader = leader(&scene.client, &live).await;
             if leader == old { Err("the dead node".to_owned()) } else { Ok(leader) }
         });

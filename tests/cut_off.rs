@@ -9,7 +9,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{EPOCH, write},
-    observe::{PATIENCE, create_database, leader, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, leader, wait_for, wait_healthy},
     raw::Raw,
 };
 use tokio::time::{Instant, sleep};
@@ -55,7 +55,7 @@ async fn first_cut_off(seed: u64, minors: [u16; 3]) -> (Cluster, Client, Client)
     }
     create_database(&writer, "db", 3).await;
     put(&writer, "db", "a", EPOCH).await;
-    assert!(writer.settle(PATIENCE).await);
+    assert!(writer.settle(TIME_LIMIT).await);
     for other in [TWO, THREE] {
         cluster.net().partition(host(ONE), host(other));
         cluster.net().partition(client_host(SECOND), host(other));
@@ -138,7 +138,7 @@ fn a_map_is_confirmed_without_waiting_for_an_election() {
         sleep(Duration::from_secs(1)).await;
         cluster.isolate(leader(&client, &cluster.ids()).await);
         let begun = Instant::now();
-        assert!(client.current_map(PATIENCE).await.unwrap().database_named("db").is_some());
+        assert!(client.current_map(TIME_LIMIT).await.unwrap().database_named("db").is_some());
         assert!(begun.elapsed() < Duration::from_secs(1), "{:?}", begun.elapsed());
         cluster.net().heal_all();
         cluster.finish().await;
@@ -209,8 +209,8 @@ fn a_cluster_that_has_enough_nodes_is_not_told_to_add_some() {
         for is_too_small in [true, false] {
             cluster.join().await;
             wait_healthy(&client, &cluster.ids()).await;
-            let told = wait_for("the notice", PATIENCE, async || {
-                let report = client.survey(PATIENCE).await.map_err(|error| error.to_string())?;
+            let told = wait_for("the notice", TIME_LIMIT, async || {
+                let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
                 let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices);
                 all.flatten().find(|it| it.kind == "copies").ok_or_else(|| "none".to_owned())
             });

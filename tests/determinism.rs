@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{Writer, sample, write},
     net::{Counters, Link},
-    observe::{PATIENCE, create_database, exports, wait_drained, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy},
 };
 use tokio::time::Instant;
 
@@ -59,7 +59,7 @@ fn run(seed: u64) -> History {
             writer.stop().await;
         }
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let replicas = exports(&client, "db", &cluster.ids()).await;
         ledger.check(&replicas).assert_whole();

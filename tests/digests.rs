@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, wait_for, wait_healthy},
     process::Processes,
     raw::{self, Raw},
 };
@@ -193,7 +193,7 @@ fn the_commands_compare_and_verify() {
         assert_eq!(cluster.quorate(&["shard", "digest", "nowhere"]).await.code, Some(1));
 
         // Until every fold is done.
-        wait_for("folds", PATIENCE, async || {
+        wait_for("folds", TIME_LIMIT, async || {
             let ended = cluster.quorate(&["shard", "verify", "--json"]).await;
             assert_eq!(ended.code, Some(0), "{}{}", ended.stdout, ended.stderr);
             let lines =

@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{simulated, soak},
     load::{sample, write},
-    observe::{PATIENCE, create_database, exports, healthy, leader, wait_drained, wait_for},
+    observe::{TIME_LIMIT, create_database, exports, healthy, leader, wait_drained, wait_for},
     raw::Raw,
 };
 use tokio::time::{Instant, sleep};
@@ -64,7 +64,7 @@ impl World {
         self.writers += 1;
         let points: Vec<_> = (0..5).map(|n| sample(self.writers, n)).collect();
         write(&self.client, "db", &points, &WriteOptions::at(level), &self.ledger).await.unwrap();
-        assert!(self.client.settle(PATIENCE).await);
+        assert!(self.client.settle(TIME_LIMIT).await);
     }
 
     /// Starts a node with the command line that it had first: the first machine founds, the others join it.
@@ -120,7 +120,7 @@ impl World {
     /// Waits until all nodes are members with a vote, have no notice, and have everything that was acknowledged.
     async fn wait_well(&mut self, after: &str) {
         let Self { cluster, client, ledger, .. } = self;
-        wait_for(&format!("a healthy cluster after {after}"), 3 * PATIENCE, async || {
+        wait_for(&format!("a healthy cluster after {after}"), 3 * TIME_LIMIT, async || {
             cluster.renew().await;
             healthy(client, &cluster.ids()).await?;
             let report = client.survey(Duration::from_secs(2)).await;
@@ -151,7 +151,7 @@ impl World {
         let raw = Raw::new(self.cluster.client_env(), admin);
         let request = Recover { deadline_ms: 1_000, step: RecoverStep::Begin };
         let connection = raw.connect(map, ONE).await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         connection.exchange(&request, Bytes::new(), deadline, 1 << 20).await.unwrap().0
     }
 }
@@ -377,7 +377,7 @@ fn nodes_refuse_a_recovery_from_a_replaced_directory_and_its_node_comes_back() {
         for node in others {
             world.restart(node).await;
         }
-        wait_for("the return of the first machine", PATIENCE, async || {
+        wait_for("the return of the first machine", TIME_LIMIT, async || {
             world.cluster.renew().await;
             let ids = world.cluster.ids();
             if ids.contains(&ONE) { Err(format!("{ids:?}")) } else { Ok(()) }
@@ -409,7 +409,7 @@ fn clients_refuse_a_recovery_from_a_replaced_directory() {
         assert_ne!(stranger.map().cluster, old.cluster);
 
         // The running client meets it at the address of one of its nodes.
-        wait_for("the client's refusal", PATIENCE, async || {
+        wait_for("the client's refusal", TIME_LIMIT, async || {
             let peers = format!("{:?}", world.client.admin().usage().peers);
             if peers.contains("an old data directory of n1") { Ok(()) } else { Err(peers) }
         })
@@ -418,7 +418,7 @@ fn clients_refuse_a_recovery_from_a_replaced_directory() {
             world.restart(node).await;
         }
         world.cluster.wait_up(&world.client, &others).await;
-        assert_eq!(world.client.current_map(PATIENCE).await.unwrap().cluster, old.cluster);
+        assert_eq!(world.client.current_map(TIME_LIMIT).await.unwrap().cluster, old.cluster);
 
         // A new client has a seed in each cluster.
         let seeds = ["10.0.0.1:7100", "10.0.0.2:7100"];

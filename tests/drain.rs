@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
         wait_until,
     },
     process::Processes,
@@ -35,7 +35,7 @@ async fn hint(client: &Client, database: &str, count: u64, ledger: &Ledger) {
     for n in 1..=count {
         write(client, database, &[sample(1, n)], &options, ledger).await.unwrap();
     }
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
 }
 
 /// The one shard of a database.
@@ -87,7 +87,7 @@ fn hints_of_a_shard_that_cannot_take_them_do_not_hold_up_others() {
         fs::write(&file, vec![0xa5; length]).unwrap();
 
         cluster.restart(THREE).await;
-        wait_for("hints of the sound shard", PATIENCE, async || {
+        wait_for("hints of the sound shard", TIME_LIMIT, async || {
             let sum = total(&queues(&client, &[holder]).await?);
             if (sum.delivered, sum.pending) == (behind, stuck) {
                 Ok(())
@@ -221,7 +221,7 @@ fn a_holder_says_what_became_of_the_hint_that_a_receipt_names() {
         let (mut cluster, client) = with_hints(Plan::of(3), 412, 0, &ledger).await;
         let any = WriteOptions::at(Level::Any);
         let receipt = write(&client, "db", &[sample(1, 1)], &any, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         // The receipt may have come before the hint.
         let hinted = receipt.parts[0].copies.iter().find_map(|copy| match copy.state {
             CopyState::Hinted { holder, sequence } => Some((holder, sequence)),
@@ -251,7 +251,7 @@ fn a_holder_says_what_became_of_the_hint_that_a_receipt_names() {
         let last = Sequence(all[&(*holder, THREE)].accepted);
         let change = quorate_protocol::change::Change::DropDatabase { name: "db".to_owned() };
         client.change(change).await.unwrap();
-        wait_for("the hint is given up", PATIENCE, async || {
+        wait_for("the hint is given up", TIME_LIMIT, async || {
             match client.hint_fate(*holder, THREE, last, SOME).await.map_err(|e| e.to_string())? {
                 Fate::Discarded => Ok(()),
                 other => Err(format!("{other:?}")),
@@ -318,7 +318,7 @@ fn a_hint_that_is_refused_for_want_of_room_leaves_a_mark() {
             write(&client, "db", &[long(n)], &options, &ledger).await.unwrap();
         }
         // Until it gives up on what no node takes.
-        assert!(client.settle(4 * PATIENCE).await);
+        assert!(client.settle(4 * TIME_LIMIT).await);
         let marked = [ONE, TWO].iter().filter(|node| {
             let marks =
                 cluster.memory(**node).content(&cluster.data(**node).join("handoff").join("marks"));

@@ -8,7 +8,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, export, queues, total, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, export, queues, total, wait_drained, wait_for, wait_healthy,
     },
 };
 
@@ -24,7 +24,7 @@ fn names(cluster: &Cluster, node: NodeId) -> Vec<String> {
 }
 
 async fn gone(cluster: &Cluster, nodes: &[NodeId]) {
-    wait_for("no shard on any disk", PATIENCE, async || {
+    wait_for("no shard on any disk", TIME_LIMIT, async || {
         let left: Vec<_> = nodes.iter().map(|node| names(cluster, *node)).collect();
         if left.iter().all(Vec::is_empty) { Ok(()) } else { Err(format!("{left:?}")) }
     })
@@ -55,7 +55,7 @@ fn a_dropped_database_leaves_all_disks_and_no_hint_brings_it_back() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
         write(&client, "db", &[sample(1, 3)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(total(&queues(&client, &[NodeId(1), NodeId(2)]).await.unwrap()).pending, 1);
         drop_database(&client).await;
         gone(&cluster, &[NodeId(1), NodeId(2)]).await;

@@ -29,7 +29,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{simulated, soak_or},
     load::{Writer, sample, write},
-    observe::{CONVERGENCE, PATIENCE, create_database, equal, export, wait_for},
+    observe::{CONVERGENCE, TIME_LIMIT, create_database, equal, export, wait_for},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -394,10 +394,10 @@ async fn sequence(seed: u64) {
     for writer in writers {
         writer.stop().await;
     }
-    assert!(world.client.settle(PATIENCE).await, "writes do not end");
+    assert!(world.client.settle(TIME_LIMIT).await, "writes do not end");
     world.check_readers().await;
     wait_for("equal replicas", end - Instant::now(), async || equal(&client).await).await;
-    let read = wait_for("everything read at quorum", PATIENCE, async || {
+    let read = wait_for("everything read at quorum", TIME_LIMIT, async || {
         export(&client, "db", None).await.map_err(|error| error.to_string())
     });
     world.ledger.check(&[(NodeId(0), read.await)]).assert_whole();

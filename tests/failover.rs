@@ -20,7 +20,8 @@ use quorate_tests::harness::{
     limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
-        PATIENCE, create_database, exports, leader, statuses, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, leader, statuses, wait_drained, wait_for,
+        wait_healthy,
     },
     process::Processes,
     raw::Raw,
@@ -54,7 +55,7 @@ impl Terms {
     /// Waits until all nodes follow one leader and have the client's map.
     async fn settled(&mut self, cluster: &Cluster, client: &Client) -> (u64, NodeId) {
         let ids = cluster.ids();
-        wait_for("one leader that all follow", PATIENCE, async || {
+        wait_for("one leader that all follow", TIME_LIMIT, async || {
             let lead = self.look(cluster, &ids);
             let all = statuses(client, &ids).await?;
             let seen: BTreeSet<_> = all.values().map(|status| status.leader).collect();
@@ -185,7 +186,7 @@ fn a_lost_leader_holds_up_only_what_needs_metadata() {
         }
         cluster.restart(old).await;
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         cluster.finish().await;
@@ -205,7 +206,7 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
         for node in rest {
             client.change(Change::SetVoting { node, votes: false }).await.unwrap();
         }
-        wait_for("two voters", PATIENCE, async || {
+        wait_for("two voters", TIME_LIMIT, async || {
             let all = statuses(&client, &cluster.ids()).await?;
             let learners: Vec<NodeId> =
                 all.values().filter(|s| s.role == RaftRole::Learner).map(|s| s.node).collect();
@@ -251,7 +252,7 @@ fn without_any_voter_only_points_of_new_groups_and_fields_fail() {
         }
         write(&client, "db", &[of_new_group(2)], &WriteOptions::default(), &ledger).await.unwrap();
         cluster.wait_up(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         cluster.finish().await;
@@ -292,7 +293,7 @@ fn a_leader_killed_under_load_is_waited_for_by_new_groups_alone() {
             assert!(failed.is_empty(), "{} failed: {:?}", failed.len(), failed.first());
         }
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         client.close().await;

@@ -29,7 +29,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{sample, write},
     net::SimNet,
-    observe::{PATIENCE, create_database, exports, wait_for, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, exports, wait_for, wait_healthy, wait_until},
     process::{Processes, isolated},
     seams::Seeded,
 };
@@ -123,7 +123,7 @@ impl World {
 
     /// Starts a machine as a service manager does: again and again, with the same command line.
     async fn keep_starting(&self, machine: &Machine, mode: StartMode) -> Node {
-        wait_for("a start", PATIENCE, async || {
+        wait_for("a start", TIME_LIMIT, async || {
             self.start(machine, mode.clone()).await.map_err(|error| error.to_string())
         })
         .await
@@ -508,7 +508,7 @@ fn the_commands_that_a_second_cluster_names_bring_its_data_over() {
         for node in &ALL[1..] {
             cluster.wait_ready(*node).await;
         }
-        let said = wait_for("the commands", PATIENCE, async || {
+        let said = wait_for("the commands", TIME_LIMIT, async || {
             let log = cluster.log(NodeId(1));
             let line = log.lines().find_map(|line| line.split_once("brought its data over: '"));
             let commands = line.and_then(|(_, commands)| commands.split('\'').next());

@@ -19,7 +19,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{Writer, large, sample, write},
     observe::{
-        PATIENCE, create_database, exports, queues, statuses, total, wait_drained, wait_for,
+        TIME_LIMIT, create_database, exports, queues, statuses, total, wait_drained, wait_for,
         wait_healthy, wait_until,
     },
     raw::{Raw, remove_node},
@@ -46,7 +46,7 @@ fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
         cluster.isolate(THREE);
         let begun = Instant::now();
         // Even the smallest write has one task for itself and three for its copies.
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         write(&client, "db", &[large(500, 10)], &options, &ledger).await.unwrap();
         assert!(client.usage().budget_bytes > 8 << 10, "{:?}", client.usage());
         let mut refused = 0;
@@ -71,7 +71,7 @@ fn a_mute_node_costs_bounded_memory_and_nobody_s_time() {
         }
         assert!(refused > 0, "the budget was never full, so nothing was tested");
         assert!(begun.elapsed() < Duration::from_millis(2_500), "{:?}", begun.elapsed());
-        assert!(client.settle(PATIENCE).await, "the mute node keeps its share of the budget");
+        assert!(client.settle(TIME_LIMIT).await, "the mute node keeps its share of the budget");
         cluster.rejoin(THREE);
         wait_healthy(&client, &cluster.ids()).await;
         wait_drained(&client, &cluster.ids()).await;
@@ -113,7 +113,7 @@ fn a_busy_owner_gets_back_pressure_and_a_mark_but_no_hints() {
             // The level is reached without it.
             write(&client, "db", &[large(n, 2 << 10)], &quick, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let hints = total(&queues(&client, &cluster.ids()).await.unwrap());
         assert_eq!(hints.accepted, 0, "an overload was answered with hints: {hints:?}");
         let marks = cluster.disk_bytes(&[ONE, TWO], "/handoff/marks", b"QREC");
@@ -150,7 +150,7 @@ fn a_hint_larger_than_a_segment_is_kept_and_delivered() {
         }
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let sum = wait_drained(&client, &cluster.ids()).await;
         assert!(sum.delivered >= 5 && sum.quarantined == 0, "{sum:?}");
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
@@ -235,12 +235,12 @@ fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() 
             write(&client, "dropped", &[sample(0, n)], &options, &dropped).await.unwrap();
             write(&client, "kept", &[sample(0, n)], &options, &kept).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let before = total(&queues(&client, &live).await.unwrap());
         assert_eq!(before.pending, 20);
         drop_database(&client, "dropped").await;
         // Nobody has to ask the target: it is down.
-        wait_for("the hints of the dropped database", PATIENCE, async || {
+        wait_for("the hints of the dropped database", TIME_LIMIT, async || {
             let sum = total(&queues(&client, &live).await?);
             if (sum.pending, sum.discarded) == (10, 10) { Ok(()) } else { Err(format!("{sum:?}")) }
         })
@@ -257,7 +257,7 @@ fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() 
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &live).await;
         write(&client, "kept", &[sample(0, 11)], &options, &kept).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(total(&queues(&client, &live).await.unwrap()).pending, 1);
         drop_database(&client, "kept").await;
         let now = quorate_certs::UnixTime::now();
@@ -265,7 +265,7 @@ fn hints_of_a_dropped_database_and_of_a_removed_node_are_given_up_and_counted() 
         let raw = Raw::new(cluster.client_env(), member);
         let connection = raw.connect(&client.map(), ONE).await;
         remove_node(&connection, THREE).await;
-        wait_for("the hints of the removed node", PATIENCE, async || {
+        wait_for("the hints of the removed node", TIME_LIMIT, async || {
             let sum = total(&queues(&client, &live).await?);
             if (sum.pending, sum.discarded) == (0, 11) { Ok(()) } else { Err(format!("{sum:?}")) }
         })

@@ -35,7 +35,7 @@ use tokio::time::{Instant, timeout};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 fn grant(client: &str, database: &str, access: Access) -> Change {
     Change::Grant { client: client.to_owned(), database: Some(database.to_owned()), access }
@@ -134,7 +134,7 @@ async fn ask<R: Request>(
     request: &R,
     payload: Bytes,
 ) -> Option<Code> {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     // By a lane or by a stream of its own, as the specification says.
     let answer = if [Write::OP, Mark::OP].contains(&R::OP) {
         connection.request(request, payload, deadline).await
@@ -161,7 +161,7 @@ async fn followed(
 ) -> ReplyStream<Follow> {
     let follow = |shard: &ShardId| FollowShard { shard: *shard, after: None, bodies: Bodies::All };
     let request = Follow { meta_index, shards: shards.iter().map(follow).collect() };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     connection.open_stream(&request, Bytes::new(), deadline).await.unwrap()
 }
 
@@ -174,7 +174,7 @@ fn shard(map: &ClusterMap, database: &str) -> ShardId {
 /// The map as a node tells it to whoever has none.
 async fn asked_for(connection: &Arc<Connection>) -> ClusterMap {
     let request = MetaGet { after: MetaIndex(0) };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let answer = connection.exchange(&request, Bytes::new(), deadline, 1 << 20).await;
     Arc::unwrap_or_clone(apply_updates(&Arc::default(), &answer.unwrap().1).unwrap().unwrap())
 }
@@ -184,7 +184,7 @@ async fn proposed(connection: &Arc<Connection>, map: &ClusterMap) -> ClusterMap 
     let policy = map.database_named("mine").unwrap().default_policy;
     let change = Change::CreateGroups { policy, times: vec![0] };
     let request = Propose { deadline_ms: 5_000, forwarded: false, after: MetaIndex(0) };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let answer = connection.exchange(&request, change.encode().unwrap(), deadline, 1 << 20).await;
     Arc::unwrap_or_clone(apply_updates(&Arc::default(), &answer.unwrap().1).unwrap().unwrap())
 }
@@ -198,7 +198,7 @@ async fn two_databases(seed: u64) -> (Cluster, Client, Ledger) {
         create_database(&admin, name, 3).await;
         let options = WriteOptions::default();
         let receipt = write(&admin, name, &[sample(0, 0)], &options, &ledger).await.unwrap();
-        admin.converged(&receipt, PATIENCE).await.unwrap();
+        admin.converged(&receipt, TIME_LIMIT).await.unwrap();
     }
     (cluster, admin, ledger)
 }
@@ -281,7 +281,7 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
             client.map().databases.iter().map(|it| it.name.clone()).collect()
         };
         let sees = async |wanted: &[&str]| {
-            wait_for("the databases", PATIENCE, async || {
+            wait_for("the databases", TIME_LIMIT, async || {
                 let names = names(&app);
                 (names == wanted).then_some(()).ok_or_else(|| format!("{names:?}"))
             })
@@ -300,8 +300,8 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         assert_eq!(names(&admin), ["mine", "theirs"]);
         // What was followed is not told any more.
         let end = async { while theirs.next().await.is_some_and(|event| event.is_ok()) {} };
-        timeout(PATIENCE, end).await.unwrap();
-        let (end, _) = timeout(PATIENCE, told.next()).await.unwrap().unwrap().unwrap();
+        timeout(TIME_LIMIT, end).await.unwrap();
+        let (end, _) = timeout(TIME_LIMIT, told.next()).await.unwrap().unwrap().unwrap();
         assert_eq!(end.ended, Some(Code::Unauthorised));
         // Neither are databases that are made, changed and dropped.
         create_database(&admin, "new", 1).await;
@@ -319,9 +319,9 @@ fn a_client_sees_the_databases_it_may_use_and_hears_of_grants_at_once() {
         sees(&["mine"]).await;
         // Only what holds for it is told.
         admin.change(grant("eve", "theirs", Access::ALL)).await.unwrap();
-        let told = app.grants(PATIENCE).await.unwrap();
+        let told = app.grants(TIME_LIMIT).await.unwrap();
         assert_eq!(told.iter().map(|it| &it.client[..]).collect::<Vec<_>>(), ["app"]);
-        assert_eq!(admin.grants(PATIENCE).await.unwrap().len(), 2);
+        assert_eq!(admin.grants(TIME_LIMIT).await.unwrap().len(), 2);
         assert!(app.map().grants.is_empty() && admin.map().grants.is_empty());
 
         admin.change(grant("app", "theirs", Access::READ)).await.unwrap();
@@ -359,7 +359,7 @@ fn a_client_that_goes_on_as_somebody_else_sees_what_that_one_may() {
             [("app", &["mine"][..]), ("guest", &["theirs"]), ("free", &["mine", "theirs"])]
         {
             client.set_credentials(made(&cluster, name)).unwrap();
-            wait_for("its databases", PATIENCE, async || {
+            wait_for("its databases", TIME_LIMIT, async || {
                 let map = client.map();
                 let names: Vec<_> = map.databases.iter().map(|it| &it.name[..]).collect();
                 (names == wanted).then_some(()).ok_or_else(|| format!("{name}: {names:?}"))
@@ -398,7 +398,7 @@ fn grants_outlive_restarts_and_come_to_new_nodes() {
         let connection = app.raw.connect(&admin.map(), new).await;
         let map = asked_for(&connection).await;
         assert_eq!(map.databases.len(), 1, "{:?}", map.databases);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let grants = Grants { meta_index: MetaIndex(0) };
         let (_, list) =
             connection.exchange(&grants, Bytes::new(), deadline, 1 << 20).await.unwrap();

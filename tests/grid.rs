@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::{simulated, soak_or},
     load::EPOCH,
-    observe::{PATIENCE, create_database, export, queues},
+    observe::{TIME_LIMIT, create_database, export, queues},
 };
 use serde_json::Value;
 use tokio::time::Instant;
@@ -187,7 +187,7 @@ impl World {
             let copies = &parts[0].copies;
             assert_eq!(copies.len() as u64, owners);
             if copies.iter().all(|copy| copy.owner != keeper) {
-                assert!(world.client.settle(PATIENCE).await);
+                assert!(world.client.settle(TIME_LIMIT).await);
                 return world;
             }
         }

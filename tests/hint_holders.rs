@@ -21,8 +21,8 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, export, exports, leader, queues, total, wait_drained, wait_for,
-        wait_healthy, wait_until,
+        TIME_LIMIT, create_database, export, exports, leader, queues, total, wait_drained,
+        wait_for, wait_healthy, wait_until,
     },
     raw::{Raw, encode, send},
 };
@@ -87,7 +87,7 @@ fn an_any_write_with_all_owners_down_survives_the_loss_of_either_holder() {
             // It is gone for good, with its disk, a moment after the answer.
             cluster.crash(lost, Keep::Synced);
             cluster.restart(THREE).await;
-            wait_for("what was acknowledged", PATIENCE, async || {
+            wait_for("what was acknowledged", TIME_LIMIT, async || {
                 let text = export(&client, "single", Some(THREE)).await;
                 let text = text.map_err(|error| error.to_string())?;
                 match rest.iter().find(|line| !text.contains(&***line)) {
@@ -103,7 +103,7 @@ fn an_any_write_with_all_owners_down_survives_the_loss_of_either_holder() {
 
 /// Waits until a node has a map this new.
 async fn wait_index(client: &Client, node: NodeId, index: MetaIndex) {
-    wait_for("a newer map", PATIENCE, async || {
+    wait_for("a newer map", TIME_LIMIT, async || {
         let status = client.node_status(node, Duration::from_secs(5)).await;
         let at = status.map_err(|error| error.to_string())?.meta_index;
         if at >= index { Ok(()) } else { Err(format!("node {node} is at {at}")) }
@@ -147,7 +147,7 @@ fn a_target_with_old_metadata_makes_nobody_discard_a_hint() {
                 ledger.stored(&points, version);
             }
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_index(&client, holder, client.map().index).await;
         let before = queues(&client, &live).await.unwrap();
         assert!(before[&(holder, target)].pending >= 20, "{before:?}");
@@ -200,7 +200,7 @@ fn co_owners_share_the_hints_of_one_shard() {
             shards.extend(receipt.parts.iter().map(|part| part.shard));
         }
         assert_eq!(shards.len(), 1);
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let queues = queues(&client, &[ONE, TWO]).await.unwrap();
         let kept = [ONE, TWO].map(|holder| queues[&(holder, THREE)].accepted);
         assert_eq!(kept.iter().sum::<u64>(), 200, "{kept:?}");

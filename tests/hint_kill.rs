@@ -8,7 +8,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, soak_or},
     load::{Writer, sample, write},
-    observe::{PATIENCE, create_database, exports, queues, total, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, queues, total, wait_for, wait_healthy},
     process::Processes,
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -99,7 +99,7 @@ fn holders_killed_again_and_again_while_they_append_and_drain_lose_no_hint() {
 
 /// The queues of both holders.
 async fn held(client: &Client) -> BTreeMap<(NodeId, NodeId), QueueStatus> {
-    wait_for("the queues", PATIENCE, async || queues(client, &[ONE, TWO]).await).await
+    wait_for("the queues", TIME_LIMIT, async || queues(client, &[ONE, TWO]).await).await
 }
 
 /// Every hint is pending or delivered, and nothing else.

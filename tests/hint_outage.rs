@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
     },
 };
 use tokio::time::{Instant, sleep_until};
@@ -57,7 +57,7 @@ fn after_eight_days_a_week_of_hints_is_left_and_the_next_one_is_delivered() {
                 week = cluster.disk_bytes(&live, SEGMENTS, b"QREC");
             }
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let sum = total(&queues(&client, &live).await.unwrap());
         assert_eq!(sum.accepted, 8 * PER_DAY);
         assert!((PER_DAY - 3..=PER_DAY + 3).contains(&sum.expired), "{sum:?}");
@@ -79,7 +79,7 @@ fn after_eight_days_a_week_of_hints_is_left_and_the_next_one_is_delivered() {
         let line = String::from_utf8(last[0].to_line()).unwrap();
         assert!(replicas[2].1.contains(&line), "the hint behind the purges is lost");
         // What had expired comes by repair.
-        wait_for("equal replicas", PATIENCE, async || {
+        wait_for("equal replicas", TIME_LIMIT, async || {
             let replicas = exports(&client, "db", &cluster.ids()).await;
             first_difference(&replicas).map_or(Ok(()), Err)
         })

@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{PATIENCE, create_database, exports, queues, total, wait_drained, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, queues, total, wait_drained, wait_healthy},
     raw::{Raw, encode, send},
 };
 use tokio::time::Instant;
@@ -67,7 +67,7 @@ fn a_hint_that_is_refused_for_good_is_put_aside_and_a_thousand_behind_it_are_del
         for n in 1..=GOOD {
             write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(total(&queues(&client, &live).await.unwrap()).pending, GOOD + 2);
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;

@@ -12,7 +12,7 @@ use quorate_tests::harness::{
     limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
-        PATIENCE, create_database, export, exports, queues, total, wait_drained, wait_for,
+        TIME_LIMIT, create_database, export, exports, queues, total, wait_drained, wait_for,
         wait_healthy, wait_until,
     },
     process::Processes,
@@ -24,7 +24,7 @@ const THREE: NodeId = NodeId(3);
 
 /// The node that has pending hints for `target`, and its queue.
 async fn holder_of(client: &Client, live: &[NodeId], target: NodeId) -> (NodeId, QueueStatus) {
-    wait_for("a holder of hints", PATIENCE, async || {
+    wait_for("a holder of hints", TIME_LIMIT, async || {
         let all = queues(client, live).await?;
         let mut holders = all.iter().filter(|((_, to), queue)| *to == target && queue.pending > 0);
         let ((node, _), queue) = holders.next().ok_or("nobody holds a hint")?;
@@ -55,7 +55,7 @@ fn a_hint_is_delivered_after_its_holder_was_killed_and_restarted() {
         for n in 1..=50 {
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let live = [ONE, TWO];
         let (holder, before) = holder_of(&client, &live, target).await;
         assert!(before.pending > 10, "{before:?}");
@@ -65,7 +65,7 @@ fn a_hint_is_delivered_after_its_holder_was_killed_and_restarted() {
         cluster.kill(holder).await;
         assert!(!std::path::Path::new(&format!("/proc/{pid}")).exists(), "{pid} lives");
         cluster.restart(holder).await;
-        let all = wait_for("statuses", PATIENCE, async || queues(&client, &live).await).await;
+        let all = wait_for("statuses", TIME_LIMIT, async || queues(&client, &live).await).await;
         let after = all[&(holder, target)];
         let kept = (before.accepted, before.pending);
         assert_eq!((after.accepted, after.pending), kept, "the crash has cost hints");
@@ -93,7 +93,7 @@ fn a_late_hint_never_overwrites_what_is_newer() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         write(&client, "db", &[version_of_row(1)], &quorum, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let (holder, _) = holder_of(&client, &[ONE, TWO], THREE).await;
 
         // The target comes back, but its hints cannot reach it yet.
@@ -146,7 +146,7 @@ fn the_books_balance_through_crashes_of_holder_and_target() {
                 cluster.wait_up(&client, &live).await;
                 writer.acked(20).await;
                 // This checks the accounting of every queue.
-                wait_for("statuses", PATIENCE, async || queues(&client, &live).await).await;
+                wait_for("statuses", TIME_LIMIT, async || queues(&client, &live).await).await;
                 cluster.restart(victim).await;
                 cluster.wait_up(&client, &cluster.ids()).await;
                 if round % 2 == 0 {
@@ -203,7 +203,7 @@ fn any_is_accepted_while_the_queue_drains() {
             let receipt = write(&client, "single", &series(round * 20), &any, &ledger).await;
             assert!(receipt.unwrap().hints() > 0);
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let sum = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         assert_eq!(sum.accepted, before.accepted + 20, "two holders for each of ten");
         cluster.rejoin(THREE);
@@ -262,7 +262,7 @@ fn disk_fails_under_a_hint(seed: u64, plan: impl Fn(&Cluster)) {
         let points: Vec<Point> = (100..130).map(|n| sample(n, n)).collect();
         let receipt = write(&client, "single", &points, &any, &ledger).await;
         assert!(receipt.unwrap().hints() > 0);
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         plan(&cluster);
         let points: Vec<Point> = (30..60).map(|n| sample(n, n)).collect();
         let result = write(&client, "single", &points, &any, &ledger).await;

@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{large, sample, write},
-    observe::{PATIENCE, create_database},
+    observe::{TIME_LIMIT, create_database},
     process::Processes,
     shard::no_room,
 };
@@ -65,7 +65,7 @@ fn a_history_has_every_step_and_goes_on_behind_the_receipt() {
         let receipt = write(&client, "db", &[sample(1, 0)], &options, &ledger).await.unwrap();
         let took = begun.elapsed();
         let history = receipt.history.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
 
         let asked = one(&history, |step| matches!(step, Step::MetaAsked { fields: 3, groups: 1 }));
         let known = one(&history, |step| matches!(step, Step::MetaAnswered { refused: None }));
@@ -152,7 +152,7 @@ fn an_error_says_what_was_tried() {
         let answered = one(history, |step| matches!(step, Step::Stored { .. }));
         assert_eq!(answered.owner, Some(ONE));
         // What comes of it later comes into the same history.
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let hinted = |entry: &HistoryEntry| {
             entry.owner == Some(TWO) && matches!(entry.step, Step::Hinted { holder: ONE, .. })
         };
@@ -187,7 +187,7 @@ fn busy_answers_marks_and_room_are_steps_too() {
                 Err(error) => error.history().cloned(),
             };
             if waited {
-                assert!(client.settle(PATIENCE).await);
+                assert!(client.settle(TIME_LIMIT).await);
             }
             for HistoryEntry { owner, step, .. } in history.unwrap().entries() {
                 match step {
@@ -259,7 +259,7 @@ fn a_write_is_a_span_with_its_parts_and_copies_below_it() {
         let begun = Instant::now();
         write(&client, "db", &points, &options, &ledger).await.unwrap();
         let took = begun.elapsed();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let all = spans.0.lock().unwrap().clone();
         let named = |name: &str| -> Vec<(u64, Span)> {
             let found = all.iter().filter(|(_, span)| span.name == name);

@@ -9,7 +9,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{sample, write},
-    observe::{PATIENCE, create_database, wait_drained, wait_for, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, wait_drained, wait_for, wait_healthy, wait_until},
     process::Processes,
 };
 use serde_json::Value;
@@ -74,7 +74,7 @@ async fn health(addr: SocketAddr) -> (u16, Value) {
 
 /// Waits until a node's health has this status, and for the reason if it is bad.
 async fn wait_health(addr: SocketAddr, status: u16, reason: &str) {
-    wait_for("health", PATIENCE, async || {
+    wait_for("health", TIME_LIMIT, async || {
         let (found, body) = health(addr).await;
         let same = body["reasons"][0]["reason"].as_str().unwrap_or_default() == reason;
         if found == status && same { Ok(()) } else { Err(format!("{found}: {body}")) }
@@ -115,7 +115,7 @@ fn metrics_move_with_writes_and_hints() {
         for n in 10..20 {
             write(&client, "db", &[sample(1, n)], &WriteOptions::default(), &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let total = async |cluster: &Processes, name: &str| {
             let mut sum = 0.0;
             for node in [ONE, TWO] {
@@ -154,7 +154,7 @@ fn what_does_not_stop_a_node_is_a_warning_in_health_in_the_metrics_and_in_status
             kinds.collect::<Vec<_>>()
         };
         for node in cluster.ids() {
-            wait_for("both warnings", PATIENCE, async || {
+            wait_for("both warnings", TIME_LIMIT, async || {
                 let kinds = kinds(cluster.http(node)).await;
                 let told =
                     ["disk_low", "copies"].iter().all(|kind| kinds.iter().any(|it| it == kind));

@@ -14,7 +14,7 @@ use quorate_tests::harness::{
     limit::{simulated, soak_or},
     load::EPOCH,
     loaded::{DATABASE, Loaded, plan},
-    observe::{PATIENCE, exports, wait_for},
+    observe::{TIME_LIMIT, exports, wait_for},
 };
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -55,7 +55,7 @@ async fn repair_once(world: &mut Loaded, victim: Option<(NodeId, Duration)>) -> 
         world.cluster.restart(victim).await;
     }
     let begun = Instant::now();
-    wait_for("a repair", PATIENCE, async || {
+    wait_for("a repair", TIME_LIMIT, async || {
         match world.client.repair(shard, THREE, RepairRange::default(), |_| {}).await {
             Ok(report) if report.unheard.is_empty() => Ok(()),
             other => Err(format!("{other:?}")),
@@ -115,7 +115,8 @@ async fn replace_once(
     let killed = match victim {
         Victim::New => {
             // A node that is still starting then is abandoned in the middle of its start.
-            let started = timeout(after.unwrap_or(PATIENCE), world.cluster.try_replace(lost)).await;
+            let started =
+                timeout(after.unwrap_or(TIME_LIMIT), world.cluster.try_replace(lost)).await;
             if let Ok((id, started)) = started {
                 started.unwrap();
                 assert_eq!(id, new);
@@ -131,7 +132,7 @@ async fn replace_once(
     if let Some(after) = after {
         sleep_until(begun + after).await;
         world.cluster.crash(killed, Keep::Synced);
-        wait_for("a start", PATIENCE, async || {
+        wait_for("a start", TIME_LIMIT, async || {
             world.cluster.try_restart(killed).await.map_err(|error| error.to_string())
         })
         .await;

@@ -23,7 +23,7 @@ use quorate_tests::harness::{
     limit::{real, simulated, soak_or},
     load::{EPOCH, Writer, sample, write},
     observe::{
-        PATIENCE, create_database, exports, leader, queues, statuses, total, wait_drained,
+        TIME_LIMIT, create_database, exports, leader, queues, statuses, total, wait_drained,
         wait_for, wait_healthy, wait_until,
     },
     process::Processes,
@@ -59,7 +59,7 @@ async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
     for n in 1..=120 {
         write(client, "db", &[sample(writer, n)], &options, ledger).await.unwrap();
     }
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
 }
 
 fn sum(queues: &Queues, of: impl Fn(NodeId, NodeId) -> bool) -> QueueStatus {
@@ -104,7 +104,7 @@ fn hints_for_a_node_that_is_removed_go_to_the_owners_that_stay() {
 
         // It comes back, learns what has become of it, and stays down.
         cluster.restart(FOUR).await;
-        let left = timeout(PATIENCE, cluster.node(FOUR).left()).await;
+        let left = timeout(TIME_LIMIT, cluster.node(FOUR).left()).await;
         assert!(left.is_ok(), "it does not notice");
         cluster.stop(FOUR).await;
         let again = cluster.try_restart(FOUR).await;
@@ -128,7 +128,7 @@ fn how_often_a_node_asks_whether_it_has_left_is_set() {
         sleep(Duration::from_secs(20)).await;
         let begun = Instant::now();
         cluster.restart(THREE).await;
-        timeout(PATIENCE, cluster.node(THREE).left()).await.unwrap();
+        timeout(TIME_LIMIT, cluster.node(THREE).left()).await.unwrap();
         let took = begun.elapsed();
         assert!((every..every * 4 / 3).contains(&took), "it knows after {took:?}");
         cluster.finish().await;
@@ -180,7 +180,7 @@ fn a_holder_that_leaves_while_its_target_is_down_leaves_no_hint_behind() {
         write_some(&client, 2, &ledger).await;
         client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
         write_some(&client, 3, &ledger).await;
-        let left = timeout(PATIENCE, cluster.node(FOUR).left()).await;
+        let left = timeout(TIME_LIMIT, cluster.node(FOUR).left()).await;
         assert!(left.is_ok(), "it does not stop");
         cluster.stop(FOUR).await;
         // Two of three are a majority again, without the one that is down.
@@ -206,7 +206,7 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
         write_some(&client, 1, &ledger).await;
         let lead = leader(&client, &cluster.ids()).await;
         client.change(Change::LeaveNode { node: lead }).await.unwrap();
-        let left = timeout(PATIENCE, cluster.node(lead).left()).await;
+        let left = timeout(TIME_LIMIT, cluster.node(lead).left()).await;
         assert!(left.is_ok(), "it does not stop");
         cluster.stop(lead).await;
         let stay: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != lead).collect();
@@ -218,7 +218,7 @@ fn the_leader_may_leave_and_votes_follow_promote_and_demote() {
         for (votes, state) in [(false, NodeState::NonVoter), (true, NodeState::Active)] {
             client.change(Change::SetVoting { node: next, votes }).await.unwrap();
             assert_eq!(client.map().node(next).unwrap().state, state);
-            wait_for("the vote", PATIENCE, async || {
+            wait_for("the vote", TIME_LIMIT, async || {
                 let all = statuses(&client, &stay).await?;
                 let has = all[&next].role != RaftRole::Learner;
                 let led = all.values().all(|status| status.leader.is_some());
@@ -250,7 +250,7 @@ fn writes_go_on_while_an_owner_leaves() {
         let handed = client.hand_on(FOUR, Duration::from_secs(60)).await.unwrap();
         assert_eq!(handed.pending, 0);
         client.change(Change::LeaveNode { node: FOUR }).await.unwrap();
-        let left = timeout(PATIENCE, cluster.node(FOUR).left()).await;
+        let left = timeout(TIME_LIMIT, cluster.node(FOUR).left()).await;
         assert!(left.is_ok(), "it does not stop");
         cluster.stop(FOUR).await;
         for writer in writers {
@@ -302,7 +302,7 @@ fn a_node_that_ends_amid_a_change_of_members_leaves_one_state_behind() {
                 _ => cluster.ids(),
             };
             let goal = client.map();
-            wait_for("one state under one leader", PATIENCE, async || {
+            wait_for("one state under one leader", TIME_LIMIT, async || {
                 let all = statuses(&client, &stay).await?;
                 let leaders: BTreeSet<_> = all.values().map(|status| status.leader).collect();
                 let learners = all.iter().filter(|(_, s)| s.role == RaftRole::Learner);
@@ -391,14 +391,14 @@ fn a_node_that_leaves_takes_no_last_copy_with_it() {
         for n in 1..20 {
             write(&client, "db", &[sample(0, n)], &one, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let refused = cluster.quorate(&["node-ctl", "leave", "n3"]).await;
         assert_eq!(refused.code, Some(1), "{}", refused.stdout);
         assert!(refused.stderr.contains("no other owner of it is up"), "{}", refused.stderr);
         // An operator has dropped the hints that would bring the points to the other owners.
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-            client.hints_do(THREE, drop, PATIENCE).await.unwrap();
+            client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
         }
         for node in [ONE, TWO] {
             cluster.restart(node).await;
@@ -462,12 +462,12 @@ fn a_library_user_cannot_make_a_node_leave_with_the_last_copy() {
         cluster.wait_up(&client, &[THREE]).await;
         let one = WriteOptions::at(Level::One);
         write(&client, "db", &[sample(0, 1)], &one, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let refused = client.change(Change::LeaveNode { node: THREE }).await.unwrap_err();
         assert!(refused.to_string().contains("no other owner of it is up"), "{refused}");
         for target in [ONE, TWO] {
             let drop = HintsDo { target, action: HintAction::Drop, shard: None, force_any: false };
-            client.hints_do(THREE, drop, PATIENCE).await.unwrap();
+            client.hints_do(THREE, drop, TIME_LIMIT).await.unwrap();
         }
         for node in [ONE, TWO] {
             cluster.restart(node).await;

@@ -5,7 +5,7 @@ use std::{ffi::OsString, fs, path::Path};
 use quorate_client::Client;
 use quorate_tests::harness::{
     limit::real,
-    observe::{PATIENCE, create_database, exports, wait_for},
+    observe::{TIME_LIMIT, create_database, exports, wait_for},
     process::Processes,
 };
 use serde_json::Value;
@@ -35,7 +35,7 @@ fn put(hh: &Path, name: &str, bytes: &[u8]) {
 async fn wait_lines(client: &Client, cluster: &Processes, lines: &[&str]) {
     let mut lines = lines.to_vec();
     lines.sort_unstable();
-    wait_for("the imported points", PATIENCE, async || {
+    wait_for("the imported points", TIME_LIMIT, async || {
         for (node, text) in exports(client, "db", &cluster.ids()).await {
             let mut found: Vec<&str> = text.lines().collect();
             found.sort_unstable();
@@ -123,7 +123,7 @@ fn hints_of_a_legacy_directory_are_imported_in_order_past_all_damage() {
         let args = ["hints", "import", "--legacy", third.to_str().unwrap(), "db", "--all"];
         let ended = cluster.quorate(&args).await;
         assert_eq!(ended.code, Some(0), "{}", ended.stderr);
-        wait_for("the point that was sent before", PATIENCE, async || {
+        wait_for("the point that was sent before", TIME_LIMIT, async || {
             let texts = exports(&client, "db", &cluster.ids()).await;
             let all = texts.iter().all(|(_, text)| text.contains("sent v=1 1\n"));
             all.then_some(()).ok_or_else(|| format!("{texts:?}"))

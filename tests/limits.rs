@@ -15,7 +15,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{EPOCH, sample, write},
     observe::{
-        PATIENCE, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
         wait_until,
     },
     process::Processes,
@@ -69,7 +69,7 @@ fn old_hints_expire_while_appends_and_retries_go_on() {
         assert!(drained.delivered > 200, "{drained:?}");
         ledger.check(&exports(&client, "db", &[ONE, TWO]).await).assert_whole();
         // Repair brings the points of the expired hints.
-        wait_for("equal replicas", PATIENCE, async || {
+        wait_for("equal replicas", TIME_LIMIT, async || {
             let replicas = exports(&client, "db", &cluster.ids()).await;
             first_difference(&replicas).map_or(Ok(()), Err)
         })
@@ -107,7 +107,7 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
             let options = if n <= 3 { &any } else { &quorum };
             write(&client, "broken", &[sample(1, n)], options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         // Nearly all on one node.
         let held = total(&queues(&client, &[ONE, TWO]).await.unwrap());
         assert!(held.pending >= 803, "{held:?}");
@@ -124,7 +124,7 @@ fn hints_of_a_shard_that_is_busy_for_long_expire_while_the_connection_lasts() {
         assert_eq!((sum.pending, sum.expired + sum.quarantined), (0, held.pending), "{sum:?}");
         assert!(sum.quarantined >= 3 && sum.expired >= 797, "{sum:?}");
         // Repair brings the points of the expired hints.
-        wait_for("equal replicas", PATIENCE, async || {
+        wait_for("equal replicas", TIME_LIMIT, async || {
             let replicas = exports(&client, "broken", &cluster.ids()).await;
             first_difference(&replicas).map_or(Ok(()), Err)
         })
@@ -164,7 +164,7 @@ fn a_queue_purged_to_the_last_hint_takes_and_delivers_the_next() {
         .await;
         let later = [sample(2, 1)];
         write(&client, "db", &later, &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(total(&queues(&client, &[ONE, TWO]).await.unwrap()).pending, 1);
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -191,7 +191,7 @@ async fn drain_at(rate: u64, seed: u64) -> (Duration, u64) {
     for n in 1..=300 {
         write(&client, "db", &[sample(1, n)], &options, &ledger).await.unwrap();
     }
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     let live = [ONE, TWO];
     let bytes = cluster
         .disk_bytes(&live, quorate_tests::harness::disk::HANDOFF, b"QREC")

@@ -8,7 +8,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{sample, write},
-    observe::{PATIENCE, create_database, exports, wait_drained, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy, wait_until},
 };
 
 #[test]
@@ -33,7 +33,7 @@ fn every_level_with_all_nodes_up_then_one_down_then_all_again() {
             let result = write(&client, "db", &[next()], &WriteOptions::at(level), &ledger).await;
             assert_eq!(result.is_ok(), level != Level::All, "{level}: {result:?}");
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.restart(NodeId(2)).await;
         wait_healthy(&client, &cluster.ids()).await;
         let sum = wait_drained(&client, &cluster.ids()).await;

@@ -14,7 +14,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{PATIENCE, create_database, queues, total, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, queues, total, wait_for, wait_healthy},
 };
 
 const ONE: NodeId = NodeId(1);
@@ -25,8 +25,8 @@ const DAMAGED: u32 = 4;
 
 /// Waits until `node` has a mark that `owner` lacks something that was damaged; all of its marks.
 async fn marked(client: &Client, what: &str, node: NodeId, owner: NodeId) -> Vec<MarkInfo> {
-    wait_for(what, PATIENCE, async || {
-        let marks = client.marks(node, PATIENCE).await.map_err(|error| error.to_string())?;
+    wait_for(what, TIME_LIMIT, async || {
+        let marks = client.marks(node, TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let is_it = |mark: &MarkInfo| (mark.owner, mark.reason) == (owner, DAMAGED);
         if marks.iter().any(is_it) { Ok(marks) } else { Err(format!("{marks:?}")) }
     })
@@ -100,7 +100,7 @@ fn what_a_node_has_lost_of_its_own_is_marked() {
         damage(cluster.memory(ONE), &path, 0, 128);
         cluster.restart(ONE).await;
         cluster.wait_up(&client, &[ONE]).await;
-        wait_for("marks for all shards", PATIENCE, async || {
+        wait_for("marks for all shards", TIME_LIMIT, async || {
             let marks = marked(&client, "a damaged segment", ONE, ONE).await;
             let shards: Vec<_> = marks.iter().map(|mark| mark.shard).collect();
             let all = [stored, fresh].iter().all(|shard| shards.contains(shard));
@@ -142,7 +142,7 @@ fn hints_that_are_lost_are_marked_for_their_target() {
             let (options, ledger) = (WriteOptions::default(), Ledger::new());
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         assert_eq!(total(&queues(&client, &[ONE, TWO]).await.unwrap()).pending, 19);
         cluster.stop(TWO).await;
         let image = cluster.image(TWO);
@@ -174,8 +174,8 @@ fn hints_that_are_lost_are_marked_for_their_target() {
         for n in 1..20 {
             write(&client, "db", &[sample(0, n)], &all, &Ledger::new()).await.unwrap();
         }
-        wait_for("the end of the mark", PATIENCE * 20, async || {
-            let marks = client.marks(TWO, PATIENCE).await.map_err(|error| error.to_string())?;
+        wait_for("the end of the mark", TIME_LIMIT * 20, async || {
+            let marks = client.marks(TWO, TIME_LIMIT).await.map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;

@@ -3,7 +3,6 @@
 mod abuse;
 mod aggregates;
 mod amid;
-mod anew;
 mod anti_entropy;
 mod applications;
 mod backlog;
@@ -21,6 +20,7 @@ mod converged;
 mod copies;
 mod crash;
 mod cut_off;
+mod damaged_shards;
 mod deleting;
 mod deploy;
 mod determinism;

@@ -10,7 +10,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, soak_or},
     load::{sample, write},
-    observe::{PATIENCE, create_database, statuses, wait_for},
+    observe::{TIME_LIMIT, create_database, statuses, wait_for},
     process::Processes,
     raw::Raw,
 };
@@ -29,7 +29,7 @@ retry_max_ms = 400
 
 /// Waits until exactly `members` are members under one leader, and exactly `without` have no vote.
 async fn settled(client: &Client, members: &[NodeId], without: &[NodeId]) {
-    wait_for("the members that shall be", PATIENCE, async || {
+    wait_for("the members that shall be", TIME_LIMIT, async || {
         let map = client.map();
         let there: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
         let demoted: Vec<NodeId> =
@@ -99,7 +99,7 @@ fn a_kill_amid_joining_leaving_or_voting_leaves_one_state_behind() {
                 // A change with an unknown outcome may be repeated.
                 let _ = asked.await.unwrap();
                 // The guest has become an owner, and cannot leave before the owners have agreed.
-                wait_for("the change", PATIENCE, async || {
+                wait_for("the change", TIME_LIMIT, async || {
                     match client.change(change.clone()).await {
                         Err(error) if error.to_string().contains("cannot be spared") => {
                             Err(error.to_string())

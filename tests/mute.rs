@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{Writer, sample, write},
     observe::{
-        PATIENCE, create_database, export, exports, queues, total, wait_drained, wait_healthy,
+        TIME_LIMIT, create_database, export, exports, queues, total, wait_drained, wait_healthy,
         wait_until,
     },
     process::Processes,
@@ -54,7 +54,7 @@ fn quorum_writes_do_not_wait_for_a_node_that_fell_silent() {
         assert!(done.iter().all(|write| write.error.is_none()), "{done:?}");
         assert!(cluster.net().counters().blocked > 0);
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let sum = wait_drained(&client, &cluster.ids()).await;
         assert!(sum.delivered > 0);
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
@@ -89,7 +89,7 @@ fn any_is_hinted_as_soon_as_its_owner_is_known_to_be_mute() {
         }
         cluster.rejoin(THREE);
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let text = export(&client, "single", None).await.unwrap();
         ledger.check(&[(NodeId(0), text)]).assert_whole();
@@ -165,7 +165,7 @@ fn a_stopped_process_is_hinted_for_and_catches_up_when_it_goes_on() {
         assert!(worst < Duration::from_secs(5), "a write waited for something: {worst:?}");
         assert!(done.iter().all(|write| write.error.is_none()), "{done:?}");
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let sum = wait_drained(&client, &cluster.ids()).await;
         assert!(sum.delivered > 0);
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();

@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, queues, wait_for, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, queues, wait_for, wait_healthy, wait_until},
     process::{Ended, Processes},
     raw::{self, Raw},
 };
@@ -91,7 +91,7 @@ fn refused(client: &Client, n: u64) -> (Write, Bytes) {
 
 /// Waits until node one has so many hints pending for node three, and so many quarantined.
 async fn wait_hints(client: &Client, pending: u64, quarantined: u64) {
-    wait_for("hints", PATIENCE, async || {
+    wait_for("hints", TIME_LIMIT, async || {
         let queue = queues(client, &[ONE]).await?[&(ONE, THREE)];
         if (queue.pending, queue.quarantined) == (pending, quarantined) {
             return Ok(());
@@ -126,7 +126,7 @@ fn operators_see_check_export_retry_and_drop_hints() {
             let any = WriteOptions::at(Level::Any);
             write(&client, "db", &[sample(2, n)], &any, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let raw = Raw::new(Env::system(), cluster.client_credentials());
         let connection = raw.connect(&client.map(), ONE).await;
         for n in 1..=2 {

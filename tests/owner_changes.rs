@@ -69,7 +69,7 @@ const NEEDED: &[(&[Rule], Scope, Violation)] = &[
     (&[Rule::LackingIsCounted], Scope::new(2, 2), Unseen),
     (&[Rule::LackingIsCounted], Scope::new(3, 2), Unseen),
     (&[Rule::LackingIsSilent], Scope::new(3, 1), Unseen),
-    (&[Rule::ReadBeginsAnew], Scope::new(3, 2), Unseen),
+    (&[Rule::ReadRestarts], Scope::new(3, 2), Unseen),
     (&[Rule::FenceHasMap], Scope::new(3, 1), Unseen),
     (&[Rule::FenceWaits], Scope::new(3, 1), Unseen),
     (&[Rule::FenceLasts], Scope::new(3, 1), Unseen),

@@ -15,7 +15,7 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, exports, queues, total, wait_drained, wait_for, wait_healthy,
         wait_until,
     },
 };
@@ -114,7 +114,7 @@ fn a_node_that_goes_silent_again_and_again_costs_one_write_each_time() {
         }
         assert!(done.lock().unwrap().iter().filter(|done| done.at > from).all(|done| done.stored));
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let text = exports(&client, "db", &[THREE]).await;
         assert!(ledger.check(&text).verified > 500);
@@ -139,7 +139,7 @@ fn a_node_that_cannot_store_is_left_alone_and_tried_again_and_asked_where_it_is_
         let mut writes = async |count: u64| {
             for n in next..next + count {
                 write(&client, "db", &[sample(0, n)], &quorum, &ledger).await.unwrap();
-                assert!(client.settle(PATIENCE).await);
+                assert!(client.settle(TIME_LIMIT).await);
             }
             next += count;
         };
@@ -154,7 +154,7 @@ fn a_node_that_cannot_store_is_left_alone_and_tried_again_and_asked_where_it_is_
         assert_eq!(error.code(), Code::DiskFull, "{error}");
         cluster.disk(THREE).set_room(None);
         cluster.net().heal_all();
-        wait_for("full trust", PATIENCE, async || {
+        wait_for("full trust", TIME_LIMIT, async || {
             writes(1).await;
             let state = state(&client, THREE);
             if state == "up" { Ok(()) } else { Err(state.to_owned()) }
@@ -183,7 +183,7 @@ fn a_node_that_is_back_is_dialled_at_once_by_whom_it_comes_to() {
             cluster.stop(THREE).await;
             cluster.wait_up(&client, &LIVE).await;
             write(&client, "db", &[sample(0, turn)], &options, &ledger).await.unwrap();
-            assert!(client.settle(PATIENCE).await);
+            assert!(client.settle(TIME_LIMIT).await);
             // So that dials are as rare as they get, and in another phase each time.
             sleep(Duration::from_millis(40_000 + 1_300 * turn)).await;
             let mut watch = Vec::new();

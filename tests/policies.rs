@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, write},
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
     process::Processes,
 };
 use tokio::time::{Instant, sleep};
@@ -75,7 +75,7 @@ fn points_written_while_group_durations_change_are_all_found_again() {
             groups.iter().map(|group| group.end.abs_diff(group.start)).collect();
         assert!(lengths.len() > 2, "the changes came too late: {lengths:?}");
         assert!(groups.windows(2).all(|pair| pair[0].end <= pair[1].start));
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let all = exports(&client, "db", &cluster.ids()).await;
         ledger.check(&all).assert_whole();
         assert_eq!(all[0].1.lines().count(), 540);
@@ -169,7 +169,7 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
         let ledger = Ledger::new();
         let one = WriteOptions { timeout: Duration::from_secs(2), ..WriteOptions::at(Level::One) };
         write(&client, "db", &[point(1, start as i64)], &one, &ledger).await.unwrap();
-        wait_for("the next group", PATIENCE, async || {
+        wait_for("the next group", TIME_LIMIT, async || {
             let groups = policy(&client.map(), "db").groups.len();
             if groups == 2 { Ok(()) } else { Err(format!("{groups} groups")) }
         })
@@ -189,7 +189,7 @@ fn a_boundary_is_crossed_without_a_majority_for_metadata() {
         cluster.restart(a).await;
         cluster.restart(b).await;
         wait_healthy(&client, &cluster.ids()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         ledger.check(&exports(&client, "db", &cluster.ids()).await).assert_whole();
         cluster.finish().await;
@@ -228,7 +228,7 @@ fn what_is_over_leaves_every_disk_and_its_ids_do_not_come_back() {
         }
         assert!(seen.len() >= 8, "{seen:?}");
         sleep(Duration::from_nanos(4 * GROUP / 10)).await;
-        wait_for("nothing in the map and on the disks", PATIENCE, async || {
+        wait_for("nothing in the map and on the disks", TIME_LIMIT, async || {
             let left = policy(&client.map(), "db").groups.len();
             let disks: usize = cluster
                 .ids()

@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{sample, write},
     loaded::{DATABASE, Loaded, plan},
-    observe::{PATIENCE, create_database, export, leader, queues, total, wait_for, wait_until},
+    observe::{TIME_LIMIT, create_database, export, queues, total, wait_for, wait_until},
     process::Processes,
     raw::{self, Raw},
 };
@@ -34,7 +34,7 @@ use crate::{
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
-const FOUR: NodeId = NodeId(4);
+const SIX: NodeId = NodeId(6);
 /// The number of points in each of the two batches of a test.
 const BATCH: usize = 20;
 
@@ -136,19 +136,20 @@ fn a_directory_from_before_its_node_became_an_owner_counts_only_after_its_compar
 #[test]
 fn a_restored_directory_is_compared_with_an_owner_that_is_still_being_refilled() {
     simulated(async {
-        let (mut world, shard) = begin(3, 22).await;
-        let mut others = world.cluster.ids();
-        let restored = leader(&world.client, &others).await;
-        others.retain(|node| *node != restored);
-        let (third, lost) = (others[0], others[1]);
+        // Two further nodes keep the metadata going.
+        let (mut world, shard) = begin(5, 22).await;
+        let before = owners(&world.client, shard);
+        let [restored, third, lost] = before[..] else { panic!("the owners are {before:?}") };
         world.cluster.crash(lost, Keep::Synced);
         // The refill needs both of the other owners, so it cannot finish.
-        world.cluster.net().partition(host(FOUR), host(third));
-        assert_eq!(world.cluster.replace(lost).await, FOUR);
+        for owner in [SIX, restored] {
+            world.cluster.net().partition(host(owner), host(third));
+        }
+        assert_eq!(world.cluster.replace(lost).await, SIX);
         sleep(seconds(10)).await;
-        assert!(world.client.map().is_lacking(shard, FOUR));
+        assert!(world.client.map().is_lacking(shard, SIX));
         let image = world.cluster.image(restored);
-        restore_and_read(world, [restored, FOUR, third], &image).await;
+        restore_and_read(world, [restored, SIX, third], &image).await;
     });
 }
 
@@ -160,7 +161,7 @@ fn the_points_of_a_hint_segment_that_was_cut_come_without_a_command() {
         world.cluster.wait_up(&world.client, &[ONE, TWO]).await;
         let quorum = WriteOptions::default();
         write(&world.client, DATABASE, &batch(1), &quorum, &world.ledger).await.unwrap();
-        assert!(world.client.settle(PATIENCE).await);
+        assert!(world.client.settle(TIME_LIMIT).await);
         assert!(total(&queues(&world.client, &[ONE, TWO]).await.unwrap()).pending > 0);
         let mut cut = 0;
         for holder in [ONE, TWO] {
@@ -191,7 +192,7 @@ fn the_points_of_a_hint_segment_that_was_cut_come_without_a_command() {
 
 /// Waits until the standard output of a command contains this text.
 async fn wait_for_output(cluster: &Processes, args: &[&str], text: &str) {
-    wait_for(text, PATIENCE, async || {
+    wait_for(text, TIME_LIMIT, async || {
         let ended = cluster.quorate(args).await;
         if ended.stdout.contains(text) { Ok(()) } else { Err(format!("{ended:?}")) }
     })
@@ -223,7 +224,7 @@ fn operators_see_what_is_proved_and_a_gateway_without_a_quorum_is_not_healthy() 
         // Only the column `proved` holds an age.
         wait_for_output(&cluster, &["shard", "ls"], "s ago").await;
         let gauge = format!("quorate_compare_proved_timestamp_seconds{{shard=\"{shard}\"}} ");
-        wait_for("a time in the gauge", PATIENCE, async || {
+        wait_for("a time in the gauge", TIME_LIMIT, async || {
             let (_, page) = get(cluster.http(ONE), "/metrics").await;
             let time = page.lines().find_map(|line| line.strip_prefix(gauge.as_str()));
             let is_set = time.is_some_and(|time| time.parse::<f64>().unwrap() > 1e9);

@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, large, write},
-    observe::{PATIENCE, create_database},
+    observe::{TIME_LIMIT, create_database},
     process::Processes,
     raw::Raw,
 };
@@ -299,7 +299,7 @@ fn what_makes_no_sense_is_told_before_anything_is_sent_and_refused_by_nodes() {
                 limit: 0,
                 rows: 0,
             };
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIME_LIMIT;
             let reply = connection.open_stream(&request, Bytes::new(), deadline).await;
             let error = reply.unwrap().next().await.unwrap_err();
             assert_eq!(error.code(), Code::Invalid, "{error}");
@@ -343,7 +343,7 @@ fn the_command_ends_with_1_when_it_could_not_read_all() {
             stdout.read_exact(&mut text).await.unwrap();
             cluster.kill(THREE).await;
             stdout.read_to_end(&mut text).await.unwrap();
-            let output = timeout(PATIENCE, child.wait_with_output()).await.unwrap().unwrap();
+            let output = timeout(TIME_LIMIT, child.wait_with_output()).await.unwrap().unwrap();
             let stderr = String::from_utf8(output.stderr).unwrap();
             assert_eq!(output.status.code(), Some(1), "{stderr}");
             let why = "has 2 of 3 owners readable";

@@ -8,7 +8,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{Writer, sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
     process::Processes,
 };
 use tokio::time::sleep;
@@ -39,13 +39,13 @@ fn a_deleted_data_directory_comes_back_however_often_its_node_is_killed() {
         }
         cluster.restart(THREE).await;
         let now = |name: &str| client.map().member_named(name).map(|node| node.id);
-        wait_for("its own copy", PATIENCE, async || {
+        wait_for("its own copy", TIME_LIMIT, async || {
             let node = now("n3").filter(|node| *node != THREE).ok_or("it is not replaced")?;
             export(&client, "db", Some(node)).await.map(drop).map_err(|error| error.to_string())
         })
         .await;
         writer.stop().await;
-        assert!(client.settle(PATIENCE).await, "writes do not end");
+        assert!(client.settle(TIME_LIMIT).await, "writes do not end");
         let nodes: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
         assert_eq!(nodes.len(), 3);
         wait_healthy(&client, &nodes).await;

@@ -13,7 +13,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
 };
 use tokio::time::{Instant, sleep};
 
@@ -47,7 +47,7 @@ async fn drop_hints(client: &Client) {
     for holder in [ONE, TWO] {
         let (target, action) = (THREE, HintAction::Drop);
         let drop = HintsDo { target, action, shard: None, force_any: false };
-        client.hints_do(holder, drop, PATIENCE).await.unwrap();
+        client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
     }
 }
 
@@ -61,7 +61,7 @@ async fn behind(seed: u64) -> (Cluster, Client, Ledger) {
     cluster.stop(THREE).await;
     cluster.wait_up(&client, &[ONE, TWO]).await;
     write_some(&client, 2, &ledger).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     drop_hints(&client).await;
     cluster.restart(THREE).await;
     wait_healthy(&client, &cluster.ids()).await;
@@ -99,7 +99,7 @@ fn a_repair_that_is_asked_for_later_is_done_by_itself_and_quickly() {
         let begun = Instant::now();
         repair(&client, THREE, RepairMode::Later).await;
         wait_for("the end of the mark", Duration::from_secs(5), async || {
-            let marks = client.marks(THREE, PATIENCE).await.map_err(|error| error.to_string())?;
+            let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
@@ -122,11 +122,11 @@ fn an_owner_that_is_down_is_named_and_its_mark_stays_until_it_is_back() {
             "{report:?}"
         );
         repair(&client, THREE, RepairMode::Later).await;
-        tokio::time::sleep(PATIENCE).await;
-        assert_eq!(client.marks(THREE, PATIENCE).await.unwrap().len(), 1);
+        tokio::time::sleep(TIME_LIMIT).await;
+        assert_eq!(client.marks(THREE, TIME_LIMIT).await.unwrap().len(), 1);
         cluster.restart(TWO).await;
-        wait_for("the end of the mark", PATIENCE, async || {
-            let marks = client.marks(THREE, PATIENCE).await.map_err(|error| error.to_string())?;
+        wait_for("the end of the mark", TIME_LIMIT, async || {
+            let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
             if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
         })
         .await;
@@ -149,17 +149,17 @@ fn what_hints_were_too_old_for_comes_by_repair() {
         for n in 0..20 {
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
-        wait_for("marks", PATIENCE * 10, async || {
-            let marks = client.marks(ONE, PATIENCE).await.map_err(|error| error.to_string())?;
+        assert!(client.settle(TIME_LIMIT).await);
+        wait_for("marks", TIME_LIMIT * 10, async || {
+            let marks = client.marks(ONE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
             if marks.is_empty() { Err("none".to_owned()) } else { Ok(()) }
         })
         .await;
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
         for holder in [ONE, TWO] {
-            wait_for("the end of the marks", PATIENCE, async || {
-                let marks = client.marks(holder, PATIENCE).await;
+            wait_for("the end of the marks", TIME_LIMIT, async || {
+                let marks = client.marks(holder, TIME_LIMIT).await;
                 let marks = marks.map_err(|error| error.to_string())?;
                 if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
             })
@@ -181,19 +181,19 @@ fn a_lost_batch_costs_little_more_than_itself() {
         let batch = |n: u64| -> Vec<_> { (0..500).map(|series| sample(series, n * 100)).collect() };
         for n in 0..100 {
             if n == 70 {
-                assert!(client.settle(PATIENCE).await);
+                assert!(client.settle(TIME_LIMIT).await);
                 cluster.stop(THREE).await;
                 cluster.wait_up(&client, &[ONE, TWO]).await;
             }
             write(&client, "db", &batch(n), &options, &ledger).await.unwrap();
             if n == 70 {
-                assert!(client.settle(PATIENCE).await);
+                assert!(client.settle(TIME_LIMIT).await);
                 drop_hints(&client).await;
                 cluster.restart(THREE).await;
                 cluster.wait_up(&client, &cluster.ids()).await;
             }
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &cluster.ids()).await;
         let done = repair(&client, THREE, RepairMode::Now).await.done;
         assert!((500..=1_500).contains(&done.rows), "{done:?}");
@@ -224,7 +224,7 @@ async fn ahead(seed: u64, others: bool) -> (Cluster, Client, Ledger) {
     let fast = cluster.client_ahead(30_000).await;
     let options = WriteOptions::default();
     write(&fast, "db", &[sample(3, 0)], &options, &ledger).await.unwrap();
-    assert!(client.settle(PATIENCE).await && fast.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await && fast.settle(TIME_LIMIT).await);
     drop_hints(&client).await;
     cluster.restart(THREE).await;
     wait_healthy(&client, &cluster.ids()).await;
@@ -234,9 +234,13 @@ async fn ahead(seed: u64, others: bool) -> (Cluster, Client, Ledger) {
 
 /// The mark stays until that row has come, and then all is there.
 async fn comes_later(cluster: Cluster, client: &Client, ledger: &Ledger) {
-    assert_eq!(client.marks(THREE, PATIENCE).await.unwrap().len(), 1, "the mark is over too early");
-    wait_for("the end of the mark", PATIENCE * 3, async || {
-        let marks = client.marks(THREE, PATIENCE).await.map_err(|error| error.to_string())?;
+    assert_eq!(
+        client.marks(THREE, TIME_LIMIT).await.unwrap().len(),
+        1,
+        "the mark is over too early"
+    );
+    wait_for("the end of the mark", TIME_LIMIT * 3, async || {
+        let marks = client.marks(THREE, TIME_LIMIT).await.map_err(|error| error.to_string())?;
         if marks.is_empty() { Ok(()) } else { Err(format!("{marks:?}")) }
     })
     .await;

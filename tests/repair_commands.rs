@@ -14,7 +14,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_for, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_for, wait_healthy, wait_until},
     process::{Ended, Processes},
 };
 use rustix::process::{Pid, Signal, kill_process};
@@ -48,11 +48,11 @@ fn repair_shows_who_lacks_something_brings_it_and_names_who_was_not_compared() {
             let options = WriteOptions::default();
             write(&client, "db", &[sample(0, n)], &options, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         for holder in [ONE, TWO] {
             let (target, action) = (THREE, HintAction::Drop);
             let drop = HintsDo { target, action, shard: None, force_any: false };
-            client.hints_do(holder, drop, PATIENCE).await.unwrap();
+            client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
         }
         cluster.restart(THREE).await;
         wait_healthy(&client, &cluster.ids()).await;
@@ -109,8 +109,8 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
         assert_eq!(ended.status.code(), Some(1), "{said}");
         assert!(said.contains("interrupted") && said.contains("continue by themselves"), "{said}");
         for node in cluster.ids() {
-            wait_for("the end of the marks", PATIENCE, async || {
-                let marks = client.marks(node, PATIENCE).await.map_err(|it| it.to_string())?;
+            wait_for("the end of the marks", TIME_LIMIT, async || {
+                let marks = client.marks(node, TIME_LIMIT).await.map_err(|it| it.to_string())?;
                 if marks.is_empty() { Ok(()) } else { Err(format!("{} are left", marks.len())) }
             })
             .await;
@@ -121,7 +121,7 @@ fn a_repair_that_is_interrupted_is_finished_by_the_nodes() {
 
 /// Repeats a command until it succeeds, because nodes that were just killed still count as up.
 async fn succeeds(cluster: &Processes, words: &[&str]) {
-    wait_for("a command", PATIENCE, async || {
+    wait_for("a command", TIME_LIMIT, async || {
         let ended = cluster.quorate(words).await;
         if ended.code == Some(0) { Ok(()) } else { Err(ended.stderr) }
     })
@@ -145,7 +145,7 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
         assert_eq!(unsure.code, Some(1));
         assert!(unsure.stderr.contains("confirm with --yes"), "{}", unsure.stderr);
         succeeds(&cluster, &["repair", "single", "--accept-loss", "--yes"]).await;
-        let left = wait_for("a read", PATIENCE, async || {
+        let left = wait_for("a read", TIME_LIMIT, async || {
             export(&client, "single", None).await.map_err(|error| error.to_string())
         });
         let left = left.await.lines().count();
@@ -159,7 +159,7 @@ fn a_loss_is_accepted_and_a_dead_node_replaced() {
         cluster.kill(TWO).await;
         succeeds(&cluster, &["node-ctl", "replace", "n2", "--with", "n4"]).await;
         succeeds(&cluster, &["status", "--wait", "healthy", "--timeout", "30s"]).await;
-        let nodes = wait_for("the map", PATIENCE, async || {
+        let nodes = wait_for("the map", TIME_LIMIT, async || {
             let nodes: Vec<NodeId> = client.map().active_nodes().map(|node| node.id).collect();
             // The map from before n4 joined has three nodes, too, and the client may have followed n2's.
             let is_new = nodes.len() == 3 && !nodes.contains(&TWO);

@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     load::{EPOCH, Writer, sample, write},
     loaded::{DATABASE, Loaded, plan},
     net::Link,
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
     raw::Raw,
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -133,8 +133,8 @@ async fn accept_all(client: &Client) {
 
 /// Waits until no node that is up says that it lacks anything itself of these shards.
 async fn wait_whole(client: &Client, wanted: impl Fn(ShardId) -> bool) {
-    wait_for("whole shards", PATIENCE, async || {
-        let report = client.survey(PATIENCE).await.map_err(|error| error.to_string())?;
+    wait_for("whole shards", TIME_LIMIT, async || {
+        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         for (node, said) in report.members {
             let lacking = said.map(|said| said.lacking).unwrap_or_default();
             if lacking.iter().any(|it| it.owner == node && wanted(it.shard)) {
@@ -151,7 +151,7 @@ fn a_shard_that_lost_two_copies_at_once_needs_somebody_who_says_so() {
     simulated(async {
         let mut world = world(5, 3, 2_470).await;
         let (shard, _) = lose_two(&mut world).await;
-        let told = wait_for("what to do", PATIENCE, async || {
+        let told = wait_for("what to do", TIME_LIMIT, async || {
             let report = world.client.survey(Duration::from_secs(2)).await;
             let members = report.map_err(|error| error.to_string())?.members;
             let said = members.into_iter().filter_map(|(_, said)| said.ok()?.notices).flatten();
@@ -212,7 +212,7 @@ fn what_an_owner_has_that_is_up_is_never_given_up() {
         let refused = refused.unwrap_err().to_string();
         assert!(refused.contains("is up") && refused.contains("ahead of this node's"), "{refused}");
 
-        sleep(PATIENCE).await;
+        sleep(TIME_LIMIT).await;
         accept_all(&world.client).await;
         world.finish().await;
     });
@@ -262,7 +262,7 @@ fn a_new_member_takes_the_place_of_a_dead_one() {
         let mut world = world(3, 3, 2_500).await;
         world.cluster.stop(THREE).await;
         let new = world.cluster.join().await;
-        wait_for("its entry in the map", PATIENCE, async || {
+        wait_for("its entry in the map", TIME_LIMIT, async || {
             world.client.map().node(new).map(drop).ok_or_else(|| "there is none".to_owned())
         })
         .await;
@@ -292,7 +292,7 @@ fn nodes_that_leave_in_turn_take_nothing_with_them() {
         simulated(async {
             let mut world = world(5, 3, 2_490 + seed).await;
             for node in [NodeId(5), NodeId(4)] {
-                wait_for("leave", PATIENCE, async || {
+                wait_for("leave", TIME_LIMIT, async || {
                     let outcome = world.client.change(Change::LeaveNode { node }).await;
                     match outcome.map_err(|error| error.to_string())? {
                         Outcome::Refused { detail, .. } => Err(detail),
@@ -301,7 +301,7 @@ fn nodes_that_leave_in_turn_take_nothing_with_them() {
                 })
                 .await;
                 world.check_quorum().await;
-                wait_for("its end", PATIENCE, async || {
+                wait_for("its end", TIME_LIMIT, async || {
                     let known = world.client.map().node(node).is_some_and(Node::is_member);
                     if known { Err("it is a member".to_owned()) } else { Ok(()) }
                 })
@@ -393,7 +393,7 @@ fn a_lost_owner_is_replaced_while_it_is_written_to_and_read_from() {
         reader.abort();
         cluster.rejoin(FOUR);
         cluster.restart(FOUR).await;
-        wait_for("node 4 to answer", PATIENCE, async || rows(&client, Some(FOUR)).await).await;
+        wait_for("node 4 to answer", TIME_LIMIT, async || rows(&client, Some(FOUR)).await).await;
         write(&client, "db", &[sample(9, 0)], &all, &ledger).await.unwrap();
         assert_eq!(rows(&client, Some(FOUR)).await, rows(&client, None).await);
         newcomer.close().await;
@@ -412,7 +412,7 @@ fn a_node_says_when_nothing_older_than_a_map_is_under_way() {
         let raw = Raw::new(cluster.client_env(), node);
         let connection = raw.connect(&map, TWO).await;
         let ask = async |index: MetaIndex| {
-            let deadline = Instant::now() + PATIENCE;
+            let deadline = Instant::now() + TIME_LIMIT;
             let asked =
                 connection.request(&Fence { meta_index: index }, Bytes::new(), deadline).await;
             asked.map(drop).map_err(|error| error.code())

@@ -8,7 +8,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, exports, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_for, wait_healthy},
     process::Processes,
     small_disk::SmallDisk,
 };
@@ -63,7 +63,7 @@ fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
         }
         assert!(made > 2, "nothing was in reserve");
         for id in &ids {
-            wait_for("it is said", PATIENCE, async || {
+            wait_for("it is said", TIME_LIMIT, async || {
                 let log = cluster.log(*id);
                 if log.contains("disk_full") { Ok(()) } else { Err(format!("node {id}")) }
             })
@@ -71,13 +71,13 @@ fn a_cluster_with_full_disks_goes_on_when_there_is_room() {
         }
 
         disks.iter().for_each(SmallDisk::clear);
-        wait_for("a change", PATIENCE, async || {
+        wait_for("a change", TIME_LIMIT, async || {
             client.change(large()).await.map(drop).map_err(|error| error.to_string())
         })
         .await;
         wait_healthy(&client, &ids).await;
         write(&client, "db", &[sample(0, 1)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         wait_drained(&client, &ids).await;
         ledger.check(&exports(&client, "db", &ids).await).assert_whole();
         let now: Vec<i32> = ids.iter().map(|id| cluster.pid(*id)).collect();

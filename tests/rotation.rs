@@ -24,7 +24,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 /// How long a change may take to reach all nodes and clients.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIME_LIMIT: Duration = Duration::from_secs(20);
 /// The line that a node logs when it has loaded new certificates.
 const TAKEN: &str = "certificates taken from";
 /// Settings that check the files often, and replace connections at once.
@@ -66,7 +66,7 @@ fn counts(cluster: &Processes, what: &str) -> Vec<usize> {
 async fn certs_taken(cluster: &Processes, words: &[&str]) {
     let before = counts(cluster, TAKEN);
     certs_done(cluster, words).await;
-    wait_for("taken by all nodes", PATIENCE, async || {
+    wait_for("taken by all nodes", TIME_LIMIT, async || {
         let now = counts(cluster, TAKEN);
         let all = now.iter().zip(&before).all(|(now, before)| now > before);
         if all { Ok(()) } else { Err(format!("{now:?}, {before:?} before")) }
@@ -122,7 +122,7 @@ fn the_ca_and_all_certificates_change_under_load_and_no_write_fails() {
             || -> BTreeSet<u64> { client.traffic().iter().map(|node| node.connection).collect() };
         let before = connections();
         certs_taken(&cluster, &["renew", "--all"]).await;
-        wait_for("connections with new certificates", PATIENCE, async || {
+        wait_for("connections with new certificates", TIME_LIMIT, async || {
             let now = connections();
             let new = now.len() == 3 && now.is_disjoint(&before);
             if new { Ok(()) } else { Err(format!("{now:?}, {before:?} before")) }
@@ -186,7 +186,7 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         write(&thief, "db", &[sample(0, 1)], &options, &ledger).await.unwrap();
         signal();
         for node in cluster.ids() {
-            wait_for("the revoked client is told", PATIENCE, async || {
+            wait_for("the revoked client is told", TIME_LIMIT, async || {
                 let log = cluster.log(node);
                 let said = "closed connection of spiffe://tested/client/app?role=admin";
                 let told = log.lines().any(|line| line.contains(said) && line.contains("revoked"));
@@ -211,7 +211,7 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         let whole = fs::read(&file).unwrap();
         fs::write(&file, &whole[..whole.len() / 2]).unwrap();
         signal();
-        wait_for("half a file is told of", PATIENCE, async || {
+        wait_for("half a file is told of", TIME_LIMIT, async || {
             let log = cluster.log(one);
             let told = log.contains("certificates not taken, the ones in use stay");
             if told { Ok(()) } else { Err(log) }
@@ -227,7 +227,7 @@ fn who_is_revoked_is_out_at_once_on_a_signal_and_half_a_file_changes_nothing() {
         let taken = counts(&cluster, TAKEN);
         certs_done(&cluster, &["renew", "--name", "n1", "--days", "20"]).await;
         signal();
-        wait_for("the new certificate", PATIENCE, async || {
+        wait_for("the new certificate", TIME_LIMIT, async || {
             let now = counts(&cluster, TAKEN);
             if now[0] > taken[0] { Ok(()) } else { Err(cluster.log(one)) }
         })

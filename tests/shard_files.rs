@@ -19,7 +19,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, soak},
     load::{large, write},
-    observe::{PATIENCE, create_database, exports, wait_for},
+    observe::{TIME_LIMIT, create_database, exports, wait_for},
     process::Processes,
     shard::{Content, add_batch, batch, open},
     small_disk::SmallDisk,
@@ -178,7 +178,7 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
         let shard = client.map().shards().next().unwrap().shard.id.to_string();
         let home = cluster.data(THREE).join("shards").join(&shard);
         let data = home.join("data.mdb");
-        wait_for("its points are folded", PATIENCE, async || {
+        wait_for("its points are folded", TIME_LIMIT, async || {
             let bytes = fs::metadata(&data).map_or(0, |meta| meta.len());
             if bytes > 128 << 10 { Ok(()) } else { Err(format!("{bytes} bytes")) }
         })
@@ -196,7 +196,7 @@ fn a_node_with_unreadable_pages_in_a_shard_starts_without_that_shard() {
         assert!(cluster.log(THREE).contains("cannot be read at byte"), "{}", cluster.log(THREE));
         let options = WriteOptions::at(Level::Quorum);
         write(&client, "db", &[large(99, 100)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let others = [NodeId(1), NodeId(2)];
         ledger.check(&exports(&client, "db", &others).await).assert_whole();
         client.close().await;

@@ -14,7 +14,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{sample, write},
-    observe::{PATIENCE, create_database, exports, statuses, wait_for, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, exports, statuses, wait_for, wait_healthy, wait_until},
     process::Processes,
 };
 
@@ -69,7 +69,7 @@ fn a_failed_sync_of_a_shard_poisons_that_shard_only_and_a_restart_recovers_it() 
         wait_healthy(&client, &[ONE]).await;
         // The journal is well, so this is acknowledged; folding it fails.
         write(&client, "bad", &[sample(0, 1)], &options, &bad).await.unwrap();
-        let error = wait_for("the shard refuses writes", PATIENCE, async || {
+        let error = wait_for("the shard refuses writes", TIME_LIMIT, async || {
             let next = sample(0, 1000);
             write(&client, "bad", &[next], &options, &bad).await.err().ok_or_else(|| "no".into())
         })
@@ -92,7 +92,7 @@ fn a_failed_sync_of_a_shard_poisons_that_shard_only_and_a_restart_recovers_it() 
             write(&client, "good", &[sample(0, n)], &options, &good).await.unwrap();
         }
         // The other shard is folded as ever; what the bad one has not folded, the journal keeps.
-        wait_for("the good shard is folded", PATIENCE, async || {
+        wait_for("the good shard is folded", TIME_LIMIT, async || {
             let status = &statuses(&client, &[ONE]).await?[&ONE];
             assert!(!status.poisoned, "one shard's disk failure stops the node");
             let left = status.fresh_bytes;

@@ -20,7 +20,9 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_drained, wait_healthy, wait_until},
+    observe::{
+        TIME_LIMIT, create_database, export, exports, wait_drained, wait_healthy, wait_until,
+    },
     process::Processes,
 };
 use tokio::{
@@ -53,7 +55,7 @@ async fn wait_sent(writer: &Writer) {
 
 /// Everything that was spooled or written is on all nodes, which are equal.
 async fn check(cluster: &Cluster, client: &Client, ledger: &Ledger) {
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     wait_healthy(client, &cluster.ids()).await;
     wait_drained(client, &cluster.ids()).await;
     ledger.check(&exports(client, "db", &cluster.ids()).await).assert_whole();
@@ -349,7 +351,7 @@ impl Service {
 
     /// Waits for the end of the process, and for all that it has said.
     async fn ended(mut self) {
-        timeout(PATIENCE, self.child.wait()).await.expect("it ends").unwrap();
+        timeout(TIME_LIMIT, self.child.wait()).await.expect("it ends").unwrap();
         self.lines.await.unwrap();
         self.errors.await.unwrap();
     }

@@ -16,7 +16,7 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep};
 
 /// The default `patience` of a spool.
-const PATIENCE: Duration = Duration::from_millis(500);
+const TIME_LIMIT: Duration = Duration::from_millis(500);
 
 fn one_copy() -> PolicyOptions {
     PolicyOptions { replication: Some(1), ..PolicyOptions::default() }
@@ -48,9 +48,9 @@ fn a_spool_that_starts_in_an_outage_waits_once_and_creates_its_database_later() 
         cluster.stop(NodeId(1)).await;
         let client = builder.credentials(cluster.client_credentials("app")).connect_lazy().unwrap();
         let (early, late) = (spooled(&client), spooled(&client));
-        assert!(spool_points(&early, 1).await < 2 * PATIENCE);
+        assert!(spool_points(&early, 1).await < 2 * TIME_LIMIT);
         sleep(Duration::from_secs(5)).await;
-        assert!(spool_points(&late, 2).await < PATIENCE, "the seed is known to be down by now");
+        assert!(spool_points(&late, 2).await < TIME_LIMIT, "the seed is known to be down by now");
         cluster.restart(NodeId(1)).await;
         wait_until("empty spools", async || early.spool().points + late.spool().points == 0).await;
         assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), 100);
@@ -71,7 +71,7 @@ fn a_spool_waits_once_for_a_cluster_without_a_leader() {
         cluster.stop(NodeId(2)).await;
         cluster.stop(NodeId(3)).await;
         let writer = spooled(&client);
-        assert!(spool_points(&writer, 1).await < 2 * PATIENCE);
+        assert!(spool_points(&writer, 1).await < 2 * TIME_LIMIT);
         cluster.restart(NodeId(2)).await;
         wait_until("an empty spool", async || writer.spool().points == 0).await;
         assert_eq!(writer.spool().refused, 0);

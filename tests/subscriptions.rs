@@ -31,7 +31,7 @@ use quorate_tests::harness::{
     limit::{simulated, soak_or},
     load::{EPOCH, Writer, large, sample, write},
     observe::{
-        PATIENCE, create_database, export, wait_drained, wait_for, wait_healthy, wait_until,
+        TIME_LIMIT, create_database, export, wait_drained, wait_for, wait_healthy, wait_until,
     },
     raw::Raw,
 };
@@ -141,7 +141,7 @@ impl Listener {
     async fn all(&self, client: &Client, database: &str) {
         let there = export(client, database, None).await.unwrap();
         assert!(!there.is_empty());
-        wait_for("all that is there", PATIENCE, async || {
+        wait_for("all that is there", TIME_LIMIT, async || {
             let heard = self.look(Heard::lines);
             let (here, all) = (heard.lines().count(), there.lines().count());
             let gaps = self.look(|heard| heard.gaps.clone());
@@ -511,11 +511,11 @@ fn new_groups_are_followed_from_their_beginning_and_policies_are_kept_apart() {
         // The policy goes: its subscription ends, the other one does not.
         let (database, name) = ("db".to_owned(), "hours".to_owned());
         client.change(Change::DropPolicy { database, name }).await.unwrap();
-        timeout(PATIENCE, hours.task).await.unwrap().unwrap();
+        timeout(TIME_LIMIT, hours.task).await.unwrap().unwrap();
         assert_eq!(hours.heard.lock().unwrap().end, Some(Some(Code::PolicyNotFound)));
         assert!(standard.look(|heard| heard.end.is_none()));
         client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
-        timeout(PATIENCE, standard.task).await.unwrap().unwrap();
+        timeout(TIME_LIMIT, standard.task).await.unwrap().unwrap();
         assert_eq!(standard.heard.lock().unwrap().end, Some(Some(Code::DatabaseNotFound)));
         cluster.finish().await;
     });
@@ -563,7 +563,7 @@ fn a_slow_consumer_is_told_what_it_missed_and_costs_a_writer_nothing() {
         // The subscription continues after the gap.
         time_of(&client, 3_000, 3).await;
         for _ in 0..3 {
-            let event = timeout(PATIENCE, stopped.next()).await.unwrap().unwrap().unwrap();
+            let event = timeout(TIME_LIMIT, stopped.next()).await.unwrap().unwrap().unwrap();
             assert!(matches!(event, Event::Batch(_)), "{event:?}");
         }
         cluster.finish().await;

@@ -16,7 +16,8 @@ use quorate_tests::harness::{
     limit::simulated,
     load::{sample, write},
     observe::{
-        PATIENCE, create_database, queues, total, wait_drained, wait_for, wait_healthy, wait_until,
+        TIME_LIMIT, create_database, queues, total, wait_drained, wait_for, wait_healthy,
+        wait_until,
     },
     raw::Raw,
 };
@@ -44,7 +45,7 @@ fn answers(report: &ClusterReport) -> BTreeMap<NodeId, Option<String>> {
 
 /// Waits until all have answered.
 async fn complete(client: &Client) -> ClusterReport {
-    wait_for("answers of all", PATIENCE, async || {
+    wait_for("answers of all", TIME_LIMIT, async || {
         let report = survey(client).await;
         let answers = answers(&report);
         if answers.values().all(Option::is_none) { Ok(report) } else { Err(format!("{answers:?}")) }
@@ -169,13 +170,13 @@ fn hints_and_marks_say_which_replicas_are_behind() {
             let database = if n <= 3 { "few" } else { "many" };
             write(&client, database, &[sample(1, n)], &quorum, &ledger).await.unwrap();
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let held = total(&queues(&client, &[ONE, TWO]).await.unwrap()).pending;
         // A mark on the third, as of a copy that was given up.
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("raw"));
         let connection = raw.connect(&client.map(), ONE).await;
         let mark = Mark { shard: none, owner: THREE, from: 0, to: 1 };
-        let marked = connection.request(&mark, Bytes::new(), Instant::now() + PATIENCE).await;
+        let marked = connection.request(&mark, Bytes::new(), Instant::now() + TIME_LIMIT).await;
         assert_eq!(marked.unwrap().0.answer.error, None);
         let found = lacks(&survey(&client).await);
         assert_eq!(found.values().map(|(hints, _)| hints).sum::<u64>(), held);
@@ -186,7 +187,7 @@ fn hints_and_marks_say_which_replicas_are_behind() {
             cluster.stop(node).await;
             cluster.restart(node).await;
         }
-        let again = wait_for("both holders", PATIENCE, async || {
+        let again = wait_for("both holders", TIME_LIMIT, async || {
             let report = survey(&client).await;
             let up = answers(&report).values().filter(|why| why.is_none()).count();
             if up == 2 { Ok(lacks(&report)) } else { Err(format!("{up} of two")) }

@@ -15,7 +15,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::real,
     load::{sample, write},
-    observe::{PATIENCE, create_database, exports, statuses, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, statuses, wait_for, wait_healthy},
     process::Processes,
 };
 
@@ -89,7 +89,7 @@ fn words(words: &[&str]) -> Vec<OsString> {
 /// Waits until the client is connected to all nodes and they are well.
 async fn ready(client: &Client, cluster: &Processes) {
     wait_healthy(client, &cluster.ids()).await;
-    wait_for("connections", PATIENCE, async || {
+    wait_for("connections", TIME_LIMIT, async || {
         let up = client.up();
         if up == cluster.ids() { Ok(()) } else { Err(format!("{up:?}")) }
     })

@@ -31,7 +31,7 @@ use tokio::{
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const ALL: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 
 /// A token's rights in one database.
 fn only(database: &str, access: Access) -> TokenRights {
@@ -49,7 +49,7 @@ async fn told(
     meta_index: MetaIndex,
     edition: u64,
 ) -> (TokenList, Option<Vec<Token>>) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let request = Tokens { meta_index, edition };
     let answer = connection.exchange(&request, Bytes::new(), deadline, 1 << 20).await;
     let (told, list) = answer.unwrap();
@@ -74,7 +74,7 @@ async fn two_databases(seed: u64) -> (Cluster, Client) {
 fn every_node_tells_of_a_token_what_the_asking_client_may_do_itself() {
     simulated(async {
         let (mut cluster, admin) = two_databases(311).await;
-        assert!(admin.tokens(PATIENCE).await.unwrap().is_empty());
+        assert!(admin.tokens(TIME_LIMIT).await.unwrap().is_empty());
         let secret = admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
         admin.create_token("dash", &only("theirs", Access::ALL)).await.unwrap();
         let limit = Change::Grant {
@@ -83,7 +83,7 @@ fn every_node_tells_of_a_token_what_the_asking_client_may_do_itself() {
             access: Access::ALL,
         };
         admin.change(limit).await.unwrap();
-        let all = admin.tokens(PATIENCE).await.unwrap();
+        let all = admin.tokens(TIME_LIMIT).await.unwrap();
         assert_eq!(names(&all), ["dash", "tel"]);
         assert_eq!(all[1].hash, token_hash(secret.reveal()));
         let index = admin.map().index;
@@ -129,7 +129,7 @@ fn a_list_is_told_again_only_if_it_has_changed() {
         create_database(&admin, "mine", 1).await;
         let (dropped, list) = told(&connection, admin.map().index, first.edition).await;
         assert_eq!((dropped.any, list), (true, Some(vec![])));
-        let all = admin.tokens(PATIENCE).await.unwrap();
+        let all = admin.tokens(TIME_LIMIT).await.unwrap();
         assert_eq!(names(&all), ["dash", "tel"]);
         assert!(all[1].databases.is_empty() && all[1].all.is_none(), "{:?}", all[1]);
         for name in ["dash", "tel"] {
@@ -157,7 +157,7 @@ fn only_admins_make_and_revoke_tokens() {
         let nowhere = admin.create_token("new", &only("none", Access::WRITE)).await.map(drop);
         assert_eq!(refused(nowhere), Code::DatabaseNotFound);
         assert_eq!(refused(admin.revoke_token("tell").await), Code::Invalid);
-        assert_eq!(names(&admin.tokens(PATIENCE).await.unwrap()), ["tel"]);
+        assert_eq!(names(&admin.tokens(TIME_LIMIT).await.unwrap()), ["tel"]);
         app.close().await;
         cluster.finish().await;
     });
@@ -173,14 +173,14 @@ fn no_token_is_made_before_every_node_knows_them_and_then_all_keep_them() {
         cluster.restart(last).await;
         cluster.wait_up(&admin, &ALL).await;
         // Until its peers have heard from it, it counts as what it was.
-        sleep(PATIENCE).await;
+        sleep(TIME_LIMIT).await;
         let early = admin.create_token("early", &only("mine", Access::WRITE)).await;
         assert_eq!(early.map(drop).unwrap_err().code(), Code::Unsupported);
         cluster.stop(last).await;
         cluster.set_minor(last, MINOR);
         cluster.restart(last).await;
         cluster.wait_up(&admin, &ALL).await;
-        wait_for("a token", PATIENCE, async || {
+        wait_for("a token", TIME_LIMIT, async || {
             let made = admin.create_token("tel", &only("mine", Access::WRITE)).await;
             made.map(drop).map_err(|error| error.to_string())
         })
@@ -234,7 +234,7 @@ fn a_gateway_with_an_ordinary_certificate_goes_by_the_tokens_that_there_are() {
         let gateway = Gateway::start(gate.clone(), here, GatewayConfig::default()).await.unwrap();
         let addr = gateway.addr();
         let soon = async |database: &str, secret: Option<&str>, status: u16| {
-            wait_for("another answer", PATIENCE, async || {
+            wait_for("another answer", TIME_LIMIT, async || {
                 let found = write(addr, database, secret).await;
                 (found == status).then_some(()).ok_or_else(|| format!("{found}, not {status}"))
             })

@@ -27,7 +27,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::write,
     observe::{
-        PATIENCE, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
+        TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for, wait_healthy,
     },
     process::Processes,
 };
@@ -58,7 +58,7 @@ fn length(nanos: i64) -> Change {
 /// Truncates the policy and waits until that has come to something; the groups then.
 async fn truncated(client: &Client, at: i64) -> Vec<Arc<Group>> {
     client.change(truncate(at)).await.unwrap();
-    wait_for("the end of a truncation", PATIENCE, async || {
+    wait_for("the end of a truncation", TIME_LIMIT, async || {
         let map = client.map();
         let groups = &policy(&map).groups;
         match groups.iter().find(|group| group.closing().is_some()) {
@@ -110,7 +110,7 @@ fn writer(
 
 /// No two groups overlap, and every acknowledged point is on every node, once, and read once.
 async fn check(cluster: &Cluster, client: &Client, ledger: &Ledger) {
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     wait_drained(client, &cluster.ids()).await;
     let map = client.map();
     let groups = &policy(&map).groups;
@@ -327,7 +327,7 @@ fn a_hint_keeps_its_time_in_the_group_and_a_deleted_group_takes_its_hints_along(
         cluster.stop(owner).await;
         cluster.wait_up(&client, &[holder, lead]).await;
         write_one(&client, series, time - 1, Level::Any).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let id = groups[0].id;
         client.change(Change::DeleteGroup { group: id }).await.unwrap();
         let map = client.map();
@@ -336,7 +336,7 @@ fn a_hint_keeps_its_time_in_the_group_and_a_deleted_group_takes_its_hints_along(
         cluster.restart(owner).await;
         wait_healthy(&client, &cluster.ids()).await;
         wait_drained(&client, &cluster.ids()).await;
-        wait_for("no shards on the disks", PATIENCE, async || {
+        wait_for("no shards on the disks", TIME_LIMIT, async || {
             let ids = cluster.ids();
             let shards = ids.iter().map(|id| cluster.data(*id).join("shards"));
             let left: usize = shards.map(|dir| std::fs::read_dir(dir).unwrap().count()).sum();
@@ -346,7 +346,7 @@ fn a_hint_keeps_its_time_in_the_group_and_a_deleted_group_takes_its_hints_along(
         write_one(&client, series, time - 1, Level::All).await;
         assert_eq!(policy(&client.map()).groups[0].id, GroupId(id.0 + 1), "no id comes again");
         assert_eq!(export(&client, "db", None).await.unwrap().lines().count(), 1);
-        wait_for("no tombstones", PATIENCE * 2, async || {
+        wait_for("no tombstones", TIME_LIMIT * 2, async || {
             let left = policy(&client.map()).deleted.len();
             if left == 0 { Ok(()) } else { Err(format!("{left} tombstones")) }
         })

@@ -18,7 +18,7 @@ use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
     load::EPOCH,
-    observe::{PATIENCE, create_database},
+    observe::{TIME_LIMIT, create_database},
 };
 
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -144,9 +144,9 @@ fn an_operator_sees_a_missing_node_by_its_name_and_streams_its_hints() {
             .create_token("agent", &TokenRights::default().database("db", Access::WRITE))
             .await
             .unwrap();
-        let news = admin.tokens_if_changed(0, PATIENCE).await.unwrap();
+        let news = admin.tokens_if_changed(0, TIME_LIMIT).await.unwrap();
         assert_eq!(news.tokens.unwrap().len(), 1);
-        assert_eq!(admin.tokens_if_changed(news.edition, PATIENCE).await.unwrap().tokens, None);
+        assert_eq!(admin.tokens_if_changed(news.edition, TIME_LIMIT).await.unwrap().tokens, None);
 
         cluster.stop(down).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
@@ -156,11 +156,11 @@ fn an_operator_sees_a_missing_node_by_its_name_and_streams_its_hints() {
                 client.write_lines("db", format!("m f=1 {time}"), &LineOptions::default()).await;
             receipts.push(written.unwrap().receipt);
         }
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         let mut batches = Vec::new();
         for holder in admin.connected_nodes() {
             let request = Hints { target: down, quarantined: false, content: true, limit: 0 };
-            let hints = admin.hints(holder, request, PATIENCE).await.unwrap();
+            let hints = admin.hints(holder, request, TIME_LIMIT).await.unwrap();
             batches.extend(hints.map(|hint| hint.unwrap().1).collect::<Vec<_>>().await);
         }
         assert!(batches.len() == 4 && batches.iter().all(|batch| !batch.is_empty()), "{batches:?}");

@@ -16,7 +16,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{Writer, sample, write},
-    observe::{PATIENCE, create_database, exports, leader, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, leader, wait_drained, wait_for, wait_healthy},
     process::Processes,
     raw::Raw,
 };
@@ -27,7 +27,7 @@ const WRITERS: (u64, u64) = (3, 5);
 
 /// Waits until each pair of nodes speaks the lower of their two versions.
 async fn agreed(cluster: &Cluster, minors: &[(NodeId, u16)]) {
-    wait_for("the lower minor between all nodes", PATIENCE, async || {
+    wait_for("the lower minor between all nodes", TIME_LIMIT, async || {
         for (node, minor) in minors {
             let mut agreed = cluster.node(*node).minors();
             agreed.sort_unstable();

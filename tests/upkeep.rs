@@ -11,7 +11,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{EPOCH, large, sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_for, wait_until},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_for, wait_until},
 };
 use tokio::time::sleep;
 
@@ -26,7 +26,7 @@ async fn write_all(client: &Client, n: u64, ledger: &Ledger) {
 }
 
 async fn notice(client: &Client, node: NodeId, kind: &str) -> Option<Notice> {
-    let report = client.survey(PATIENCE).await.ok()?;
+    let report = client.survey(TIME_LIMIT).await.ok()?;
     let (_, said) = report.members.into_iter().find(|(id, _)| *id == node)?;
     said.ok()?.notices?.into_iter().find(|notice| notice.kind == kind)
 }
@@ -122,7 +122,7 @@ fn a_shard_at_its_size_limit_is_a_notice_and_a_typed_error() {
             }
         };
         assert_eq!(error.code(), Code::DiskFull, "{error}");
-        let told = wait_for("a notice", PATIENCE, async || {
+        let told = wait_for("a notice", TIME_LIMIT, async || {
             notice(&client, ONE, "folds_failing").await.ok_or_else(String::new)
         })
         .await;

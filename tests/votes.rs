@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{simulated, soak},
     load::{EPOCH, write},
-    observe::{PATIENCE, create_database, exports, leader, statuses, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, exports, leader, statuses, wait_for, wait_healthy},
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -69,7 +69,7 @@ fn a_rolling_restart_has_metadata_away_for_half_a_second_at_most() {
         println!("the slowest write into a new group took {longest:?}");
         assert!(longest <= AWAY, "metadata was away for {longest:?}");
         cluster.wait_up(&client, &ids).await;
-        wait_for("the same everywhere", PATIENCE, async || {
+        wait_for("the same everywhere", TIME_LIMIT, async || {
             let all = exports(&client, "db", &ids).await;
             if all.windows(2).all(|pair| pair[0].1 == pair[1].1) {
                 Ok(())
@@ -113,7 +113,7 @@ fn a_vote_is_not_taken_while_the_others_have_no_majority_and_the_order_that_work
             create_database(&client, "still", 2).await;
             client.change(Change::LeaveNode { node: THREE }).await.unwrap();
             client.change(Change::LeaveNode { node: TWO }).await.unwrap();
-            assert!(has_left(&cluster, TWO, PATIENCE).await, "it does not stop");
+            assert!(has_left(&cluster, TWO, TIME_LIMIT).await, "it does not stop");
             cluster.stop(TWO).await;
             create_database(&client, "alone", 1).await;
             cluster.finish().await;
@@ -151,11 +151,11 @@ fn who_leaves_votes_until_the_others_have_agreed_to_go_on_without_it() {
             let _ = asked.await.unwrap();
             client.change(Change::LeaveNode { node: leaves }).await.unwrap();
             if !left {
-                left = has_left(&cluster, leaves, PATIENCE).await;
+                left = has_left(&cluster, leaves, TIME_LIMIT).await;
                 assert!(left, "it does not stop");
                 cluster.stop(leaves).await;
             }
-            wait_for("a leader", PATIENCE, async || {
+            wait_for("a leader", TIME_LIMIT, async || {
                 let all = statuses(&client, &[stays]).await?;
                 if all[&stays].leader == Some(stays) { Ok(()) } else { Err(format!("{all:?}")) }
             })

@@ -23,7 +23,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, wait_for},
+    observe::{TIME_LIMIT, create_database, wait_for},
     raw::{Raw, create_groups},
 };
 use tokio::time::{Instant, sleep};
@@ -64,7 +64,7 @@ fn who_was_cut_off_while_hundreds_of_groups_were_made_has_the_newest_map_soon() 
         cluster.rejoin(lost);
         ids.iter().for_each(|id| cluster.net().heal(client_host(3), host(*id)));
         let begun = Instant::now();
-        wait_for("the newest map", PATIENCE, async || {
+        wait_for("the newest map", TIME_LIMIT, async || {
             let index = watcher.map().index;
             if index >= goal { Ok(()) } else { Err(format!("{index:?} of {goal:?}")) }
         })
@@ -99,7 +99,7 @@ fn a_change_costs_a_thousand_watchers_of_ten_thousand_groups_a_few_bytes_each() 
         for n in 0..40 {
             let connection = raw.connect(&map, ids[n % ids.len()]).await;
             for _ in 0..25 {
-                let deadline = Instant::now() + PATIENCE;
+                let deadline = Instant::now() + TIME_LIMIT;
                 let opened = connection.open_stream(&watch, Bytes::new(), deadline).await;
                 watchers.push(opened.unwrap());
             }
@@ -124,7 +124,7 @@ fn a_change_costs_a_thousand_watchers_of_ten_thousand_groups_a_few_bytes_each() 
         let elsewhere = raw.connect(&map, NodeId(2)).await;
         let last = make_groups(&connection, policy, 10_001..10_033).await;
         raw.same_map(&map, &ids, last).await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let opened = elsewhere.open_stream(&watch, Bytes::new(), deadline).await;
         let (newest, bytes, _) = follow(&mut opened.unwrap(), &map, last).await;
         assert_eq!(newest.shards().count(), 10_033);
@@ -146,7 +146,7 @@ fn a_watcher_that_does_not_read_is_not_queued_for_and_gets_the_whole_map_later()
         let map = client.map();
         let policy = map.policies().next().unwrap().id;
         let connection = raw.connect(&map, NodeId(1)).await;
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let watch = MetaWatch { after: map.index };
         let mut news = connection.open_stream(&watch, Bytes::new(), deadline).await.unwrap();
         let writer = raw.connect(&map, NodeId(1)).await;

@@ -22,7 +22,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, sample, write},
-    observe::{PATIENCE, create_database, exports, wait_drained, wait_healthy, wait_until},
+    observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_healthy, wait_until},
 };
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -40,7 +40,7 @@ fn note(ledger: &Ledger, point: &Point, outcome: &Result<Pushed, PushError>) {
 
 /// Everything that is acknowledged is on all nodes, which are equal.
 async fn check(cluster: &Cluster, client: &Client, ledger: &Ledger) {
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     wait_healthy(client, &cluster.ids()).await;
     wait_drained(client, &cluster.ids()).await;
     ledger.check(&exports(client, "db", &cluster.ids()).await).assert_whole();
@@ -191,7 +191,7 @@ fn what_needs_metadata_holds_up_nothing_else() {
         let options =
             WriteOptions { timeout: Duration::from_secs(3), ..WriteOptions::at(Level::One) };
         write(&client, "db", &[sample(0, 0)], &options, &ledger).await.unwrap();
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(NodeId(1)).await;
         cluster.stop(NodeId(2)).await;
         cluster.wait_up(&client, &[NodeId(3)]).await;
@@ -311,7 +311,7 @@ fn ten_thousand_tasks_hear_everything_with_one_node_killed_and_one_silent() {
         }
         wait_until("outcomes", async || heard.load(Ordering::Relaxed) > 20_000).await;
         // While all of them go on pushing.
-        timeout(PATIENCE, writer.close()).await.expect("the writer closes");
+        timeout(TIME_LIMIT, writer.close()).await.expect("the writer closes");
         let mut pushed = 0;
         for task in tasks {
             pushed += task.await.unwrap();

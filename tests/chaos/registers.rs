@@ -17,7 +17,7 @@ use quorate_protocol::{batch::Batch, point::Point};
 use quorate_tests::harness::{
     dice::Dice,
     load::EPOCH,
-    observe::{PATIENCE, export, wait_for},
+    observe::{TIME_LIMIT, export, wait_for},
     process::Processes,
 };
 use tokio::{task::JoinSet, time::sleep};
@@ -212,7 +212,7 @@ impl Load {
     pub(super) async fn progress(&self) {
         let successes = || self.shared.model.lock().unwrap().successes;
         let before = successes();
-        wait_for("writes by client and gateway, and reads", PATIENCE, async || {
+        wait_for("writes by client and gateway, and reads", TIME_LIMIT, async || {
             self.check();
             let now = successes();
             let goes_on = now.iter().zip(before).all(|(now, before)| *now >= before + 2);
@@ -229,8 +229,10 @@ impl Load {
 
     /// Reads once more, which must succeed, and says how much was checked.
     pub(super) async fn check_all(&self, client: &Client) -> String {
-        wait_for("a last read", PATIENCE, async || self.shared.read(client, "the last read").await)
-            .await;
+        wait_for("a last read", TIME_LIMIT, async || {
+            self.shared.read(client, "the last read").await
+        })
+        .await;
         self.check();
         let model = self.shared.model.lock().unwrap();
         let ([direct, posted, reads], registers) = (model.successes, model.acknowledged.len());

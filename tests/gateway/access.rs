@@ -14,7 +14,7 @@ use quorate_client::rustls::{
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,
-    observe::{PATIENCE, wait_for},
+    observe::{TIME_LIMIT, wait_for},
     process::Processes,
 };
 use tokio::net::TcpStream;
@@ -55,7 +55,7 @@ fn what_was_made_while_a_node_was_away_is_not_refused_for_good_when_it_is_back()
         }
         OTHERS.into_iter().for_each(|node| cluster.thaw(node));
         for (gateway, request) in &gateways {
-            wait_for("a leader", PATIENCE, async || {
+            wait_for("a leader", TIME_LIMIT, async || {
                 let answer = ask(gateway.addr(), request).await.map_err(|it| it.to_string())?;
                 // Neither is refused for good meanwhile.
                 assert!(matches!(answer.status, 204 | 503), "{}", answer.text());

@@ -9,7 +9,7 @@ use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     history::first_difference,
     limit::real,
-    observe::{PATIENCE, exports, wait_for},
+    observe::{TIME_LIMIT, exports, wait_for},
 };
 
 use super::{
@@ -85,7 +85,7 @@ async fn check_stored(
     lines: &BTreeSet<String>,
     begun: i64,
 ) {
-    wait_for(database, PATIENCE, async || {
+    wait_for(database, TIME_LIMIT, async || {
         let exports = exports(client, database, nodes).await;
         if let Some(difference) = first_difference(&exports) {
             return Err(difference);

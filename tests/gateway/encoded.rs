@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use quorate_client::Client;
 use quorate_tests::harness::{
     history::first_difference,
-    observe::{PATIENCE, exports, wait_for},
+    observe::{TIME_LIMIT, exports, wait_for},
     process::Processes,
 };
 
@@ -106,7 +106,7 @@ pub async fn check(cluster: &Processes, client: &Client, gateway: SocketAddr) {
         let answer = ask(gateway, &request).await.unwrap();
         assert_eq!(answer.status, status, "{}", answer.text());
     }
-    wait_for("the metrics on every node", PATIENCE, async || {
+    wait_for("the metrics on every node", TIME_LIMIT, async || {
         let exports = exports(client, "others", &cluster.ids()).await;
         if let Some(difference) = first_difference(&exports) {
             return Err(difference);

@@ -6,7 +6,7 @@ use std::{collections::BTreeSet, time::Duration};
 use quorate_protocol::id::NodeId;
 use quorate_tests::harness::{
     limit::real,
-    observe::{PATIENCE, export, wait_for, wait_until},
+    observe::{TIME_LIMIT, export, wait_for, wait_until},
 };
 use tokio::time::sleep;
 
@@ -67,7 +67,7 @@ fn what_was_sent_whole_is_stored_and_answered_although_its_sender_sends_no_more(
         let sent = ["first", "sized", "chunked", "gone"];
         let sent = BTreeSet::from(sent.map(|name| format!("{name} v=1 1700000000000000000")));
         let client = cluster.client().await;
-        wait_for("all that was sent", PATIENCE, async || {
+        wait_for("all that was sent", TIME_LIMIT, async || {
             let stored = export(&client, "metrics", None).await;
             let stored = stored.map_err(|error| error.to_string())?;
             let is_all = stored.lines().map(str::to_owned).collect::<BTreeSet<_>>() == sent;

@@ -1,7 +1,7 @@
 //! A small HTTP client that sends what a test says, and nothing else.
 //!
 //! Invariants: a request has the headers that it was given, `Host`, and what its body needs. An answer that is cut short is
-//! an error, never a shorter answer. Every exchange ends within [`PATIENCE`].
+//! an error, never a shorter answer. Every exchange ends within [`TIME_LIMIT`].
 
 use std::{
     io::{self, Read, Write},
@@ -18,7 +18,7 @@ use tokio::{
 };
 
 /// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 
 /// What carries a connection: TCP, or TLS over it.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -159,7 +159,7 @@ impl Connection {
 
     /// Sends a request and returns its answer.
     pub async fn ask(&mut self, request: &Request) -> io::Result<Answer> {
-        let answer = timeout(PATIENCE, self.exchange(request)).await;
+        let answer = timeout(TIME_LIMIT, self.exchange(request)).await;
         answer.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 

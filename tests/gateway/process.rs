@@ -23,7 +23,7 @@ pub const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const NARROW: &str = env!("CARGO_BIN_EXE_quorate-narrow-gateway-under-test");
 const ANYWHERE: &str = "127.0.0.2:0";
 /// How long a process may take to be ready, or to end.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIME_LIMIT: Duration = Duration::from_secs(40);
 
 /// So many nodes with a database `metrics` on all of them.
 pub async fn start_cluster(nodes: u64) -> Processes {
@@ -110,7 +110,7 @@ impl GatewayProcess {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let mut child = command.spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let line = timeout(PATIENCE, lines.next_line()).await;
+        let line = timeout(TIME_LIMIT, lines.next_line()).await;
         let Ok(Ok(Some(line))) = line else {
             panic!("the gateway did not become ready ({line:?}):\n{}", self.log());
         };
@@ -140,14 +140,14 @@ impl GatewayProcess {
     pub async fn kill(&mut self) {
         kill_process(self.pid(), Signal::KILL).unwrap();
         let mut child = self.child.take().unwrap();
-        timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+        timeout(TIME_LIMIT, child.wait()).await.unwrap().unwrap();
     }
 
     /// Asks it to stop, and waits until it has ended well.
     pub async fn terminate(&mut self) {
         kill_process(self.pid(), Signal::TERM).unwrap();
         let mut child = self.child.take().unwrap();
-        let status = timeout(PATIENCE, child.wait()).await.unwrap().unwrap();
+        let status = timeout(TIME_LIMIT, child.wait()).await.unwrap().unwrap();
         assert!(status.success(), "the gateway ended with {status}:\n{}", self.log());
     }
 

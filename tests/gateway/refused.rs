@@ -10,7 +10,7 @@ use quorate_client::unix_ns;
 use quorate_protocol::placement::group_bounds;
 use quorate_tests::harness::{
     limit::real,
-    observe::{PATIENCE, export, wait_for},
+    observe::{TIME_LIMIT, export, wait_for},
     process::Processes,
 };
 
@@ -70,7 +70,7 @@ fn point(host: usize, n: usize) -> String {
 /// Writes one series after the other until the cluster takes no more; the lines that it has taken.
 async fn fill(gateway: SocketAddr) -> BTreeSet<String> {
     let mut taken = BTreeSet::new();
-    let last = wait_for("the limit", PATIENCE, async || {
+    let last = wait_for("the limit", TIME_LIMIT, async || {
         let next = point(taken.len(), taken.len());
         let answer = write(gateway, slice::from_ref(&next)).await;
         if answer.status != 204 {

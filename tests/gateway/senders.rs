@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 use super::http::{Answer, Connection, Request};
 
 /// The time after which Telegraf gives up an answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIME_LIMIT: Duration = Duration::from_secs(5);
 /// Between two attempts.
 const PAUSE: Duration = Duration::from_millis(50);
 /// How long anything may take that must happen.
@@ -123,7 +123,7 @@ impl Work {
 
     /// Sends a batch once, and returns whether it was a success.
     async fn attempt(&mut self, request: &Request) -> bool {
-        let Ok(Ok(answer)) = timeout(PATIENCE, self.ask(request)).await else {
+        let Ok(Ok(answer)) = timeout(TIME_LIMIT, self.ask(request)).await else {
             self.connection = None;
             self.tell.send_modify(|met| met.silences += 1);
             return false;

@@ -455,7 +455,7 @@ impl Cluster {
 
     /// Waits until the cluster is healthy. Meanwhile it restarts nodes that must switch to a recovered cluster.
     pub async fn wait_healthy(&mut self, client: &Client, nodes: &[NodeId]) {
-        observe::wait_for("a healthy cluster", observe::PATIENCE, async || {
+        observe::wait_for("a healthy cluster", observe::TIME_LIMIT, async || {
             self.renew().await;
             observe::healthy(client, nodes).await
         })
@@ -464,7 +464,7 @@ impl Cluster {
 
     /// Waits until a client has connections to exactly these nodes.
     pub async fn wait_up(&self, client: &Client, nodes: &[NodeId]) {
-        observe::wait_for("connections", observe::PATIENCE, async || {
+        observe::wait_for("connections", observe::TIME_LIMIT, async || {
             let up = client.up();
             if up == nodes { Ok(()) } else { Err(format!("connected to {up:?}, not {nodes:?}")) }
         })

@@ -30,7 +30,7 @@ use tokio::{
 use super::cluster::NAME;
 
 /// How long a process may take to be ready.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIME_LIMIT: Duration = Duration::from_secs(30);
 const PORT: u16 = 7100;
 /// The client's host.
 const CLIENT: u64 = 9;
@@ -276,7 +276,7 @@ impl Hosts {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log.unwrap());
         let mut child = command.kill_on_drop(true).spawn().unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let line = timeout(PATIENCE, lines.next_line()).await;
+        let line = timeout(TIME_LIMIT, lines.next_line()).await;
         let ready = matches!(&line, Ok(Ok(Some(line))) if line.contains("\"ready\":true"));
         assert!(ready, "node {id} did not become ready ({line:?}):\n{}", self.log(id));
         self.members[usize::try_from(id.0).unwrap() - 1] = Some(child);

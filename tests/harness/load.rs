@@ -129,7 +129,7 @@ impl Writer {
         let mut acked = self.acked.clone();
         let goal = *acked.borrow() + more;
         let reached = acked.wait_for(|count| *count >= goal);
-        let reached = tokio::time::timeout(super::observe::PATIENCE, reached).await;
+        let reached = tokio::time::timeout(super::observe::TIME_LIMIT, reached).await;
         assert!(reached.is_ok(), "the writer got no {more} more writes through");
     }
 

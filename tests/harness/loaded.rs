@@ -20,7 +20,7 @@ use super::{
     cluster::{Cluster, Plan},
     history::Ledger,
     load::{Done, Writer, sample, write},
-    observe::{PATIENCE, create_database, equal, export, wait_drained, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, equal, export, wait_drained, wait_for, wait_healthy},
     shard::take_away,
 };
 
@@ -52,7 +52,7 @@ pub struct Loaded {
 
 /// What a reader at quorum gets. One that is refused, since owners are away, tries again.
 async fn read(client: &Client) -> String {
-    let end = Instant::now() + PATIENCE;
+    let end = Instant::now() + TIME_LIMIT;
     loop {
         match export(client, DATABASE, None).await {
             Ok(read) => return read,
@@ -131,7 +131,7 @@ impl Loaded {
             stop.cancel();
             assert!(task.await.unwrap() > 0, "nothing was read");
         }
-        assert!(self.client.settle(PATIENCE).await, "writes do not end");
+        assert!(self.client.settle(TIME_LIMIT).await, "writes do not end");
         done
     }
 
@@ -156,7 +156,7 @@ impl Loaded {
 
     /// Waits until a node that has taken the place of a lost one answers for itself: its shards are whole then.
     pub async fn wait_whole(&self, node: NodeId) {
-        wait_for("its own copy", PATIENCE, async || {
+        wait_for("its own copy", TIME_LIMIT, async || {
             let own = export(&self.client, DATABASE, Some(node)).await;
             own.map(drop).map_err(|error| error.to_string())
         })
@@ -165,7 +165,7 @@ impl Loaded {
 
     /// Waits until all owners of all shards have the same.
     pub async fn wait_equal(&self) {
-        wait_for("equal copies", PATIENCE, async || equal(&self.client).await).await;
+        wait_for("equal copies", TIME_LIMIT, async || equal(&self.client).await).await;
     }
 
     /// Waits until all nodes are healthy and have the same, which is everything, and closes the cluster.

@@ -15,7 +15,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep};
 
 /// The timeout for anything that must happen.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIME_LIMIT: Duration = Duration::from_secs(60);
 /// The shortest and the longest time between two polls.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(500));
 /// How soon after the last fault all replicas must be equal, without a command.
@@ -45,9 +45,9 @@ pub async fn wait_for<T>(
 /// Asks until the condition holds.
 ///
 /// # Panics
-/// After [`PATIENCE`].
+/// After [`TIME_LIMIT`].
 pub async fn wait_until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
-    wait_for(what, PATIENCE, async || holds().await.then_some(()).ok_or_else(|| "no".to_owned()))
+    wait_for(what, TIME_LIMIT, async || holds().await.then_some(()).ok_or_else(|| "no".to_owned()))
         .await;
 }
 
@@ -77,7 +77,7 @@ pub async fn statuses(
 
 /// Waits until a cluster is [`healthy`].
 pub async fn wait_healthy(client: &Client, nodes: &[NodeId]) {
-    wait_for("a healthy cluster", PATIENCE, async || healthy(client, nodes).await).await;
+    wait_for("a healthy cluster", TIME_LIMIT, async || healthy(client, nodes).await).await;
 }
 
 /// Whether the client has all of these nodes, each has a vote, and one leads them all.
@@ -136,7 +136,8 @@ pub async fn equal(client: &Client) -> Result<(), String> {
         let (shard, owners) = (place.shard.id, &place.shard.owners);
         let mut digests = Vec::new();
         for owner in owners {
-            let digest = client.shard_digest(shard, *owner, DigestRange::default(), PATIENCE).await;
+            let digest =
+                client.shard_digest(shard, *owner, DigestRange::default(), TIME_LIMIT).await;
             digests
                 .push(digest.map_err(|error| format!("shard {shard} on node {owner}: {error}"))?);
         }
@@ -149,7 +150,7 @@ pub async fn equal(client: &Client) -> Result<(), String> {
 
 /// The node that leads the metadata group.
 pub async fn leader(client: &Client, nodes: &[NodeId]) -> NodeId {
-    wait_for("a leader", PATIENCE, async || {
+    wait_for("a leader", TIME_LIMIT, async || {
         let all = statuses(client, nodes).await?;
         let leads = all.values().find(|status| status.role == RaftRole::Leader);
         leads.map(|status| status.node).ok_or_else(|| "nobody leads".to_owned())
@@ -194,7 +195,7 @@ pub fn total(queues: &BTreeMap<(NodeId, NodeId), QueueStatus>) -> QueueStatus {
 
 /// Waits until no node has a hint left, and says what has become of them all.
 pub async fn wait_drained(client: &Client, nodes: &[NodeId]) -> QueueStatus {
-    wait_for("all hints delivered", PATIENCE, async || {
+    wait_for("all hints delivered", TIME_LIMIT, async || {
         let all = queues(client, nodes).await?;
         let sum = total(&all);
         if sum.pending == 0 { Ok(sum) } else { Err(format!("pending in {all:?}")) }
@@ -234,7 +235,7 @@ pub async fn export(
 pub async fn exports(client: &Client, database: &str, nodes: &[NodeId]) -> Vec<(NodeId, String)> {
     let mut all = Vec::with_capacity(nodes.len());
     for node in nodes {
-        let text = wait_for("an export", PATIENCE, async || {
+        let text = wait_for("an export", TIME_LIMIT, async || {
             export(client, database, Some(*node)).await.map_err(|error| error.to_string())
         });
         all.push((*node, text.await));

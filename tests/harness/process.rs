@@ -30,7 +30,7 @@ use tokio::{
 use super::{cluster::NAME, damage::copy, observe};
 
 /// How long a process may take to be ready, or to end.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIME_LIMIT: Duration = Duration::from_secs(40);
 
 /// A command that cannot find the user's own clusters, neither through `QUORATE_CONNECT` and `QUORATE_CERTS` nor in the
 /// default directory of `quorate dev`. Its process is killed when it is dropped.
@@ -307,7 +307,7 @@ impl Processes {
         let process = self.member_mut(id).process.as_mut().unwrap();
         let own = process.node;
         let mut lines = BufReader::new(process.child.stdout.take().unwrap()).lines();
-        let line = timeout(PATIENCE, lines.next_line()).await;
+        let line = timeout(TIME_LIMIT, lines.next_line()).await;
         let Ok(Ok(Some(line))) = line else {
             panic!("node {id} did not become ready ({line:?}):\n{}", self.log(id));
         };
@@ -362,7 +362,7 @@ impl Processes {
         ids.iter().for_each(|id| self.signal(*id, Signal::KILL));
         for id in ids {
             let mut process = self.member_mut(*id).process.take().unwrap();
-            let status = timeout(PATIENCE, process.child.wait()).await.unwrap().unwrap();
+            let status = timeout(TIME_LIMIT, process.child.wait()).await.unwrap().unwrap();
             assert!(!status.success(), "node {id} was not killed");
         }
     }
@@ -371,14 +371,14 @@ impl Processes {
     pub async fn terminate(&mut self, id: NodeId) {
         self.signal(id, Signal::TERM);
         let mut process = self.member_mut(id).process.take().unwrap();
-        let status = timeout(PATIENCE, process.child.wait()).await.unwrap().unwrap();
+        let status = timeout(TIME_LIMIT, process.child.wait()).await.unwrap().unwrap();
         assert!(status.success(), "node {id} ended with {status}:\n{}", self.log(id));
     }
 
     /// Waits until a node has ended well by itself.
     pub async fn ended(&mut self, id: NodeId) {
         let mut process = self.member_mut(id).process.take().unwrap();
-        let status = timeout(PATIENCE, process.child.wait()).await;
+        let status = timeout(TIME_LIMIT, process.child.wait()).await;
         let status = status.unwrap_or_else(|_| panic!("node {id} goes on:\n{}", self.log(id)));
         assert!(status.unwrap().success(), "node {id} did not end well:\n{}", self.log(id));
     }
@@ -386,7 +386,7 @@ impl Processes {
     /// Waits until a node has ended by itself, well or not.
     pub async fn gone(&mut self, id: NodeId) {
         let mut process = self.member_mut(id).process.take().unwrap();
-        let status = timeout(PATIENCE, process.child.wait()).await;
+        let status = timeout(TIME_LIMIT, process.child.wait()).await;
         assert!(status.is_ok(), "node {id} goes on:\n{}", self.log(id));
     }
 
@@ -450,7 +450,7 @@ impl Processes {
         let mut command = isolated(&self.binary);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let child = command.spawn().unwrap();
-        let output = timeout(PATIENCE, child.wait_with_output()).await;
+        let output = timeout(TIME_LIMIT, child.wait_with_output()).await;
         let output = output.unwrap_or_else(|_| panic!("{args:?} did not end")).unwrap();
         Ended {
             code: output.status.code(),

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use super::observe::wait_for;
 
 /// Time for one message.
-const PATIENCE: Duration = Duration::from_secs(10);
+const TIME_LIMIT: Duration = Duration::from_secs(10);
 /// Largest map taken, in bytes.
 const MAX_MAP: usize = 64 << 20;
 
@@ -71,7 +71,7 @@ impl Raw {
         let addr = &map.node(node).ok_or_else(|| format!("no node {node}"))?.addr;
         let connection = self.dialer.dial(addr, node).await.map_err(|error| error.to_string())?;
         let request = MetaGet { after: MetaIndex(0) };
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIME_LIMIT;
         let answer = connection.exchange(&request, Bytes::new(), deadline, MAX_MAP).await;
         connection.close(Close::Done, "");
         let (_, payload) = answer.map_err(|error| error.to_string())?;
@@ -83,14 +83,14 @@ impl Raw {
     /// Waits until all of these nodes have one map, at `index` or beyond it.
     ///
     /// # Panics
-    /// If they do not within [`super::observe::PATIENCE`].
+    /// If they do not within [`super::observe::TIME_LIMIT`].
     pub async fn same_map(
         &self,
         map: &ClusterMap,
         nodes: &[NodeId],
         index: MetaIndex,
     ) -> ClusterMap {
-        wait_for("one map on all nodes", super::observe::PATIENCE, async || {
+        wait_for("one map on all nodes", super::observe::TIME_LIMIT, async || {
             let mut maps = Vec::new();
             for node in nodes {
                 maps.push(self.map_of(map, *node).await?.0);
@@ -115,7 +115,7 @@ pub async fn create_groups(
     // Nothing that is newer than this is asked for.
     let after = MetaIndex(u64::MAX);
     let request = Propose { deadline_ms: 5_000, forwarded: false, after };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let change = change.encode().unwrap();
     let reply = connection.exchange(&request, change, deadline, 1 << 20).await;
     let (proposed, news) = reply.unwrap();
@@ -182,7 +182,7 @@ pub fn encode_as(
 
 /// Sends one write message.
 pub async fn send(connection: &Arc<Connection>, request: &Write, batch: &Bytes) -> Written {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     connection.request(request, batch.clone(), deadline).await.unwrap().0
 }
 
@@ -190,7 +190,7 @@ pub async fn send(connection: &Arc<Connection>, request: &Write, batch: &Bytes) 
 pub async fn remove_node(connection: &Arc<Connection>, node: NodeId) {
     let change = Change::RemoveNode { node };
     let request = Propose { deadline_ms: 5_000, forwarded: false, after: MetaIndex(0) };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     let change = change.encode().unwrap();
     let reply = connection.exchange(&request, change, deadline, 1 << 20).await;
     assert_eq!(reply.unwrap().0.outcome, Outcome::Done);

@@ -328,8 +328,8 @@ impl State {
         let owners = self.count(|node| node.owns(map) && (all || !lacks(node)));
         let half = !scope.keeps(Rule::ReadMajority);
         let needed = if half { owners.div_ceil(2) } else { majority(owners) };
-        let anew = scope.keeps(Rule::ReadBeginsAnew);
-        let asked = if anew { 1 << map } else { u8::MAX >> (MAPS - 1 - map) };
+        let restarts = scope.keeps(Rule::ReadRestarts);
+        let asked = if restarts { 1 << map } else { u8::MAX >> (MAPS - 1 - map) };
         self.count(|node| node.owns(map) && node.denied & asked != 0) >= needed
     }
 }

@@ -19,7 +19,7 @@ pub(super) enum Rule {
     /// A lacking owner answers no reads.
     LackingIsSilent,
     /// A reader that has heard of other owners counts nothing that it was answered before.
-    ReadBeginsAnew,
+    ReadRestarts,
 
     /// An owner has the newest map before it takes part in an agreement.
     FenceHasMap,

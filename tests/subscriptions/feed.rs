@@ -15,13 +15,13 @@ async fn follow(
     let shard = map.shards().next().unwrap().shard.id;
     let shards = vec![FollowShard { shard, after, bodies }];
     let request = Follow { meta_index: map.index, shards };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIME_LIMIT;
     // The connection lives as long as its streams.
     connection.open_stream(&request, Bytes::new(), deadline).await.unwrap()
 }
 
 async fn answer(stream: &mut ReplyStream<Follow>) -> (Followed, Bytes) {
-    timeout(PATIENCE, stream.next()).await.unwrap().unwrap().unwrap()
+    timeout(TIME_LIMIT, stream.next()).await.unwrap().unwrap().unwrap()
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn a_follower_asks_for_names_or_bodies_from_any_place_until_its_shard_is_gone() 
         // When the shard is deleted, the node says so and ends the stream.
         client.change(Change::DropDatabase { name: "db".to_owned() }).await.unwrap();
         assert_eq!(answer(&mut new).await.0.ended, Some(Code::ShardGone));
-        match timeout(PATIENCE, new.next()).await.unwrap() {
+        match timeout(TIME_LIMIT, new.next()).await.unwrap() {
             Err(RequestError::Failure(failure)) => assert_eq!(failure.code, Code::ShardGone),
             other => panic!("{other:?}"),
         }
@@ -123,7 +123,7 @@ fn nodes_take_so_many_followers_and_no_more() {
         wait_until("a batch", async || listener.look(|heard| heard.batches.len()) == 1).await;
         // Closing the client ends it without an error.
         client.close().await;
-        timeout(PATIENCE, listener.task).await.unwrap().unwrap();
+        timeout(TIME_LIMIT, listener.task).await.unwrap().unwrap();
         assert_eq!(listener.heard.lock().unwrap().end, Some(None));
         assert_eq!(client.subscribe("db", None).await.unwrap_err().code(), Code::ShuttingDown);
         cluster.finish().await;

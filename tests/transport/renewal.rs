@@ -160,9 +160,9 @@ fn a_renewed_certificate_brings_no_other_node_in_the_place_of_the_one_that_was_d
 }
 
 /// Waits until a peer has another connection than before; it must have one all the time.
-async fn replaced(mut states: watch::Receiver<PeerState>, before: u64, patience: Duration) {
+async fn replaced(mut states: watch::Receiver<PeerState>, before: u64, limit: Duration) {
     loop {
-        timeout(patience, states.changed()).await.expect("replaced").unwrap();
+        timeout(limit, states.changed()).await.expect("replaced").unwrap();
         match &*states.borrow_and_update() {
             PeerState::Up(now) if now.stable_id() != before => return,
             PeerState::Up(_) => {}

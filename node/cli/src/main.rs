@@ -2,8 +2,7 @@
 
 use std::process::ExitCode;
 
-/// Single points are written 9 to 15 % faster than with the system's, large batches as fast
-/// (benches/README.md, "What made it faster").
+/// With this allocator, single points are written 9 to 15 % faster than with the system's, and large batches as fast.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -68,7 +68,7 @@ fn a_map_that_cannot_be_made_larger_leaves_an_environment_that_goes_on() {
 }
 
 #[test]
-fn an_environment_that_is_opened_anew_has_what_was_committed() {
+fn an_environment_that_is_opened_again_has_what_was_committed() {
     let dir = tempfile::tempdir().unwrap();
     let env = Environment::open(dir.path(), LIMITS, ["t"]).unwrap();
     fill(&env, 0, 300).unwrap();
@@ -106,7 +106,7 @@ fn what_is_in_reserve_can_be_written_while_the_disk_is_full() {
 }
 
 #[test]
-fn a_file_to_which_nothing_was_committed_and_a_damaged_lock_file_are_made_anew() {
+fn a_file_to_which_nothing_was_committed_and_a_damaged_lock_file_are_recreated() {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("data.mdb"), [0; 4096]).unwrap();
     fs::write(dir.path().join("lock.mdb"), [0x5a; 9000]).unwrap();

@@ -41,7 +41,7 @@ impl Cluster {
 
     /// Waits until a node has left the cluster, and stops it for good.
     pub async fn retire(&mut self, id: NodeId) {
-        let left = tokio::time::timeout(observe::PATIENCE, self.node(id).left()).await;
+        let left = tokio::time::timeout(observe::TIME_LIMIT, self.node(id).left()).await;
         assert!(left.is_ok(), "node {id} does not leave");
         self.stop(id).await;
         self.members.remove(&id);
@@ -154,7 +154,7 @@ impl Cluster {
         }
         self.renew().await;
         let first = begun.newest;
-        observe::wait_for("a leader without the lost nodes", observe::PATIENCE, async || {
+        observe::wait_for("a leader without the lost nodes", observe::TIME_LIMIT, async || {
             let status = client.node_status(first, ANSWER).await.map_err(|why| why.to_string())?;
             if status.leader == Some(first) { Ok(first) } else { Err(format!("{status:?}")) }
         })

@@ -148,7 +148,7 @@ impl ShardStore {
                 }
                 Ok(None) if lacks.is_none() => continue,
                 Ok(None) => {
-                    tracing::error!(shard = %id, "the directory of a shard is gone or empty; the shard begins anew");
+                    tracing::error!(shard = %id, "the directory of a shard is gone or empty; the shard starts empty");
                     markers::note_lacking(&open.marker(id))?;
                     lacks = Some(true);
                 }

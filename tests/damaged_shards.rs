@@ -21,7 +21,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::simulated,
     load::{sample, write},
-    observe::{PATIENCE, create_database, export, exports, wait_for, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, exports, wait_for, wait_healthy},
 };
 use tokio::time::sleep;
 
@@ -53,8 +53,8 @@ fn directory(cluster: &Cluster, client: &Client, node: NodeId) -> PathBuf {
 
 /// Waits until a node reports this notice and returns its text, or waits until the notice is gone.
 async fn told(client: &Client, node: NodeId, kind: &str, wanted: bool) -> Option<String> {
-    wait_for(kind, PATIENCE, async || {
-        let report = client.survey(PATIENCE).await.map_err(|error| error.to_string())?;
+    wait_for(kind, TIME_LIMIT, async || {
+        let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
         let said = report.members.into_iter().find(|(id, _)| *id == node);
         let said = said.and_then(|(_, said)| said.ok()).ok_or("it does not answer")?;
         let notices = said.notices.unwrap_or_default();
@@ -73,14 +73,14 @@ async fn lost(seed: u64, harm: fn(PathBuf)) -> (Cluster, Client, Ledger) {
     create_database(&client, "db", 3).await;
     let ledger = Ledger::new();
     write_some(&client, 1, &ledger).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     cluster.stop(ONE).await;
     cluster.wait_up(&client, &[TWO, THREE]).await;
     write_some(&client, 2, &ledger).await;
-    assert!(client.settle(PATIENCE).await);
+    assert!(client.settle(TIME_LIMIT).await);
     for holder in [TWO, THREE] {
         let drop = HintsDo { target: ONE, action: HintAction::Drop, shard: None, force_any: false };
-        client.hints_do(holder, drop, PATIENCE).await.unwrap();
+        client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
     }
     sleep(TRIMMED).await;
     cluster.stop(THREE).await;
@@ -140,7 +140,7 @@ fn damaged_files_of_a_shard_are_put_aside_once_its_other_owners_are_there() {
             fs::write(directory.join("data.mdb"), vec![0xa5; 64 << 10]).unwrap();
         };
         let (mut cluster, client, ledger) = lost(5402, harm).await;
-        sleep(PATIENCE).await;
+        sleep(TIME_LIMIT).await;
         let directory = directory(&cluster, &client, THREE);
         let aside = directory.with_extension("damaged");
         assert!(!aside.exists(), "an owner is down, and the files were moved");
@@ -193,7 +193,7 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
                 cluster.wait_up(&client, &cluster.ids()).await;
             } else {
                 flip(&directory, text);
-                let verified = client.shard_verify(shard, THREE, PATIENCE).await;
+                let verified = client.shard_verify(shard, THREE, TIME_LIMIT).await;
                 assert!(verified.unwrap().found > 0);
             }
             assert_eq!(export(&client, "db", None).await.unwrap(), written);
@@ -203,7 +203,7 @@ fn a_flipped_bit_ends_in_a_repaired_copy_and_no_mark() {
             wait_healthy(&client, &cluster.ids()).await;
             for node in cluster.ids() {
                 assert_eq!(export(&client, "db", Some(node)).await.unwrap(), written);
-                assert_eq!(client.shard_verify(shard, node, PATIENCE).await.unwrap().found, 0);
+                assert_eq!(client.shard_verify(shard, node, TIME_LIMIT).await.unwrap().found, 0);
             }
         }
         cluster.finish().await;
@@ -220,15 +220,15 @@ fn two_lost_directories_of_three_need_somebody_who_says_so() {
         create_database(&client, "db", 3).await;
         let ledger = Ledger::new();
         write_some(&client, 1, &ledger).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[ONE, TWO]).await;
         write_some(&client, 2, &Ledger::new()).await;
-        assert!(client.settle(PATIENCE).await);
+        assert!(client.settle(TIME_LIMIT).await);
         for holder in [ONE, TWO] {
             let (target, action) = (THREE, HintAction::Drop);
             let drop = HintsDo { target, action, shard: None, force_any: false };
-            client.hints_do(holder, drop, PATIENCE).await.unwrap();
+            client.hints_do(holder, drop, TIME_LIMIT).await.unwrap();
         }
         sleep(TRIMMED).await;
         for node in [ONE, TWO] {
@@ -286,7 +286,7 @@ fn an_only_owner_answers_with_what_is_left_and_keeps_damaged_files_in_place() {
         fs::write(directory.join("data.mdb"), vec![0xa5; 64 << 10]).unwrap();
         cluster.restart(ONE).await;
         cluster.wait_up(&client, &[ONE]).await;
-        sleep(PATIENCE).await;
+        sleep(TIME_LIMIT).await;
         let detail = told(&client, ONE, "shards_stopped", true).await.unwrap();
         assert!(detail.contains("move") && !detail.contains("is enough"), "{detail}");
         assert!(directory.exists() && !directory.with_extension("damaged").exists());
