@@ -2,12 +2,14 @@
 //!
 //! `cargo bench -p quorate-benches --bench shard -- [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]`
 //!
-//! Parts: `ingest`, `rest` (with scans, aggregates and digests), `space`, `sustained`; all of them unless some are named.
+//! Parts: `ingest`, `rest` (with scans and aggregates), `compare`, `space`, `sustained`; all of them unless some are named.
 //! Every run of a part is a process of its own, so that memory and CPU time are that run's alone; its
 //! load is made beforehand and read from a file. Prints `RES` lines of every run, then medians
 //! (`MED`) and goals (`GOAL`). `--full` does what the goals are measured by, five times: an hour and a half. Without it
 //! everything is a tenth of that, once; with `--quick` it shows no more than that the benchmark works.
 
+#[path = "shard/compare.rs"]
+mod compare;
 #[path = "shard/engine.rs"]
 mod engine;
 #[path = "shard/ingest.rs"]
@@ -32,10 +34,10 @@ use quorate_benches::{
     scale::Scale,
 };
 
-const PARTS: [&str; 4] = ["ingest", "rest", "space", "sustained"];
+const PARTS: [&str; 5] = ["ingest", "rest", "compare", "space", "sustained"];
 const USAGE: &str = "\
 usage: shard [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]
-parts: ingest rest space sustained";
+parts: ingest rest compare space sustained";
 
 /// What was asked for.
 #[derive(Clone, Debug)]
@@ -116,6 +118,8 @@ fn child(args: &[String]) {
         "ingest" => runtime.block_on(ingest::run(dir, number(args, 1), number(args, 2))),
         "rest" => runtime.block_on(rest::write(dir, &args[1], number(args, 2), number(args, 3))),
         "scan" => runtime.block_on(rest::scan(dir, &args[1])),
+        "finish" => runtime.block_on(compare::finish(dir)),
+        "compare" => runtime.block_on(compare::run(dir)),
         "space" => runtime.block_on(space::run(dir, number(args, 1), number(args, 2))),
         "peak" => runtime.block_on(sustained::peak(dir, number(args, 1))),
         "bare" | "full" => {
@@ -144,6 +148,9 @@ fn main() -> ExitCode {
     }
     if plan.wants("rest") {
         goals.push_str(&rest::parent(&plan, &mut summary));
+    }
+    if plan.wants("compare") {
+        goals.push_str(&compare::parent(&plan, &mut summary));
     }
     if plan.wants("space") {
         goals.push_str(&space::parent(&plan, &mut summary));

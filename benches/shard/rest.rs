@@ -18,7 +18,7 @@ use quorate_benches::{
 };
 use quorate_node::{
     executor::Executor,
-    shard::{AggregateFilter, Config, DigestFilter, ScanFilter, ShardStore},
+    shard::{AggregateFilter, Config, ScanFilter, ShardStore},
 };
 use quorate_protocol::aggregate::Windows;
 
@@ -59,9 +59,6 @@ pub(crate) fn parent(plan: &Plan, summary: &mut Summary) -> String {
             None,
             Some(1.15),
         ));
-        let case = format!("compare values={name}");
-        let share = summary.median(&case, "stored_percent_of_read");
-        goals.push_str(&Summary::goal(&format!("{case} % of reading"), share, None, Some(0.1)));
         let case = format!("scan values={name} what=all");
         let rate = summary.median(&case, "values_s_core");
         goals.push_str(&Summary::goal(&format!("{case} values/s/core"), rate, Some(20e6), None));
@@ -144,43 +141,10 @@ async fn dense_without_digests(dir: &Path) -> Duration {
     used
 }
 
-/// Times a replica's part in a comparison, by its stored digests and by its values. The shard is closed at first, as
-/// finished shards are.
-async fn compare(store: &ShardStore, values: &str) {
-    let digest = async |every| {
-        let filter = DigestFilter { buckets: Windows::new(every), ..DigestFilter::default() };
-        let began = Instant::now();
-        let mut digesting = store.digest_begin(SHARD, filter).await.expect("the shard is there");
-        loop {
-            match store.digest_page(digesting).await.expect("nothing is damaged") {
-                (_, Some(buckets)) => {
-                    let sum = buckets.iter().map(|it| it.digest).fold(0, u128::wrapping_add);
-                    return (sum, began.elapsed().as_secs_f64());
-                }
-                (rest, None) => digesting = rest,
-            }
-        }
-    };
-    let (stored, stored_s) = digest(0).await;
-    let (computed, computed_s) = digest(u64::MAX).await;
-    assert_eq!(stored, computed);
-    let began = Instant::now();
-    read(store, ScanFilter::default());
-    let read_s = began.elapsed().as_secs_f64();
-    let line = Line::new("compare")
-        .case("values", values)
-        .figure("stored_ms", stored_s * 1e3)
-        .figure("computed_ms", computed_s * 1e3)
-        .figure("read_ms", read_s * 1e3)
-        .figure("stored_percent_of_read", 100.0 * stored_s / read_s);
-    println!("{line}");
-}
-
 /// Reads everything, and one field of everything, and aggregates everything, on one thread.
 pub(crate) async fn scan(dir: &Path, values: &str) {
     let store = ShardStore::open(Config::default(), &dir.join("shards"), Executor::Thread);
     let store = store.expect("the store can be opened");
-    compare(&store, values).await;
     let all = ScanFilter::default();
     let one = ScanFilter { fields: vec![FIELDS[0].into()], ..ScanFilter::default() };
     // A window of a day takes blocks apart; one over all times takes them whole.
@@ -208,7 +172,7 @@ pub(crate) async fn scan(dir: &Path, values: &str) {
 }
 
 /// Scans on this thread and counts the values.
-fn read(store: &ShardStore, filter: ScanFilter) -> u64 {
+pub(crate) fn read(store: &ShardStore, filter: ScanFilter) -> u64 {
     let mut cells = 0;
     for item in store.scan(SHARD, filter).expect("the shard is there") {
         let rows = item.expect("nothing is damaged").rows;
