@@ -1,11 +1,17 @@
 //! The released paths of items that are now documented in another module. The crate's root re-exports all of them.
 //!
 //! Invariant: every public path of a release still names the same item.
+//!
+//! Each re-export is hidden by itself, because rustdoc would otherwise list the items of other crates on the front page.
 
+#[doc(hidden)]
 pub use bytes::Bytes;
+#[doc(hidden)]
 pub use quorate_certs::{Credentials, Identity, Role, Roles};
+#[doc(hidden)]
 pub use quorate_transport::env::Env;
 
+#[doc(hidden)]
 pub use crate::{
     admin::{
         Access, BucketDigest, Change, ClientGrants, ClusterMap, ClusterReport, ConnectionUsage,
