@@ -17,7 +17,7 @@ use quorate_tests::harness::{
     limit::{real, simulated},
     load::{sample, write},
     loaded::{DATABASE, Loaded, plan},
-    observe::{TIME_LIMIT, create_database, export, queues, total, wait_for, wait_until},
+    observe::{TIME_LIMIT, create_database, export, leader, queues, total, wait_for, wait_until},
     process::Processes,
     raw::{self, Raw},
 };
@@ -34,7 +34,7 @@ use crate::{
 const ONE: NodeId = NodeId(1);
 const TWO: NodeId = NodeId(2);
 const THREE: NodeId = NodeId(3);
-const SIX: NodeId = NodeId(6);
+const FOUR: NodeId = NodeId(4);
 /// The number of points in each of the two batches of a test.
 const BATCH: usize = 20;
 
@@ -123,8 +123,10 @@ fn a_directory_from_before_its_node_became_an_owner_counts_only_after_its_compar
         let image = world.cluster.image(added);
         world.client.change(Change::LeaveNode { node: leaving }).await.unwrap();
         wait_until("the new owner is refilled", async || {
-            owners(&world.client, shard).contains(&added)
-                && !world.client.map().is_lacking(shard, added)
+            // The map of a client does not say which owners are lacking.
+            let map = world.cluster.node(added).map();
+            let is_owner = map.shard(shard).is_some_and(|it| it.shard.owners.contains(&added));
+            is_owner && !map.is_lacking(shard, added)
         })
         .await;
         world.cluster.stop(leaving).await;
@@ -136,20 +138,19 @@ fn a_directory_from_before_its_node_became_an_owner_counts_only_after_its_compar
 #[test]
 fn a_restored_directory_is_compared_with_an_owner_that_is_still_being_refilled() {
     simulated(async {
-        // Two further nodes keep the metadata going.
-        let (mut world, shard) = begin(5, 22).await;
-        let before = owners(&world.client, shard);
-        let [restored, third, lost] = before[..] else { panic!("the owners are {before:?}") };
+        let (mut world, shard) = begin(3, 22).await;
+        let mut others = world.cluster.ids();
+        let restored = leader(&world.client, &others).await;
+        others.retain(|node| *node != restored);
+        let (third, lost) = (others[0], others[1]);
         world.cluster.crash(lost, Keep::Synced);
         // The refill needs both of the other owners, so it cannot finish.
-        for owner in [SIX, restored] {
-            world.cluster.net().partition(host(owner), host(third));
-        }
-        assert_eq!(world.cluster.replace(lost).await, SIX);
+        world.cluster.net().partition(host(FOUR), host(third));
+        assert_eq!(world.cluster.replace(lost).await, FOUR);
         sleep(seconds(10)).await;
-        assert!(world.client.map().is_lacking(shard, SIX));
+        assert!(world.cluster.node(restored).map().is_lacking(shard, FOUR));
         let image = world.cluster.image(restored);
-        restore_and_read(world, [restored, SIX, third], &image).await;
+        restore_and_read(world, [restored, FOUR, third], &image).await;
     });
 }
 
