@@ -63,6 +63,13 @@ fn owners(client: &Client, shard: ShardId) -> Vec<NodeId> {
     place.shard.owners.clone()
 }
 
+/// Asks the owner itself, because the map of a client does not say which owners are lacking.
+async fn is_being_refilled(client: &Client, shard: ShardId, owner: NodeId) -> bool {
+    let report = client.admin().cluster_status(seconds(2)).await.unwrap();
+    let (_, said) = report.members.into_iter().find(|(node, _)| *node == owner).unwrap();
+    said.unwrap().lacking.iter().any(|it| it.owner == owner && it.shard == shard)
+}
+
 /// Stores the second batch on these owners only, without a hint for the others.
 async fn store_on(client: &Client, raw: &Raw, owners: &[NodeId], version: Version) {
     let map = client.map();
@@ -122,13 +129,9 @@ fn a_directory_from_before_its_node_became_an_owner_counts_only_after_its_compar
         let [witness, third, leaving] = before[..] else { panic!("the owners are {before:?}") };
         let image = world.cluster.image(added);
         world.client.change(Change::LeaveNode { node: leaving }).await.unwrap();
-        wait_until("the new owner is refilled", async || {
-            // The map of a client does not say which owners are lacking.
-            let map = world.cluster.node(added).map();
-            let is_owner = map.shard(shard).is_some_and(|it| it.shard.owners.contains(&added));
-            is_owner && !map.is_lacking(shard, added)
-        })
-        .await;
+        wait_until("a new owner", async || owners(&world.client, shard).contains(&added)).await;
+        sleep(seconds(1)).await;
+        assert!(!is_being_refilled(&world.client, shard, added).await);
         world.cluster.stop(leaving).await;
         world.cluster.forget(leaving);
         restore_and_read(world, [added, witness, third], &image).await;
@@ -148,7 +151,7 @@ fn a_restored_directory_is_compared_with_an_owner_that_is_still_being_refilled()
         world.cluster.net().partition(host(FOUR), host(third));
         assert_eq!(world.cluster.replace(lost).await, FOUR);
         sleep(seconds(10)).await;
-        assert!(world.cluster.node(restored).map().is_lacking(shard, FOUR));
+        assert!(is_being_refilled(&world.client, shard, FOUR).await);
         let image = world.cluster.image(restored);
         restore_and_read(world, [restored, FOUR, third], &image).await;
     });
