@@ -135,8 +135,20 @@ fn signal(pid: u64, signal: Signal) {
     kill_process(Pid::from_raw(pid.try_into().unwrap()).unwrap(), signal).unwrap();
 }
 
+/// The first command that `quorate dev` prints needs curl.
+fn lacks_curl() -> bool {
+    let is_missing = std::process::Command::new("curl").arg("--version").output().is_err();
+    if is_missing {
+        println!("SKIPPED: curl is not installed");
+    }
+    is_missing
+}
+
 #[test]
 fn the_printed_commands_work_and_the_data_survives_a_kill() {
+    if lacks_curl() {
+        return;
+    }
     real(async {
         let user = User::new();
         let mut dev = user.dev("").await;
@@ -171,6 +183,9 @@ fn the_printed_commands_work_and_the_data_survives_a_kill() {
 
 #[test]
 fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
+    if lacks_curl() {
+        return;
+    }
     real(async {
         let user = User::new();
         let dir = r#"--dir "it's mine""#;
@@ -214,6 +229,9 @@ fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
 
 #[test]
 fn a_first_start_that_was_killed_continues() {
+    if lacks_curl() {
+        return;
+    }
     real(async {
         let user = User::new();
         for file in ["pki/ca.key", "n1/identity.json", "n2/identity.json"] {
