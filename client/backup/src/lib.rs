@@ -1,0 +1,1 @@
+//! Backs a Quorate cluster up into a directory, and restores it.
