@@ -1,0 +1,90 @@
+//! Reads, follows and changes the cluster map.
+//!
+//! Invariant: the map travels as updates in the payload, which begin at the index that the requester names.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    change::Outcome,
+    id::{ClusterId, MetaIndex, NodeId},
+};
+
+/// Asks for what has come to the cluster map after `after`, once. Op `0x0020`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaGet {
+    /// The index of the requester's map; 0 for none.
+    pub after: MetaIndex,
+}
+
+/// The updates that bring the requester's map to that of the answering node. The payload is a sequence of
+/// [`crate::map::MapUpdate`]s in postcard, in several frames if it is large. It is empty if nothing is newer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaState {
+    /// The index of the answering node.
+    pub index: MetaIndex,
+}
+
+/// Asks for what comes to the cluster map after `after`, for as long as the stream is open. Op
+/// `0x0023`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaWatch {
+    /// The index of the requester's map; 0 for none.
+    pub after: MetaIndex,
+}
+
+/// A part of an answer to [`MetaWatch`]: the payload, with those of the frames before it that said
+/// that more is left, is [`crate::map::MapUpdate`]s as in [`MetaState`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaChanged {
+    /// The index that the updates lead to.
+    pub index: MetaIndex,
+    /// Bytes of these updates that follow in further frames.
+    pub left: u32,
+}
+
+/// Asks for a change of metadata: the payload, see [`crate::change::Change::encode`]. Op `0x0021`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Propose {
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+    /// Whether a node has passed it on already; such a request is not passed on again.
+    pub forwarded: bool,
+    /// The index of the requester's map; 0 for none.
+    pub after: MetaIndex,
+}
+
+/// The change is committed and applied. As in [`MetaState`], the payload brings the requester's map to that index or
+/// beyond, so that the requester need not wait for it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct Proposed {
+    /// The index at which it was applied.
+    pub index: MetaIndex,
+    /// What it came to.
+    pub outcome: Outcome,
+}
+
+/// A node asks to become a member. Op `0x0022`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Join {
+    /// The address peers and clients shall dial, `HOST:PORT`.
+    pub addr: String,
+    /// The failure domain it is in.
+    pub zone: Option<String>,
+    /// Drawn once per data directory: a second disk under the same name is a stranger.
+    pub instance: u128,
+    /// Whether a node has passed it on already, and for which name (from that node's peer).
+    pub forwarded_for: Option<String>,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+}
+
+/// The node is in the map; the leader makes it a member of the Raft group next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Joined {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The new node's id.
+    pub node: NodeId,
+    /// The index at which it was added.
+    pub index: MetaIndex,
+}

@@ -1,0 +1,54 @@
+//! The messages by which nodes agree on the metadata.
+//!
+//! Invariant: the types of the Raft library travel only in payloads, so no body depends on that library.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::NodeId;
+
+/// Raft's AppendEntries; the payload is the library's request in postcard. Op `0x0040`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftAppend {}
+
+/// The payload is the library's result in postcard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftAppended {}
+
+/// Raft's RequestVote; the payload is the library's request in postcard. Op `0x0041`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftVote {}
+
+/// The payload is the library's result in postcard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftVoted {}
+
+/// A snapshot of the metadata, over several frames, on its own stream. Op `0x0042`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftSnapshot {}
+
+/// The payload is the library's result in postcard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftInstalled {}
+
+/// A leader that is about to stop asks a voter to stand for election at once. Op `0x0043`, of minor 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftStand {
+    /// The term in which the requester leads.
+    pub term: u64,
+}
+
+/// The answer to [`RaftStand`] of a node that does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftStanding {}
+
+/// Asks who votes on metadata. Op `0x0044`, of minor 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftVoters {}
+
+/// The answer to [`RaftVoters`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RaftVoting {
+    /// The voters by the newest configuration that the node knows to be committed, in order of id; none
+    /// while they are being changed.
+    pub voters: Option<Vec<NodeId>>,
+}
