@@ -281,10 +281,15 @@ fn the_backup_of_the_third_night_restores_the_data_of_the_third_night() {
     });
 }
 
-/// The table in `help.rs` has exactly the metrics that are counted, which its own test ensures.
+/// The tables of `help.rs` have exactly the metrics that are counted, which its own test ensures.
 #[test]
 fn the_dashboard_and_the_alert_rules_name_only_metrics_that_exist() {
-    const OWN: &str = include_str!("../node/cli/src/http/help.rs");
+    const OWN: &str = concat!(
+        include_str!("../node/cli/src/http/help/client.rs"),
+        include_str!("../node/cli/src/http/help/gateway.rs"),
+        include_str!("../node/cli/src/http/help/node.rs"),
+        include_str!("../node/cli/src/http/help/shard.rs"),
+    );
     const OF_PROCESS: &str = include_str!("../node/cli/src/http/process.rs");
     let dashboard = include_str!("../node/deploy/grafana-dashboard.json");
     serde_json::from_str::<serde_json::Value>(dashboard).unwrap();

@@ -1,0 +1,183 @@
+//! The metrics of the client library.
+//!
+//! Invariant: the table is sorted by name.
+
+use super::{
+    Kind::{Counter, Gauge, Histogram},
+    Metric,
+};
+
+pub(super) const METRICS: &[Metric] = &[
+    (
+        "quorate_client_breakers_opened_total",
+        Counter,
+        "Times that a node was put on trial and got few writes, because it was silent, unstable or could not store.",
+    ),
+    (
+        "quorate_client_budget_used_bytes",
+        Gauge,
+        "Encoded bytes of writes in progress, of all clients of this process.",
+    ),
+    (
+        "quorate_client_budget_wait_seconds",
+        Histogram,
+        "Time that parts of writes waited because the budget was full.",
+    ),
+    (
+        "quorate_client_budget_waits_total",
+        Counter,
+        "Parts of writes that found the budget full, by whether they got room in time.",
+    ),
+    (
+        "quorate_client_copies_abandoned_total",
+        Counter,
+        "Copies that were given up: no node took the copy, a hint or a repair mark.",
+    ),
+    (
+        "quorate_client_copies_let_go_total",
+        Counter,
+        "Copies to slow owners that were given up to make room after the write had reached its level, by the limit that was full.",
+    ),
+    (
+        "quorate_client_copies_total",
+        Counter,
+        "Copies for owners by outcome: stored, buffered, refused, failed, lost, hinted or marked. One copy may have several outcomes in turn.",
+    ),
+    (
+        "quorate_client_copy_retries_total",
+        Counter,
+        "Times that a copy was sent again because its owner had answered busy.",
+    ),
+    (
+        "quorate_client_credit_waits_total",
+        Counter,
+        "Requests that waited for credit of their connection.",
+    ),
+    (
+        "quorate_client_failed_rows_total",
+        Counter,
+        "Rows that failed to reach their consistency level, by error code and by whether they may still appear.",
+    ),
+    (
+        "quorate_client_hints_total",
+        Counter,
+        "Hints that this client asked nodes to keep, by answer.",
+    ),
+    (
+        "quorate_client_map_watch_lost_total",
+        Counter,
+        "Times that the stream of cluster map updates was lost.",
+    ),
+    (
+        "quorate_client_marks_total",
+        Counter,
+        "Repair marks that this client asked nodes to keep, by answer.",
+    ),
+    (
+        "quorate_client_meta_wait_seconds",
+        Histogram,
+        "Time that writes waited for new fields or shard groups.",
+    ),
+    (
+        "quorate_client_meta_waits_total",
+        Counter,
+        "Waits for new fields or shard groups, by result, or because another write had asked for them.",
+    ),
+    (
+        "quorate_client_peers",
+        Gauge,
+        "Nodes that this process keeps connections to, by state: connecting, up, trial, down.",
+    ),
+    (
+        "quorate_client_queries_total",
+        Counter,
+        "Queries, by whether they read rows, windows or names.",
+    ),
+    (
+        "quorate_client_query_compared_series_total",
+        Counter,
+        "Series whose answers a query compared, by whether the owners agreed or differed.",
+    ),
+    (
+        "quorate_client_query_fallbacks_total",
+        Counter,
+        "Reads of a shard that the client evaluated itself, because the owners were too old.",
+    ),
+    (
+        "quorate_client_query_owners_given_up_total",
+        Counter,
+        "Owners that failed during a query and were replaced by others, by error code.",
+    ),
+    ("quorate_client_query_pages_total", Counter, "Pages that queries requested from owners."),
+    ("quorate_client_rejected_lines_total", Counter, "Invalid lines in text given to write_lines."),
+    (
+        "quorate_client_rerouted_total",
+        Counter,
+        "Times that rows of a write were routed again because their shard group or its owners had changed.",
+    ),
+    ("quorate_client_spool_bytes", Gauge, "Bytes of the files in a writer's spool directory."),
+    (
+        "quorate_client_spool_damaged_records_total",
+        Counter,
+        "Records in writers' spool directories that could not be read.",
+    ),
+    (
+        "quorate_client_spool_points",
+        Gauge,
+        "Points that wait for the cluster in a writer's spool directory.",
+    ),
+    (
+        "quorate_client_spool_refused_points_total",
+        Counter,
+        "Points from writers' spool directories that the cluster refused permanently; they are kept in files.",
+    ),
+    (
+        "quorate_client_spool_sent_points_total",
+        Counter,
+        "Points from writers' spool directories that the cluster has taken.",
+    ),
+    (
+        "quorate_client_write_seconds",
+        Histogram,
+        "Time from the call of a write to its result, by consistency level.",
+    ),
+    ("quorate_client_writer_batches_total", Counter, "Batches that writers have sent."),
+    (
+        "quorate_client_writer_dropped_points_total",
+        Counter,
+        "Points given to writers that were older than the retention.",
+    ),
+    (
+        "quorate_client_writer_failed_points_total",
+        Counter,
+        "Points given to writers that failed permanently or ran out of time.",
+    ),
+    (
+        "quorate_client_writer_given_up_points_total",
+        Counter,
+        "Points given to writers that had no outcome when the runtime stopped.",
+    ),
+    ("quorate_client_writer_points_total", Counter, "Points given to writers."),
+    ("quorate_client_writer_retried_points_total", Counter, "Points that writers have sent again."),
+    (
+        "quorate_client_writer_spooled_points_total",
+        Counter,
+        "Points given to writers that were synced in their spool directory, to be sent from there.",
+    ),
+    (
+        "quorate_client_writer_written_points_total",
+        Counter,
+        "Points given to writers that reached their consistency level.",
+    ),
+    ("quorate_client_writes_total", Counter, "Writes by consistency level and outcome."),
+    (
+        "quorate_recorder_lost_points_total",
+        Counter,
+        "Points of a metrics recorder that were invalid, found no room in its writer, or failed.",
+    ),
+    (
+        "quorate_recorder_refused_total",
+        Counter,
+        "Uses of a metric that a recorder ignored because it had max_series series.",
+    ),
+];

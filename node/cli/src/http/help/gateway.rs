@@ -1,0 +1,76 @@
+//! The metrics of the gateway.
+//!
+//! Invariant: the table is sorted by name.
+
+use super::{
+    Kind::{Counter, Gauge, Histogram},
+    Metric,
+};
+
+pub(super) const METRICS: &[Metric] = &[
+    (
+        "quorate_gateway_connections",
+        Gauge,
+        "Open connections of senders to the gateway, TLS handshakes included.",
+    ),
+    (
+        "quorate_gateway_full_total",
+        Counter,
+        "Requests to the gateway that were told to come again because there were too many bytes or connections at once.",
+    ),
+    (
+        "quorate_gateway_left_out_total",
+        Counter,
+        "Data points of OTLP without a finite value, which the gateway left out.",
+    ),
+    (
+        "quorate_gateway_open_queries",
+        Gauge,
+        "Queries that the gateway is running, or that wait for their turn.",
+    ),
+    (
+        "quorate_gateway_queries_total",
+        Counter,
+        "Queries by endpoint and outcome: done, invalid, limited, unavailable, or abandoned by the client.",
+    ),
+    (
+        "quorate_gateway_query_limits_total",
+        Counter,
+        "Queries that reached a limit, by the name of its setting.",
+    ),
+    (
+        "quorate_gateway_query_seconds",
+        Histogram,
+        "Time from the beginning of a query to its last row, by endpoint.",
+    ),
+    (
+        "quorate_gateway_refused_points_total",
+        Counter,
+        "Points that the gateway or the cluster refused permanently, also those of OTLP requests that were answered 200.",
+    ),
+    (
+        "quorate_gateway_request_seconds",
+        Histogram,
+        "Time from the head of a request to the gateway to its answer, by endpoint.",
+    ),
+    (
+        "quorate_gateway_requests_total",
+        Counter,
+        "Requests to the gateway, by endpoint and HTTP status.",
+    ),
+    (
+        "quorate_gateway_tls_expiry_timestamp_seconds",
+        Gauge,
+        "When the gateway's certificate for HTTPS expires, in seconds since 1970.",
+    ),
+    (
+        "quorate_gateway_tls_failures_total",
+        Counter,
+        "Connections to the gateway whose TLS handshake was refused by one side or took too long, by reason.",
+    ),
+    (
+        "quorate_gateway_tls_reloads_total",
+        Counter,
+        "Changes of the gateway's certificate for HTTPS, by whether it took the new one.",
+    ),
+];

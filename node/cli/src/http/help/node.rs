@@ -1,0 +1,192 @@
+//! The metrics of a node, apart from those of its shards.
+//!
+//! Invariant: the table is sorted by name.
+
+use super::{
+    Kind::{Counter, Gauge},
+    Metric,
+};
+
+pub(super) const METRICS: &[Metric] = &[
+    (
+        "quorate_clock_offset_seconds",
+        Gauge,
+        "Seconds that this node's clock is ahead of the median of the members' clocks.",
+    ),
+    (
+        "quorate_compare_pending_shards",
+        Gauge,
+        "Shards of this node whose comparison after a start is outstanding, or keeps failing.",
+    ),
+    (
+        "quorate_compare_proved_timestamp_seconds",
+        Gauge,
+        "When a shard was last proved to have what all its other owners have; 0 if not since the start.",
+    ),
+    (
+        "quorate_compare_pulled_rows_total",
+        Counter,
+        "Rows that comparisons have pulled from other owners.",
+    ),
+    (
+        "quorate_compare_rounds_total",
+        Counter,
+        "Times that another node has reported recent writes to its shards.",
+    ),
+    (
+        "quorate_compare_values_total",
+        Counter,
+        "Comparisons of a shard with one other owner by values, by cause and outcome.",
+    ),
+    (
+        "quorate_deliveries_bytes",
+        Gauge,
+        "Bytes of hints that other nodes have sent and this node has not answered yet.",
+    ),
+    ("quorate_disk_free_bytes", Gauge, "Free bytes on the disk of the data directory."),
+    ("quorate_feed_followers", Gauge, "Subscriptions that follow shards of this node."),
+    ("quorate_feed_kept_bytes", Gauge, "Bytes of batches that are kept for followers."),
+    (
+        "quorate_feed_missed_batches_total",
+        Counter,
+        "Batches that followers missed because they read too slowly.",
+    ),
+    ("quorate_feed_sent_bytes_total", Counter, "Bytes of batches sent to followers."),
+    ("quorate_feed_told_batches_total", Counter, "Batches announced to followers."),
+    ("quorate_groups_ended_early_total", Counter, "Large shard groups that this node ended early."),
+    (
+        "quorate_hints_accepted_total",
+        Counter,
+        "Hints accepted, by target: the sum of delivered, pending, quarantined, expired and discarded.",
+    ),
+    (
+        "quorate_hints_delivered_total",
+        Counter,
+        "Hints that their target has acknowledged, by target.",
+    ),
+    (
+        "quorate_hints_discarded_total",
+        Counter,
+        "Hints that were no longer needed or that an operator dropped, by target.",
+    ),
+    (
+        "quorate_hints_expired_total",
+        Counter,
+        "Hints replaced by a repair mark because they were too old, by target.",
+    ),
+    ("quorate_hints_pending", Gauge, "Hints that wait for delivery, by target."),
+    (
+        "quorate_hints_quarantined_total",
+        Counter,
+        "Hints put into quarantine because they are damaged or refused permanently, by target.",
+    ),
+    ("quorate_hints_size_bytes", Gauge, "Bytes of the files of a hint queue, by target."),
+    (
+        "quorate_journal_failures_total",
+        Counter,
+        "Groups of records that the journal could not write or sync.",
+    ),
+    ("quorate_journal_records_total", Counter, "Records appended to the journal."),
+    ("quorate_journal_segments", Gauge, "Segment files of the journal."),
+    ("quorate_journal_size_bytes", Gauge, "Bytes of the journal's segment files."),
+    ("quorate_journal_syncs_total", Counter, "Syncs of the journal."),
+    (
+        "quorate_journal_unreadable_batches_total",
+        Counter,
+        "Batches of the journal that could not be read and were not applied.",
+    ),
+    ("quorate_journal_written_bytes_total", Counter, "Bytes of records appended to the journal."),
+    (
+        "quorate_marks_open",
+        Gauge,
+        "Repair marks on this node; each says that an owner may lack points of a shard.",
+    ),
+    (
+        "quorate_meta_applied_index",
+        Gauge,
+        "The last entry of the metadata's log that this node's map includes.",
+    ),
+    (
+        "quorate_meta_has_leader",
+        Gauge,
+        "1 if this node knows a metadata leader or is the leader, else 0.",
+    ),
+    ("quorate_meta_log_index", Gauge, "The last entry of the metadata's log that this node has."),
+    (
+        "quorate_meta_news_bytes_total",
+        Counter,
+        "Bytes of the cluster map and its changes sent to clients and nodes that follow it.",
+    ),
+    ("quorate_meta_watchers", Gauge, "Clients that follow the cluster map on this node."),
+    ("quorate_node_healthy", Gauge, "1 if /health would answer 200, else 0."),
+    ("quorate_notice", Gauge, "1 while something on this node needs attention, by kind."),
+    ("quorate_session_answer_bytes", Gauge, "Bytes of answers to clients that are not sent yet."),
+    (
+        "quorate_session_busy_total",
+        Counter,
+        "Requests that had to wait or were refused because of a limit, by limit.",
+    ),
+    (
+        "quorate_session_closed_total",
+        Counter,
+        "Connections that this node has closed, by reason: idle, stalled, protocol, credit, request_bytes or certificate.",
+    ),
+    (
+        "quorate_session_connections",
+        Gauge,
+        "Open connections from clients and other nodes, handshakes included.",
+    ),
+    (
+        "quorate_session_denied_total",
+        Counter,
+        "Requests refused because the peer's certificate or grants do not allow them.",
+    ),
+    ("quorate_session_handshakes", Gauge, "Handshakes in progress."),
+    ("quorate_session_queries", Gauge, "Queries of clients in progress."),
+    (
+        "quorate_session_refused_total",
+        Counter,
+        "Connections that were refused, by limit or reason.",
+    ),
+    (
+        "quorate_session_request_bytes",
+        Gauge,
+        "Bytes of clients' requests that are arriving or not answered yet.",
+    ),
+    (
+        "quorate_session_retries_total",
+        Counter,
+        "Times that a peer had to prove its address before its handshake.",
+    ),
+    (
+        "quorate_tls_certificate_expiry_timestamp_seconds",
+        Gauge,
+        "When this node's certificate expires, in seconds since 1970.",
+    ),
+    (
+        "quorate_tls_reloads_total",
+        Counter,
+        "Changes of the certificate directory, by whether the process accepted them.",
+    ),
+    (
+        "quorate_tls_sessions_revoked_total",
+        Counter,
+        "Connections closed because the peer's certificate was revoked or its CA is no longer trusted.",
+    ),
+    (
+        "quorate_write_copies_total",
+        Counter,
+        "Copies that this node was asked to store, by outcome.",
+    ),
+    (
+        "quorate_write_deliveries_total",
+        Counter,
+        "Hints that other nodes delivered to this one, by outcome.",
+    ),
+    ("quorate_write_hints_total", Counter, "Hints that this node was asked to keep, by outcome."),
+    (
+        "quorate_write_marks_total",
+        Counter,
+        "Repair marks that this node was asked to keep, by outcome.",
+    ),
+];

@@ -1,0 +1,74 @@
+//! The metrics of a node's shards.
+//!
+//! Invariant: the table is sorted by name.
+
+use super::{
+    Kind::{Counter, Gauge},
+    Metric,
+};
+
+pub(super) const METRICS: &[Metric] = &[
+    ("quorate_shard_bad_blocks_total", Counter, "Damaged blocks found in shards."),
+    (
+        "quorate_shard_copies_missing",
+        Gauge,
+        "Shards of this node that have fewer copies than their policy wants.",
+    ),
+    ("quorate_shard_decoded_blocks_total", Counter, "Blocks of single series that reads decoded."),
+    (
+        "quorate_shard_dense_passes_total",
+        Counter,
+        "Dense passes: final rewrites of shards whose time range is over.",
+    ),
+    ("quorate_shard_digested_values_total", Counter, "Values that were read to compare copies."),
+    ("quorate_shard_failed_folds_total", Counter, "Folds that failed; the node tries them again."),
+    ("quorate_shard_folds_total", Counter, "Folds of fresh batches into sorted runs."),
+    ("quorate_shard_fresh_bytes", Gauge, "Bytes of batches in memory that wait to be folded."),
+    (
+        "quorate_shard_ingests_total",
+        Counter,
+        "Runs written from rows that another owner sent for repair.",
+    ),
+    ("quorate_shard_merges_total", Counter, "Merges of runs."),
+    (
+        "quorate_shard_opened_total",
+        Counter,
+        "Times that a shard was opened. Steady growth suggests a larger max_open_shards.",
+    ),
+    (
+        "quorate_shard_poisoned_total",
+        Counter,
+        "Shards that stopped taking writes after a failed sync.",
+    ),
+    ("quorate_shard_pruned_runs_total", Counter, "Runs rewritten without their overwritten rows."),
+    (
+        "quorate_shard_quarantined_batches_total",
+        Counter,
+        "Batches in quarantine, because they could not be folded.",
+    ),
+    (
+        "quorate_shard_series",
+        Gauge,
+        "Series in the largest shard group of a database on this node, which max_series_per_database limits.",
+    ),
+    (
+        "quorate_shard_slowed_writes_total",
+        Counter,
+        "Live writes that waited because folds were behind.",
+    ),
+    (
+        "quorate_shard_verifications_total",
+        Counter,
+        "Shards that background verification has read, by result: intact, damaged or unreadable.",
+    ),
+    (
+        "quorate_shard_verified_bytes_total",
+        Counter,
+        "Bytes that background verification has read, roughly.",
+    ),
+    (
+        "quorate_shard_verify_pass_timestamp_seconds",
+        Gauge,
+        "When background verification last finished all shards, in seconds since 1970; 0 before that.",
+    ),
+];
