@@ -4,7 +4,7 @@
 //!
 //! - the wire: [`id`], [`frame`], [`message`], [`hello`], [`code`];
 //! - the data: [`point`], [`mod@line`], [`batch`], [`rows`];
-//! - how it is read: [`select`], [`aggregate`], and [`pattern`] for regular expressions;
+//! - how it is read: [`select`], [`aggregate`], and [`pattern`] for regular expressions; what takes its space: [`usage`];
 //! - where it goes: [`map`], [`change`], [`schema`], [`placement`], [`hash`];
 //! - who may use it: [`grant`], [`token`]; which cluster continues another one: [`succession`];
 //! - when a write counts: [`consistency`], [`hlc`].
@@ -35,3 +35,4 @@ pub mod select;
 pub mod succession;
 pub mod text;
 pub mod token;
+pub mod usage;

@@ -31,6 +31,7 @@ mod select;
 mod status;
 mod survey;
 mod tokens;
+mod usage;
 mod write;
 
 pub use self::{
@@ -64,6 +65,7 @@ pub use self::{
     status::{NodeStatus, QueueStatus, RaftRole, Status},
     survey::{Lacking, Member, MemberReport, Notice, Survey, Surveyed},
     tokens::{TokenList, Tokens},
+    usage::{Measure, Measured, Measures},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
         HintItem, Mark, Marked, Write, Written,
@@ -170,6 +172,7 @@ ops! {
     0x0054 HintsVerify => HintsVerified: Repair, Unused, Queried, Admins, None;
     0x0055 Survey => Surveyed: Control, Unused, Once, Users, None;
     0x0056 Recover => Recovery: Control, Unused, Once, Admins, None;
+    0x0057 Measure => Measured: Repair, Unused, Queried, Readers, Shard;
     0x0060 Contact => Contacted: Control, Unused, Once, Nodes, None;
     0x0070 Gather => Gathered: Read, Unused, Queried, Readers, Shard;
 }

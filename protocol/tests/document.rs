@@ -45,6 +45,7 @@ messages! {
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
     Recheck Rechecked
+    Measure Measured
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure
@@ -65,6 +66,7 @@ fn types() -> Types {
     types.add::<Arrival>();
     types.add::<Comparisons>();
     types.add::<Standing>();
+    types.add::<Measures>();
     types.add::<ClientGrants>();
     types.add::<MapUpdate>();
     types.add::<Change>();

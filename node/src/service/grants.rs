@@ -15,8 +15,8 @@ use quorate_protocol::{
     id::{DatabaseId, MetaIndex, PolicyId, ShardId},
     map::{ClusterMap, MapUpdate},
     message::{
-        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, Mark, Propose,
-        Recheck, Scan, Select, Write,
+        Aggregate, Digest, Failure, Follow, Gather, GrantList, Grants, List, Mark, Measure,
+        Propose, Recheck, Scan, Select, Write,
     },
 };
 
@@ -162,6 +162,10 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
         (_, Gather::OP) => {
             let it: Gather = request.message()?;
             shards(it.meta_index, it.shards.iter().map(|(shard, _)| *shard).collect())
+        }
+        (_, Measure::OP) => {
+            let it: Measure = request.message()?;
+            shards(it.meta_index, it.shards)
         }
         (_, Aggregate::OP) => {
             let it: Aggregate = request.message()?;

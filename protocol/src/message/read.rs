@@ -182,7 +182,7 @@ pub struct ShardState {
     pub series: u64,
     /// Live runs.
     pub runs: u64,
-    /// Bytes of their blocks.
+    /// Bytes of its files on disk. Nodes before minor 3 count only the blocks of its runs.
     pub bytes: u64,
     /// Bytes of batches that are not folded yet.
     pub fresh_bytes: u64,

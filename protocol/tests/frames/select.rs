@@ -1,14 +1,19 @@
-//! The messages of the ops that evaluate selections and list names.
+//! The messages of the ops that evaluate selections, list names and measure shards.
 
 use quorate_protocol::{
     id::{Epoch, MetaIndex, ShardId},
-    message::{Gather, Gathered, List, Names, Question, Select, Selected},
+    message::{Gather, Gathered, List, Measure, Measured, Names, Question, Select, Selected},
     select::{Comparison, Condition, Grid, Listed, Output, Selection},
 };
 
 use super::{Case, case};
 
-pub(super) fn cases() -> [Case; 6] {
+/// The payload of `measured`: one measurement with one tag, and a shard that failed.
+const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\0\
+    \x01\x04host\x02\0\x02\x03\x04\
+    \x1e\0\x01\x08\x04gone";
+
+pub(super) fn cases() -> [Case; 8] {
     let (shard, meta_index, measurement) = (ShardId(7), MetaIndex(12), Some("cpu".into()));
     let selection = Selection {
         measurement: measurement.clone(),
@@ -36,5 +41,7 @@ pub(super) fn cases() -> [Case; 6] {
         case("names", 37, Names { complete: true }, b"\x0a\0\0\0cpu,host=a"),
         case("gather", 38, Gather { meta_index, shards, question, limit: 4096 }, b""),
         case("gathered", 38, Gathered {}, b"\x08\0\0\0\x02\x03\0\0\0cpu\x01\0\0\0\0"),
+        case("measure", 39, Measure { meta_index, shards: vec![shard, ShardId(8)] }, b""),
+        case("measured", 39, Measured {}, MEASURES),
     ]
 }

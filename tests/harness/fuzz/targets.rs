@@ -119,6 +119,7 @@ messages! {
     Recover Recovery Contact Contacted Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
     Recheck Rechecked
+    Measure Measured
     Cancel Failure
 }
 

@@ -1,0 +1,120 @@
+//! What takes the space in a set of shards: series, values and bytes by measurement, and the values of each tag.
+//!
+//! Invariants: footprints can be added in any order, and a series or a tag value that several of them have counts once.
+//! A sum stays within a bounded memory however many shards it covers; it loses precision instead.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+mod distinct;
+
+pub use self::distinct::{Distinct, scale};
+
+/// The memory above which a footprint keeps smaller samples and fewer tags.
+const MAX_BYTES: usize = 16 << 20;
+/// The hashes of a sample, and the tags of a measurement, that a footprint keeps in any case.
+const LEAST_KEPT: usize = 4;
+
+/// The contents of one copy of some shards.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Footprint {
+    /// The measurements, ascending by name.
+    pub measurements: Vec<MeasurementFootprint>,
+    /// The part of the measurements' bytes that is in batches which are not folded yet.
+    pub fresh_bytes: u64,
+    /// The shards that still have to be purged of deleted values.
+    pub unpurged_shards: u64,
+}
+
+/// The share of one measurement in a [`Footprint`].
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MeasurementFootprint {
+    /// The name, unescaped.
+    pub name: Bytes,
+    /// Its series.
+    pub series: Distinct,
+    /// Its stored values, including overwritten and deleted ones that still take space.
+    pub values: u64,
+    /// Whether all values were counted, and not only a sample.
+    pub are_values_exact: bool,
+    /// Its share of the shards' files, and its batches that are not folded yet.
+    pub bytes: u64,
+    /// The part of these bytes that pending purges may free.
+    pub deleted_bytes: u64,
+    /// Its tags, ascending by key.
+    pub tags: Vec<TagFootprint>,
+}
+
+/// The values of one tag of a measurement.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TagFootprint {
+    /// The key, unescaped.
+    pub key: Bytes,
+    /// Its values.
+    pub values: Distinct,
+}
+
+impl Footprint {
+    /// Adds the footprint of other shards.
+    pub fn add(&mut self, other: Self) {
+        self.fresh_bytes = self.fresh_bytes.saturating_add(other.fresh_bytes);
+        self.unpurged_shards = self.unpurged_shards.saturating_add(other.unpurged_shards);
+        join(&mut self.measurements, other.measurements, |it| &it.name, MeasurementFootprint::add);
+        self.trim(MAX_BYTES);
+    }
+
+    /// Halves the samples and the lists of tags until the footprint fits into `max_bytes`.
+    fn trim(&mut self, max_bytes: usize) {
+        let mut kept = Distinct::SAMPLE;
+        while kept > LEAST_KEPT && self.memory() > max_bytes {
+            kept /= 2;
+            self.measurements.iter_mut().for_each(|measurement| measurement.keep(kept));
+        }
+    }
+
+    fn memory(&self) -> usize {
+        let tags = self.measurements.iter().flat_map(|measurement| &measurement.tags);
+        let tags = tags.map(|tag| size_of_val(tag) + tag.key.len() + tag.values.memory());
+        tags.chain(self.measurements.iter().map(|it| it.series.memory())).sum()
+    }
+}
+
+impl MeasurementFootprint {
+    fn add(&mut self, other: Self) {
+        self.series.add(other.series);
+        self.values = self.values.saturating_add(other.values);
+        self.are_values_exact &= other.are_values_exact;
+        self.bytes = self.bytes.saturating_add(other.bytes);
+        self.deleted_bytes = self.deleted_bytes.saturating_add(other.deleted_bytes);
+        join(&mut self.tags, other.tags, |tag| &tag.key, |tag, other| tag.values.add(other.values));
+    }
+
+    /// Keeps this many hashes of each sample, and this many of the tags with the most values.
+    fn keep(&mut self, most: usize) {
+        if self.tags.len() > most {
+            self.tags.sort_by_key(|tag| std::cmp::Reverse(tag.values.count()));
+            self.tags.truncate(most);
+            self.tags.shrink_to_fit();
+            self.tags.sort_by(|a, b| a.key.cmp(&b.key));
+        }
+        self.series.keep(most);
+        self.tags.iter_mut().for_each(|tag| tag.values.keep(most));
+    }
+}
+
+/// Joins two lists that ascend by name, and adds up the entries that both have.
+fn join<T>(ours: &mut Vec<T>, theirs: Vec<T>, name: fn(&T) -> &Bytes, add: fn(&mut T, T)) {
+    let known = ours.len();
+    for entry in theirs {
+        match ours[..known].binary_search_by(|it| name(it).cmp(name(&entry))) {
+            Ok(at) => add(&mut ours[at], entry),
+            Err(_) => ours.push(entry),
+        }
+    }
+    if ours.len() > known {
+        ours.sort_by(|a, b| name(a).cmp(name(b)));
+    }
+}
+
+#[cfg(test)]
+mod tests;

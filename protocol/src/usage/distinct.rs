@@ -1,0 +1,99 @@
+//! Counts the distinct members of a union of sets, from the size and the smallest hashes of each set.
+//!
+//! The smallest hashes are a random sample that all sets draw alike ("k minimum values"), so they show how much two sets
+//! overlap. Unlike a HyperLogLog, this keeps the sizes that are known: the sum is right if one set includes the other, or if
+//! large sets are disjoint. Shards mostly relate in one of these two ways.
+//!
+//! Invariant: the sample ascends, and has every hash of the set up to its last one.
+
+use serde::{Deserialize, Serialize};
+
+/// The hashes that a set must be expected to have in the common sample, before they are taken to represent it.
+const REPRESENTATIVE: u64 = 16;
+
+/// The size of a set, with a sample of its members' hashes.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Distinct {
+    count: u64,
+    is_estimate: bool,
+    sample: Vec<u64>,
+}
+
+impl Distinct {
+    /// The most hashes in a sample. A union of up to this many members is exact. The standard error of a larger one is
+    /// about 3 % at most.
+    pub const SAMPLE: usize = 1024;
+
+    /// The set whose hashes that begin with `zeros` zero bits are these. The hashes must differ from each other.
+    #[must_use]
+    pub fn of(mut hashes: Vec<u64>, zeros: u32) -> Self {
+        let count = (hashes.len() as u64).saturating_mul(2_u64.saturating_pow(zeros));
+        hashes.sort_unstable();
+        let mut set = Self { count, is_estimate: zeros > 0, sample: hashes };
+        set.keep(Self::SAMPLE);
+        set
+    }
+
+    /// The number of members.
+    #[must_use]
+    pub const fn count(&self) -> u64 {
+        self.count
+    }
+
+    /// Whether the number is an estimate.
+    #[must_use]
+    pub const fn is_estimate(&self) -> bool {
+        self.is_estimate
+    }
+
+    /// Makes this the union with another set.
+    pub fn add(&mut self, mut other: Self) {
+        if other.count > self.count {
+            std::mem::swap(self, &mut other);
+        }
+        if other.count == 0 {
+            return;
+        }
+        self.is_estimate = !(self.is_complete() && other.is_complete());
+        let ceiling = self.ceiling().min(other.ceiling());
+        self.sample.retain(|hash| *hash <= ceiling);
+        other.sample.retain(|hash| *hash <= ceiling);
+        let (ours, theirs) = (self.sample.len() as u64, other.sample.len() as u64);
+        self.sample.extend(other.sample);
+        self.sample.sort();
+        self.sample.dedup();
+        let new = (self.sample.len() as u64).saturating_sub(ours);
+        // A small set has too few hashes in the sample, so each of them stands for as many members as one of ours.
+        let is_represented = scale(ours, other.count, self.count) >= REPRESENTATIVE;
+        let (count, hashes) =
+            if is_represented { (other.count, theirs) } else { (self.count, ours) };
+        self.count = self.count.saturating_add(scale(count, new, hashes));
+        self.keep(Self::SAMPLE);
+    }
+
+    /// Whether the sample has all members.
+    fn is_complete(&self) -> bool {
+        !self.is_estimate && self.sample.len() as u64 == self.count
+    }
+
+    /// The sample has all hashes of the set up to this one.
+    fn ceiling(&self) -> u64 {
+        if self.is_complete() { u64::MAX } else { self.sample.last().copied().unwrap_or(0) }
+    }
+
+    pub(super) fn keep(&mut self, most: usize) {
+        self.sample.truncate(most);
+        self.sample.shrink_to_fit();
+    }
+
+    pub(super) fn memory(&self) -> usize {
+        size_of_val(&self.sample[..])
+    }
+}
+
+/// The share `part / whole` of a number, rounded down; 0 if `whole` is 0.
+#[must_use]
+pub fn scale(number: u64, part: u64, whole: u64) -> u64 {
+    let share = (u128::from(number) * u128::from(part)).checked_div(whole.into()).unwrap_or(0);
+    u64::try_from(share).unwrap_or(u64::MAX)
+}
