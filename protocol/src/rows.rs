@@ -13,6 +13,7 @@ pub use crate::{
 };
 
 mod block;
+pub mod digest;
 mod merge;
 
 /// Rows of one series.

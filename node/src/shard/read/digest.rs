@@ -3,10 +3,9 @@
 //!
 //! Invariants: a digest depends only on the winning values (see [`Rows`]), not on batches, runs, blocks or the order of
 //! arrival. It is the sum modulo 2^128 of a hash of each value, so the digests of parts add up. `SPEC.md`, section 17,
-//! defines the hash. Acknowledgements never wait for a digest. [`cells`] hashes the values, and [`stored`] avoids
+//! defines the hash. Acknowledgements never wait for a digest. [`Hasher`] hashes the values, and [`stored`] avoids
 //! reading finished shards.
 
-mod cells;
 pub(crate) mod stored;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
@@ -15,11 +14,13 @@ use quorate_protocol::{
     aggregate::Windows,
     hash::{Slice, series_hash},
     id::{ShardId, Version},
-    rows::Rows,
+    rows::{
+        Rows,
+        digest::{Cells, Hasher, Sum},
+    },
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use self::cells::{Cells, Hasher, Sum};
 use super::{filter::ScanFilter, scan::Scan};
 use crate::{
     executor::Worker,

@@ -11,13 +11,11 @@ use bytes::Buf;
 use quorate_protocol::{
     hash::Slice,
     id::{Sequence, ShardId, Version},
+    rows::digest::{Cells, Hasher, Sum},
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{
-    DigestFilter,
-    cells::{Cells, Hasher, Sum},
-};
+use super::DigestFilter;
 use crate::shard::{
     Inner,
     build::assemble::{EncodedGroup, Sink},

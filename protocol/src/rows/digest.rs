@@ -1,4 +1,4 @@
-//! Hashes values for digests, in scans and in the dense pass.
+//! Hashes values for digests, in scans, in the dense pass and in backups.
 //!
 //! Invariant: the hash of a value is the XXH3-128 of its cell, as `SPEC.md`, section 17, defines it. The cell of a
 //! number always has 45 bytes, and half of the work depends only on its row. This file does that half once for all
@@ -6,11 +6,13 @@
 
 use std::ops::Range;
 
-use quorate_protocol::{
+use serde::{Deserialize, Serialize};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::{
     batch::{Column, Values},
     id::Version,
 };
-use xxhash_rust::xxh3::xxh3_128;
 
 /// The length of the cell of a number: series, time, version, field, type and value.
 const NUMBER_BYTES: u64 = 45;
@@ -29,10 +31,12 @@ const PRIME_AVALANCHE: u64 = 0x1656_6791_9e37_79f9;
 const ROWS: usize = 512;
 
 /// A number of values and the sum of their hashes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Sum {
-    pub(super) values: u64,
-    pub(super) digest: u128,
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Sum {
+    /// The number of values.
+    pub values: u64,
+    /// The sum of their hashes, modulo 2^128.
+    pub digest: u128,
 }
 
 impl Sum {
@@ -40,33 +44,41 @@ impl Sum {
         Self { values: 1, digest }
     }
 
-    pub(super) const fn plus(self, other: Self) -> Self {
-        Self { values: self.values + other.values, digest: self.digest.wrapping_add(other.digest) }
+    /// The sum of the values of both.
+    #[must_use]
+    pub const fn plus(self, other: Self) -> Self {
+        Self {
+            values: self.values.wrapping_add(other.values),
+            digest: self.digest.wrapping_add(other.digest),
+        }
     }
 }
 
 /// Rows of one series.
 #[derive(Clone, Copy)]
-pub(super) struct Cells<'a> {
+pub struct Cells<'a> {
     /// The XXH3-128 of the series key.
-    pub(super) series: u128,
-    pub(super) times: &'a [i64],
-    pub(super) versions: &'a [Version],
-    pub(super) columns: &'a [Column],
+    pub series: u128,
+    /// The time of each row.
+    pub times: &'a [i64],
+    /// The version of each row.
+    pub versions: &'a [Version],
+    /// The fields.
+    pub columns: &'a [Column],
     /// Rows with a higher version are left out.
-    pub(super) up_to: Version,
+    pub up_to: Version,
 }
 
 /// Sums the hashes of values, and reuses its memory from call to call.
 #[derive(Default)]
-pub(super) struct Hasher {
+pub struct Hasher {
     rows: Vec<Row>,
     cell: Vec<u8>,
 }
 
 impl Hasher {
     /// The sum of all values in a range of rows.
-    pub(super) fn sum(&mut self, cells: Cells<'_>, range: Range<usize>) -> Sum {
+    pub fn sum(&mut self, cells: Cells<'_>, range: Range<usize>) -> Sum {
         let mut sum = Sum::default();
         for start in range.clone().step_by(ROWS) {
             let rows = start..range.end.min(start + ROWS);
