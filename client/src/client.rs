@@ -9,12 +9,16 @@ mod variables;
 
 use std::{
     fmt,
+    ops::Range,
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
 use quorate_certs::Credentials;
-use quorate_protocol::{aggregate::Windows, batch::Batch, consistency::Level, map::ClusterMap};
+use quorate_protocol::{
+    aggregate::Windows, batch::Batch, consistency::Level, id::ShardId, map::ClusterMap,
+};
+use quorate_transport::env::Env;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::DropGuard;
 
@@ -26,7 +30,10 @@ use crate::{
     core::Core,
     error::{Error, LinesError, NotConverged, SpoolError, WriteError},
     lines::{self, LineOptions, LinesReceipt},
-    read::{self, FromRow, Grid, Listed, NameStream, Query, RowStream, TypedStream, WindowStream},
+    read::{
+        self, FromRow, Grid, Listed, NameStream, Query, RowStream, StoredRows, TypedStream,
+        WindowStream,
+    },
     receipt::Receipt,
     spool::Spool,
     subscribe::{self, SubscribeOptions, Subscription},
@@ -373,6 +380,20 @@ impl Client {
     #[must_use]
     pub fn admin(&self) -> Admin<'_> {
         Admin::new(&self.core)
+    }
+
+    /// Reads the rows of one shard in a range of times, at quorum and with the version of each value. Backups use this.
+    ///
+    /// # Errors
+    /// [`Code::ShardGone`](crate::error::Code::ShardGone) if [`Self::map`] does not have the shard.
+    pub fn stored_rows(&self, shard: ShardId, times: Range<i64>) -> Result<StoredRows, Error> {
+        StoredRows::new(&self.core, shard, times)
+    }
+
+    /// The clock, randomness and network that this client uses.
+    #[must_use]
+    pub fn env(&self) -> &Env {
+        &self.core.env
     }
 
     /// The newest cluster map that this client has: nodes, databases, shards and fields. The map is empty until the

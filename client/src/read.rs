@@ -55,6 +55,7 @@ mod rows;
 mod scan;
 mod select;
 mod series;
+mod stored;
 mod tags;
 mod typed;
 mod value;
@@ -80,6 +81,7 @@ pub use self::{
     query::{Query, QueryBuilder},
     row::{Row, RowIter},
     rows::RowStream,
+    stored::StoredRows,
     tags::Tags,
     typed::TypedStream,
     value::FromValue,

@@ -103,6 +103,11 @@ pub(super) struct Blocks {
 
 /// Merges the owners' rows of a series into one row for each time.
 pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
+    merge_versions(copies).map(Rows::collapse)
+}
+
+/// Merges the owners' rows of a series, and keeps the version of each value.
+pub(super) fn merge_versions(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockError)> {
     let mut parts = Vec::with_capacity(copies.len());
     for (source, copy) in copies.iter().enumerate() {
         // Identical blocks hold identical rows, so they are decoded only once.
@@ -110,7 +115,7 @@ pub(super) fn merge(copies: &[Option<&Blocks>]) -> Result<Rows, (usize, BlockErr
         let blocks = copy.blocks.iter().map(|block| Rows::decode(block));
         parts.push(Rows::merge(blocks.collect::<Result<_, _>>().map_err(|it| (source, it))?));
     }
-    Ok(Rows::merge(parts).collapse())
+    Ok(Rows::merge(parts))
 }
 
 impl Paged for Scan {

@@ -1,0 +1,66 @@
+//! Reads the rows of one shard as they are stored, with the version of each value.
+//!
+//! Invariant: the rows are merged from a quorum of the owners of one epoch, so they include every write that was
+//! acknowledged at quorum before the read began.
+
+use std::{fmt, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{code::Code, consistency::Level, id::ShardId, message::Scan, rows::Rows};
+
+use super::{
+    owners::{Owners, budget::Budget},
+    plan::Shard,
+    query::Query,
+    scan::{merge_versions, of_query},
+    series::Paging,
+};
+use crate::{core::Core, error::Error};
+
+/// The memory for pages. It is small, so that a reader that limits its rate also spreads the work of the nodes evenly.
+const PAGE_BYTES: usize = 8 << 20;
+
+/// The versioned rows of a shard, one series at a time; see [`Client::stored_rows`](crate::Client::stored_rows).
+pub struct StoredRows(Owners<Scan>);
+
+impl StoredRows {
+    pub(crate) fn new(core: &Arc<Core>, id: ShardId, times: Range<i64>) -> Result<Self, Error> {
+        let map = core.topology.map();
+        let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
+        let place = map.shard(id).ok_or_else(gone)?;
+        let mut owners = place.shard.owners.clone();
+        let budget = Budget::new(PAGE_BYTES, Level::Quorum.required(owners.len()));
+        // Different shards begin with different owners, so that all nodes share the work.
+        let first = (id.0 as usize).checked_rem(owners.len()).unwrap_or(0);
+        owners.rotate_left(first);
+        let shard = Shard {
+            core: Arc::clone(core),
+            budget,
+            id,
+            index: map.index,
+            owners,
+            level: Level::Quorum,
+            epoch: Some(place.shard.epoch),
+            has_ended: false,
+            floor: Bytes::new(),
+            has_equal_copies: false,
+        };
+        let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };
+        Ok(Self(of_query(shard, &query)))
+    }
+
+    /// Returns the next series key with all of its rows, or `None` after the last. Keys ascend.
+    ///
+    /// # Errors
+    /// [`Error::ReadLevel`] if fewer owners than a quorum can be read.
+    pub async fn next(&mut self) -> Result<Option<(Bytes, Rows)>, Error> {
+        self.0.ask_ahead();
+        self.0.next(merge_versions).await
+    }
+}
+
+impl fmt::Debug for StoredRows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StoredRows").field("shard", &self.0.shard().id).finish_non_exhaustive()
+    }
+}
