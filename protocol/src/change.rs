@@ -9,8 +9,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     code::Code,
+    deletion::DeletionRequest,
     grant::{Access, GrantScope},
-    id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
+    id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
     schema::FieldType,
     token::TokenHash,
 };
@@ -337,6 +338,14 @@ pub enum Change {
         /// The wanted end, in ns.
         at: i64,
     },
+    /// Records a deletion, and removes the fields that it drops. A request that is recorded already changes nothing. The
+    /// node that answers [`Delete`](crate::message::Delete) proposes this, once it has chosen the version.
+    Delete {
+        /// What the admin has asked for.
+        request: DeletionRequest,
+        /// The highest version that the deletion covers.
+        version: Version,
+    },
 }
 
 impl Change {
@@ -372,7 +381,10 @@ impl Change {
             | Self::ForgetGrants { .. } => 0,
             Self::Replace { .. } | Self::Whole { .. } | Self::Leave { .. } => 1,
             Self::CreateToken { .. } | Self::RevokeToken { .. } | Self::Lose { .. } => 2,
-            Self::GrantToken { .. } | Self::AddOwners { .. } | Self::EndGroup { .. } => 3,
+            Self::GrantToken { .. }
+            | Self::AddOwners { .. }
+            | Self::EndGroup { .. }
+            | Self::Delete { .. } => 3,
         }
     }
 

@@ -138,6 +138,8 @@ codes! {
     OutOfGroup = 35, Never, "time outside the shard's group";
     /// The part would add a series to a database that has all the series it may have.
     SeriesLimit = 36, Never, "series limit of the database reached";
+    /// A deletion covers these rows. Clients report this; nodes name the rows instead.
+    Deleted = 37, Never, "covered by a deletion";
     /// No such database.
     DatabaseNotFound = 40, Never, "database not found";
     /// No such retention policy.

@@ -41,6 +41,8 @@ ids! {
     ShardId(u64);
     /// A field of a measurement of a database; unique across both.
     FieldId(u32);
+    /// A deletion; unique within its database, and higher for a later one. 0 means "none".
+    DeletionId(u64);
     /// How often a shard's owners have changed.
     Epoch(u32);
     /// The index of the last metadata command a state includes.

@@ -6,6 +6,7 @@
 //! - the data: [`point`], [`mod@line`], [`batch`], [`rows`];
 //! - how it is read: [`select`], [`aggregate`], and [`pattern`] for regular expressions; what takes its space: [`usage`];
 //! - where it goes: [`map`], [`change`], [`schema`], [`placement`], [`hash`];
+//! - how it is removed: [`deletion`];
 //! - who may use it: [`grant`], [`token`]; which cluster continues another one: [`succession`];
 //! - when a write counts: [`consistency`], [`hlc`].
 //!
@@ -16,6 +17,7 @@ pub mod batch;
 pub mod change;
 pub mod code;
 pub mod consistency;
+pub mod deletion;
 mod find;
 pub mod frame;
 pub mod grant;

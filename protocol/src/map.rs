@@ -6,6 +6,7 @@
 //! Maps share their parts and copy only those that change. So keeping an older map, or finding the difference,
 //! costs little however large the map is.
 
+mod deletions;
 mod delta;
 mod whole;
 
@@ -15,6 +16,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    deletion::Deletions,
     grant::{ClientGrants, OTHERS},
     id::{ClusterId, DatabaseId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
     placement::group_bounds,
@@ -51,6 +53,9 @@ pub struct ClusterMap {
     /// concerns them.
     #[serde(skip)]
     pub tokens: Vec<Arc<Token>>,
+    /// The deletions of each database that has any, ascending by database. Known to nodes alone, as grants are.
+    #[serde(skip)]
+    pub deletions: Vec<Arc<Deletions>>,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".
@@ -240,7 +245,7 @@ pub struct Measurement {
     pub fields: Vec<Field>,
 }
 
-/// A field and its type, fixed for ever.
+/// A field and its type, which is fixed until the field is dropped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Field {
     /// Its id.
@@ -413,6 +418,16 @@ impl Database {
     #[must_use]
     pub fn field(&self, measurement: &[u8], field: &[u8]) -> Option<&Field> {
         self.measurement(measurement)?.field(field)
+    }
+
+    /// Removes fields from the measurement with this unescaped name, and the measurement if it has no others.
+    pub fn remove_fields(&mut self, measurement: &[u8], fields: &[FieldId]) {
+        self.measurements.retain_mut(|known| {
+            if known.name == measurement {
+                Arc::make_mut(known).fields.retain(|field| !fields.contains(&field.id));
+            }
+            !known.fields.is_empty()
+        });
     }
 }
 

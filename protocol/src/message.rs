@@ -16,6 +16,7 @@ use crate::{
 mod arrivals;
 mod contact;
 mod current;
+mod delete;
 mod fence;
 mod follow;
 mod gather;
@@ -38,6 +39,9 @@ pub use self::{
     arrivals::{Arrival, ArrivalList, Arrivals, Comparisons, ShardProof},
     contact::{Contact, Contacted, Extent, Place},
     current::{MetaLog, MetaLogEnd, MetaSync, MetaSynced},
+    delete::{
+        Delete, Deleted, DeletionList, DropList, ListDeletions, ListDrops, ReadVersion, VersionRead,
+    },
     fence::{Fence, Fenced},
     follow::{Bodies, Follow, FollowShard, Followed, MAX_FOLLOWED},
     gather::{Gather, Gathered, Question},
@@ -145,6 +149,10 @@ ops! {
     0x0025 Tokens => TokenList: Control, Unused, Once, Users, None;
     0x0026 MetaSync => MetaSynced: Control, Unused, Once, Everybody, None;
     0x0027 MetaLog => MetaLogEnd: Control, Unused, Once, Nodes, None;
+    0x0028 Delete => Deleted: Control, Counted, Once, Admins, None;
+    0x0029 ListDeletions => DeletionList: Control, Unused, Once, Admins, None;
+    0x002a ReadVersion => VersionRead: Control, Unused, Once, Nodes, None;
+    0x002b ListDrops => DropList: Control, Unused, Once, Writers, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
     0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;

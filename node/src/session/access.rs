@@ -137,6 +137,8 @@ pub const CHANGES: &[Rule] = &[
     change(31, "GrantToken", ADMIN, Grant::None),
     change(32, "AddOwners", Who::Nodes, Grant::None),
     change(33, "EndGroup", Who::Nodes, Grant::None),
+    // Admins ask for a deletion with the op `Delete`, which chooses its version.
+    change(34, "Delete", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

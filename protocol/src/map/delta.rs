@@ -10,8 +10,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterMap, Database, Field, Group, Measurement, NextIds, Node, NotWhole, Policy};
+use crate::deletion::{Deletion, Deletions};
 use crate::grant::ClientGrants;
-use crate::id::{ClusterId, DatabaseId, GroupId, MetaIndex, PolicyId, ShardId};
+use crate::id::{
+    ClusterId, DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, ShardId,
+};
 use crate::token::Token;
 
 /// The difference between the maps at two indexes.
@@ -104,6 +107,25 @@ pub enum MapChange {
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
+    /// Fields are dropped, and their measurement too if it has no others. Never sent to clients, because earlier ones
+    /// could not read it: they get the whole map instead.
+    FieldsGone {
+        /// Their database.
+        database: DatabaseId,
+        /// The unescaped name of their measurement.
+        measurement: Bytes,
+        /// The fields.
+        fields: Vec<FieldId>,
+    },
+    /// A deletion is new. Never sent to clients.
+    Deletion(Box<Deletion>),
+    /// Deletions are forgotten. Never sent to clients.
+    DeletionsGone {
+        /// Their database.
+        database: DatabaseId,
+        /// The deletions.
+        deletions: Vec<DeletionId>,
+    },
 }
 
 /// How a map, or news of it, travels.
@@ -165,7 +187,7 @@ pub fn apply_updates(
 }
 
 impl MapDelta {
-    /// What makes `new` of `old`. Nodes, fields and measurements are never removed from a map.
+    /// What makes `new` of `old`. Nodes are never removed from a map.
     #[must_use]
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut changes = Vec::new();
@@ -191,6 +213,13 @@ impl MapDelta {
         changes.extend(tokens.gone.iter().map(|gone| MapChange::TokenGone(gone.name.clone())));
         let changed = tokens.changed.into_iter().map(|(_, new)| new.as_ref().clone());
         changes.extend(changed.map(MapChange::Token));
+        let sets = Differences::of(&old.deletions, &new.deletions, |set| set.database());
+        for gone in sets.gone {
+            deletions(Some(gone), &Deletions::new(gone.database()), &mut changes);
+        }
+        for (old, new) in sets.changed {
+            deletions(old, new, &mut changes);
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 
@@ -221,7 +250,10 @@ impl MapChange {
             | Self::PolicyGone { database, .. }
             | Self::GroupsGone { database, .. }
             | Self::Group { database, .. }
-            | Self::Fields { database, .. } => Some(*database),
+            | Self::Fields { database, .. }
+            | Self::FieldsGone { database, .. }
+            | Self::DeletionsGone { database, .. } => Some(*database),
+            Self::Deletion(deletion) => Some(deletion.request.database),
             Self::Cluster { .. }
             | Self::Node(_)
             | Self::Grants(_)
@@ -244,6 +276,8 @@ impl MapChange {
                 | Self::WholeAgain(_)
                 | Self::Token(_)
                 | Self::TokenGone(_)
+                | Self::Deletion(_)
+                | Self::DeletionsGone { .. }
         )
     }
 
@@ -331,6 +365,16 @@ impl MapChange {
                 put(&mut map.tokens, Arc::new(token.clone()), |known| known.name.clone());
             }
             Self::TokenGone(name) => map.tokens.retain(|known| known.name != *name),
+            Self::FieldsGone { database, measurement, fields } => {
+                database_of(map, *database)?.remove_fields(measurement, fields);
+            }
+            Self::Deletion(deletion) => {
+                let inserted = map.insert_deletion(deletion.as_ref().clone());
+                inserted.map_err(|_| UpdateError::Unknown("predicate"))?;
+            }
+            Self::DeletionsGone { database, deletions } => {
+                map.remove_deletions(*database, deletions)
+            }
         }
         Ok(())
     }
@@ -385,6 +429,16 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
     }
     let known = old.map_or(&[][..], |old| &old.measurements[..]);
     let measurements = Differences::of(known, &new.measurements, |known| known.name.clone());
+    let gone = measurements.gone.into_iter().map(|old| (old, None));
+    let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
+    for (old, new) in gone.chain(changed) {
+        let stays = |field: &&Field| new.and_then(|new| new.field(&field.name)) == Some(field);
+        let fields: Vec<_> = old.fields.iter().filter(|it| !stays(it)).map(|it| it.id).collect();
+        if !fields.is_empty() {
+            let measurement = old.name.clone();
+            changes.push(MapChange::FieldsGone { database: id, measurement, fields });
+        }
+    }
     for (old, new) in measurements.changed {
         let known = |field: &&Field| old.and_then(|old| old.field(&field.name)) == Some(field);
         let fields: Vec<Field> = new.fields.iter().filter(|field| !known(field)).cloned().collect();
@@ -392,6 +446,22 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
             let measurement = new.name.clone();
             changes.push(MapChange::Fields { database: id, measurement, fields });
         }
+    }
+}
+
+/// A record never changes, so its id stands for it.
+fn deletions(old: Option<&Arc<Deletions>>, new: &Deletions, changes: &mut Vec<MapChange>) {
+    let mut known = old.into_iter().flat_map(|old| old.iter()).map(|it| it.id).peekable();
+    let mut gone = Vec::new();
+    for deletion in new.iter() {
+        gone.extend(std::iter::from_fn(|| known.next_if(|id| *id < deletion.id)));
+        if known.next_if_eq(&deletion.id).is_none() {
+            changes.push(MapChange::Deletion(Box::new(deletion.clone())));
+        }
+    }
+    gone.extend(known);
+    if !gone.is_empty() {
+        changes.push(MapChange::DeletionsGone { database: new.database(), deletions: gone });
     }
 }
 

@@ -33,7 +33,8 @@ pub struct MetaWatch {
 }
 
 /// A part of an answer to [`MetaWatch`]: the payload, with those of the frames before it that said
-/// that more is left, is [`crate::map::MapUpdate`]s as in [`MetaState`].
+/// that more is left, is [`crate::map::MapUpdate`]s as in [`MetaState`]. Since minor 3, the highest
+/// version of any deletion follows the body, if there is a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MetaChanged {
     /// The index that the updates lead to.

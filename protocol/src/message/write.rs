@@ -48,7 +48,8 @@ pub struct HintAnswer {
     pub answer: Answer,
 }
 
-/// The answer to [`Write`]: copy and hints separately.
+/// The answer to [`Write`]: copy and hints separately. Since minor 3, the payload names the rows that a deletion covers
+/// ([`CoveredRows`](crate::deletion::CoveredRows)), and the answers are about the other values.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// The owner's copy, if one was asked for.

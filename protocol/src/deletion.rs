@@ -1,0 +1,190 @@
+//! Deletions: which values they cover, and the one filter that applies them.
+//!
+//! A [`Deletion`] is a record of the metadata. It covers the values that match its [`Predicate`] and have its version or
+//! a lower one. [`Deletions`] indexes the records of one database, and gives the [`Cover`] of a series.
+//!
+//! Invariants: whether a value is covered depends only on the value and the records, so replicas that know the same
+//! records agree. A record that covers a value also covers every value that lost against it, so filtering before and
+//! after a merge gives the same rows. A covered value stays covered for as long as a shard can hold it.
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, Version},
+    select::{Condition, Matcher, SelectionError},
+};
+
+mod cover;
+mod part;
+mod set;
+#[cfg(test)]
+mod tests;
+
+pub use self::{
+    cover::Cover,
+    part::{CoveredRows, StripError, Stripped},
+    set::Deletions,
+};
+
+/// The values that a deletion is about, whatever their versions. All names are unescaped.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Predicate {
+    /// One retention policy, or `None` for all.
+    pub policy: Option<PolicyId>,
+    /// One measurement, or `None` for all.
+    pub measurement: Option<Bytes>,
+    /// One field, or `None` for all. The name counts, whatever id it has.
+    pub field: Option<Bytes>,
+    /// The condition that a series must meet. It tests only tags.
+    pub tags: Condition,
+    /// The first time, in ns.
+    pub from: i64,
+    /// The end of the range, exclusive, in ns; `i64::MAX` for no end.
+    pub to: i64,
+}
+
+impl Default for Predicate {
+    /// Matches every value of a database.
+    fn default() -> Self {
+        let (tags, from, to) = (Condition::default(), i64::MIN, i64::MAX);
+        Self { policy: None, measurement: None, field: None, tags, from, to }
+    }
+}
+
+impl Predicate {
+    /// Whether the predicate can match a value of this policy with `from <= time < to`.
+    #[must_use]
+    pub fn overlaps(&self, policy: PolicyId, from: i64, to: i64) -> bool {
+        self.policy.is_none_or(|own| own == policy) && self.from < to && from < self.to
+    }
+
+    /// Whether this predicate matches every value that the other one matches. Conditions are only compared as they are
+    /// written, so the answer may be a false no, but never a false yes.
+    #[must_use]
+    pub fn includes(&self, other: &Self) -> bool {
+        fn wider<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
+            one.is_none() || one == other
+        }
+        let required = conjuncts(&other.tags);
+        self.from <= other.from
+            && other.to <= self.to
+            && wider(self.policy.as_ref(), other.policy.as_ref())
+            && wider(self.measurement.as_ref(), other.measurement.as_ref())
+            && wider(self.field.as_ref(), other.field.as_ref())
+            && conjuncts(&self.tags).iter().all(|part| required.contains(part))
+    }
+
+    /// Checks the predicate, and compiles its condition.
+    ///
+    /// # Errors
+    /// See [`DeletionError`].
+    pub fn matcher(&self) -> Result<Matcher, DeletionError> {
+        if self.from >= self.to {
+            return Err(DeletionError::EmptyRange);
+        }
+        if [&self.measurement, &self.field].into_iter().flatten().any(Bytes::is_empty) {
+            return Err(DeletionError::EmptyName);
+        }
+        let matcher = Matcher::new(&self.tags)?;
+        match self.tags.fields().into_iter().next() {
+            Some(field) => Err(DeletionError::TestsField(field)),
+            None => Ok(matcher),
+        }
+    }
+}
+
+/// The parts of a condition that must all hold.
+fn conjuncts(condition: &Condition) -> &[Condition] {
+    match condition {
+        Condition::All(parts) => parts,
+        other => std::slice::from_ref(other),
+    }
+}
+
+/// A deletion as an admin asks for it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletionRequest {
+    /// A random number that every attempt of one call repeats. The cluster records a request once.
+    pub nonce: u128,
+    /// The database.
+    pub database: DatabaseId,
+    /// The values to delete.
+    pub predicate: Predicate,
+    /// Whether the field, or all fields of the measurement, also lose their types. The predicate must then name a
+    /// measurement, perhaps a field, and nothing else.
+    pub drops: bool,
+}
+
+impl DeletionRequest {
+    /// Checks what can be checked without a map.
+    ///
+    /// # Errors
+    /// See [`DeletionError`].
+    pub fn check(&self) -> Result<(), DeletionError> {
+        let Predicate { measurement, field, .. } = self.predicate.clone();
+        let whole = Predicate { measurement, field, ..Predicate::default() };
+        if self.drops && (whole.measurement.is_none() || whole != self.predicate) {
+            return Err(DeletionError::PartialDrop);
+        }
+        self.predicate.matcher().map(drop)
+    }
+}
+
+/// A deletion that the cluster has recorded.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deletion {
+    /// Its id. A later deletion of the same database has a higher one.
+    pub id: DeletionId,
+    /// The request, with the database and the predicate.
+    pub request: DeletionRequest,
+    /// The highest version that it covers.
+    pub version: Version,
+    /// The ids of dropped fields, ascending. Their values are covered whatever their versions.
+    pub retired: Vec<FieldId>,
+    /// The index of the command that recorded it.
+    pub index: MetaIndex,
+    /// When it was recorded, in ns since the Unix epoch by the cluster's clock.
+    pub at_ns: u64,
+    /// The first group that was created after it. No covered value is ever stored in this group or a later one.
+    pub next_group: GroupId,
+}
+
+impl Deletion {
+    /// The values that it is about.
+    #[must_use]
+    pub const fn predicate(&self) -> &Predicate {
+        &self.request.predicate
+    }
+
+    /// Whether it covers a value of a series that it applies to. The field's name is unescaped.
+    #[must_use]
+    pub fn covers(&self, field: FieldId, name: &[u8], time: i64, version: Version) -> bool {
+        let predicate = self.predicate();
+        self.retired.binary_search(&field).is_ok()
+            || version <= self.version
+                && (predicate.from..predicate.to).contains(&time)
+                && predicate.field.as_ref().is_none_or(|own| own == name)
+    }
+}
+
+/// Why a deletion cannot be made.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DeletionError {
+    /// The condition cannot be compiled.
+    #[error(transparent)]
+    Condition(#[from] SelectionError),
+    /// The condition tests a field.
+    #[error("a deletion selects by tags and time, but {} is a field", .0.escape_ascii())]
+    TestsField(Bytes),
+    /// The time range has no time in it.
+    #[error("the time range is empty: its start must be before its end")]
+    EmptyRange,
+    /// The name of the measurement or of the field is empty.
+    #[error("the name of a measurement or field cannot be empty")]
+    EmptyName,
+    /// A drop names no measurement, or is limited to a policy, to tags or to times.
+    #[error("a field or measurement is dropped as a whole, in all policies, series and times")]
+    PartialDrop,
+}

@@ -1,0 +1,93 @@
+//! Applies the deletions of one series to its values.
+//!
+//! Invariant: every method agrees with [`Deletion::covers`], which is the only definition of a covered value.
+
+use std::ops::RangeInclusive;
+
+use super::Deletion;
+use crate::{
+    id::{FieldId, Version},
+    rows::{Presence, Rows},
+};
+
+/// The deletions that apply to one series, ascending by id.
+#[derive(Clone, Debug, Default)]
+pub struct Cover<'a>(Vec<&'a Deletion>);
+
+impl<'a> Cover<'a> {
+    pub(super) fn new(mut deletions: Vec<&'a Deletion>) -> Self {
+        deletions.sort_unstable_by_key(|deletion| deletion.id);
+        deletions.dedup_by_key(|deletion| deletion.id);
+        Self(deletions)
+    }
+
+    /// Whether no value of the series is covered.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// The deletions.
+    #[must_use]
+    pub fn deletions(&self) -> &[&'a Deletion] {
+        &self.0
+    }
+
+    /// Whether one value is covered. The field's name is unescaped.
+    #[must_use]
+    pub fn covers(&self, field: FieldId, name: &[u8], time: i64, version: Version) -> bool {
+        self.0.iter().any(|deletion| deletion.covers(field, name, time, version))
+    }
+
+    /// The deletions that may cover a value within these times whose version is at least `lowest`. If there are none,
+    /// such values need no filter.
+    #[must_use]
+    pub fn within(&self, times: RangeInclusive<i64>, lowest: Version) -> Self {
+        let may_cover = |deletion: &&Deletion| {
+            let (from, to) = (deletion.predicate().from, deletion.predicate().to);
+            !deletion.retired.is_empty()
+                || lowest <= deletion.version && from <= *times.end() && *times.start() < to
+        };
+        Self(self.0.iter().copied().filter(may_cover).collect())
+    }
+
+    /// Whether one deletion covers every value within these times whose version is at most `highest`. Such values need
+    /// not be read.
+    #[must_use]
+    pub fn covers_all(&self, times: RangeInclusive<i64>, highest: Version) -> bool {
+        self.0.iter().any(|deletion| {
+            let predicate = deletion.predicate();
+            let spans = predicate.from <= *times.start() && *times.end() < predicate.to;
+            spans && predicate.field.is_none() && highest <= deletion.version
+        })
+    }
+
+    /// Removes the covered values, and then the rows and columns that have no value left. Returns whether any value was
+    /// covered.
+    pub fn apply(&self, rows: &mut Rows) -> bool {
+        let Some((first, last)) = rows.time_range().filter(|_| !self.is_empty()) else {
+            return false;
+        };
+        let lowest = rows.versions.iter().copied().min().unwrap_or_default();
+        let near = self.within(first..=last, lowest);
+        if near.is_empty() {
+            return false;
+        }
+        let (mut has_value, mut has_covered) = (vec![false; rows.len()], false);
+        for column in &mut rows.columns {
+            let mut present = Presence::all(0);
+            for (row, (time, version)) in rows.times.iter().zip(&rows.versions).enumerate() {
+                let was = column.present.get(row);
+                let stays = was && !near.covers(column.field, &column.name, *time, *version);
+                present.push(stays);
+                has_value[row] |= stays;
+                has_covered |= was != stays;
+            }
+            column.present = present;
+        }
+        if has_covered {
+            *rows = rows.filter(&has_value);
+        }
+        has_covered
+    }
+}

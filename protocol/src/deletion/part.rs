@@ -1,0 +1,151 @@
+//! Takes the covered values out of an encoded part, and names the rows that had them.
+//!
+//! Invariant: the part that remains has the same header fields from its writer, and exactly the values that no deletion
+//! covers. So it is stored like any other part, and every replica makes the same part of it.
+
+use std::{collections::BTreeMap, iter};
+
+use bytes::Bytes;
+
+use super::Deletions;
+use crate::{
+    batch::{
+        Batch, DecodeError, DecodedBatch, DecodedMeasurement, DecodedSeries, EncodeError,
+        EncodedBatch, Selection, encode_part,
+    },
+    point::Point,
+};
+
+/// The rows of a part that have a covered value: one bit for each row in the order of the encoding, lowest bit first.
+/// This is the payload of [`Written`](crate::message::Written).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CoveredRows(Vec<u8>);
+
+impl CoveredRows {
+    /// Whether no row is covered.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.iter().all(|byte| *byte == 0)
+    }
+
+    /// Whether the row at this position is covered.
+    #[must_use]
+    pub fn contains(&self, row: usize) -> bool {
+        self.0.get(row / 8).is_some_and(|byte| byte & (1 << (row % 8)) != 0)
+    }
+
+    /// Adds the rows that the payload of an answer names.
+    pub fn add(&mut self, payload: &[u8]) {
+        self.0.resize(self.0.len().max(payload.len()), 0);
+        iter::zip(&mut self.0, payload).for_each(|(own, other)| *own |= other);
+    }
+
+    fn insert(&mut self, row: usize) {
+        self.0.resize(self.0.len().max(row / 8 + 1), 0);
+        self.0[row / 8] |= 1 << (row % 8);
+    }
+
+    /// The series and the time of each covered row of the part.
+    pub fn rows<'a>(
+        &'a self,
+        part: &'a DecodedBatch,
+    ) -> impl Iterator<Item = (&'a DecodedSeries, i64)> {
+        let rows = series_of(part).flat_map(|(measurement, series)| {
+            series.rows.clone().map(move |row| (series, measurement.times[row as usize]))
+        });
+        rows.enumerate().filter(|(at, _)| self.contains(*at)).map(|(_, row)| row)
+    }
+
+    /// The payload that names these rows. It is empty if there are none.
+    #[must_use]
+    pub fn into_payload(self) -> Bytes {
+        self.0.into()
+    }
+}
+
+/// The series of a part, in the order of its rows.
+fn series_of(part: &DecodedBatch) -> impl Iterator<Item = (&DecodedMeasurement, &DecodedSeries)> {
+    part.measurements.iter().flat_map(|it| it.series.iter().map(move |series| (it, series)))
+}
+
+/// A part without its covered values.
+#[derive(Clone, Debug)]
+pub struct Stripped {
+    /// The other values, or `None` if all values are covered.
+    pub kept: Option<EncodedBatch>,
+    /// The rows that have lost a value.
+    pub covered: CoveredRows,
+}
+
+/// Why a part cannot be stripped.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum StripError {
+    /// The part breaks a rule of its format.
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+    /// The remaining values cannot be encoded.
+    #[error(transparent)]
+    Encode(#[from] EncodeError),
+}
+
+impl Deletions {
+    /// Takes the covered values out of a part. A part without any is returned as it is, and is not decoded unless a
+    /// deletion concerns one of its measurements.
+    ///
+    /// # Errors
+    /// See [`StripError`].
+    pub fn strip(&self, part: EncodedBatch) -> Result<Stripped, StripError> {
+        let mut covered = CoveredRows::default();
+        if !part.measurement_names()?.into_iter().any(|name| self.concern(name)) {
+            return Ok(Stripped { kept: Some(part), covered });
+        }
+        let decoded = part.decode()?;
+        self.find_covered(&decoded, &mut covered);
+        let kept = if covered.is_empty() { Some(part) } else { self.encode_rest(&decoded)? };
+        Ok(Stripped { kept, covered })
+    }
+
+    fn find_covered(&self, part: &DecodedBatch, covered: &mut CoveredRows) {
+        let (header, mut first) = (&part.header, 0);
+        let version = header.part.version;
+        for (measurement, series) in series_of(part) {
+            let cover = self.cover(header.part.policy, &series.key);
+            let cover = cover.within(header.min_time..=header.max_time, version);
+            let is_covered = |row: usize| {
+                let mut columns = measurement.columns.iter().filter(|it| it.present.get(row));
+                columns.any(|it| cover.covers(it.field, &it.name, measurement.times[row], version))
+            };
+            if !cover.is_empty() {
+                let rows = (first..).zip(series.rows.clone());
+                rows.filter(|(_, row)| is_covered(*row as usize))
+                    .for_each(|(at, _)| covered.insert(at));
+            }
+            first += series.rows.len();
+        }
+    }
+
+    fn encode_rest(&self, part: &DecodedBatch) -> Result<Option<EncodedBatch>, StripError> {
+        let (header, mut batch, mut ids) = (&part.header.part, Batch::new(), BTreeMap::new());
+        for (measurement, series) in series_of(part) {
+            let mut rows = measurement.rows(series, header.version);
+            self.cover(header.policy, &series.key).apply(&mut rows);
+            for (row, time) in rows.times.iter().enumerate() {
+                let columns = rows.columns.iter();
+                let fields =
+                    columns.filter_map(|it| Some((it.name.clone(), it.get(row)?.to_value())));
+                batch.push(&Point::from_row(series.key.clone(), fields.collect(), *time));
+            }
+            for column in rows.columns {
+                ids.insert((measurement.name.to_vec(), column.name.to_vec()), column.field);
+            }
+        }
+        if batch.is_empty() {
+            return Ok(None);
+        }
+        let id = |measurement: &[u8], field: &[u8], _| {
+            ids.get(&(measurement.to_vec(), field.to_vec())).copied()
+        };
+        Ok(Some(EncodedBatch::parse(encode_part(&batch, header, Selection::All, &id)?)?))
+    }
+}

@@ -1,0 +1,51 @@
+//! The deletions in a map.
+//!
+//! Invariant: a database has a set exactly while it has a record. Only nodes know the records, as with grants.
+
+use std::sync::Arc;
+
+use super::{ClusterMap, find};
+use crate::{
+    deletion::{Deletion, DeletionError, Deletions},
+    id::{DatabaseId, DeletionId, Version},
+};
+
+impl ClusterMap {
+    /// The deletions of a database, if it has any. Maps share the set until one of its records changes.
+    #[must_use]
+    pub fn deletions_of(&self, database: DatabaseId) -> Option<&Arc<Deletions>> {
+        find(&self.deletions, |set| set.database(), database)
+    }
+
+    /// The highest version of any deletion.
+    #[must_use]
+    pub fn deleted_version(&self) -> Version {
+        self.deletions.iter().map(|set| set.version()).max().unwrap_or_default()
+    }
+
+    /// Adds a record to the set of its database.
+    ///
+    /// # Errors
+    /// Its predicate is not valid. The map is then unchanged.
+    pub fn insert_deletion(&mut self, deletion: Deletion) -> Result<(), DeletionError> {
+        let database = deletion.request.database;
+        match self.deletions.binary_search_by_key(&database, |set| set.database()) {
+            Ok(at) => Arc::make_mut(&mut self.deletions[at]).insert(deletion),
+            Err(at) => {
+                let mut set = Deletions::new(database);
+                set.insert(deletion)?;
+                self.deletions.insert(at, Arc::new(set));
+                Ok(())
+            }
+        }
+    }
+
+    /// Removes records from the set of a database.
+    pub fn remove_deletions(&mut self, database: DatabaseId, ids: &[DeletionId]) {
+        let found = self.deletions.iter_mut().find(|set| set.database() == database);
+        if let Some(set) = found.filter(|_| !ids.is_empty()) {
+            Arc::make_mut(set).remove(ids);
+        }
+        self.deletions.retain(|set| !set.is_empty());
+    }
+}

@@ -1,0 +1,78 @@
+//! Deletes values, and lists the deletions that the cluster keeps. All ops came with minor 3.
+//!
+//! Invariant: a deletion is answered only when a quorum of the owners of each of its shards knows it. After a failure,
+//! the deletion may or may not be recorded, and the same request may be sent again.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{DatabaseId, DeletionId, MetaIndex, Version};
+
+/// Asks any node to delete values. The payload is the postcard of a
+/// [`DeletionRequest`](crate::deletion::DeletionRequest). Op `0x0028`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Delete {
+    /// The index of the map that the request's ids come from.
+    pub meta_index: MetaIndex,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+}
+
+impl Delete {
+    /// The minor version that the ops of deletions came with.
+    pub const MINOR: u16 = 3;
+}
+
+/// The deletion is in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Deleted {
+    /// The id of its record, or of a later record that includes it.
+    pub id: DeletionId,
+    /// The highest version that it covers. The requester's next writes need a higher one.
+    pub version: Version,
+    /// The index of a map that has it.
+    pub index: MetaIndex,
+}
+
+/// Asks for the deletions of a database. Op `0x0029`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListDeletions {
+    /// The database.
+    pub database: DatabaseId,
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+}
+
+/// The payload is the postcard of a list of [`Deletion`](crate::deletion::Deletion), ascending by id.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeletionList {
+    /// The index of the map.
+    pub index: MetaIndex,
+}
+
+/// Asks a member for the highest version that it has accepted, in copies or in hints. Op `0x002a`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadVersion {}
+
+/// The answer to [`ReadVersion`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VersionRead {
+    /// The highest version.
+    pub highest: Version,
+}
+
+/// Asks which fields and measurements were dropped at or after a version. A writer asks before it registers the fields of
+/// an old batch, which would otherwise get their old types back. Op `0x002b`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListDrops {
+    /// The database.
+    pub database: DatabaseId,
+    /// The version of the batch.
+    pub version: Version,
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+}
+
+/// The payload is the postcard of a list of `(Option<Bytes>, Option<Bytes>)`: the unescaped measurement and field, where
+/// `None` stands for all. Every value of these names with the batch's version is covered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DropList {}
