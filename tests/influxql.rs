@@ -13,8 +13,6 @@ use tokio::{
 use crate::gateway::process::{GatewayProcess, start_cluster};
 
 const JUDGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/influxql/judge.py");
-/// The statements that Quorate does not have.
-const DELETIONS: [&str; 3] = ["DELETE", "DROP SERIES", "DROP MEASUREMENT"];
 
 /// Lets the judge question the gateway of a new cluster.
 async fn judge(nodes: u64, arguments: &[&str]) {
@@ -22,7 +20,6 @@ async fn judge(nodes: u64, arguments: &[&str]) {
     let gateway = GatewayProcess::start(&cluster, &[]).await;
     let mut command = Command::new("python3");
     command.arg(JUDGE).arg(format!("http://{}", gateway.addr())).args(arguments);
-    command.args(DELETIONS.iter().flat_map(|statement| ["--without", statement]));
     let output = command.kill_on_drop(true).output().await.expect("install python3");
     let [report, errors] =
         [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text));
@@ -59,9 +56,8 @@ fn agrees(nodes: u64, flags: &[&str]) {
         real_within(Duration::from_secs(3600), async {
             let directory = tempfile::tempdir().unwrap();
             let (_influxdb, url) = start_influxdb(directory.path()).await;
-            // About 3 % of the cases are deletions, so more than 20,000 remain.
             let seed = nodes.to_string();
-            let live = ["--reference", &url, "--seed", &seed, "--count", "21000"];
+            let live = ["--reference", &url, "--seed", &seed, "--count", "20000"];
             judge(nodes, &[&live[..], flags].concat()).await;
         });
     }

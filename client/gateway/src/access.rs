@@ -224,7 +224,7 @@ impl Caller {
             Self::Holder { token, .. } if !token.admin => {
                 let name = &token.name;
                 Err(Refusal::forbidden(format!(
-                    "authorization failed: token '{name}' may not create, alter or drop databases and policies; that \
+                    "authorization failed: token '{name}' may not create, alter, drop or delete; that \
                      takes a token with role admin, and a gateway whose certificate has it too"
                 )))
             }

@@ -10,7 +10,8 @@ use quorate_client::{Client, ClusterMap, Level};
 use quorate_protocol::point::time::unix_ns;
 
 use crate::{
-    ast::{Manage, Statement, Unsupported},
+    ast::{Statement, Unsupported},
+    delete,
     error::Error,
     execute,
     limits::{Governor, Limits},
@@ -77,7 +78,7 @@ impl Engine {
         Self { client: Some(client.clone()), ..Self::over(Arc::new(client), limits) }
     }
 
-    /// An engine for any source. It cannot create, alter or drop anything.
+    /// An engine for any source. It cannot create, alter, drop or delete anything.
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
         Self { source, client: None, governor: Governor::new(limits) }
@@ -113,7 +114,11 @@ impl Engine {
             }
             Statement::ShowUsers => only(catalog::users()),
             Statement::Manage(statement) => {
-                self.manage(&statement).await?;
+                manage::run(self.cluster()?, &statement).await?;
+                stream::empty().boxed()
+            }
+            Statement::Delete(statement) => {
+                delete::run(self.cluster()?, &statement, &context).await?;
                 stream::empty().boxed()
             }
             Statement::Unsupported(Unsupported { words, advice }) => {
@@ -129,9 +134,9 @@ impl Engine {
         }
     }
 
-    async fn manage(&self, statement: &Manage) -> Result<(), Error> {
+    fn cluster(&self) -> Result<&Client, Error> {
         let no_cluster = || Error::statement("only an engine for a cluster can change databases");
-        manage::run(self.client.as_ref().ok_or_else(no_cluster)?, statement).await
+        self.client.as_ref().ok_or_else(no_cluster)
     }
 }
 

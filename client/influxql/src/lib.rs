@@ -26,6 +26,7 @@
 //! statements on another [`source`], such as the points in a [`Memory`].
 
 mod column;
+mod delete;
 mod engine;
 mod error;
 mod execute;

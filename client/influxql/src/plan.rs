@@ -27,7 +27,7 @@ use std::ops::Range;
 use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
-pub(crate) use self::{resolve::Plan, scope::TagKeys};
+pub(crate) use self::{resolve::Plan, scope::TagKeys, time::is_time};
 use self::{scope::Role, time::Clock};
 use crate::{ast::Expr, error::Error, limits::Limits};
 

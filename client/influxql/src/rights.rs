@@ -16,7 +16,7 @@ pub enum Role {
     Write,
     /// Create it, or a retention policy in it.
     Create,
-    /// Drop it, or alter or drop its retention policies.
+    /// Drop it, alter or drop its retention policies, or delete its points.
     Admin,
 }
 
@@ -47,6 +47,7 @@ impl Statement {
                 let role = if creates { Role::Create } else { Role::Admin };
                 named.push((role, Some(database.as_str())));
             }
+            Self::Delete(_) => named.push((Role::Admin, None)),
             Self::ShowDatabases | Self::ShowPolicies { .. } => {}
             Self::ShowUsers | Self::Unsupported(_) => {}
         }
@@ -61,7 +62,7 @@ impl Statement {
     pub fn changes(&self) -> bool {
         match self {
             Self::Select(select) => select.into.is_some(),
-            other => matches!(other, Self::Manage(_)),
+            other => matches!(other, Self::Manage(_) | Self::Delete(_)),
         }
     }
 
@@ -122,7 +123,10 @@ mod tests {
             ("DROP RETENTION POLICY p ON a", "Admin a", true, true),
             ("DROP DATABASE a", "Admin a", true, true),
             ("SHOW DATABASES", "", false, false),
-            ("DROP MEASUREMENT m", "", false, false),
+            ("DELETE WHERE time < now()", "Admin own", true, true),
+            ("DROP SERIES FROM /x/", "Admin own", true, true),
+            ("DROP MEASUREMENT m", "Admin own", true, true),
+            ("DROP SHARD 1", "", false, false),
         ];
         for (text, needs, changes, post) in cases {
             let statement = parse(text, &Bound::default()).unwrap().remove(0);

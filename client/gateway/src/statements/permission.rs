@@ -47,7 +47,7 @@ pub(super) fn check(
 pub(super) fn check_method(statement: &Statement, method: &Method) -> Result<(), Refusal> {
     if statement.needs_post() && method != Method::POST {
         return Err(Refusal::needs_post(
-            "INTO, DROP and ALTER need a POST request; send it again with POST",
+            "INTO, DELETE, DROP and ALTER need a POST request; send it again with POST",
         ));
     }
     Ok(())

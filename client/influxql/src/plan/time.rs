@@ -30,7 +30,7 @@ pub(super) fn intersect(one: &Range<i64>, other: &Range<i64>) -> Range<i64> {
 }
 
 /// Whether the expression is the name `time`.
-pub(super) fn is_time(expr: &Expr) -> bool {
+pub(crate) fn is_time(expr: &Expr) -> bool {
     matches!(expr, Expr::Name { name, .. } if name.eq_ignore_ascii_case("time"))
 }
 

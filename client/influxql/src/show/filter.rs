@@ -13,7 +13,7 @@ use super::Row;
 use crate::{
     ast::{Expr, Keys, Matcher, Operator, Show, Subject},
     error::Error,
-    plan,
+    plan::{self, is_time},
 };
 
 const MEASUREMENT: &str = "_name";
@@ -129,10 +129,6 @@ fn conjuncts(expr: Expr) -> Vec<Expr> {
         Expr::And(list) => list.into_iter().flat_map(conjuncts).collect(),
         other => vec![other],
     }
-}
-
-fn is_time(expr: &Expr) -> bool {
-    matches!(expr, Expr::Name { name, .. } if name.eq_ignore_ascii_case("time"))
 }
 
 fn is_among(expr: &Expr, names: &[&str]) -> bool {

@@ -33,6 +33,8 @@ pub enum Statement {
     ShowUsers,
     /// A statement that creates, alters or drops a database or a retention policy.
     Manage(Manage),
+    /// `DELETE`, `DROP SERIES` or `DROP MEASUREMENT`.
+    Delete(Delete),
     /// A statement that InfluxDB has and Quorate does not. Running it is an error.
     Unsupported(Unsupported),
 }
@@ -400,6 +402,28 @@ pub struct PolicyChange {
     pub options: PolicyOptions,
     /// Whether it becomes the default policy.
     pub default: bool,
+}
+
+/// A statement that deletes points, in all policies of the request's database.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Delete {
+    /// Which statement it is.
+    pub kind: DeleteKind,
+    /// The measurements. An empty list means all of them, and the statement then has a condition.
+    pub from: Vec<Matcher>,
+    /// What follows `WHERE`.
+    pub condition: Option<Expr>,
+}
+
+/// The first words of a [`Delete`] statement.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeleteKind {
+    /// `DELETE`, which selects points by tags and time.
+    Points,
+    /// `DROP SERIES`, which selects them by tags alone.
+    Series,
+    /// `DROP MEASUREMENT`, which has one name and no condition.
+    Measurement,
 }
 
 /// A statement that Quorate does not execute. Only its first words are kept, because a password may follow them.

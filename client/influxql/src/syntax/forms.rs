@@ -32,6 +32,9 @@ pub(super) enum Rest {
     CreatePolicy,
     AlterPolicy,
     DropPolicy,
+    Delete,
+    DropSeries,
+    DropMeasurement,
     /// The statement is not supported, and this is the advice.
     Unsupported(&'static str),
 }
@@ -45,9 +48,7 @@ impl fmt::Display for Form {
 
 const STATUS: Rest = Rest::Unsupported("'quorate status' shows the state of the cluster");
 const SHARDS: Rest = Rest::Unsupported("'quorate rp groups DB' lists shard groups");
-const DELETION: Rest = Rest::Unsupported(
-    "Quorate deletes points by their time alone, when their retention ends or with 'quorate rp delete-group'",
-);
+const DROP_SHARD: Rest = Rest::Unsupported("'quorate rp delete-group' deletes a shard group");
 const USERS: Rest =
     Rest::Unsupported("Quorate has tokens instead of users, and 'quorate token' manages them");
 const GRANTS: Rest = Rest::Unsupported(
@@ -68,7 +69,7 @@ const fn form(words: &'static [Keyword], rest: Rest) -> Form {
 /// All of them.
 pub(super) static FORMS: [Form; 40] = [
     form(&[Select], Rest::Select),
-    form(&[Delete], DELETION),
+    form(&[Delete], Rest::Delete),
     form(&[Show, Continuous, Queries], CONTINUOUS),
     form(&[Show, Databases], Rest::ShowDatabases),
     form(&[Show, Diagnostics], STATUS),
@@ -95,10 +96,10 @@ pub(super) static FORMS: [Form; 40] = [
     form(&[Create, Subscription], SUBSCRIPTIONS),
     form(&[Drop, Continuous, Query], CONTINUOUS),
     form(&[Drop, Database], Rest::DropDatabase),
-    form(&[Drop, Measurement], DELETION),
+    form(&[Drop, Measurement], Rest::DropMeasurement),
     form(&[Drop, Retention, Policy], Rest::DropPolicy),
-    form(&[Drop, Series], DELETION),
-    form(&[Drop, Shard], DELETION),
+    form(&[Drop, Series], Rest::DropSeries),
+    form(&[Drop, Shard], DROP_SHARD),
     form(&[Drop, Subscription], SUBSCRIPTIONS),
     form(&[Drop, User], USERS),
     form(&[Explain], EXPLAIN),

@@ -3,6 +3,7 @@
 //! Invariants: a query is read whole or refused, with the message that InfluxDB has. After the word PASSWORD no message
 //! quotes the query, because a password with a wrong quote in it can go on anywhere.
 
+mod delete;
 mod expression;
 mod manage;
 mod select;
@@ -10,7 +11,7 @@ mod show;
 
 pub(super) use self::expression::{Level, OPERATORS};
 use super::{
-    ast::{Action, Statement, Subject, Unsupported},
+    ast::{Action, DeleteKind, Statement, Subject, Unsupported},
     bound::Bound,
     forms::{FORMS, Form, Rest},
     lexer::Lexer,
@@ -101,6 +102,9 @@ impl<'a> Parser<'a> {
             Rest::CreatePolicy => self.on_policy(Self::create_policy),
             Rest::AlterPolicy => self.on_policy(Self::alter_policy),
             Rest::DropPolicy => self.on_policy(|_, name| Ok(Action::DropPolicy(name))),
+            Rest::Delete => self.delete(DeleteKind::Points),
+            Rest::DropSeries => self.delete(DeleteKind::Series),
+            Rest::DropMeasurement => self.drop_measurement(),
             Rest::Unsupported(advice) => {
                 while !self.is_after_statement() {
                     self.take();

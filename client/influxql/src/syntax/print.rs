@@ -9,7 +9,7 @@ use quorate_client::PolicyOptions;
 
 use super::{
     ast::{
-        Action, Cardinality, Cast, Expr, Field, Fill, Input, Keys, Manage, Matcher, Measurement,
+        Action, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill, Input, Keys, Manage, Matcher, Measurement,
         Operator, Order, Page, Pattern, PolicyChange, Select, Show, Statement, Subject, Target,
     },
     duration::{clock, short},
@@ -29,6 +29,7 @@ impl Display for Statement {
             }
             Self::ShowUsers => f.write_str("SHOW USERS"),
             Self::Manage(manage) => manage.fmt(f),
+            Self::Delete(delete) => delete.fmt(f),
             Self::Unsupported(unsupported) => f.write_str(&unsupported.words),
         }
     }
@@ -72,6 +73,19 @@ impl Display for Select {
         clause(f, " ORDER BY time ", self.order.map(direction))?;
         pages(f, self.rows, self.series)?;
         self.zone.map_or(Ok(()), |zone| write!(f, " tz('{}')", zone.name()))
+    }
+}
+
+impl Display for Delete {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let (words, before_names) = match self.kind {
+            DeleteKind::Points => ("DELETE", " FROM "),
+            DeleteKind::Series => ("DROP SERIES", " FROM "),
+            DeleteKind::Measurement => ("DROP MEASUREMENT", " "),
+        };
+        f.write_str(words)?;
+        clause(f, before_names, &self.from)?;
+        clause(f, " WHERE ", &self.condition)
     }
 }
 

@@ -131,10 +131,10 @@ fn only_a_semicolon_outside_of_texts_ends_an_unsupported_statement() {
         "EXPLAIN SELECT a FROM b WHERE c = 'x;y' AND \"d;\" = 1",
         "EXPLAIN SELECT mean(a)/2 FROM /b;c/ WHERE d =~ /;'/ GROUP BY e",
         "SHOW DATABASES",
-        "DELETE /* ; */ -- ;\n FROM b",
-        "DELETE it's; wrong",
+        "GRANT /* ; */ -- ;\n ALL TO b",
+        "GRANT it's; wrong",
     ];
-    let words = ["EXPLAIN", "EXPLAIN", "SHOW DATABASES", "DELETE", "DELETE"];
+    let words = ["EXPLAIN", "EXPLAIN", "SHOW DATABASES", "GRANT", "GRANT"];
     assert_eq!(printed(&statements.join(";")), words);
 }
 
@@ -277,6 +277,20 @@ fn no_message_quotes_a_password() {
 }
 
 #[test]
+fn a_deletion_needs_a_clause_and_names_no_database_or_policy() {
+    for (text, message) in [
+        ("DELETE", "found EOF, expected FROM, WHERE at line 1"),
+        ("DROP SERIES m", "found m, expected FROM, WHERE at line 1"),
+        ("DELETE FROM a..m", "database not supported"),
+        ("DROP SERIES FROM m, p.n", "retention policy not supported"),
+        ("DROP MEASUREMENT m WHERE a = 'b'", "found WHERE, expected ;"),
+    ] {
+        let error = read(text).unwrap_err();
+        assert!(error.starts_with(message), "{text}: {error}");
+    }
+}
+
+#[test]
 fn unsupported_statements_say_what_to_do() {
     let advice = |text: &str| match read(text).unwrap().remove(0) {
         Statement::Unsupported(unsupported) => unsupported.advice,
@@ -285,6 +299,6 @@ fn unsupported_statements_say_what_to_do() {
     let continuous = "CREATE CONTINUOUS QUERY a ON b BEGIN SELECT max(v) INTO c FROM d END";
     assert!(advice(continuous).contains("INTO on a schedule"));
     assert!(advice("SHOW CONTINUOUS QUERIES").contains("INTO on a schedule"));
-    assert!(advice("DROP SERIES FROM a").contains("'quorate rp delete-group'"));
+    assert!(advice("DROP SHARD 1").contains("'quorate rp delete-group'"));
     assert!(advice("DROP USER a").contains("'quorate token'"));
 }

@@ -155,9 +155,16 @@ fn manage() -> impl Strategy<Value = Statement> {
     (name(), action).prop_map(|(database, action)| Statement::Manage(Manage { database, action }))
 }
 
+fn delete() -> impl Strategy<Value = Statement> {
+    let kind = select(vec![DeleteKind::Points, DeleteKind::Series]);
+    let whole = name().prop_map(|name| (DeleteKind::Measurement, vec![Matcher::Name(name)], None));
+    prop_oneof![(kind, vec(matcher(), 1..3), condition()), whole]
+        .prop_map(|(kind, from, condition)| Statement::Delete(Delete { kind, from, condition }))
+}
+
 fn statement() -> impl Strategy<Value = Statement> {
     let policies = option::of(name()).prop_map(|database| Statement::ShowPolicies { database });
-    prop_oneof![3 => selection().boxed(), 2 => show().boxed(), 2 => manage().boxed(), 1 => policies]
+    prop_oneof![3 => selection().boxed(), 2 => show().boxed(), 2 => manage().boxed(), 1 => delete().boxed(), 1 => policies]
 }
 
 const WORDS: &str = "SELECT SELECT FROM WHERE SHOW TAG KEYS CREATE DATABASE WITH DURATION a a 'b' /c/ 1d 1 ( ) , . * - = =~ OR ;";

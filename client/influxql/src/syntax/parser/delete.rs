@@ -1,0 +1,37 @@
+//! Reads the statements that delete points.
+//!
+//! Invariants: a statement has `FROM` or `WHERE`, so that no slip deletes everything. It names no database and no
+//! policy, because it applies to all policies of the request's database, as in InfluxDB.
+
+use super::{Parsed, Parser};
+use crate::syntax::{
+    ast::{Delete, DeleteKind, Matcher, Measurement, Statement},
+    token::Keyword,
+};
+
+impl Parser<'_> {
+    /// `[FROM measurements] [WHERE condition]`, with at least one of them.
+    pub(super) fn delete(&mut self, kind: DeleteKind) -> Parsed<Statement> {
+        let from = self.behind(Keyword::From, |parser| parser.list(Self::plain_measurement))?;
+        let condition = self.behind(Keyword::Where, Self::expression)?;
+        if from.is_none() && condition.is_none() {
+            return Err(self.unexpected_word(&[Keyword::From, Keyword::Where]));
+        }
+        Ok(Statement::Delete(Delete { kind, from: from.unwrap_or_default(), condition }))
+    }
+
+    pub(super) fn drop_measurement(&mut self) -> Parsed<Statement> {
+        let (kind, from) = (DeleteKind::Measurement, vec![Matcher::Name(self.name()?)]);
+        Ok(Statement::Delete(Delete { kind, from, condition: None }))
+    }
+
+    fn plain_measurement(&mut self) -> Parsed<Matcher> {
+        match self.measurement()? {
+            Measurement { policy: Some(_), .. } => Err(self.wrong(
+                "retention policy not supported ('quorate delete --rp' deletes in one policy)",
+            )),
+            Measurement { database: Some(_), .. } => Err(self.wrong("database not supported")),
+            Measurement { name, .. } => Ok(name),
+        }
+    }
+}
