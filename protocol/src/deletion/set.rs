@@ -14,7 +14,7 @@ use bytes::Bytes;
 use super::{Cover, Deletion, DeletionError};
 use crate::{
     hash::series_hash,
-    id::{DatabaseId, DeletionId, PolicyId, Version},
+    id::{DatabaseId, DeletionId, FieldId, PolicyId, Version},
     point::key::{escape_measurement, escape_tag, measurement_of, tags_of},
     select::Matcher,
 };
@@ -121,6 +121,8 @@ pub struct Deletions {
     /// By escaped measurement. The empty name, which no measurement has, stands for all of them.
     scopes: BTreeMap<Bytes, Arc<Scope>>,
     version: Version,
+    /// Every field id that a record has retired, even if that record was removed since.
+    retired: Arc<BTreeSet<FieldId>>,
 }
 
 impl PartialEq for Deletions {
@@ -193,6 +195,13 @@ impl Deletions {
         self.version
     }
 
+    /// Whether values of this version and of these fields may be covered. It is false for ordinary new writes.
+    #[must_use]
+    pub fn may_cover(&self, version: Version, mut fields: impl Iterator<Item = FieldId>) -> bool {
+        version <= self.version
+            || !self.retired.is_empty() && fields.any(|field| self.retired.contains(&field))
+    }
+
     /// Adds a record, in the place of the one with the same id.
     ///
     /// # Errors
@@ -209,6 +218,9 @@ impl Deletions {
     fn add(&mut self, entry: Arc<Entry>) {
         Arc::make_mut(self.scopes.entry(entry.measurement().into()).or_default()).add(&entry);
         self.version = self.version.max(entry.deletion.version);
+        if !entry.deletion.retired.is_empty() {
+            Arc::make_mut(&mut self.retired).extend(&entry.deletion.retired);
+        }
         let at = self.entries.partition_point(|known| known.deletion.id < entry.deletion.id);
         self.entries.insert(at, entry);
     }
