@@ -12,6 +12,7 @@ use crate::{
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
+    restore::RestoreStep,
     schema::FieldType,
     token::TokenHash,
 };
@@ -346,6 +347,11 @@ pub enum Change {
         /// The highest version that the deletion covers.
         version: Version,
     },
+    /// Takes one step of restoring a database from a backup.
+    Restore {
+        /// The step.
+        step: RestoreStep,
+    },
 }
 
 impl Change {
@@ -384,7 +390,8 @@ impl Change {
             Self::GrantToken { .. }
             | Self::AddOwners { .. }
             | Self::EndGroup { .. }
-            | Self::Delete { .. } => 3,
+            | Self::Delete { .. }
+            | Self::Restore { .. } => 3,
         }
     }
 

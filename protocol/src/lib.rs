@@ -8,6 +8,7 @@
 //! - where it goes: [`map`], [`change`], [`schema`], [`placement`], [`hash`];
 //! - how it is removed: [`deletion`];
 //! - who may use it: [`grant`], [`token`]; which cluster continues another one: [`succession`];
+//! - how it comes back from a backup: [`restore`];
 //! - when a write counts: [`consistency`], [`hlc`].
 //!
 //! `SPEC.md` at the root of the repository is the normative description of all formats in this crate.
@@ -31,6 +32,7 @@ pub mod message;
 pub mod pattern;
 pub mod placement;
 pub mod point;
+pub mod restore;
 pub mod rows;
 pub mod schema;
 pub mod select;

@@ -22,6 +22,7 @@ mod follow;
 mod gather;
 mod grants;
 mod hints;
+mod image;
 mod meta;
 pub mod nature;
 mod raft;
@@ -49,6 +50,11 @@ pub use self::{
     hints::{
         HintAction, HintBatch, HintInfo, HintList, Hints, HintsDo, HintsDone, HintsVerified,
         HintsVerify, MarkInfo, MarkList, Marks, QueueVerified,
+    },
+    image::{
+        BeginUpload, DescribeImage, IMAGE_PIECE, Image, ImageDescribed, ImageInstalled, ImageRead,
+        ImageStamp, ImageWritten, Ingest, Ingested, InstallImage, MetaExport, MetaExported,
+        ReadImage, UploadBegun, WriteImage,
     },
     meta::{Join, Joined, MetaChanged, MetaGet, MetaState, MetaWatch, Propose, Proposed},
     nature::{Answered, Class, Granted, Nature, Payload, Who},
@@ -153,6 +159,7 @@ ops! {
     0x0029 ListDeletions => DeletionList: Control, Unused, Once, Admins, None;
     0x002a ReadVersion => VersionRead: Control, Unused, Once, Nodes, None;
     0x002b ListDrops => DropList: Control, Unused, Once, Writers, None;
+    0x002c MetaExport => MetaExported: Repair, Unused, Once, Admins, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
     0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;
@@ -164,7 +171,7 @@ ops! {
     0x0039 Repair => Repaired: Repair, Unused, Queried, Admins, None;
     0x003a Fence => Fenced: Control, Unused, Once, Nodes, None;
     0x003b Recheck => Rechecked: Control, Unused, Once, Readers, Shard;
-    0x003c Span => Spanned: Control, Unused, Once, Nodes, None;
+    0x003c Span => Spanned: Control, Unused, Once, Admins, None;
     0x003d Arrivals => ArrivalList: Control, Kept, Once, Nodes, None;
     0x003e Select => Selected: Read, Unused, Queried, Readers, Shard;
     0x003f List => Names: Read, Unused, Queried, Readers, Shard;
@@ -183,6 +190,12 @@ ops! {
     0x0057 Measure => Measured: Repair, Unused, Queried, Readers, Shard;
     0x0060 Contact => Contacted: Control, Unused, Once, Nodes, None;
     0x0070 Gather => Gathered: Read, Unused, Queried, Readers, Shard;
+    0x0071 DescribeImage => ImageDescribed: Repair, Unused, Queried, Admins, None;
+    0x0072 ReadImage => ImageRead: Repair, Unused, Queried, Admins, None;
+    0x0073 BeginUpload => UploadBegun: Repair, Unused, Once, Admins, None;
+    0x0074 WriteImage => ImageWritten: Repair, Counted, Queried, Admins, None;
+    0x0075 InstallImage => ImageInstalled: Repair, Unused, Queried, Admins, None;
+    0x0076 Ingest => Ingested: Repair, Counted, Queried, Admins, None;
 }
 
 /// Gives up on a request of the same lane; it has no answer of its own. Op `0x0003`.

@@ -1,0 +1,149 @@
+//! Copies of whole shards and of the metadata, for backups and restores. All of these ops are of minor 3.
+//!
+//! An *image* is the file of a finished shard. Invariants: the receiver of an image compares it with the checksum that
+//! its sender has computed. A node that sends an image keeps no state and holds nothing up: if the file changes, the
+//! transfer fails. A node installs an image only in a shard that has no stored rows.
+
+use serde::{Deserialize, Serialize};
+
+use crate::id::{MetaIndex, ShardId, Version};
+
+/// The most bytes of an image in one request or answer.
+pub const IMAGE_PIECE: u32 = 1 << 20;
+
+/// Identifies one state of a shard's file on one node.
+pub type ImageStamp = [u8; 8];
+
+/// The file of a finished shard, at a moment when it held all rows of the node's copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Image {
+    /// The state of the file that the other fields describe.
+    pub stamp: ImageStamp,
+    /// The length of the file.
+    pub bytes: u64,
+    /// The XXH3-128 of the file.
+    pub checksum: u128,
+    /// The number of values, as a [`Digest`](super::Digest) of the whole shard counts them.
+    pub values: u64,
+    /// The digest of these values.
+    pub digest: u128,
+    /// No row has a higher version.
+    pub highest_version: Version,
+}
+
+/// Asks an owner to verify the file of a shard, and to describe it. Op `0x0071`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DescribeImage {
+    /// The shard.
+    pub shard: ShardId,
+    /// The metadata index of the requester's map.
+    pub meta_index: MetaIndex,
+}
+
+impl DescribeImage {
+    /// The minor version that this op and the others for images came with.
+    pub const MINOR: u16 = 3;
+}
+
+/// The answer to [`DescribeImage`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageDescribed {
+    /// `None` if the shard is not finished, or is being changed. It can then be read as rows.
+    pub image: Option<Image>,
+}
+
+/// Reads a piece of an image. Op `0x0072`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadImage {
+    /// The shard.
+    pub shard: ShardId,
+    /// The stamp of the [`Image`]. The request fails with `NotReady` if the file has changed since.
+    pub stamp: ImageStamp,
+    /// The position of the piece in the file.
+    pub offset: u64,
+    /// Its length, at most [`IMAGE_PIECE`].
+    pub length: u32,
+}
+
+/// The payload is the piece.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageRead {}
+
+/// Asks an owner to reserve room for an image. This ends any earlier upload to the shard. Op `0x0073`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BeginUpload {
+    /// The shard.
+    pub shard: ShardId,
+    /// The metadata index of the requester's map.
+    pub meta_index: MetaIndex,
+    /// The length of the file.
+    pub bytes: u64,
+}
+
+/// The answer to [`BeginUpload`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UploadBegun {
+    /// The number of the upload. It is `None` if the shard has stored rows, which an image never replaces.
+    pub upload: Option<u64>,
+}
+
+/// A piece of an image, as the payload. Pieces may come in any order. Op `0x0074`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteImage {
+    /// The shard.
+    pub shard: ShardId,
+    /// The number of the upload.
+    pub upload: u64,
+    /// The position of the piece in the file.
+    pub offset: u64,
+}
+
+/// The piece is written. It does not outlast a restart of the node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageWritten {}
+
+/// Ends an upload: the node verifies the file, and makes it that of the shard. Op `0x0075`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InstallImage {
+    /// The shard.
+    pub shard: ShardId,
+    /// The number of the upload.
+    pub upload: u64,
+    /// The XXH3-128 of the file.
+    pub checksum: u128,
+}
+
+/// The rows of the image are durable and visible on this owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ImageInstalled {}
+
+/// Adds rows to one owner's copy of a shard, with the versions that they have. The payload is that of
+/// [`Rows`](super::Rows). Op `0x0076`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ingest {
+    /// The shard.
+    pub shard: ShardId,
+    /// The metadata index of the requester's map.
+    pub meta_index: MetaIndex,
+}
+
+/// All rows are durable and visible on this owner. After a failure some may be, and the request can be repeated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Ingested {}
+
+/// Asks for the map with the parts that only nodes keep. Op `0x002c`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaExport {
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+}
+
+impl MetaExport {
+    /// The minor version that the op came with.
+    pub const MINOR: u16 = 3;
+}
+
+/// The payload is the postcard of a [`Metadata`](crate::restore::Metadata), and then of the list of shards that are
+/// [not whole](crate::map::NotWhole). It may take several frames.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MetaExported {}
