@@ -140,6 +140,21 @@ impl Connection {
             Err(_) => Err(RequestError::Deadline),
         }
     }
+
+    /// Like [`Self::exchange`], for a request with further fields; see [`Self::open_stream_with`].
+    ///
+    /// # Errors
+    /// As [`Self::exchange`].
+    pub async fn exchange_with<R: Request, T: Serialize + Sync>(
+        self: &Arc<Self>,
+        request: &R,
+        more: &T,
+        deadline: Instant,
+        limit: usize,
+    ) -> Result<Reply<R>, RequestError> {
+        let mut stream = self.open_stream_with(request, more, deadline).await?;
+        timeout_at(deadline, stream.join(limit)).await.unwrap_or(Err(RequestError::Deadline))
+    }
 }
 
 impl<R: Request> ReplyStream<R> {

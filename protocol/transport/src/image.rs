@@ -1,0 +1,227 @@
+//! Moves the file of a finished shard out of a node or into one, piece by piece.
+//!
+//! Invariants: a transfer has at most [`WINDOW`] pieces in memory. Each piece is a request of the lowest priority, and
+//! a task reads its answer at once, so that the node never takes a slow caller for a stalled peer. A download yields
+//! its last piece only if the whole file has the checksum that its node has computed. Dropping a transfer ends it.
+
+use std::{collections::VecDeque, fmt, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    frame::MAX_PAYLOAD,
+    id::{MetaIndex, ShardId},
+    message::{
+        BeginUpload, DescribeImage, Failure, IMAGE_PIECE, Image, InstallImage, ReadImage, Request,
+        WriteImage,
+    },
+};
+use tokio::time::{Instant, sleep};
+use tokio_util::task::AbortOnDropHandle;
+use xxhash_rust::xxh3::Xxh3Default;
+
+use crate::connection::{Connection, Lost, Reply, RequestError};
+
+/// The number of pieces that are on their way at once.
+const WINDOW: usize = 8;
+/// How long one piece may take, including its wait behind the others on a slow link.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long a node may take to verify a file at low priority. A node that has died is noticed much sooner.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The shortest pause before a busy node is asked again.
+const BUSY_PAUSE: Duration = Duration::from_millis(20);
+
+/// The requests that are on their way, oldest first.
+#[derive(Default)]
+struct Window(VecDeque<AbortOnDropHandle<Result<Bytes, RequestError>>>);
+
+impl Window {
+    fn is_full(&self) -> bool {
+        self.0.len() >= WINDOW
+    }
+
+    fn send<R>(&mut self, connection: &Arc<Connection>, request: R, payload: Bytes)
+    where
+        R: Request<Reply: Send> + Send + Sync + 'static,
+    {
+        let connection = Arc::clone(connection);
+        self.0.push_back(AbortOnDropHandle::new(tokio::spawn(async move {
+            let reply = exchange_patiently(&connection, &request, payload, PIECE_TIMEOUT).await;
+            reply.map(|(_, payload)| payload)
+        })));
+    }
+
+    /// The payload of the oldest request's answer, or `None` if no request is left. This method is cancel safe.
+    async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+        let Some(oldest) = self.0.front_mut() else { return Ok(None) };
+        let answer = oldest.await;
+        self.0.pop_front();
+        answer.map_err(|_| RequestError::Lost(Lost::Local))?.map(Some)
+    }
+}
+
+/// Sends a request on a stream of its own, and repeats it while the node answers that it is busy.
+///
+/// # Errors
+/// As [`Connection::exchange`], for an answer of one frame.
+pub async fn exchange_patiently<R: Request>(
+    connection: &Arc<Connection>,
+    request: &R,
+    payload: Bytes,
+    timeout: Duration,
+) -> Result<Reply<R>, RequestError> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let pause =
+            match connection.exchange(request, payload.clone(), deadline, MAX_PAYLOAD).await {
+                Err(RequestError::Failure(Failure {
+                    code: Code::Busy, retry_after_ms, ..
+                })) if Instant::now() < deadline => Duration::from_millis(retry_after_ms.into()),
+                answer => return answer,
+            };
+        sleep(pause.max(BUSY_PAUSE)).await;
+    }
+}
+
+/// An image on its way out of a node.
+pub struct Download {
+    connection: Arc<Connection>,
+    shard: ShardId,
+    image: Image,
+    /// The bytes that were asked for, and those that were handed to the caller.
+    asked: u64,
+    received: u64,
+    window: Window,
+    hasher: Box<Xxh3Default>,
+}
+
+impl Download {
+    /// Has the node verify its file of a shard. Returns `None` if the shard is not finished there, or if the node is too
+    /// old to send files. No piece is asked for before [`Self::next`] is called.
+    ///
+    /// # Errors
+    /// The failure of the request; `Io` means that the file is damaged.
+    pub async fn begin(
+        connection: Arc<Connection>,
+        shard: ShardId,
+        meta_index: MetaIndex,
+    ) -> Result<Option<Self>, RequestError> {
+        if connection.welcome().minor < DescribeImage::MINOR {
+            return Ok(None);
+        }
+        let request = DescribeImage { shard, meta_index };
+        let (answer, _) =
+            exchange_patiently(&connection, &request, Bytes::new(), VERIFY_TIMEOUT).await?;
+        let (window, hasher) = (Window::default(), Box::new(Xxh3Default::new()));
+        let begin =
+            |image| Self { connection, shard, image, asked: 0, received: 0, window, hasher };
+        Ok(answer.image.map(begin))
+    }
+
+    /// The description of the file.
+    #[must_use]
+    pub const fn image(&self) -> &Image {
+        &self.image
+    }
+
+    /// Returns the next piece of the file, or `None` after the last. This method is cancel safe.
+    ///
+    /// # Errors
+    /// `NotReady` if the file has changed, and `Corrupt` if it does not match its checksum. The download cannot continue
+    /// after an error.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, RequestError> {
+        let Image { stamp, bytes, checksum, .. } = self.image;
+        while self.asked < bytes && !self.window.is_full() {
+            let length = (bytes - self.asked).min(IMAGE_PIECE.into()) as u32;
+            let request = ReadImage { shard: self.shard, stamp, offset: self.asked, length };
+            self.window.send(&self.connection, request, Bytes::new());
+            self.asked += u64::from(length);
+        }
+        let piece = self.window.next().await?;
+        if let Some(piece) = &piece {
+            self.hasher.update(piece);
+            self.received += piece.len() as u64;
+        }
+        let has_ended = piece.is_none() || self.received >= bytes;
+        if has_ended && (self.received, self.hasher.digest128()) != (bytes, checksum) {
+            return Err(RequestError::Failure(Failure {
+                code: Code::Corrupt,
+                retry_after_ms: 0,
+                meta_index: MetaIndex(0),
+                detail: format!("the file of shard {} does not match its checksum", self.shard),
+            }));
+        }
+        Ok(piece)
+    }
+}
+
+/// An image on its way into a node.
+pub struct Upload {
+    connection: Arc<Connection>,
+    shard: ShardId,
+    upload: u64,
+    sent: u64,
+    window: Window,
+    hasher: Box<Xxh3Default>,
+}
+
+impl Upload {
+    /// Has the node reserve room for a file of `bytes`. Returns `None` if its copy of the shard has stored rows.
+    ///
+    /// # Errors
+    /// The failure of the request, such as `DiskFull`.
+    pub async fn begin(
+        connection: Arc<Connection>,
+        shard: ShardId,
+        meta_index: MetaIndex,
+        bytes: u64,
+    ) -> Result<Option<Self>, RequestError> {
+        let request = BeginUpload { shard, meta_index, bytes };
+        let (answer, _) =
+            exchange_patiently(&connection, &request, Bytes::new(), PIECE_TIMEOUT).await?;
+        let (window, hasher) = (Window::default(), Box::new(Xxh3Default::new()));
+        Ok(answer.upload.map(|upload| Self { connection, shard, upload, sent: 0, window, hasher }))
+    }
+
+    /// Sends the next bytes of the file. Calls with a multiple of [`IMAGE_PIECE`] bytes are the cheapest.
+    ///
+    /// # Errors
+    /// The failure of an earlier piece. The upload cannot continue after an error.
+    pub async fn write(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
+        while !bytes.is_empty() {
+            if self.window.is_full() {
+                self.window.next().await?;
+            }
+            let piece = bytes.split_to(bytes.len().min(IMAGE_PIECE as usize));
+            let request = WriteImage { shard: self.shard, upload: self.upload, offset: self.sent };
+            self.hasher.update(&piece);
+            self.sent += piece.len() as u64;
+            self.window.send(&self.connection, request, piece);
+        }
+        Ok(())
+    }
+
+    /// Has the node verify the file and install it.
+    ///
+    /// # Errors
+    /// `Corrupt` if the file is damaged or does not belong into the shard, and `AlreadyExists` if the shard has stored
+    /// rows meanwhile. The shard is unchanged then.
+    pub async fn finish(mut self) -> Result<(), RequestError> {
+        while self.window.next().await?.is_some() {}
+        let checksum = self.hasher.digest128();
+        let request = InstallImage { shard: self.shard, upload: self.upload, checksum };
+        exchange_patiently(&self.connection, &request, Bytes::new(), VERIFY_TIMEOUT).await.map(drop)
+    }
+}
+
+impl fmt::Debug for Download {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Download").field("shard", &self.shard).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Upload {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Upload").field("shard", &self.shard).finish_non_exhaustive()
+    }
+}
