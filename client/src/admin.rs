@@ -21,11 +21,14 @@
 // Invariant: a call that names a node is answered by that node, and its errors name the node.
 
 mod databases;
+mod export;
 mod grants;
 mod hints;
+mod image;
 mod local;
 mod recovery;
 mod repair;
+mod restore;
 mod shards;
 mod status;
 mod tokens;
@@ -39,6 +42,8 @@ pub use quorate_protocol::{
     grant::{Access, ClientGrants, GrantScope},
     id::{DatabaseId, NodeId, ShardId},
     map::{ClusterMap, Database, Policy},
+    message::{Image, Spanned},
+    restore::Metadata,
     token::{Token, TokenHash},
 };
 use quorate_protocol::{code::Code, message::Request};
@@ -51,8 +56,10 @@ use tokio::time::Instant;
 pub use self::{
     databases::PolicyOptions,
     hints::HintStream,
+    image::{ImageDownload, ImageUpload},
     local::{PeerUsage, Usage},
     repair::{RepairRange, RepairReport},
+    restore::{Restore, RestoredShard},
     shards::{BucketDigest, DigestRange},
     status::ClusterReport,
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},

@@ -7,11 +7,13 @@ use std::time::Duration;
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
     code::Code,
-    id::{NodeId, ShardId, Version},
-    message::{Digest, Digested, ShardList, ShardState, Shards, Verified, Verify},
+    id::{MetaIndex, NodeId, ShardId, Version},
+    message::{Digest, Digested, ShardList, ShardState, Shards, Span, Spanned, Verified, Verify},
 };
+use quorate_transport::connection::Reply;
+use tokio::time::Instant;
 
-use super::Admin;
+use super::{Admin, MAX_ANSWER, node_error};
 use crate::error::Error;
 
 /// The encoded size of one bucket, in bytes.
@@ -61,6 +63,11 @@ impl DigestRange {
     pub fn up_to(self, version: Version) -> Self {
         Self { up_to: version, ..self }
     }
+
+    const fn request(self, shard: ShardId, meta_index: MetaIndex) -> Digest {
+        let Self { from, to, bucket, up_to } = self;
+        Digest { shard, meta_index, from, to, bucket, up_to }
+    }
 }
 
 /// The digest of one bucket of time. Replicas that hold the same values have the same digest.
@@ -87,10 +94,50 @@ impl Admin<'_> {
         range: DigestRange,
         timeout: Duration,
     ) -> Result<Vec<BucketDigest>, Error> {
-        let DigestRange { from, to, bucket, up_to } = range;
-        let meta_index = self.core.topology.map().index;
-        let request = Digest { shard, meta_index, from, to, bucket, up_to };
-        let (Digested { buckets }, payload) = self.exchange(node, &request, timeout).await?;
+        let request = range.request(shard, self.core.topology.map().index);
+        self.buckets(node, self.exchange(node, &request, timeout).await?)
+    }
+
+    /// Like [`Self::shard_digest`], but the node answers only if it would answer a read at quorum. So if a quorum of the
+    /// owners has the same digests, each of them has every acknowledged value.
+    ///
+    /// # Errors
+    /// As [`Self::shard_digest`]. The code is `Io` if the copy may lack values, `StaleEpoch` if this client's map is out
+    /// of date, and `Unsupported` if the node runs an earlier version.
+    pub async fn quorum_digest(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        range: DigestRange,
+        timeout: Duration,
+    ) -> Result<Vec<BucketDigest>, Error> {
+        let deadline = Instant::now() + timeout;
+        let connection = self.connection_for_backups(node).await?;
+        let map = self.core.topology.map();
+        let epoch = map.shard(shard).map(|place| place.shard.epoch);
+        let epoch =
+            epoch.ok_or_else(|| Error::refused(Code::ShardGone, format!("shard {shard}")))?;
+        let request = range.request(shard, map.index);
+        let answer = connection.exchange_with(&request, &epoch, deadline, MAX_ANSWER).await;
+        self.buckets(node, answer.map_err(|error| node_error(&self.core.name_of(node), error))?)
+    }
+
+    /// Returns the times between which one node's rows of a shard lie, and about how many there are.
+    ///
+    /// # Errors
+    /// As [`Self::shard_digest`]. Nodes of earlier versions answer only other nodes.
+    pub async fn shard_span(
+        self,
+        shard: ShardId,
+        node: NodeId,
+        timeout: Duration,
+    ) -> Result<Spanned, Error> {
+        self.request(node, &Span { shard, meta_index: self.core.topology.map().index }, timeout)
+            .await
+    }
+
+    fn buckets(self, node: NodeId, answer: Reply<Digest>) -> Result<Vec<BucketDigest>, Error> {
+        let (Digested { buckets }, payload) = answer;
         split(payload, buckets as usize).ok_or_else(|| {
             let node = self.core.name_of(node);
             Error::refused(

@@ -13,9 +13,6 @@ use tokio::time::{Instant, timeout_at};
 use super::Core;
 use crate::error::Error;
 
-/// The largest answer, in bytes. It holds the largest possible list of grants or tokens.
-const MAX_ANSWER: usize = 4 << 20;
-
 impl Core {
     /// Sends the request that `request` builds from the client's map index. Skips nodes with a minor version below
     /// `minor`.
@@ -35,7 +32,7 @@ impl Core {
         let up = async { while self.pool.up().is_empty() && changes.changed().await.is_ok() {} };
         // If no node connects in time, the loop below reports that.
         let _ = timeout_at(deadline, up).await;
-        let mut failed = None;
+        let (mut failed, most) = (None, self.config.transport.max_message as usize);
         for connection in self.pool.up() {
             if connection.welcome().minor < minor {
                 let old =
@@ -44,7 +41,7 @@ impl Core {
                 continue;
             }
             let request = request(self.topology.map().index);
-            match connection.exchange(&request, Bytes::new(), deadline, MAX_ANSWER).await {
+            match connection.exchange(&request, Bytes::new(), deadline, most).await {
                 Ok(answer) => return Ok(answer),
                 Err(RequestError::Failure(failure)) => {
                     failed = Some(Error::refused(failure.code, failure.detail));

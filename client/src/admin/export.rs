@@ -1,0 +1,34 @@
+//! Exports the metadata that a backup keeps.
+//!
+//! Invariant: the export is of one index, and has every change that was complete before the call.
+
+use std::time::Duration;
+
+use quorate_protocol::{code::Code, map::NotWhole, message::MetaExport, restore::Metadata};
+
+use super::Admin;
+use crate::{cluster::current::current_map, error::Error};
+
+impl Admin<'_> {
+    /// Returns the databases with their policies, groups and fields, and the deletions, grants and token hashes.
+    ///
+    /// # Errors
+    /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and [`Code::Unsupported`] if all nodes run
+    /// an earlier version.
+    pub async fn export_metadata(self, timeout: Duration) -> Result<Metadata, Error> {
+        current_map(self.core, timeout).await?;
+        self.export(timeout).await.map(|(metadata, _)| metadata)
+    }
+
+    /// The metadata and the shards that are not whole, by a map that is at least as new as the client's.
+    pub(super) async fn export(
+        self,
+        timeout: Duration,
+    ) -> Result<(Metadata, Vec<NotWhole>), Error> {
+        let request = |meta_index| MetaExport { meta_index };
+        let (_, payload) = self.core.ask_any(MetaExport::MINOR, request, timeout).await?;
+        postcard::from_bytes(&payload).map_err(|why| {
+            Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"))
+        })
+    }
+}

@@ -1,0 +1,308 @@
+//! The metadata commands of a restore; [`quorate_protocol::restore`] describes them.
+//!
+//! Invariant: the cluster map holds all progress of a restore. Beginning it again repeats steps that change nothing, and
+//! finds the shards that are still to be loaded.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use quorate_protocol::{
+    change::{Change, Outcome, PolicySpec},
+    code::Code,
+    deletion::Deletion,
+    grant::{ClientGrants, DatabaseGrant},
+    id::{DatabaseId, NodeId, PolicyId, ShardId},
+    map::{Database, Policy, ShardPlace},
+    restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
+    token::Token,
+};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use super::Admin;
+use crate::error::Error;
+
+/// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
+const COMMAND_BYTES: usize = 256 << 10;
+
+/// A database that is being restored; see [`Admin::begin_restore`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restore {
+    /// The id of the new database.
+    pub database: DatabaseId,
+    /// Its shards, in the order of the source's policies, groups and shards.
+    pub shards: Vec<RestoredShard>,
+    source: DatabaseId,
+    durations: Vec<(PolicyId, u64)>,
+}
+
+/// A shard of a database that is being restored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RestoredShard {
+    /// The shard whose rows it gets.
+    pub source: ShardId,
+    /// The new shard.
+    pub id: ShardId,
+    /// The owner that the rows are to be sent to.
+    pub owner: NodeId,
+    /// Whether [`Admin::mark_loaded`] was called for it.
+    pub is_loaded: bool,
+}
+
+impl Admin<'_> {
+    /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` stands for the
+    /// data, such as a snapshot: only a call with the same origin continues an unfinished restore.
+    ///
+    /// Send the rows of each shard to its owner with [`Self::upload_image`] or [`Self::ingest_rows`], and call
+    /// [`Self::mark_loaded`]. The database appears under its name with [`Self::finish_restores`]. Until then it has a
+    /// [working name](quorate_protocol::restore::Unfinished), under which it can be dropped.
+    ///
+    /// # Errors
+    /// [`Code::AlreadyExists`] if a database or another restore has the name. Otherwise as [`Self::change_metadata`].
+    pub async fn begin_restore(
+        self,
+        metadata: &Metadata,
+        source: &Database,
+        name: &str,
+        origin: u64,
+    ) -> Result<Restore, Error> {
+        let default = source.policy(source.default_policy);
+        let step = RestoreStep::Begin {
+            name: name.to_owned(),
+            origin,
+            policies: source.policies.iter().map(|policy| spec_of(policy)).collect(),
+            default_policy: default.map(|policy| policy.name.clone()).unwrap_or_default(),
+            next_field: metadata.next_field,
+        };
+        let Outcome::Database(database) = self.take_step(step).await? else {
+            return Err(Error::refused(Code::Malformed, "the restore has got no database"));
+        };
+        let policies = self.policy_ids(source, database)?;
+        let mut fields = Vec::new();
+        for measurement in &source.measurements {
+            fields
+                .extend(measurement.fields.iter().map(|it| (measurement.name.clone(), it.clone())));
+        }
+        self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;
+        let groups = place(source, &policies, &self.first_owners().await?);
+        self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
+        let deletions = deletions_of(metadata, source.id, database, &policies);
+        self.take_steps(deletions, |deletions| RestoreStep::Deletions { database, deletions })
+            .await?;
+        let map = self.core.topology.map();
+        map.database(database).and_then(|new| pair(source, new)).ok_or_else(changed)
+    }
+
+    /// Records that shards have all of their rows. The cluster then makes the other copies that their policy wants.
+    ///
+    /// # Errors
+    /// As [`Self::change_metadata`].
+    pub async fn mark_loaded(self, shards: &[ShardId]) -> Result<(), Error> {
+        self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
+    }
+
+    /// Counts the shards of these restores that are not loaded, or that will get another copy on a node that is up.
+    ///
+    /// # Errors
+    /// [`Code::Unavailable`] if a shard has lost its only copy, so that the restore has to begin anew.
+    pub async fn unreplicated_shards(
+        self,
+        restores: &[Restore],
+        timeout: Duration,
+    ) -> Result<usize, Error> {
+        // The map comes first, because a new owner is lacking from the moment at which a map names it.
+        let map = self.core.topology.map();
+        let (_, not_whole) = self.export(timeout).await?;
+        let lacking: BTreeMap<_, _> = not_whole.iter().map(|it| (it.shard, &it.lacking)).collect();
+        let up = self.members_up();
+        if restores.iter().any(|restore| map.database(restore.database).is_none()) {
+            return Err(changed());
+        }
+        let is_restored =
+            |place: &ShardPlace<'_>| restores.iter().any(|it| it.database == place.database.id);
+        let mut count = 0;
+        for ShardPlace { database, policy, shard, .. } in map.shards().filter(is_restored) {
+            let lacking = lacking.get(&shard.id).map_or(&[][..], |nodes| &nodes[..]);
+            if shard.owners.iter().all(|owner| lacking.contains(owner)) {
+                let detail = format!(
+                    "shard {} has lost its only copy; run 'quorate db drop {}', and restore again",
+                    shard.id, database.name
+                );
+                return Err(Error::refused(Code::Unavailable, detail));
+            }
+            // No copy is made while one of the present owners is down.
+            let can_grow = shard.owners.iter().all(|owner| up.contains(owner));
+            let has_room = policy.missing_copies(shard) > 0 && up.len() > shard.owners.len();
+            count +=
+                usize::from(!is_loaded(shard) || can_grow && (has_room || !lacking.is_empty()));
+        }
+        Ok(count)
+    }
+
+    /// Gives restored databases their names and their retention, all at once.
+    ///
+    /// With `access`, a cluster that [is new](quorate_protocol::restore::is_new) gets the tokens and grants of that
+    /// metadata. In any other cluster, only the tokens and clients that still exist get their rights in these databases
+    /// back, so no revoked token returns.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] while a shard is not loaded. Otherwise as [`Self::change_metadata`].
+    pub async fn finish_restores(
+        self,
+        restores: &[Restore],
+        access: Option<&Metadata>,
+    ) -> Result<(), Error> {
+        let renumber = |rights: &[DatabaseGrant]| -> Vec<DatabaseGrant> {
+            let of = |restore: &Restore| {
+                let right = rights.iter().find(|right| right.database == restore.source)?;
+                Some(DatabaseGrant { database: restore.database, ..*right })
+            };
+            restores.iter().filter_map(of).collect()
+        };
+        let (mut grants, mut tokens) = (Vec::new(), Vec::new());
+        for entry in access.map_or(&[][..], |metadata| &metadata.grants) {
+            let databases = renumber(&entry.databases);
+            grants.push(ClientGrants { databases, ..ClientGrants::clone(entry) });
+        }
+        for token in access.map_or(&[][..], |metadata| &metadata.tokens) {
+            tokens.push(Token { databases: renumber(&token.databases), ..Token::clone(token) });
+        }
+        let databases = restores.iter().map(|restore| restore.database).collect();
+        let durations = restores.iter().flat_map(|restore| restore.durations.clone()).collect();
+        let step = RestoreStep::Finish { databases, durations, grants, tokens };
+        self.take_step(step).await.map(drop)
+    }
+
+    async fn take_step(self, step: RestoreStep) -> Result<Outcome, Error> {
+        self.change_metadata(Change::Restore { step }).await
+    }
+
+    /// Sends a list in as many commands as it needs.
+    async fn take_steps<T: Serialize>(
+        self,
+        items: Vec<T>,
+        step: impl Fn(Vec<T>) -> RestoreStep,
+    ) -> Result<(), Error> {
+        for list in split(items) {
+            self.take_step(step(list)).await?;
+        }
+        Ok(())
+    }
+
+    /// The ids of the new database's policies, by those of the source.
+    fn policy_ids(self, source: &Database, new: DatabaseId) -> Result<PolicyIds, Error> {
+        let map = self.core.topology.map();
+        let new = map.database(new).ok_or_else(changed)?;
+        let ids = source
+            .policies
+            .iter()
+            .map(|policy| new.policy_named(Some(&policy.name)).map(|found| (policy.id, found.id)));
+        ids.collect::<Option<_>>().ok_or_else(changed)
+    }
+
+    /// The members that are up, ascending.
+    fn members_up(self) -> Vec<NodeId> {
+        let (map, live) = (self.core.topology.map(), self.core.live());
+        map.active_nodes().map(|node| node.id).filter(|node| live.contains(node)).collect()
+    }
+
+    /// The members that can take the first copies of shards.
+    async fn first_owners(self) -> Result<Vec<NodeId>, Error> {
+        self.core.first_dials(Instant::now() + self.core.config.connect_timeout).await;
+        let up = self.members_up();
+        if up.is_empty() { Err(Error::refused(Code::Unavailable, "no node is up")) } else { Ok(up) }
+    }
+}
+
+type PolicyIds = BTreeMap<PolicyId, PolicyId>;
+
+fn changed() -> Error {
+    let detail = "the database was dropped or changed during its restore; see 'quorate db ls'";
+    Error::refused(Code::DatabaseNotFound, detail)
+}
+
+fn spec_of(policy: &Policy) -> PolicySpec {
+    let Policy { duration, group_duration, replication, .. } = *policy;
+    PolicySpec { name: policy.name.clone(), duration, group_duration, replication }
+}
+
+/// The groups of a database, with their shards dealt out to the nodes in turn.
+fn place(source: &Database, policies: &PolicyIds, nodes: &[NodeId]) -> Vec<RestoredGroup> {
+    let (mut turns, mut groups) = (nodes.iter().copied().cycle(), Vec::new());
+    for old in &source.policies {
+        let Some(&policy) = policies.get(&old.id) else { continue };
+        for group in &old.groups {
+            let owners = turns.by_ref().take(group.shards.len()).collect();
+            groups.push(RestoredGroup { policy, start: group.start, end: group.end, owners });
+        }
+    }
+    groups
+}
+
+/// The deletions of a database, with the ids of the new one. Those of dropped policies cover nothing any more.
+fn deletions_of(
+    metadata: &Metadata,
+    source: DatabaseId,
+    database: DatabaseId,
+    policies: &PolicyIds,
+) -> Vec<Deletion> {
+    let renumber = |old: &Deletion| {
+        let mut new = old.clone();
+        new.request.database = database;
+        if let Some(policy) = &mut new.request.predicate.policy {
+            *policy = *policies.get(policy)?;
+        }
+        Some(new)
+    };
+    let of_source = metadata.deletions.iter().filter(|it| it.request.database == source);
+    of_source.filter_map(renumber).collect()
+}
+
+/// Pairs the shards of a database with those of its restored copy. Returns `None` if the copy lacks some.
+fn pair(source: &Database, new: &Database) -> Option<Restore> {
+    let (mut shards, mut durations) = (Vec::new(), Vec::new());
+    for old in &source.policies {
+        let policy = new.policy_named(Some(&old.name))?;
+        durations.push((policy.id, old.duration));
+        for group in &old.groups {
+            let copies = &policy.group_at(group.start)?.shards;
+            for (at, source) in group.shards.iter().enumerate() {
+                let shard = copies.get(at)?;
+                let (owner, is_loaded) = (*shard.owners.first()?, is_loaded(shard));
+                shards.push(RestoredShard { source: source.id, id: shard.id, owner, is_loaded });
+            }
+        }
+    }
+    Some(Restore { database: new.id, shards, source: source.id, durations })
+}
+
+/// Splits a list into parts of about [`COMMAND_BYTES`].
+fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
+    let (mut lists, mut room): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
+    for item in items {
+        let bytes = postcard::to_allocvec(&item).map_or(0, |encoded| encoded.len());
+        match lists.last_mut().filter(|_| bytes <= room) {
+            Some(list) => list.push(item),
+            None => {
+                lists.push(vec![item]);
+                room = COMMAND_BYTES;
+            }
+        }
+        room = room.saturating_sub(bytes);
+    }
+    lists
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_is_split_by_size_and_keeps_its_order() {
+        let sizes = [100_000, 100_000, 100_000, 2 * COMMAND_BYTES, 1, 1];
+        let items = Vec::from(sizes.map(|bytes| "x".repeat(bytes)));
+        let lists = split(items.clone());
+        assert_eq!(lists.iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1, 2]);
+        assert_eq!(lists.concat(), items);
+        assert!(split(Vec::<u8>::new()).is_empty());
+    }
+}
