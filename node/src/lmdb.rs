@@ -28,8 +28,8 @@ use heed::{
 
 pub use self::error::EnvError;
 pub(crate) use self::{
-    audit::Audit,
-    files::{is_uninitialized, read_through},
+    audit::{Audit, last_commits},
+    files::{allocate, is_uninitialized, read_through},
 };
 use crate::disk::is_full;
 

@@ -19,6 +19,7 @@
 //! | `build` | builds a run, for `write` and `compact` |
 //! | `read` | scans, selections, lists of names, and digests |
 //! | `verify`, `damage` | find damage, and remove it so that repair can follow |
+//! | `image` | sends and receives the file of a finished shard |
 //! | [`retention`] | deletes dropped shards |
 //!
 //! Formats: `SPEC.md`, section 17.
@@ -61,6 +62,7 @@ mod damage;
 mod error;
 pub mod fault;
 mod format;
+mod image;
 mod read;
 pub mod retention;
 mod store;
@@ -89,6 +91,7 @@ pub use self::{
     write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
 };
 pub(crate) use self::{
+    image::{ImageHome, Incoming},
     read::{
         first_pages::{FirstPage, Wanted},
         list::Listing,

@@ -296,6 +296,15 @@ impl Audit {
     }
 }
 
+/// The bytes of the two meta pages that describe the last commits. Each commit changes them.
+pub(crate) fn last_commits(file: &File) -> io::Result<Vec<u8>> {
+    let mut both = vec![0; 2 * page::META_BYTES];
+    let (even, odd) = both.split_at_mut(page::META_BYTES);
+    file.read_exact_at(even, 0)?;
+    file.read_exact_at(odd, Meta::parse(even).map_or(0, |meta| meta.page_bytes as u64))?;
+    Ok(both)
+}
+
 /// The two meta pages, the newer one first. Commits alternate between them.
 fn metas(file: &File, path: &Path) -> Result<[Meta; 2], EnvError> {
     let damaged = || EnvError::Damaged {

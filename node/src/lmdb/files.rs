@@ -69,7 +69,7 @@ pub(super) fn renew_lock(path: &Path, readers: u32) -> io::Result<()> {
 
 /// Allocates disk space for a range of a file, also after its end, without changing its length or content. It does
 /// nothing on file systems that do not support this.
-pub(super) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
+pub(crate) fn allocate(file: &File, from: u64, bytes: u64) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, from, bytes) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
         done => Ok(done?),

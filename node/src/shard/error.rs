@@ -81,6 +81,20 @@ pub enum ShardError {
         /// The maximum number of buckets.
         limit: usize,
     },
+    /// The file of a shard has changed while it was being sent.
+    #[error("the file of shard {0} has changed during its transfer; begin again")]
+    ImageChanged(ShardId),
+    /// A received file is damaged, or does not belong into its shard. The shard is unchanged.
+    #[error("the file for shard {shard} is refused: {why}")]
+    BadImage {
+        /// The shard.
+        shard: ShardId,
+        /// What is wrong with the file.
+        why: String,
+    },
+    /// A received file would replace stored rows.
+    #[error("shard {0} has rows already, which a file never replaces")]
+    NotEmpty(ShardId),
     /// The store was closed, or one of its tasks panicked.
     #[error("the shard store is closed")]
     Closed,

@@ -7,6 +7,7 @@
 //!
 //! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the cheap checks before a
 //! shard is used, [`certify`] handles shards without a checksum, and [`background`] verifies all shards regularly.
+//! [`image`] checks a file that travels to another shard.
 
 use std::path::Path;
 
@@ -26,6 +27,7 @@ use crate::lmdb::{Environment, read_through};
 
 pub(super) mod background;
 mod certify;
+pub(super) mod image;
 mod precheck;
 pub(super) mod report;
 mod runs;

@@ -21,6 +21,8 @@ const MARKER: &str = "format";
 const MARKER_DRAFT: &str = "format.new";
 const MAGIC: &[u8; 8] = b"QSHARD\r\n";
 const DROPPED: &str = "dropped";
+/// The extension of a directory with a file that is being received.
+pub(crate) const INCOMING: &str = "incoming";
 
 /// The directory of a shard.
 pub(crate) fn path(root: &Path, shard: ShardId) -> PathBuf {
@@ -41,14 +43,14 @@ pub(crate) fn sync(path: &Path) -> Result<(), ShardError> {
     File::open(path).and_then(|dir| dir.sync_all()).map_err(io_error("sync", path))
 }
 
-/// The shards that have a directory, ascending. It also finishes removals that a crash has interrupted.
+/// The shards that have a directory, ascending. It also removes what interrupted removals and uploads have left.
 pub(crate) fn list(root: &Path) -> Result<Vec<ShardId>, ShardError> {
     fs::create_dir_all(root).map_err(io_error("create", root))?;
     let mut shards = Vec::new();
     for entry in fs::read_dir(root).map_err(io_error("list", root))? {
         let entry = entry.map_err(io_error("list", root))?;
         let (name, path) = (entry.file_name(), entry.path());
-        if path.extension().is_some_and(|extension| extension == DROPPED) {
+        if path.extension().is_some_and(|extension| extension == DROPPED || extension == INCOMING) {
             delete(&path)?;
         } else if let Some(id) = name.to_str().and_then(|name| name.parse().ok()) {
             shards.push(ShardId(id));

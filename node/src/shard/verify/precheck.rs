@@ -115,7 +115,7 @@ impl OpenShard {
 }
 
 /// Compares the tables with their checksum. Without one, it verifies them from the phase `from` on.
-fn check_tables(env: &Env, path: &Path, from: Phase) -> Result<(), ShardError> {
+pub(super) fn check_tables(env: &Env, path: &Path, from: Phase) -> Result<(), ShardError> {
     let compared =
         env.read_long(|txn, tables| checksum::matches(txn, tables).map_err(|e| env.wrap(e)));
     if let Some(matches) = compared? {

@@ -26,6 +26,7 @@ pub(super) struct RunsCheck {
     /// If set, only the blocks after this one are checked, and only in the runs that exist at the first page.
     behind: Option<BlockKey>,
     last_run: Option<u32>,
+    skips_values: bool,
 }
 
 /// The check of one run, with its totals so far.
@@ -44,12 +45,19 @@ struct RunCheck {
     report: VerifyReport,
     /// The first blocks were skipped, so the totals cannot be compared.
     is_partial: bool,
+    /// Only the times and versions of each block are decoded. Its checksum covers the values all the same.
+    skips_values: bool,
 }
 
 impl RunsCheck {
     /// Continues an earlier check. Runs that are written later are left out: their rows have just been checked.
     pub(super) fn behind(block: BlockKey) -> Self {
         Self { behind: Some(block), ..Self::default() }
+    }
+
+    /// Checks everything but the encoding of the values.
+    pub(super) fn without_values() -> Self {
+        Self { skips_values: true, ..Self::default() }
     }
 
     /// The last block that was checked in the current run, if that run has shown no problem.
@@ -86,7 +94,10 @@ impl RunsCheck {
                 let Some(run) = self.next_run(state) else {
                     return Ok(true);
                 };
-                let new = RunCheck::new(txn, tables, run)?;
+                let new = RunCheck {
+                    skips_values: self.skips_values,
+                    ..RunCheck::new(txn, tables, run)?
+                };
                 match self.behind.filter(|block| block.run == run) {
                     Some(after) => RunCheck { after, is_partial: true, ..new },
                     None => new,
@@ -129,6 +140,7 @@ impl RunCheck {
             times: (i64::MAX, i64::MIN),
             report,
             is_partial: false,
+            skips_values: false,
         })
     }
 
@@ -180,7 +192,7 @@ impl RunCheck {
         bytes: &[u8],
     ) -> heed::Result<()> {
         let read = View::parse(bytes).and_then(|view| {
-            let group = view.decode(self.versions.as_ref(), &|_| true)?;
+            let group = view.decode(self.versions.as_ref(), &|_| !self.skips_values)?;
             Ok((view, group))
         });
         let (view, group) = match read {

@@ -1,0 +1,155 @@
+//! Reads the file of a finished shard, its *image*, for a backup or for another node. [`receive`] installs such a file.
+//!
+//! Invariants: reading an image takes no lock and keeps no state, so it holds up no fold, compaction or deletion. A stamp
+//! names one state of the file instead. It changes with every commit and when the file is replaced, and it is compared
+//! after each read. So all pieces that are returned for one stamp belong to one file, which was verified.
+
+mod receive;
+
+use std::{
+    fs::File,
+    io,
+    os::unix::fs::{FileExt, MetadataExt},
+    path::Path,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::{ShardId, Version},
+    message::{IMAGE_PIECE, Image, ImageStamp},
+};
+use xxhash_rust::xxh3::{Xxh3Default, xxh3_64};
+
+pub(crate) use self::receive::{ImageHome, Incoming};
+use super::{
+    DigestFilter, Inner, ScanError, ShardError, ShardStore, format::directory::io_error,
+    store::slot::Slot, verify::image::BlockCheck,
+};
+use crate::lmdb;
+
+const DATA: &str = "data.mdb";
+
+impl ShardStore {
+    /// Verifies and describes the file of a shard that has had its dense pass. Returns `None` if the shard has had none,
+    /// if the file lacks some of its rows, or if it changes meanwhile.
+    ///
+    /// # Errors
+    /// The file is damaged, which also starts its repair.
+    pub(crate) async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
+        let store = self.clone();
+        let described = self.repair_worker().run(move || store.describe_now(shard)).await;
+        described.map_err(ShardError::from)?
+    }
+
+    fn describe_now(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
+        let inner = &self.inner;
+        let Some(slot) = inner.slot(shard) else { return Ok(None) };
+        let Some((stamp, highest_version)) = inner.finished_file(&slot)? else { return Ok(None) };
+        let sum = checksum(&inner.open.path(shard).join(DATA));
+        let checked = sum.and_then(|sum| Ok((sum, inner.has_intact_blocks(&slot)?)));
+        let digests = self.digest(shard, DigestFilter::default());
+        // A file that has changed meanwhile explains any failure.
+        if inner.finished_file(&slot)? != Some((stamp, highest_version)) {
+            return Ok(None);
+        }
+        let ((bytes, checksum), is_intact) = checked?;
+        if !is_intact {
+            inner.note_damaged_blocks(shard);
+            let (path, why) = (inner.open.path(shard), "a block is damaged");
+            return Err(ShardError::BadDirectory { path, why }.into());
+        }
+        let (values, digest) = digests?.first().map_or((0, 0), |all| (all.cells, all.digest));
+        Ok(Some(Image { stamp, bytes, checksum, values, digest, highest_version }))
+    }
+
+    /// Reads a piece of an image.
+    ///
+    /// # Errors
+    /// [`ShardError::ImageChanged`] if the file no longer has this stamp.
+    pub(crate) async fn read_image(
+        &self,
+        shard: ShardId,
+        stamp: ImageStamp,
+        (offset, length): (u64, u32),
+    ) -> Result<Bytes, ShardError> {
+        let path = self.inner.open.path(shard).join(DATA);
+        let read = move || {
+            let file = File::open(&path).map_err(|error| match error.kind() {
+                io::ErrorKind::NotFound => ShardError::ImageChanged(shard),
+                _ => io_error("open", &path)(error),
+            })?;
+            let mut piece = vec![0; length.min(IMAGE_PIECE) as usize];
+            let read = file.read_exact_at(&mut piece, offset);
+            // A file that was replaced is truncated, so it may have no stamp at all.
+            if !stamp_of(&file).is_ok_and(|now| now == stamp) {
+                return Err(ShardError::ImageChanged(shard));
+            }
+            read.map(|()| piece.into()).map_err(io_error("read", &path))
+        };
+        self.repair_worker().run(read).await?
+    }
+}
+
+impl Inner {
+    /// The stamp and the highest version of a shard's file, if it has a dense run and all rows of the shard.
+    fn finished_file(&self, slot: &Slot) -> Result<Option<(ImageStamp, Version)>, ShardError> {
+        if let Some(poisoned) = slot.poisoned() {
+            return Err(poisoned);
+        }
+        // Fresh batches are looked at first, because a concurrent fold moves rows from them into the file.
+        if slot.fresh().first().is_some() || slot.is_lacking() || slot.has_damaged_blocks() {
+            return Ok(None);
+        }
+        let pinned = self.open.pin(slot.id).map_err(|error| self.stop_if_damaged(slot, error));
+        let Some(shard) = pinned? else { return Ok(None) };
+        let path = shard.path.join(DATA);
+        let stamp = File::open(&path).and_then(|file| stamp_of(&file));
+        let (stamp, state) = (stamp.map_err(io_error("read", &path))?, shard.state()?);
+        let is_finished =
+            state.runs.iter().any(|run| run.dense) && state.runs.iter().all(|run| !run.damaged);
+        Ok(is_finished.then_some((stamp, state.highest_version)))
+    }
+
+    /// Checks a shard's file as its receiver will, so that no backup keeps a file that cannot be restored. Damaged
+    /// tables are an error. The shard is pinned anew for each page, so that a compaction can replace the file.
+    fn has_intact_blocks(&self, slot: &Slot) -> Result<bool, ShardError> {
+        let pin = || self.open.pin(slot.id)?.ok_or(ShardError::Gone(slot.id));
+        let tables = pin()?.check_for_image();
+        tables.map_err(|error| self.stop_if_damaged(slot, error))?;
+        let mut blocks = BlockCheck::new();
+        loop {
+            if self.cancel.is_cancelled() {
+                return Err(ShardError::Closed);
+            }
+            if let Some(report) = blocks.step(&pin()?.env)? {
+                return Ok(report.is_good());
+            }
+        }
+    }
+}
+
+/// Each commit changes a meta page. The inode tells a replacement from the file that it replaces, and the time notices
+/// pages that an unfinished commit has written.
+fn stamp_of(file: &File) -> io::Result<ImageStamp> {
+    let (mut state, found) = (lmdb::last_commits(file)?, file.metadata()?);
+    let numbers = [found.ino(), found.len(), found.mtime() as u64, found.mtime_nsec() as u64];
+    state.extend(numbers.into_iter().flat_map(u64::to_le_bytes));
+    Ok(xxh3_64(&state).to_le_bytes())
+}
+
+/// The length and the XXH3-128 of a file. Reading it also finds bad sectors before LMDB maps them.
+fn checksum(path: &Path) -> Result<(u64, u128), ShardError> {
+    let file = File::open(path).map_err(io_error("open", path))?;
+    let (mut piece, mut hasher, mut bytes) = (vec![0; 256 << 10], Xxh3Default::new(), 0);
+    loop {
+        match file.read_at(&mut piece, bytes) {
+            Ok(0) => return Ok((bytes, hasher.digest128())),
+            Ok(read) => {
+                hasher.update(&piece[..read]);
+                bytes += read as u64;
+            }
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(io_error("read", path)(error)),
+        }
+    }
+}

@@ -1,0 +1,314 @@
+//! Receives the file of a shard into a directory beside the shards, verifies it, and moves it into place.
+//!
+//! Invariants: the file is untrusted. LMDB maps it only after an audit of its pages, and no piece can be written once its
+//! verification has begun. One rename makes it live, and only in a shard without a run; fresh batches stay and are folded
+//! into the new file. So after a crash the shard has all rows of the image or none. The next start removes leftovers.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+    sync::{
+        Arc, PoisonError, RwLock,
+        atomic::{AtomicU64, Ordering},
+    },
+    thread,
+};
+
+use bytes::Bytes;
+use heed::RoTxn;
+use quorate_protocol::{
+    hash::series_hash,
+    id::{FieldId, Sequence, ShardId, Version},
+    map::Field,
+    point::key::is_series_key,
+};
+
+use super::{DATA, checksum};
+use crate::{
+    disk::is_full,
+    executor::Executor,
+    lmdb::{self, EnvError},
+    shard::{
+        Config, Inner, ShardError, ShardStore,
+        fault::Step,
+        format::{
+            block::View,
+            directory::{self, io_error},
+            markers,
+            run::BlockKey,
+            state::{self, StateRecord},
+        },
+        store::handle::{OpenShard, Tables},
+        verify::image::open_received,
+    },
+};
+
+/// The file is synced after this many bytes, because one large sync at the end would delay those of the journal.
+const SYNC_BYTES: u64 = 8 << 20;
+
+/// Makes the names of directories unique, because a directory may still be there when its shard begins another upload.
+static RECEIVED: AtomicU64 = AtomicU64::new(0);
+
+/// A file that is being received. Dropping it deletes the file.
+pub(crate) struct Incoming {
+    shard: ShardId,
+    directory: PathBuf,
+    bytes: u64,
+    /// Writers of pieces hold this lock shared. The verification takes the file out.
+    file: RwLock<Option<File>>,
+    executor: Executor,
+    config: Config,
+}
+
+/// What the rows of a shard must agree with.
+pub(crate) struct ImageHome {
+    /// The number of shards in the group, and this shard's position among them.
+    pub(crate) shards: usize,
+    pub(crate) index: usize,
+    /// The fields of the database. Dropped fields are `None`; the file may still have their values.
+    pub(crate) fields: BTreeMap<FieldId, Option<Field>>,
+}
+
+/// A received file that has passed all checks.
+pub(crate) struct VerifiedImage {
+    incoming: Arc<Incoming>,
+    /// The earliest and the latest time.
+    pub(crate) times: (i64, i64),
+    /// No row has a higher version.
+    pub(crate) highest: Version,
+}
+
+impl ShardStore {
+    /// Whether a shard has stored rows, so that it takes no image.
+    pub(crate) fn has_runs(&self, shard: ShardId) -> bool {
+        self.inner.slot(shard).is_some_and(|slot| slot.stored().runs > 0)
+    }
+
+    /// Reserves disk space for an image of `bytes`.
+    ///
+    /// # Errors
+    /// The disk is full, or has failed.
+    pub(crate) async fn receive_image(
+        &self,
+        shard: ShardId,
+        bytes: u64,
+    ) -> Result<Arc<Incoming>, ShardError> {
+        let inner = Arc::clone(&self.inner);
+        self.inner.executor.run(move || inner.receive_image(shard, bytes).map(Arc::new)).await?
+    }
+
+    /// Writes a piece of an image.
+    ///
+    /// # Errors
+    /// The piece lies outside of the file, the upload has ended, or the disk has failed.
+    pub(crate) async fn write_image(
+        &self,
+        incoming: Arc<Incoming>,
+        offset: u64,
+        piece: Bytes,
+    ) -> Result<(), ShardError> {
+        self.repair_worker().run(move || incoming.write(offset, &piece)).await?
+    }
+
+    /// Ends the writing of an image, verifies it, and makes it durable.
+    ///
+    /// # Errors
+    /// [`ShardError::BadImage`] if the file is damaged or does not belong into its shard.
+    pub(crate) async fn verify_image(
+        &self,
+        incoming: Arc<Incoming>,
+        expected: u128,
+        home: ImageHome,
+    ) -> Result<VerifiedImage, ShardError> {
+        let inner = Arc::clone(&self.inner);
+        let verify = move || match inner.verify_image(&incoming, expected, &home) {
+            Ok((times, highest)) => Ok(VerifiedImage { incoming, times, highest }),
+            Err(error) => Err(incoming.blame(error)),
+        };
+        self.repair_worker().run(verify).await?
+    }
+
+    /// Makes an image the file of its shard. The caller has checked its times and versions against the map.
+    ///
+    /// # Errors
+    /// [`ShardError::NotEmpty`], or the shard was dropped or takes no writes.
+    pub(crate) async fn install_image(&self, image: VerifiedImage) -> Result<(), ShardError> {
+        let inner = Arc::clone(&self.inner);
+        self.inner.executor.run(move || inner.install_image(&image)).await?
+    }
+}
+
+impl Inner {
+    fn receive_image(&self, shard: ShardId, bytes: u64) -> Result<Incoming, ShardError> {
+        let number = RECEIVED.fetch_add(1, Ordering::Relaxed);
+        let extension = format!("{number}.{}", directory::INCOMING);
+        let directory = self.open.path(shard).with_extension(extension);
+        let (executor, config) = (self.executor, self.config);
+        let mut incoming =
+            Incoming { shard, directory, bytes, file: RwLock::default(), executor, config };
+        let create = || {
+            fs::create_dir(&incoming.directory)?;
+            let file = File::create_new(incoming.directory.join(DATA))?;
+            lmdb::allocate(&file, 0, bytes.max(1)).map(|()| file)
+        };
+        let file = create().map_err(|error| incoming.write_error(error))?;
+        incoming.file = RwLock::new(Some(file));
+        Ok(incoming)
+    }
+
+    /// Returns the range of times and the highest version of the file.
+    fn verify_image(
+        &self,
+        incoming: &Incoming,
+        expected: u128,
+        home: &ImageHome,
+    ) -> Result<((i64, i64), Version), ShardError> {
+        let file = incoming.file.write().unwrap_or_else(PoisonError::into_inner).take();
+        let file = file.ok_or_else(|| incoming.refuse("its upload has ended"))?;
+        let directory = &incoming.directory;
+        if checksum(&directory.join(DATA))? != (incoming.bytes, expected) {
+            return Err(incoming.refuse("it does not match its checksum"));
+        }
+        let (env, state) = open_received(directory, &|| self.cancel.is_cancelled())?;
+        let foreign = env.read(|txn, tables| {
+            home.find_foreign(txn, tables, &state).map_err(|error| env.wrap(error))
+        });
+        if let Some(why) = foreign? {
+            return Err(incoming.refuse(why));
+        }
+        drop(env);
+        let times = state.runs.iter().map(|run| (run.min_time, run.max_time));
+        let times = times.reduce(|all, one| (all.0.min(one.0), all.1.max(one.1)));
+        let times = times.ok_or_else(|| incoming.refuse("it has no rows"))?;
+        self.probe.at(Step::Commit)?;
+        // The file counts the records of another journal. With that count, the shard would skip some of this node's.
+        let highest = state.highest_version;
+        let record = StateRecord { applied: Sequence(0), ..state }.encode();
+        OpenShard::open_draft(directory.clone(), self.config, 0)?
+            .write(|txn, [.., states]| states.put(txn, state::KEY, &record))?;
+        file.sync_all().map_err(|error| incoming.write_error(error))?;
+        self.probe.at(Step::Committed)?;
+        Ok((times, highest))
+    }
+
+    fn install_image(&self, image: &VerifiedImage) -> Result<(), ShardError> {
+        let Incoming { shard, ref directory, .. } = *image.incoming;
+        let slot = self.slot_or_new(shard).ok_or(ShardError::Gone(shard))?;
+        if self.recover_unread(&slot)? {
+            self.publish_released();
+        }
+        let (_compaction, _writer) = (slot.begin_merge()?, slot.lock_writes()?);
+        if !self.open.pin_or_create(shard)?.state()?.runs.is_empty() {
+            return Err(ShardError::NotEmpty(shard));
+        }
+        markers::note_stored(&self.open.marker(shard))?;
+        self.highest_version.fetch_max(image.highest.0, Ordering::Relaxed);
+        let path = self.open.path(shard);
+        let replaced = self.open.replace(shard, || self.move_file(directory, &path));
+        // The rename may have happened in spite of an error.
+        let noted = self.note_run(&slot);
+        if !replaced? {
+            return Err(io_error("replace", &path)(io::ErrorKind::ResourceBusy.into()));
+        }
+        metrics::counter!("quorate_shard_images_installed_total").increment(1);
+        noted
+    }
+
+    fn move_file(&self, from: &Path, to: &Path) -> Result<(), ShardError> {
+        self.probe.at(Step::Replace)?;
+        fs::rename(from.join(DATA), to.join(DATA)).map_err(io_error("rename", from))?;
+        self.probe.at(Step::Replaced)?;
+        directory::sync(to)
+    }
+}
+
+impl ImageHome {
+    /// Describes a series or a field of the file that does not belong into the shard, if there is one.
+    fn find_foreign(
+        &self,
+        txn: &RoTxn<'_>,
+        [runs, _, ids, ..]: &Tables,
+        state: &StateRecord,
+    ) -> heed::Result<Option<String>> {
+        for entry in ids.iter(txn)? {
+            let (_, key) = entry?;
+            let position = series_hash(key) % self.shards.max(1) as u64;
+            if !is_series_key(key) || position != self.index as u64 {
+                return Ok(Some(format!("{} is no series of this shard", key.escape_ascii())));
+            }
+        }
+        for entry in runs.iter(txn)? {
+            let (key, block) = entry?;
+            let is_live = |key: BlockKey| key.series > 0 && state.is_live(key.run);
+            if !BlockKey::decode(key).is_some_and(is_live) {
+                continue;
+            }
+            let Ok(view) = View::parse(block) else { return Ok(Some("a block is damaged".into())) };
+            for head in view.heads() {
+                let is_same = |field: &Field| field.name == head.name && field.kind == head.kind;
+                if !self.fields.get(&head.field).is_some_and(|it| it.as_ref().is_none_or(is_same)) {
+                    let name = head.name.escape_ascii();
+                    return Ok(Some(format!("its field '{name}' is no field of this database")));
+                }
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Incoming {
+    pub(crate) const fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    fn write(&self, offset: u64, piece: &[u8]) -> Result<(), ShardError> {
+        let end = offset.checked_add(piece.len() as u64).filter(|end| *end <= self.bytes);
+        let end = end.ok_or_else(|| self.refuse("it is longer than was announced"))?;
+        let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
+        let file = file.as_ref().ok_or_else(|| self.refuse("its upload has ended"))?;
+        let mut written = file.write_all_at(piece, offset);
+        if offset / SYNC_BYTES != end / SYNC_BYTES {
+            written = written.and_then(|()| file.sync_data());
+        }
+        written.map_err(|error| self.write_error(error))
+    }
+
+    fn refuse(&self, why: impl Into<String>) -> ShardError {
+        ShardError::BadImage { shard: self.shard, why: why.into() }
+    }
+
+    /// Turns an error that describes damage into a refusal of the image, because no shard of this node is damaged.
+    fn blame(&self, error: ShardError) -> ShardError {
+        match error {
+            ShardError::BadDirectory { why, .. } => self.refuse(why),
+            ShardError::Env(EnvError::Damaged { why, .. }) => self.refuse(why),
+            other if other.is_damage() && !other.is_unreadable() => self.refuse(other.to_string()),
+            other => other,
+        }
+    }
+
+    fn write_error(&self, error: io::Error) -> ShardError {
+        if is_full(&error) {
+            return EnvError::Full { path: self.directory.clone(), cause: "the disk is full" }
+                .into();
+        }
+        io_error("write", &self.directory)(error)
+    }
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        let (path, config) = (std::mem::take(&mut self.directory), self.config);
+        // If the deletion fails or cannot begin, the next start removes the directory.
+        let delete = move || drop(directory::delete_gradually(&path, &config, thread::sleep));
+        match self.executor {
+            Executor::Inline => delete(),
+            Executor::Thread => {
+                drop(thread::Builder::new().name("delete".to_owned()).spawn(delete))
+            }
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! The checks of a file that travels between shards. Its sender and its receiver run the same ones.
+//!
+//! Invariant: every byte that a read can reach is checked. The pages pass the audit, the tables match their checksum,
+//! and each block matches its own checksum, its key and the state record. Only the decoding of values is left out: it
+//! would take several times as long as the transfer, and every read checks the values that it decodes.
+
+use std::path::Path;
+
+use super::{
+    Env, Phase, Progress, VerifyReport,
+    precheck::{check_tables, damaged, open_closed},
+    runs::RunsCheck,
+    tables::IdsCheck,
+};
+use crate::shard::{
+    error::ShardError,
+    format::state::{self, StateRecord},
+    store::handle::OpenShard,
+};
+
+/// Checks the blocks of all live runs, one page at a time.
+pub(in crate::shard) struct BlockCheck(Progress);
+
+impl BlockCheck {
+    pub(in crate::shard) fn new() -> Self {
+        Self(Progress { phase: Phase::Runs(RunsCheck::without_values()), ..Progress::default() })
+    }
+
+    /// Checks one more page. Returns the report after the last page.
+    pub(in crate::shard) fn step(&mut self, env: &Env) -> Result<Option<VerifyReport>, ShardError> {
+        self.0.step(env, &|_| false)?;
+        let is_done = !matches!(self.0.phase, Phase::Runs(_));
+        Ok(is_done.then(|| std::mem::take(&mut self.0.report)))
+    }
+}
+
+impl OpenShard {
+    /// Checks the pages and the tables of a file that is about to be sent.
+    pub(in crate::shard) fn check_for_image(&self) -> Result<(), ShardError> {
+        self.env.audit(|_| true)?;
+        check_tables(&self.env, &self.path, Phase::Ids(IdsCheck::default()))
+    }
+}
+
+/// Checks the file in a directory that no shard uses, and opens it for reading.
+pub(in crate::shard) fn open_received(
+    path: &Path,
+    is_cancelled: &dyn Fn() -> bool,
+) -> Result<(Env, StateRecord), ShardError> {
+    let (env, audit) = open_closed(path, false)?.ok_or_else(|| damaged(path, "it is empty"))?;
+    audit.check_large(|_| true)?;
+    let state =
+        env.read(|txn, tables| state::read(txn, tables).map_err(|error| env.wrap(error)))?;
+    let state = state.ok_or_else(|| damaged(path, "its state record is damaged"))?;
+    check_tables(&env, path, Phase::Ids(IdsCheck::default()))?;
+    let mut blocks = BlockCheck::new();
+    while !is_cancelled() {
+        let Some(report) = blocks.step(&env)? else { continue };
+        if !report.is_good() || state.runs.iter().any(|run| run.damaged) {
+            return Err(damaged(path, "a block is damaged"));
+        }
+        return Ok((env, state));
+    }
+    Err(ShardError::Closed)
+}
