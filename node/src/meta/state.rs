@@ -15,6 +15,7 @@ mod lose;
 mod nodes;
 mod policies;
 mod replace;
+mod restore;
 mod tokens;
 mod truncate;
 mod whole;
@@ -101,6 +102,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::Lose { node, shards } => lose::lose(map, *node, shards),
         Change::AddOwners { shards } => Ok(add_owners::add_owners(map, shards)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
+        Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

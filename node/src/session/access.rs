@@ -139,6 +139,7 @@ pub const CHANGES: &[Rule] = &[
     change(33, "EndGroup", Who::Nodes, Grant::None),
     // Admins ask for a deletion with the op `Delete`, which chooses its version.
     change(34, "Delete", Who::Nodes, Grant::None),
+    change(35, "Restore", ADMIN, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

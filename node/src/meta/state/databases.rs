@@ -12,7 +12,7 @@ use quorate_protocol::{
     map::{ClusterMap, Database},
 };
 
-use super::{Refusal, check_name, grants, policies, refuse, take_id, tokens};
+use super::{Refusal, check_name, grants, policies, refuse, restore, take_id, tokens};
 
 pub(super) fn create(
     map: &mut ClusterMap,
@@ -21,6 +21,7 @@ pub(super) fn create(
 ) -> Result<Outcome, Refusal> {
     check_name("database", name)?;
     let spec = policies::normal(spec)?;
+    restore::check_unreserved(map, name)?;
     if let Some(database) = map.database_named(name) {
         let same = database
             .policy(database.default_policy)

@@ -54,7 +54,7 @@ pub(super) fn register(
     })
 }
 
-fn register_one(
+pub(super) fn register_one(
     database: &mut Database,
     next: &mut NextIds,
     new: &NewField,

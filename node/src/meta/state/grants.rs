@@ -108,6 +108,10 @@ fn check(client: &str, access: Access) -> Result<(), Refusal> {
     if access.is_none() {
         return Err(refuse(Code::Invalid, "neither read nor write"));
     }
+    check_client(client)
+}
+
+pub(super) fn check_client(client: &str) -> Result<(), Refusal> {
     if client == OTHERS { Ok(()) } else { check_name("client", client) }
 }
 
@@ -116,7 +120,7 @@ fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, Refusal> {
     database.ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))
 }
 
-fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome, Refusal> {
+pub(super) fn put(map: &mut ClusterMap, grants: ClientGrants) -> Result<Outcome, Refusal> {
     let known = map.grants_of(&grants.client);
     if known.is_none() && map.grants.len() >= MAX_CLIENTS {
         let detail = format!("{MAX_CLIENTS} clients have grants: forget some");

@@ -11,8 +11,9 @@ use quorate_protocol::{
     change::{MAX_NEW_GROUPS, Outcome},
     code::Code,
     id::{Epoch, GroupId, NodeId, PolicyId, ShardId},
-    map::{ClusterMap, DeleteReason, Group, NextIds, Node, Policy, Shard, Tombstone},
+    map::{ClusterMap, Database, DeleteReason, Group, NextIds, Node, Policy, Shard, Tombstone},
     placement,
+    restore::Unfinished,
 };
 
 use super::{Refusal, refuse, take_id};
@@ -35,6 +36,11 @@ pub(super) fn create(
     let missing = missing(known, times)?;
     if missing.is_empty() {
         return Ok(Outcome::Done);
+    }
+    let is_restored =
+        |it: &Arc<Database>| it.policy(policy).is_some() && Unfinished::of(it).is_some();
+    if map.databases.iter().any(is_restored) {
+        return Err(refuse(Code::NotReady, "the database is being restored"));
     }
     let placed = placed_owners(&map.nodes, known.replication, index);
     if placed.is_empty() {
@@ -171,7 +177,7 @@ fn placed_owners(nodes: &[Node], replication: u32, index: u64) -> Vec<Vec<NodeId
     placement::owners(&active, replication, index)
 }
 
-fn group(
+pub(super) fn group(
     next: &mut NextIds,
     start: i64,
     end: i64,

@@ -1,0 +1,228 @@
+//! Builds a database from a backup under its working name, and gives it its name at the end.
+//!
+//! Invariants: no step changes a database that is not being restored, and a step that is repeated changes nothing. The
+//! name of the database is reserved from the first step on. Its policies keep points for ever until the last step.
+//! [`access`] has the rules for tokens and grants.
+
+mod access;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    change::{NewField, Outcome, PolicyChange, PolicySpec},
+    code::Code,
+    id::{DatabaseId, FieldId, PolicyId, ShardId},
+    map::{ClusterMap, Database, Field, NextIds, Shard, ShardPlace},
+    restore::{RestoreStep, RestoredGroup, Unfinished, is_loaded, is_new, is_restoring},
+};
+
+use super::{
+    Refusal, check_name, deletions, fields, groups, nodes, policies, refuse, take_id, whole,
+};
+
+/// A restore leaves at least half of all field ids to the cluster.
+const MAX_NEXT_FIELD: u32 = u32::MAX / 2;
+
+/// Takes a step. `command` is the index and the time of its command.
+pub(super) fn apply(
+    map: &mut ClusterMap,
+    command: (u64, u64),
+    step: &RestoreStep,
+) -> Result<Outcome, Refusal> {
+    // The step works on a copy, so that a refusal half-way changes nothing.
+    let mut next = map.clone();
+    let outcome = take(&mut next, command, step)?;
+    *map = next;
+    Ok(outcome)
+}
+
+fn take(
+    map: &mut ClusterMap,
+    (index, at_ns): (u64, u64),
+    step: &RestoreStep,
+) -> Result<Outcome, Refusal> {
+    match step {
+        RestoreStep::Begin { name, origin, policies, default_policy, next_field } => {
+            let restore = Unfinished { name, origin: *origin };
+            return begin(map, restore, (policies, default_policy), *next_field);
+        }
+        RestoreStep::Fields { database, fields } => add_fields(map, *database, fields)?,
+        RestoreStep::Groups { database, groups } => {
+            groups.iter().try_for_each(|group| add_group(map, *database, group))?;
+        }
+        RestoreStep::Deletions { database, deletions } => {
+            restoring(map, *database)?;
+            deletions::restore(map, index, at_ns, *database, deletions)?;
+        }
+        RestoreStep::Loaded { shards } => mark_loaded(map, shards),
+        RestoreStep::Finish { databases, durations, grants, tokens } => {
+            let was_new = is_new(map);
+            let finished = finish(map, databases, durations)?;
+            if !finished.is_empty() {
+                access::restore_grants(map, grants, &finished, was_new)?;
+                access::restore_tokens(map, tokens, &finished, was_new)?;
+            }
+        }
+    }
+    Ok(Outcome::Done)
+}
+
+/// Refuses a name that an unfinished restore has reserved.
+pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refusal> {
+    let mut restores = map.databases.iter().filter_map(|database| Unfinished::of(database));
+    let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
+    let detail = format!(
+        "database {name} is being restored: finish that restore, or give it up with 'quorate db drop {}'",
+        restore.working_name()
+    );
+    Err(refuse(Code::AlreadyExists, detail))
+}
+
+fn begin(
+    map: &mut ClusterMap,
+    restore: Unfinished<'_>,
+    (specs, default): (&[PolicySpec], &str),
+    next_field: FieldId,
+) -> Result<Outcome, Refusal> {
+    let (name, working) = (restore.name, restore.working_name());
+    check_name("database", name)?;
+    if let Some(database) = map.database_named(&working) {
+        return Ok(Outcome::Database(database.id));
+    }
+    if map.database_named(name).is_some() {
+        let detail = format!(
+            "database {name} exists, and a restore overwrites nothing: restore under another name, or drop it first"
+        );
+        return Err(refuse(Code::AlreadyExists, detail));
+    }
+    check_unreserved(map, name)?;
+    if next_field.0 > MAX_NEXT_FIELD {
+        return Err(refuse(Code::LimitExceeded, "the ids of the fields are too high"));
+    }
+    map.next.field = map.next.field.max(next_field.0);
+    let id = DatabaseId(take_id!(map.next.database)?);
+    map.databases.push(Arc::new(Database {
+        id,
+        name: working.clone(),
+        default_policy: PolicyId(0),
+        policies: Vec::new(),
+        measurements: Vec::new(),
+    }));
+    for spec in specs {
+        policies::create(
+            map,
+            &working,
+            &PolicySpec { duration: 0, ..policies::normal(spec)? },
+            false,
+        )?;
+    }
+    policies::set_default(map, &working, default)?;
+    Ok(Outcome::Database(id))
+}
+
+/// The database with this id, if it is being restored.
+fn restoring(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, Refusal> {
+    map.database_mut(id).filter(|database| Unfinished::of(database).is_some()).ok_or_else(ended)
+}
+
+fn ended() -> Refusal {
+    refuse(Code::DatabaseNotFound, "this restore has ended, or its database was dropped")
+}
+
+fn add_fields(
+    map: &mut ClusterMap,
+    database: DatabaseId,
+    wanted: &[(Bytes, Field)],
+) -> Result<(), Refusal> {
+    let next = map.next;
+    let database = restoring(map, database)?;
+    let known = database.measurements.iter().flat_map(|measurement| &measurement.fields);
+    let mut taken: BTreeSet<FieldId> = known.map(|field| field.id).collect();
+    for (measurement, field) in wanted {
+        if field.id.0 < next.field && taken.insert(field.id) {
+            let (measurement, kind) = (measurement.clone(), field.kind);
+            let new = NewField { measurement, field: field.name.clone(), kind };
+            fields::register_one(database, &mut NextIds { field: field.id.0, ..next }, &new)?;
+        }
+        if database.field(measurement, &field.name) != Some(field) {
+            let (name, measurement) = (field.name.escape_ascii(), measurement.escape_ascii());
+            let detail =
+                format!("field '{name}' of '{measurement}' cannot have the id {}", field.id);
+            return Err(refuse(Code::Invalid, detail));
+        }
+    }
+    Ok(())
+}
+
+fn add_group(
+    map: &mut ClusterMap,
+    database: DatabaseId,
+    wanted: &RestoredGroup,
+) -> Result<(), Refusal> {
+    let RestoredGroup { policy, start, end, ref owners } = *wanted;
+    let mut ids = map.next;
+    let outsider = owners.iter().find(|id| !map.node(**id).is_some_and(|node| node.is_member()));
+    if let Some(outsider) = outsider {
+        return Err(nodes::not_found(*outsider));
+    }
+    let known = restoring(map, database)?.policy_mut(policy).ok_or_else(policies::no_policy)?;
+    let at = known.groups.partition_point(|group| group.end <= start);
+    match known.groups.get(at).filter(|group| group.start < end) {
+        Some(it) if (it.start, it.end, it.shards.len()) == (start, end, owners.len()) => Ok(()),
+        None if start < end && !owners.is_empty() => {
+            let placed: Vec<_> = owners.iter().map(|owner| vec![*owner]).collect();
+            known.groups.insert(at, Arc::new(groups::group(&mut ids, start, end, &placed)?));
+            map.next = ids;
+            Ok(())
+        }
+        _ => {
+            let detail =
+                format!("the group from {start} to {end} is empty or overlaps another one");
+            Err(refuse(Code::Invalid, detail))
+        }
+    }
+}
+
+/// The leader adds owners only to shards whose first epoch is over; see [`ClusterMap::wants_owner`].
+fn mark_loaded(map: &mut ClusterMap, shards: &[ShardId]) {
+    let asked: BTreeSet<ShardId> = shards.iter().copied().collect();
+    let is_due = |place: &ShardPlace<'_>| {
+        asked.contains(&place.shard.id)
+            && !is_loaded(place.shard)
+            && Unfinished::of(place.database).is_some()
+    };
+    let due: BTreeSet<ShardId> = map.shards().filter(is_due).map(|place| place.shard.id).collect();
+    whole::renew(map, |shard| due.contains(&shard.id), |_| {});
+}
+
+/// Renames the databases that are still being restored, and returns them.
+fn finish(
+    map: &mut ClusterMap,
+    databases: &[DatabaseId],
+    durations: &[(PolicyId, u64)],
+) -> Result<BTreeSet<DatabaseId>, Refusal> {
+    if databases.iter().any(|id| map.database(*id).is_none()) {
+        return Err(ended());
+    }
+    let due: BTreeSet<_> = databases.iter().copied().filter(|id| is_restoring(map, *id)).collect();
+    let has_rows = |shard: &Shard| is_loaded(shard) && map.trusted(shard).next().is_some();
+    if let Some(place) =
+        map.shards().find(|it| due.contains(&it.database.id) && !has_rows(it.shard))
+    {
+        return Err(refuse(Code::Invalid, format!("{} is not loaded", whole::name(&place))));
+    }
+    for id in &due {
+        let database = restoring(map, *id)?;
+        let name = Unfinished::of(database).ok_or_else(ended)?.name.to_owned();
+        database.name.clone_from(&name);
+        let of_it = |(id, duration): &(PolicyId, u64)| {
+            Some((database.policy(*id)?.name.clone(), *duration))
+        };
+        for (policy, duration) in durations.iter().filter_map(of_it).collect::<Vec<_>>() {
+            let change = PolicyChange { duration: Some(duration), ..PolicyChange::default() };
+            policies::alter(map, &name, &policy, &change)?;
+        }
+    }
+    Ok(due)
+}
