@@ -10,6 +10,7 @@
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`add_owners`] replaces owners that have left, and [`whole`] refills shards, beginning with [`bulk`].
 //! - [`spread`] copies the rows of a node before it leaves.
+//! - [`ingest`] takes in the rows of a restore, and [`image`] copies restored shards as files.
 
 pub(crate) mod add_owners;
 mod agree;
@@ -17,7 +18,9 @@ mod bulk;
 pub(crate) mod compressed;
 pub(crate) mod damage;
 mod fetch;
+mod image;
 pub(crate) mod include;
+mod ingest;
 pub(crate) mod lost;
 pub(crate) mod marks;
 mod narrow;

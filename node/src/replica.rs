@@ -3,14 +3,16 @@
 //! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So each of them is checked
 //! against the map, counted for truncations, and reflected in the highest version.
 //!
-//! [`check`] validates content. [`store`] appends batches, and [`take_in`] ingests the rows of a repair. [`accepted`] and
-//! [`fence`] order writes against changes of the map. [`intake`] limits delivered hints, and [`digest`] reads for comparisons.
+//! [`check`] validates content. [`store`] appends batches, [`take_in`] ingests the rows of a repair, and [`image`]
+//! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`intake`] limits delivered
+//! hints, and [`digest`] reads for comparisons.
 
 pub(crate) mod accepted;
 pub(crate) mod check;
 pub(crate) mod digest;
 mod failure;
 pub(crate) mod fence;
+mod image;
 pub(crate) mod intake;
 mod series_limit;
 pub(crate) mod store;

@@ -9,6 +9,7 @@ mod follow;
 pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod hints;
+pub(crate) mod image;
 pub(crate) mod query;
 mod repair;
 mod status;
@@ -28,12 +29,14 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Arrivals, ClockRead, Compare, Contact, Deliver, Digest, Failure, Fence, Follow,
-        Gather, Grants, HandOn, HintFate, Hints, HintsDo, HintsVerified, HintsVerify, Join, List,
-        Mark, MarkList, Marks, MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull,
-        RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
-        RaftVoted, RaftVoters, RaftVoting, ReadClock, Recheck, Rechecked, Recover, Repair, Request,
+        Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Deliver, DescribeImage,
+        Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints, HintsDo,
+        HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, Mark, MarkList, Marks,
+        MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend,
+        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
+        RaftVoters, RaftVoting, ReadClock, ReadImage, Recheck, Rechecked, Recover, Repair, Request,
         Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, Write,
+        WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -70,6 +73,7 @@ pub(crate) struct Core {
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) departure: Arc<Departure>,
+    pub(crate) transfers: image::Transfers,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
     pub(crate) data: Arc<DataDir>,
 }
@@ -193,7 +197,7 @@ impl Service for NodeService {
                 List::OP => return stream_in_epoch!(List, names),
                 Gather::OP => return stream!(Gather, gather, &peer),
                 Aggregate::OP => return stream!(Aggregate, aggregate),
-                Digest::OP => return stream!(Digest, digest),
+                Digest::OP => return stream_in_epoch!(Digest, digest),
                 Compare::OP => return stream!(Compare, compare),
                 Pull::OP => {
                     return match request.message_with_more::<Pull, bool>() {
@@ -351,6 +355,13 @@ async fn dispatch(
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
         }
+        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body)),
+        DescribeImage::OP => answer!(DescribeImage, |body| work.describe_image(body)),
+        ReadImage::OP => answer!(ReadImage, |body| work.read_image(body)),
+        BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
+        WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
+        InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),
+        Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
             let done =

@@ -45,7 +45,7 @@ pub(super) struct Source<'a> {
 }
 
 /// The payloads of frames, none of them empty.
-type Page = VecDeque<Bytes>;
+pub(super) type Page = VecDeque<Bytes>;
 
 /// Rows that are still to be fetched: the series of a region, or those after a key.
 struct Stretch {
@@ -142,17 +142,19 @@ impl Source<'_> {
         if rows.is_empty() {
             return Ok(early);
         }
-        self.wait_for_room().await?;
+        self.repairs.wait_for_room(self.shard).await?;
         let taken =
             self.repairs.replicas.take_in(self.shard, rows).await.map_err(AgreeError::Here)?;
         self.progress.send_modify(|so_far| so_far.rows += taken.rows);
         Ok(early)
     }
+}
 
-    /// Waits while the merges of the shard are too far behind.
-    async fn wait_for_room(&self) -> Result<(), AgreeError> {
+impl Repairs {
+    /// Waits while the merges of a shard are too far behind.
+    pub(super) async fn wait_for_room(&self, shard: ShardId) -> Result<(), AgreeError> {
         let until = Instant::now() + ROOM_TIMEOUT;
-        while !self.repairs.shards.has_room(self.shard) {
+        while !self.shards.has_room(shard) {
             if Instant::now() >= until {
                 return Err(AgreeError::Full);
             }
@@ -183,14 +185,14 @@ impl Stretch {
 
 /// Rows that become live at once.
 #[derive(Default)]
-struct Run {
-    rows: Vec<SeriesRows>,
+pub(super) struct Run {
+    pub(super) rows: Vec<SeriesRows>,
     bytes: usize,
 }
 
 impl Run {
     /// Decodes rows of a page until a run is full, and returns that run. Returns no rows if the page ends first.
-    fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
+    pub(super) fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
         while let Some(frame) = page.front_mut() {
             let (key, block) = entry(frame)?;
             if frame.is_empty() {

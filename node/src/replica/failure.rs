@@ -32,6 +32,9 @@ const fn code(error: &ShardError) -> Code {
         ShardError::TooManyRows { .. } => Code::TooLarge,
         ShardError::TooManyRuns(_) | ShardError::Env(EnvError::ReadersFull { .. }) => Code::Busy,
         ShardError::Env(EnvError::Full { .. }) => Code::DiskFull,
+        ShardError::BadImage { .. } => Code::Corrupt,
+        ShardError::ImageChanged(_) => Code::NotReady,
+        ShardError::NotEmpty(_) => Code::AlreadyExists,
         _ => Code::Io,
     }
 }

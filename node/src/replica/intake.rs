@@ -88,6 +88,11 @@ impl Intake {
         self.live_until.store(self.at(LIVE), Ordering::Relaxed);
     }
 
+    /// Whether clients are writing.
+    pub(crate) fn is_live(&self) -> bool {
+        self.at(Duration::ZERO) < self.live_until.load(Ordering::Relaxed)
+    }
+
     /// Whether hints have arrived recently, so that the next ones may bring what this node lacks.
     pub(crate) fn has_hints(&self) -> bool {
         self.at(Duration::ZERO) < self.hints_until.load(Ordering::Relaxed)
@@ -112,7 +117,7 @@ impl Intake {
 
     /// The pause after a message that took `used` to store. There is none unless clients are writing.
     fn rest(&self, used: Duration) -> Duration {
-        if self.at(Duration::ZERO) >= self.live_until.load(Ordering::Relaxed) {
+        if !self.is_live() {
             return Duration::ZERO;
         }
         (used.saturating_mul(self.pause_percent) / 100).min(REST)

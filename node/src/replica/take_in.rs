@@ -62,12 +62,9 @@ impl Replicas {
         shard: ShardId,
         rows: Vec<SeriesRows>,
     ) -> Result<Taken, Failure> {
-        let refused = |Refusal { code, retry_after_ms }| Failure {
-            retry_after_ms,
-            ..self.cx.failure(code, format!("rows for shard {shard}"))
-        };
         let snapshot = self.cx.routing.current();
-        owned(&snapshot, self.cx.node, shard).map_err(refused)?;
+        owned(&snapshot, self.cx.node, shard)
+            .map_err(|refusal| self.refuse_rows(shard, refusal))?;
         let sound = self.checks.check_rows(&snapshot, shard, rows).await;
         let sound = sound.map_err(|Violation { code, rule }| {
             self.cx.failure(code, format!("rows for shard {shard}: {rule}"))
@@ -76,6 +73,24 @@ impl Replicas {
             return Ok(Taken::default());
         };
         let taken = Taken::of(&rows);
+        self.enter(shard, times, highest, self.shards.ingest(shard, rows)).await.map(|()| taken)
+    }
+
+    fn refuse_rows(&self, shard: ShardId, Refusal { code, retry_after_ms }: Refusal) -> Failure {
+        let why =
+            if code == Code::ClockSkew { " are from the future; check the clocks" } else { "" };
+        Failure { retry_after_ms, ..self.cx.failure(code, format!("rows for shard {shard}{why}")) }
+    }
+
+    /// Runs `store`, which adds rows with these times and this highest version to a shard, if the map allows them.
+    pub(super) async fn enter(
+        self: &Arc<Self>,
+        shard: ShardId,
+        times: (i64, i64),
+        highest: Version,
+        store: impl Future<Output = Result<(), ShardError>>,
+    ) -> Result<(), Failure> {
+        let refused = |refusal| self.refuse_rows(shard, refusal);
         let credible = self.cx.highest_credible();
         let look = || may_enter(&self.cx.routing.current(), self.cx.node, shard, times);
         // The checks run once before the time is noted, because a noted time counts as accepted.
@@ -87,7 +102,7 @@ impl Replicas {
         if must_save {
             self.save_ledger().await;
         }
-        let done = self.shards.ingest(shard, rows).await;
+        let done = store.await;
         drop(repairing);
         // Followers are also told after a failure, because it may have come after the last commit.
         if !matches!(
@@ -97,7 +112,7 @@ impl Replicas {
             self.feeds.added(shard);
         }
         match done {
-            Ok(()) => Ok(taken),
+            Ok(()) => Ok(()),
             Err(error @ ShardError::Poisoned { .. }) => {
                 Err(self.cx.failure(Code::Poisoned, error.to_string()))
             }

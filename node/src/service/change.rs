@@ -14,6 +14,7 @@ use quorate_protocol::{
     id::NodeId,
     message::{Failure, Join, Joined, Propose, Proposed, Repair},
     point::key::check_new_field,
+    restore::RestoreStep,
 };
 use tokio::time::Instant;
 
@@ -210,6 +211,14 @@ impl Core {
                     return Err(self.cx.failure(Code::Invalid, detail));
                 }
                 Ok(Some((Code::Invalid, detail)))
+            }
+            // Such a deletion would hide the writes of every client whose clock is right.
+            Change::Restore { step: RestoreStep::Deletions { deletions, .. } }
+                if deletions.iter().any(|it| it.version > self.cx.highest_credible()) =>
+            {
+                let detail =
+                    "the backup has deletions from the future; check the clocks of the nodes";
+                Err(self.cx.failure(Code::ClockSkew, detail))
             }
             _ => Ok(None),
         }

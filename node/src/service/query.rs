@@ -23,6 +23,7 @@ use quorate_protocol::{
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, TagMatch},
     pattern::{PatternError, compile},
+    restore::is_restoring,
 };
 
 use super::Core;
@@ -44,6 +45,9 @@ impl Core {
             return Err(self.cx.failure(Code::Io, detail));
         }
         match newest.shard(shard) {
+            Some(place) if is_restoring(&newest.map, place.database) => {
+                Err(self.cx.failure(Code::Invalid, "its database is being restored"))
+            }
             Some(place) => {
                 self.repairs.has_back(shard, &place.owners)?;
                 self.membership.is_whole(shard, &place.owners)

@@ -32,7 +32,7 @@ use crate::{
     repair::Repairs,
     replica::{Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
     routing::RoutingTable,
-    service::Core,
+    service::{Core, image::Transfers},
     shard::ShardStore,
     sink::ShardSink,
 };
@@ -226,6 +226,7 @@ fn assemble(
         repairs,
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
+        transfers: Transfers::default(),
         data,
     }
 }

@@ -30,6 +30,7 @@ impl Core {
         all.extend(self.folds_notice());
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());
+        all.extend(self.restore_notice());
         all.extend(self.membership.duplicate_notice());
         all.extend(self.membership.old_copy_notice());
         all.extend(self.membership.forgotten_notice());

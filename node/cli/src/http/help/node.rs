@@ -82,6 +82,11 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     ("quorate_hints_size_bytes", Gauge, "Bytes of the files of a hint queue, by target."),
     (
+        "quorate_image_bytes_total",
+        Counter,
+        "Bytes of shard files that requests have read or written, by way.",
+    ),
+    (
         "quorate_journal_failures_total",
         Counter,
         "Groups of records that the journal could not write or sync.",

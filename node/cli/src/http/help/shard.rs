@@ -25,6 +25,11 @@ pub(super) const METRICS: &[Metric] = &[
     ("quorate_shard_folds_total", Counter, "Folds of fresh batches into sorted runs."),
     ("quorate_shard_fresh_bytes", Gauge, "Bytes of batches in memory that wait to be folded."),
     (
+        "quorate_shard_images_installed_total",
+        Counter,
+        "Files of whole shards that were received and installed.",
+    ),
+    (
         "quorate_shard_ingests_total",
         Counter,
         "Runs written from rows that another owner sent for repair.",

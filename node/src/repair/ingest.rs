@@ -1,0 +1,45 @@
+//! Takes in rows that a restore sends, as a repair takes in those that it pulls.
+//!
+//! Invariant: the rows wait for a turn among the repairs, so all of them together hold a bounded number of decoded runs.
+
+use bytes::Bytes;
+use quorate_protocol::{code::Code, id::ShardId, message::Failure};
+
+use super::{
+    Repairs,
+    agree::AgreeError,
+    fetch::{Page, Run},
+};
+use crate::shard::SeriesRows;
+
+impl Repairs {
+    /// Ingests the entries of a frame, run by run. Some of them may be stored after a failure.
+    pub(crate) async fn ingest(&self, shard: ShardId, payload: Bytes) -> Result<(), Failure> {
+        let _turn = self.take_turn().await;
+        let page = Page::from_iter(Some(payload).filter(|payload| !payload.is_empty()));
+        self.ingest_page(shard, page).await.map_err(|error| match error {
+            AgreeError::Here(failure) => failure,
+            AgreeError::Full => self.cx.failure(Code::Busy, "the merges of the shard are behind"),
+            AgreeError::Stopped(_) => self.cx.failure(Code::ShuttingDown, ""),
+            _ => self.cx.failure(Code::Corrupt, format!("rows for shard {shard} cannot be read")),
+        })
+    }
+
+    async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), AgreeError> {
+        let (mut worker, mut run) = (self.shards.repair_worker(), Run::default());
+        while !page.is_empty() {
+            let full;
+            (full, run, page) = worker.run(move || (run.fill(&mut page), run, page)).await?;
+            self.ingest_run(shard, full?).await?;
+        }
+        self.ingest_run(shard, run.rows).await
+    }
+
+    async fn ingest_run(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), AgreeError> {
+        if rows.is_empty() {
+            return Ok(());
+        }
+        self.wait_for_room(shard).await?;
+        self.replicas.take_in(shard, rows).await.map(drop).map_err(AgreeError::Here)
+    }
+}

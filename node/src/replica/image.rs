@@ -1,0 +1,68 @@
+//! Accepts the file of a whole shard, from a restore or from another owner.
+//!
+//! Invariants: the file's rows pass the same checks against the map as those of [`super::take_in`]. Receiving a file
+//! leaves room on the disk for live writes. A caller that gives up leaves nothing half done.
+
+use std::sync::Arc;
+
+use quorate_protocol::{code::Code, id::ShardId, message::Failure};
+
+use super::Replicas;
+use crate::{
+    routing::Snapshot,
+    shard::{ImageHome, Incoming},
+};
+
+impl Replicas {
+    /// Reserves room for a file of `bytes`. Returns `None` if the shard has stored rows.
+    pub(crate) async fn receive_image(
+        &self,
+        shard: ShardId,
+        bytes: u64,
+    ) -> Result<Option<Arc<Incoming>>, Failure> {
+        if self.shards.has_runs(shard) {
+            return Ok(None);
+        }
+        // The journal refuses writes without room for its next segment.
+        let needed = bytes.saturating_add(self.cx.config.journal.segment_bytes.saturating_mul(2));
+        if let Some(free) = self.data.free_bytes().ok().filter(|free| *free < needed) {
+            let (needed, free) = (needed.div_ceil(1 << 20), free >> 20);
+            let detail = format!(
+                "the file of shard {shard} needs {needed} MiB, and {free} MiB are free; make room and try again"
+            );
+            return Err(self.cx.failure(Code::DiskFull, detail));
+        }
+        let incoming = self.shards.receive_image(shard, bytes).await;
+        incoming.map(Some).map_err(|error| self.shard_failure(&error))
+    }
+
+    /// Verifies a received file, and makes it that of its shard.
+    pub(crate) async fn install_image(
+        self: &Arc<Self>,
+        incoming: Arc<Incoming>,
+        checksum: u128,
+    ) -> Result<(), Failure> {
+        let (replicas, shard) = (Arc::clone(self), incoming.shard());
+        let install = async move {
+            let home = home(&replicas.cx.routing.current(), shard);
+            let gone = || replicas.cx.failure(Code::ShardGone, format!("shard {shard}"));
+            let image = replicas.shards.verify_image(incoming, checksum, home.ok_or_else(gone)?);
+            let image = image.await.map_err(|error| replicas.shard_failure(&error))?;
+            let (times, highest) = (image.times, image.highest);
+            replicas.enter(shard, times, highest, replicas.shards.install_image(image)).await
+        };
+        let done = self.cx.tasks.spawn(install).await;
+        done.unwrap_or_else(|_| Err(self.cx.failure(Code::Internal, "the task has failed")))
+    }
+}
+
+/// What the map says about the rows of a live shard.
+fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
+    let place = snapshot.shard(shard)?;
+    let database = snapshot.map.database(place.database)?;
+    let deletions = snapshot.map.deletions_of(database.id).into_iter().flat_map(|set| set.iter());
+    let dropped = deletions.flat_map(|deletion| &deletion.retired).map(|id| (*id, None));
+    let live = database.measurements.iter().flat_map(|measurement| &measurement.fields);
+    let fields = dropped.chain(live.map(|field| (field.id, Some(field.clone())))).collect();
+    Some(ImageHome { shards: place.shards, index: place.index, fields })
+}

@@ -1,0 +1,199 @@
+//! Answers the ops of backups and restores: images of shards, rows with their versions, and the export of the metadata.
+//!
+//! Invariants: a node has at most [`MAX_UPLOADS`] unfinished uploads, one for each shard, and deletes those that get no
+//! more pieces. While clients write, all transfers together move at most [`RATE_BESIDE_WRITES`], because encrypting and
+//! sending them takes the same threads as acknowledgements do.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::ShardId,
+    message::{
+        BeginUpload, DescribeImage, Failure, IMAGE_PIECE, ImageDescribed, ImageInstalled,
+        ImageRead, ImageWritten, Ingest, Ingested, InstallImage, MetaExport, MetaExported, Notice,
+        RaftRole, ReadImage, UploadBegun, WriteImage,
+    },
+    restore::{Metadata, Unfinished},
+};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::Core;
+use crate::{notice::notice, shard::Incoming};
+
+/// The most uploads that hold disk space at once.
+const MAX_UPLOADS: usize = 64;
+/// An upload that gets no piece for this long is deleted.
+const UPLOAD_IDLE: Duration = Duration::from_secs(300);
+/// In bytes per second.
+const RATE_BESIDE_WRITES: f64 = 50e6;
+
+const BYTES: &str = "quorate_image_bytes_total";
+
+/// The transfers of images in which this node takes part.
+#[derive(Default)]
+pub(crate) struct Transfers {
+    uploads: Mutex<BTreeMap<ShardId, Upload>>,
+    /// When the next piece may begin while clients write.
+    next_piece: Mutex<Option<Instant>>,
+}
+
+struct Upload {
+    number: u64,
+    incoming: Arc<Incoming>,
+    used: Instant,
+}
+
+impl Transfers {
+    fn uploads(&self) -> MutexGuard<'_, BTreeMap<ShardId, Upload>> {
+        self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The file of an upload, which counts as used now.
+    fn find(&self, shard: ShardId, number: u64) -> Option<Arc<Incoming>> {
+        let mut uploads = self.uploads();
+        let upload = uploads.get_mut(&shard).filter(|upload| upload.number == number)?;
+        upload.used = Instant::now();
+        Some(Arc::clone(&upload.incoming))
+    }
+
+    /// Forgets an upload if `is_over` holds for it. Returns whether it remains.
+    fn end_if(&self, shard: ShardId, number: u64, is_over: impl Fn(&Upload) -> bool) -> bool {
+        let mut uploads = self.uploads();
+        match uploads.get(&shard).filter(|upload| upload.number == number).map(is_over) {
+            Some(true) => uploads.remove(&shard).is_none(),
+            Some(false) => true,
+            None => false,
+        }
+    }
+
+    /// Reserves the next `bytes` of the rate. Returns when their transfer may begin.
+    fn reserve(&self, bytes: usize) -> Instant {
+        let mut next = self.next_piece.lock().unwrap_or_else(PoisonError::into_inner);
+        let begins = next.map_or(Instant::now(), |next| next.max(Instant::now()));
+        *next = Some(begins + Duration::from_secs_f64(bytes as f64 / RATE_BESIDE_WRITES));
+        begins
+    }
+}
+
+type Answer<R> = Result<(R, Bytes), Failure>;
+
+impl Core {
+    /// Delays a piece of a transfer while clients write.
+    async fn yield_to_writes(&self, bytes: usize) {
+        if self.intake.is_live() {
+            sleep_until(self.transfers.reserve(bytes)).await;
+        }
+    }
+
+    pub(super) async fn describe_image(&self, request: DescribeImage) -> Answer<ImageDescribed> {
+        self.cx.owned(request.shard, request.meta_index).await?;
+        let image = self.shards.describe_image(request.shard).await;
+        let image = image.map_err(|error| self.replicas.scan_failure(&error))?;
+        Ok((ImageDescribed { image }, Bytes::new()))
+    }
+
+    pub(super) async fn read_image(&self, request: ReadImage) -> Answer<ImageRead> {
+        let ReadImage { shard, stamp, offset, length } = request;
+        if length > IMAGE_PIECE {
+            let detail = format!("a piece has at most {IMAGE_PIECE} bytes");
+            return Err(self.cx.failure(Code::TooLarge, detail));
+        }
+        self.yield_to_writes(length as usize).await;
+        let piece = self.shards.read_image(shard, stamp, (offset, length)).await;
+        let piece = piece.map_err(|error| self.replicas.shard_failure(&error))?;
+        metrics::counter!(BYTES, "way" => "out").increment(length.into());
+        Ok((ImageRead {}, piece))
+    }
+
+    pub(super) async fn begin_upload(
+        self: &Arc<Self>,
+        request: BeginUpload,
+    ) -> Answer<UploadBegun> {
+        let BeginUpload { shard, meta_index, bytes } = request;
+        self.cx.owned(shard, meta_index).await?;
+        // The file of an interrupted upload goes first, because the new one needs its room.
+        self.transfers.uploads().remove(&shard);
+        let Some(incoming) = self.replicas.receive_image(shard, bytes).await? else {
+            return Ok((UploadBegun { upload: None }, Bytes::new()));
+        };
+        // The time differs from the numbers of uploads before a restart.
+        let number = self.cx.env.clock.wall_ns();
+        let mut uploads = self.transfers.uploads();
+        if uploads.len() >= MAX_UPLOADS {
+            let busy = self.cx.failure(Code::Busy, format!("{MAX_UPLOADS} uploads are open"));
+            return Err(Failure { retry_after_ms: 1_000, ..busy });
+        }
+        uploads.insert(shard, Upload { number, incoming, used: Instant::now() });
+        let core = Arc::clone(self);
+        self.cx.spawn(async move {
+            while core.transfers.end_if(shard, number, |it| it.used.elapsed() >= UPLOAD_IDLE) {
+                sleep(UPLOAD_IDLE / 10).await;
+            }
+        });
+        Ok((UploadBegun { upload: Some(number) }, Bytes::new()))
+    }
+
+    pub(super) async fn write_image(
+        &self,
+        request: WriteImage,
+        piece: Bytes,
+    ) -> Answer<ImageWritten> {
+        let incoming = self.upload(request.shard, request.upload)?;
+        let bytes = piece.len();
+        self.yield_to_writes(bytes).await;
+        let written = self.shards.write_image(incoming, request.offset, piece).await;
+        written.map_err(|error| self.replicas.shard_failure(&error))?;
+        metrics::counter!(BYTES, "way" => "in").increment(bytes as u64);
+        Ok((ImageWritten {}, Bytes::new()))
+    }
+
+    pub(super) async fn install_image(&self, request: InstallImage) -> Answer<ImageInstalled> {
+        let incoming = self.upload(request.shard, request.upload)?;
+        self.transfers.end_if(request.shard, request.upload, |_| true);
+        self.replicas.install_image(incoming, request.checksum).await?;
+        Ok((ImageInstalled {}, Bytes::new()))
+    }
+
+    fn upload(&self, shard: ShardId, number: u64) -> Result<Arc<Incoming>, Failure> {
+        self.transfers.find(shard, number).ok_or_else(|| {
+            let detail = format!(
+                "the upload to shard {shard} has ended, because the node has restarted or another upload has begun; \
+                 begin again"
+            );
+            self.cx.failure(Code::NotReady, detail)
+        })
+    }
+
+    pub(super) async fn ingest(&self, request: Ingest, rows: Bytes) -> Answer<Ingested> {
+        self.cx.owned(request.shard, request.meta_index).await?;
+        self.repairs.ingest(request.shard, rows).await?;
+        Ok((Ingested {}, Bytes::new()))
+    }
+
+    pub(super) async fn meta_export(&self, request: MetaExport) -> Answer<MetaExported> {
+        let snapshot = self.cx.snapshot_for(request.meta_index).await;
+        let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
+        let payload = postcard::to_allocvec(&(Metadata::of(map), &map.not_whole));
+        let payload = payload.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
+        Ok((MetaExported {}, payload.into()))
+    }
+
+    /// Reports an unfinished restore, which holds disk space and a name. Only the leader does, so that it shows once.
+    pub(crate) fn restore_notice(&self) -> Option<Notice> {
+        let map = self.cx.meta.map();
+        let restore = map.databases.iter().find_map(|database| Unfinished::of(database))?;
+        let detail = format!(
+            "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
+             up with 'quorate db drop {}'",
+            restore.name,
+            restore.working_name()
+        );
+        (self.cx.meta.role() == RaftRole::Leader).then(|| notice("restoring", false, detail))
+    }
+}
