@@ -484,6 +484,8 @@ impl Inner {
         let folded = fold::fold(self, slot)?;
         if folded {
             self.publish_released();
+            // A failed sample proves nothing, and pruning itself reports what is wrong with the run.
+            let _ = compact::prune::look_for_overwrites(self, slot);
             self.note_run(slot)?;
         }
         Ok(folded)

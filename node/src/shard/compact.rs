@@ -11,7 +11,7 @@ pub(super) mod cursor;
 pub(super) mod dense;
 pub(super) mod interleave;
 pub(super) mod merge;
-mod prune;
+pub(super) mod prune;
 mod ranges;
 mod replaced;
 pub(super) mod scheduler;

@@ -4,7 +4,7 @@
 //! reads the newer runs and leaves them in place. It writes only the rows that remain, so it needs less spare disk than
 //! a merge, and a run that is replaced completely costs no writing.
 //!
-//! Invariant: a run is pruned only if a sample of its rows shows that about a third are replaced. Shared times alone
+//! Invariant: a run is pruned only if a sample of its rows shows that about a quarter are replaced. Shared times alone
 //! are not enough, because a backfill or a repair fills the same times with other series.
 
 use std::{ops::Bound, sync::atomic::Ordering, time::Duration};
@@ -16,6 +16,7 @@ use super::{
     replaced::{Overlapping, overlaps},
 };
 use crate::shard::{
+    Inner,
     build::{
         assemble::{Assembler, Limits},
         source::{Source, Sources},
@@ -36,13 +37,13 @@ use crate::shard::{
 /// The number of rows in the sample of a run.
 const SAMPLE: u64 = 32;
 /// A run is pruned when one in this many of its rows is replaced.
-const REPLACED: u64 = 3;
+const REPLACED: u64 = 4;
 /// A shard is examined again when it has grown by one part in this many. New runs replace at most their own size.
 const GROWTH: u64 = 8;
 /// Folds slow down when it has grown by one part in this many, and by as large a part of [`Config::merge_limit_bytes`].
-const OVERDUE: u64 = 3;
+const OVERDUE: u64 = 5;
 /// A fold then rests for this many times as long as it took, but so briefly that no write times out.
-const REST: u32 = 6;
+const REST: u32 = 10;
 const LONGEST_REST: Duration = Duration::from_secs(2);
 /// Runs up to [`Config::merge_limit_bytes`] divided by this are left to merges.
 const TINY: u64 = 256;
@@ -80,16 +81,34 @@ fn total_bytes(runs: &[Run]) -> u64 {
 
 /// Whether an overwritten shard may have gained too many replaced rows since [`pick`] last found nothing.
 pub(super) fn is_overdue(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
+    slot.is_overwritten.load(Ordering::Relaxed) && overdue_suspect(config, slot, runs).is_some()
+}
+
+/// The largest run that is worth a sample, if the shard has grown much since [`pick`] last found nothing.
+fn overdue_suspect<'a>(config: &Config, slot: &Slot, runs: &'a [Run]) -> Option<&'a Run> {
     let examined = slot.examined_bytes.load(Ordering::Relaxed);
     let allowed = examined + examined.max(config.merge_limit_bytes) / OVERDUE;
-    slot.is_overwritten.load(Ordering::Relaxed)
-        && total_bytes(runs) > allowed
-        && suspects(config, runs).next().is_some()
+    (total_bytes(runs) > allowed).then(|| suspects(config, runs).max_by_key(|run| run.bytes))?
+}
+
+/// Finds out whether a shard is overwritten, if [`pick`] is late. Folds call this, because merges have the lowest
+/// priority and may get no processor time at all. One sample is enough, and delays the next fold only briefly.
+pub(crate) fn look_for_overwrites(store: &Inner, slot: &Slot) -> Result<(), ShardError> {
+    if slot.is_overwritten.load(Ordering::Relaxed) {
+        return Ok(());
+    }
+    let Some(shard) = store.open.pin(slot.id)? else { return Ok(()) };
+    let runs = shard.state()?.runs;
+    if let Some(run) = overdue_suspect(&store.config, slot, &runs) {
+        let replaced = sample(Work::new(store, slot, &shard).urgently(), run)?;
+        slot.is_overwritten.fetch_or(replaced * REPLACED >= SAMPLE, Ordering::Relaxed);
+    }
+    Ok(())
 }
 
 /// How long to rest after a fold that took this long. Without a rest, a load that leaves no processor time to compaction
 /// could fill the disk with replaced rows. Folds must not stop, because pruning may wait minutes for another compaction.
-pub(super) fn rest_after_fold(slot: &Slot, took: Duration) -> Duration {
+pub(crate) fn rest_after_fold(slot: &Slot, took: Duration) -> Duration {
     let is_overdue = slot.is_overdue.load(Ordering::Relaxed);
     if is_overdue { took.saturating_mul(REST).min(LONGEST_REST) } else { Duration::ZERO }
 }

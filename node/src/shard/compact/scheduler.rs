@@ -7,11 +7,11 @@
 //! the store is closed.
 //!
 //! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
-//! folds free memory for writes while merges only make reads cheaper.
+//! folds free memory for writes while merges only make reads cheaper. Overdue pruning ranks with folds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
     thread,
     time::Duration,
 };
@@ -33,6 +33,17 @@ enum Job {
     Fold(Arc<Slot>),
     Merge(Arc<Slot>),
     Dense(Arc<Slot>),
+}
+
+impl Job {
+    /// Whether writes slow down until the job is done, so that it needs the higher priority.
+    fn holds_writes_up(&self) -> bool {
+        match self {
+            Self::Fold(_) => true,
+            Self::Merge(slot) => slot.is_overdue.load(Ordering::Relaxed),
+            Self::Dense(_) => false,
+        }
+    }
 }
 
 /// The jobs that are running, and those that are due.
@@ -117,7 +128,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
                 return;
             }
             let (inner, pool_of) = (Arc::clone(store), Arc::clone(pool));
-            let worker = if matches!(job, Job::Fold(_)) { &mut *folds } else { &mut *merges };
+            let worker = if job.holds_writes_up() { &mut *folds } else { &mut *merges };
             // The closure updates the plan itself, so the job ends properly even if this task is dropped.
             if worker.run(move || pool_of.run(&inner, job)).await.is_err() {
                 return;

@@ -1,6 +1,9 @@
 //! Rows that are written again leave the large runs, and all other rows stay where they are.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use proptest::prelude::*;
 
@@ -9,6 +12,7 @@ use crate::{
     executor::Executor,
     shard::{
         Config, ShardStore,
+        compact::prune,
         fault::{Fault, Probe},
     },
 };
@@ -94,8 +98,8 @@ fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
         write(&store, &mut journal, &part(2, at * ROWS..(at + 1) * ROWS, 0));
     }
     let is_overdue = || store.inner.slot(SHARD).unwrap().is_overdue.load(Ordering::Relaxed);
-    // The second round overwrites for the first time, which only the pruning after it finds out.
-    for (first_series, is_proved) in [(7, false), (2, false), (2, true)] {
+    // The second round overwrites for the first time. Its folds find that out, although no merge runs meanwhile.
+    for (first_series, is_proved) in [(7, false), (2, true), (2, true)] {
         settle(&store, SHARD).unwrap();
         assert!(!is_overdue());
         for at in 0..2 {
@@ -103,6 +107,9 @@ fn overdue_pruning_never_stops_folds_and_needs_proof_of_overwrites() {
         }
         assert!(store.has_room(SHARD));
         assert_eq!(is_overdue(), is_proved);
+        let slot = store.inner.slot(SHARD).unwrap();
+        let rest = |took| prune::rest_after_fold(&slot, Duration::from_millis(took)).as_millis();
+        assert_eq!([rest(10), rest(60_000)], if is_proved { [100, 2_000] } else { [0, 0] });
     }
     settle(&store, SHARD).unwrap();
     assert_eq!((is_overdue(), runs(&store, SHARD)), (false, 4));
