@@ -23,6 +23,7 @@ use quorate_protocol::{
     hello::{Hello, Introduction, Welcome},
     map::MapUpdate,
     message::*,
+    restore::Metadata,
 };
 
 use crate::{describe::Types, spec::document};
@@ -45,6 +46,8 @@ messages! {
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
     Recheck Rechecked
+    DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
+    InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     Measure Measured
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
@@ -69,6 +72,7 @@ fn types() -> Types {
     types.add::<Measures>();
     types.add::<ClientGrants>();
     types.add::<MapUpdate>();
+    types.add::<Metadata>();
     types.add::<Change>();
     types
 }

@@ -12,6 +12,7 @@ use quorate_protocol::{
         ClusterMap, Database, DeleteReason, Field, Group, Measurement, NextIds, Node, NodeState,
         NotWhole, Policy, Shard, Tombstone, Truncation, TruncationState,
     },
+    restore::RestoreStep,
     schema::FieldType,
     token::{Token, TokenHash},
 };
@@ -204,6 +205,12 @@ fn changes() -> Vec<(&'static str, Change)> {
             Change::AddOwners { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
         ),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
+        (
+            "change-restore",
+            Change::Restore {
+                step: RestoreStep::Loaded { shards: vec![ShardId(7), ShardId(300)] },
+            },
+        ),
     ]
 }
 

@@ -1,5 +1,6 @@
 //! The messages that the frame vectors of `SPEC.md` must hold, at least one for each op.
 
+mod image;
 mod payloads;
 mod select;
 
@@ -528,6 +529,7 @@ pub(crate) fn cases() -> Vec<Case> {
         ),
     ]
     .into_iter()
+    .chain(image::cases())
     .chain(select::cases())
     .collect()
 }

@@ -119,6 +119,8 @@ messages! {
     Recover Recovery Contact Contacted Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered
     Recheck Rechecked
+    DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
+    InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     Measure Measured
     Cancel Failure
 }
