@@ -49,6 +49,7 @@ mod history;
 mod hosts;
 mod http;
 mod idle;
+mod images;
 mod influxql;
 mod interrupted;
 mod large_groups;

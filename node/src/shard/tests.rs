@@ -29,6 +29,7 @@ mod series_cache;
 mod slices;
 mod small_merges;
 pub(super) mod support;
+mod transfer;
 mod unread;
 mod unreadable;
 mod vectors;

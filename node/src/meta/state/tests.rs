@@ -5,6 +5,7 @@ mod delta;
 mod grants;
 mod grid;
 mod replace;
+mod restore;
 mod seen;
 mod tokens;
 mod truncate;
