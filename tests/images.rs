@@ -45,7 +45,8 @@ impl Scene {
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
         create_database(&client, "db", 3).await;
-        put(&client, "db", &[PAST, PAST + 1, EPOCH], 1).await;
+        // The restored versions are thus ahead of the clock of `client`.
+        put(&cluster.client_ahead(15_000).await, "db", &[PAST, PAST + 1, EPOCH], 1).await;
         let admin = client.admin();
         let metadata = admin.export_metadata(TIME_LIMIT).await.unwrap();
         let groups = &metadata.databases[0].policies[0].groups;

@@ -3,9 +3,15 @@
 //! Invariants: the file's rows pass the same checks against the map as those of [`super::take_in`]. Receiving a file
 //! leaves room on the disk for live writes. A caller that gives up leaves nothing half done.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
-use quorate_protocol::{code::Code, id::ShardId, message::Failure};
+use quorate_protocol::{
+    code::Code,
+    id::{ShardId, Version},
+    message::Failure,
+    restore::is_restoring,
+};
+use tokio::time::sleep;
 
 use super::Replicas;
 use crate::{
@@ -34,6 +40,19 @@ impl Replicas {
         }
         let incoming = self.shards.receive_image(shard, bytes).await;
         incoming.map(Some).map_err(|error| self.shard_failure(&error))
+    }
+
+    /// Waits until the cluster's time has passed a credible version, if the shard is being restored. So every write after
+    /// the restore wins, even if its client has not heard of that version.
+    pub(super) async fn outwait(&self, shard: ShardId, version: Version) -> Result<(), Failure> {
+        let snapshot = self.cx.routing.current();
+        if snapshot.shard(shard).is_some_and(|place| is_restoring(&snapshot.map, place.database))
+            && let Some(ahead) = version.0.checked_sub(self.cx.clocks.now())
+        {
+            let waited = self.cx.cancel.run_until_cancelled(sleep(Duration::from_nanos(ahead)));
+            waited.await.ok_or_else(|| self.cx.failure(Code::ShuttingDown, ""))?;
+        }
+        Ok(())
     }
 
     /// Verifies a received file, and makes it that of its shard.

@@ -95,6 +95,7 @@ impl Replicas {
         let look = || may_enter(&self.cx.routing.current(), self.cx.node, shard, times);
         // The checks run once before the time is noted, because a noted time counts as accepted.
         look().and_then(|()| in_time(highest, credible)).map_err(refused)?;
+        self.outwait(shard, highest).await?;
         self.accepted.accept(shard, times.1, look).map_err(refused)?;
         // The version is raised before the rows become visible.
         self.saw_version(highest);

@@ -126,8 +126,7 @@ impl Core {
         let number = self.cx.env.clock.wall_ns();
         let mut uploads = self.transfers.uploads();
         if uploads.len() >= MAX_UPLOADS {
-            let busy = self.cx.failure(Code::Busy, format!("{MAX_UPLOADS} uploads are open"));
-            return Err(Failure { retry_after_ms: 1_000, ..busy });
+            return Err(self.cx.failure(Code::Busy, format!("{MAX_UPLOADS} uploads are open")));
         }
         uploads.insert(shard, Upload { number, incoming, used: Instant::now() });
         let core = Arc::clone(self);

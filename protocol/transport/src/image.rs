@@ -22,14 +22,15 @@ use xxhash_rust::xxh3::Xxh3Default;
 
 use crate::connection::{Connection, Lost, Reply, RequestError};
 
-/// The number of pieces that are on their way at once.
-const WINDOW: usize = 8;
+/// The number of pieces that are on their way at once. By default, a connection has room for four such uploads.
+const WINDOW: usize = 4;
 /// How long one piece may take, including its wait behind the others on a slow link.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a node may take to verify a file at low priority. A node that has died is noticed much sooner.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(3600);
-/// The shortest pause before a busy node is asked again.
-const BUSY_PAUSE: Duration = Duration::from_millis(20);
+/// The first and the longest pause before a busy node is asked again. It grows, because each attempt sends the payload.
+const FIRST_PAUSE: Duration = Duration::from_millis(20);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
 
 /// The requests that are on their way, oldest first.
 #[derive(Default)]
