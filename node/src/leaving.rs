@@ -206,10 +206,11 @@ async fn ask(cx: &Context) {
         let Ok((_, payload)) = answer else { continue };
         let known = &cx.routing.current().map;
         let Ok(Some(mut map)) = apply_updates(known, &payload) else { continue };
-        // A peer's map has no grants and no tokens, and the known ones must stay in force.
+        // A peer's map has no grants, tokens or deletions, and the known ones must stay in force.
         let told = Arc::make_mut(&mut map);
         told.grants.clone_from(&known.grants);
         told.tokens.clone_from(&known.tokens);
+        told.deletions.clone_from(&known.deletions);
         if map.cluster == cx.cluster && is_removed(&map, cx.node) {
             cx.install(map);
             return;

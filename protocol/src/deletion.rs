@@ -75,6 +75,13 @@ impl Predicate {
             && conjuncts(&self.tags).iter().all(|part| required.contains(part))
     }
 
+    /// Whether only the names of a measurement and a field limit the predicate.
+    #[must_use]
+    pub fn is_by_names_alone(&self) -> bool {
+        let is_always = (self.from, self.to) == (i64::MIN, i64::MAX);
+        is_always && self.policy.is_none() && conjuncts(&self.tags).is_empty()
+    }
+
     /// Checks the predicate, and compiles its condition.
     ///
     /// # Errors
@@ -122,9 +129,8 @@ impl DeletionRequest {
     /// # Errors
     /// See [`DeletionError`].
     pub fn check(&self) -> Result<(), DeletionError> {
-        let Predicate { measurement, field, .. } = self.predicate.clone();
-        let whole = Predicate { measurement, field, ..Predicate::default() };
-        if self.drops && (whole.measurement.is_none() || whole != self.predicate) {
+        let is_whole = self.predicate.measurement.is_some() && self.predicate.is_by_names_alone();
+        if self.drops && !is_whole {
             return Err(DeletionError::PartialDrop);
         }
         self.predicate.matcher().map(drop)

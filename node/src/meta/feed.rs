@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use quorate_protocol::{
     id::MetaIndex,
-    map::{ClusterMap, MapDelta, MapUpdate},
+    map::{ClusterMap, MapChange, MapDelta, MapUpdate},
 };
 use serde::Serialize;
 use tokio::sync::watch;
@@ -93,6 +93,11 @@ impl Feed {
 
     /// Publishes the map that these steps have made of the previous one.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>) {
+        // Released clients know no change that removes a field, so all watchers get the whole map.
+        let mut changes = steps.iter().flat_map(|step| &step.changes);
+        if changes.any(|change| matches!(change, MapChange::FieldsGone { .. })) {
+            return self.replace(map);
+        }
         // The steps are stored first, because a watcher that sees the map may ask for them at once.
         self.lock().extend(map, steps, self.limit);
         self.map.send_replace(Arc::clone(map));

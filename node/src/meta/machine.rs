@@ -12,6 +12,7 @@ use openraft::{
 };
 use quorate_protocol::{
     change::Outcome,
+    deletion::Deletion,
     map::{ClusterMap, MapDelta},
 };
 
@@ -84,13 +85,18 @@ impl View {
 }
 
 /// Encodes a snapshot: a crc32 and the map in postcard. Optional parts follow in this order: the grants, which the
-/// map's encoding omits, the highest minor version of any command, the gaps, the shards that are not whole, and the
-/// tokens.
+/// map's encoding omits, the highest minor version of any command, the gaps, the shards that are not whole, the
+/// tokens, and the deletions.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
     gaps: &[Gap],
 ) -> Result<Vec<u8>, StoreError> {
+    if !map.deletions.is_empty() {
+        let deletions: Vec<&Deletion> = map.deletions.iter().flat_map(|set| set.iter()).collect();
+        let parts = (map, &map.grants, level, gaps, &map.not_whole, &map.tokens, deletions);
+        return seal("snapshot", &parts);
+    }
     if !map.tokens.is_empty() {
         let parts = (map, &map.grants, level, gaps, &map.not_whole, &map.tokens);
         return seal("snapshot", &parts);
@@ -129,8 +135,15 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
     }
     let (not_whole, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
     map.not_whole = not_whole;
+    if rest.is_empty() {
+        return Ok((map, level, gaps));
+    }
+    let (tokens, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
+    map.tokens = tokens;
     if !rest.is_empty() {
-        map.tokens = postcard::from_bytes(rest).map_err(broken)?;
+        for deletion in postcard::from_bytes::<Vec<Deletion>>(rest).map_err(broken)? {
+            map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what })?;
+        }
     }
     Ok((map, level, gaps))
 }

@@ -15,11 +15,12 @@
 //! 08 | client                                   a client's grants
 //! 09 | shard u64 BE                             a shard that is not whole
 //! 0a | name                                     a token
+//! 0b | database u32 BE | deletion u64 BE        a deletion
 //! ```
 
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
-    id::{DatabaseId, MetaIndex, PolicyId, ShardId},
+    id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
     map::{ClusterMap, MapChange, MapDelta, NextIds},
 };
 use serde::{Deserialize, Serialize};
@@ -39,6 +40,7 @@ const FIELD: u8 = 7;
 const GRANTS: u8 = 8;
 const NOT_WHOLE: u8 = 9;
 const TOKEN: u8 = 10;
+const DELETION: u8 = 11;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -109,12 +111,11 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         MapChange::Group { database, policy, group } => {
             [&of_policy(GROUP, *database, *policy)[..], &group.id.0.to_be_bytes()].concat()
         }
-        MapChange::Fields { database, fields, .. } => {
-            [&of_database(FIELD, *database)[..], &fields.first()?.id.0.to_be_bytes()].concat()
-        }
+        MapChange::Fields { database, fields, .. } => of_field(*database, fields.first()?.id),
         MapChange::Grants(grants) => [&[GRANTS], grants.client.as_bytes()].concat(),
         MapChange::NotWhole(known) => of_shard(known.shard),
         MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
+        MapChange::Deletion(deletion) => of_deletion(deletion.request.database, deletion.id),
         _ => return None,
     })
 }
@@ -159,6 +160,16 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
         MapChange::TokenGone(name) => {
             store.map.delete(txn, &[&[TOKEN], name.as_bytes()].concat())?;
         }
+        MapChange::FieldsGone { database, fields, .. } => {
+            for field in fields {
+                store.map.delete(txn, &of_field(*database, *field))?;
+            }
+        }
+        MapChange::DeletionsGone { database, deletions } => {
+            for deletion in deletions {
+                store.map.delete(txn, &of_deletion(*database, *deletion))?;
+            }
+        }
         row => put(store, txn, row)?,
     }
     Ok(())
@@ -177,6 +188,14 @@ fn remove(store: &Tables, txn: &mut RwTxn<'_>, prefix: &[u8]) -> Result<(), Stor
 
 fn of_database(kind: u8, database: DatabaseId) -> Vec<u8> {
     [&[kind], &database.0.to_be_bytes()[..]].concat()
+}
+
+fn of_field(database: DatabaseId, field: FieldId) -> Vec<u8> {
+    [&of_database(FIELD, database)[..], &field.0.to_be_bytes()].concat()
+}
+
+fn of_deletion(database: DatabaseId, deletion: DeletionId) -> Vec<u8> {
+    [&of_database(DELETION, database)[..], &deletion.0.to_be_bytes()].concat()
 }
 
 fn of_shard(shard: ShardId) -> Vec<u8> {

@@ -7,6 +7,7 @@
 
 mod add_owners;
 mod databases;
+mod deletions;
 mod fields;
 mod grants;
 mod groups;
@@ -69,10 +70,16 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::AlterPolicy { database, name, change } => {
             policies::alter(map, database, name, change)
         }
-        Change::DropPolicy { database, name } => policies::drop(map, database, name),
+        Change::DropPolicy { database, name } => {
+            // The command's time may be too late, so no record expires here.
+            policies::drop(map, database, name).inspect(|_| deletions::forget_spent(map, 0))
+        }
         Change::SetDefaultPolicy { database, name } => policies::set_default(map, database, name),
         Change::PrecreateGroups { wanted } => groups::precreate(map, index, wanted),
-        Change::ExpireGroups { grace_ns } => groups::expire(map, *at_ns, *grace_ns),
+        Change::ExpireGroups { grace_ns } => {
+            let now_ns = at_ns.saturating_sub(*grace_ns);
+            groups::expire(map, *at_ns, *grace_ns).inspect(|_| deletions::forget_spent(map, now_ns))
+        }
         Change::TruncateGroups { database, name, at } => {
             truncate::begin(map, index, *at_ns, (database, name), *at)
         }
@@ -103,6 +110,9 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::AddOwners { shards } => Ok(add_owners::add_owners(map, shards)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
+        Change::Delete { request, version } => {
+            deletions::delete(map, (index, *at_ns), request, *version)
+        }
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),

@@ -17,6 +17,11 @@ impl ClusterMap {
         find(&self.deletions, |set| set.database(), database)
     }
 
+    /// The records of a database, ascending by id.
+    pub fn deletions_in(&self, database: DatabaseId) -> impl DoubleEndedIterator<Item = &Deletion> {
+        self.deletions_of(database).into_iter().flat_map(|set| set.iter())
+    }
+
     /// The highest version of any deletion.
     #[must_use]
     pub fn deleted_version(&self) -> Version {

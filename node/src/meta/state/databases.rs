@@ -53,6 +53,7 @@ pub(super) fn drop(map: &mut ClusterMap, name: &str) -> Result<Outcome, Refusal>
         return Err(refuse(Code::DatabaseNotFound, "no database has this name"));
     };
     map.databases.retain(|database| database.id != id);
+    map.deletions.retain(|set| set.database() != id);
     grants::gone(map, id);
     tokens::gone(map, id);
     Ok(Outcome::Done)

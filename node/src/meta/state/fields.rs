@@ -1,6 +1,6 @@
 //! Field types, agreed once.
 //!
-//! Invariant: the first registered type of a field stays for ever. Asking for another is no error
+//! Invariant: the first registered type of a field stays until it is dropped. Asking for another is no error
 //! here: the asker compares with the map at the command's index and refuses its own points. Fields
 //! over a limit are left out and the rest is registered, so that one runaway measurement does not
 //! cost the other points of a batch; the outcome then is `Partly`, and what the map lacks at this

@@ -1,0 +1,192 @@
+//! Records deletions, drops fields, and forgets the records that nothing needs any more.
+//!
+//! Invariants: a request is recorded once. Ids grow within a database, so its newest record is kept for as long as the
+//! database is. Any other record is forgotten only if a later one includes it, or if its groups are gone. The records of
+//! a cluster take at most [`MAX_BYTES`].
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    change::Outcome,
+    code::Code,
+    deletion::{Deletion, DeletionError, DeletionRequest, Predicate},
+    id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
+    map::{ClusterMap, Database, Policy},
+    select::Condition,
+};
+
+use super::{Refusal, refuse};
+
+/// What the records of a cluster may weigh together: about 100,000 records that name one series each. Every node keeps
+/// them in memory, and they travel in a snapshot.
+const MAX_BYTES: usize = 16 << 20;
+/// What one record may weigh.
+const MAX_RECORD_BYTES: usize = 1 << 20;
+/// The weight of a record without its names, of one name without its bytes, and of a compiled regular expression.
+const RECORD_BYTES: usize = 112;
+const NAME_BYTES: usize = 8;
+const PATTERN_BYTES: usize = 4 << 10;
+
+pub(super) fn delete(
+    map: &mut ClusterMap,
+    (index, at_ns): (u64, u64),
+    request: &DeletionRequest,
+    version: Version,
+) -> Result<Outcome, Refusal> {
+    let (id, predicate) = (request.database, &request.predicate);
+    let database =
+        map.database(id).ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
+    if map.deletions_in(id).any(|known| known.request.nonce == request.nonce) {
+        return Ok(Outcome::Done);
+    }
+    if predicate.policy.is_some_and(|policy| database.policy(policy).is_none()) {
+        return Err(refuse(Code::PolicyNotFound, "no such policy"));
+    }
+    request.check().map_err(invalid)?;
+    let is_included =
+        |known: &&Deletion| known.version <= version && predicate.includes(known.predicate());
+    let included: Vec<&Deletion> = map.deletions_in(id).filter(is_included).collect();
+    let dropped = dropped_fields(database, request);
+    let inherited = included.iter().flat_map(|known| &known.retired);
+    let mut retired: Vec<FieldId> = inherited.chain(&dropped).copied().collect();
+    retired.sort_unstable();
+    let deletion = record(map, (index, at_ns), request.clone(), version, retired);
+    check_room(map, [&deletion], included.iter().copied().map(weight).sum())?;
+
+    let included: Vec<DeletionId> = included.iter().map(|known| known.id).collect();
+    map.insert_deletion(deletion).map_err(invalid)?;
+    map.remove_deletions(id, &included);
+    if let Some(measurement) = predicate.measurement.as_ref().filter(|_| !dropped.is_empty())
+        && let Some(database) = map.database_mut(id)
+    {
+        database.remove_fields(measurement, &dropped);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Gives a restored database the deletions of its snapshot, under new ids. Its groups must exist already, and the
+/// predicates must name its new policies. Deletions that it has already are skipped.
+pub(super) fn restore(
+    map: &mut ClusterMap,
+    index: u64,
+    at_ns: u64,
+    database: DatabaseId,
+    deletions: &[Deletion],
+) -> Result<(), Refusal> {
+    let known: BTreeSet<u128> = map.deletions_in(database).map(|it| it.request.nonce).collect();
+    let deletions = deletions.iter().filter(|it| !known.contains(&it.request.nonce));
+    check_room(map, deletions.clone(), 0)?;
+    let mut restored = map.clone();
+    for Deletion { request, version, retired, .. } in deletions {
+        let request = DeletionRequest { database, ..request.clone() };
+        let deletion = record(&restored, (index, at_ns), request, *version, retired.clone());
+        restored.insert_deletion(deletion).map_err(invalid)?;
+    }
+    *map = restored;
+    Ok(())
+}
+
+/// Forgets the records whose policy is dropped, or whose groups are gone and whose times have expired by `now_ns`.
+pub(super) fn forget_spent(map: &mut ClusterMap, now_ns: u64) {
+    for set in map.deletions.clone() {
+        let Some(database) = map.database(set.database()) else { continue };
+        let is_spent = |deletion: &&Deletion| {
+            let mut policies = database.policies.iter();
+            deletion.id != set.newest() && !policies.any(|it| is_needed(deletion, it, now_ns))
+        };
+        let spent: Vec<DeletionId> = set.iter().filter(is_spent).map(|it| it.id).collect();
+        map.remove_deletions(set.database(), &spent);
+    }
+}
+
+/// Whether a policy may hold a covered value, or may still be sent one that it would keep.
+fn is_needed(deletion: &Deletion, policy: &Policy, now_ns: u64) -> bool {
+    let predicate = deletion.predicate();
+    if !predicate.overlaps(policy.id, i64::MIN, i64::MAX) {
+        return false;
+    }
+    // A spool can bring covered values for times that had no group when the deletion was made.
+    let last = i128::from(predicate.to).min(deletion.at_ns.into());
+    let has_expired =
+        policy.duration > 0 && last + i128::from(policy.duration) <= i128::from(now_ns);
+    let mut older = policy.groups.iter().filter(|group| group.id < deletion.next_group);
+    !has_expired || older.any(|group| predicate.overlaps(policy.id, group.start, group.end))
+}
+
+/// The next record of a database. Its id is at least the index, which a recovery moves beyond all that lost nodes gave.
+fn record(
+    map: &ClusterMap,
+    (index, at_ns): (u64, u64),
+    request: DeletionRequest,
+    version: Version,
+    retired: Vec<FieldId>,
+) -> Deletion {
+    let newest = map.deletions_of(request.database).map_or(0, |set| set.newest().0);
+    let id = DeletionId(index.max(newest.saturating_add(1)));
+    let (index, next_group) = (MetaIndex(index), GroupId(map.next.group));
+    Deletion { id, request, version, retired, index, at_ns, next_group }
+}
+
+fn dropped_fields(database: &Database, request: &DeletionRequest) -> Vec<FieldId> {
+    let Predicate { measurement, field, .. } = &request.predicate;
+    let measurement = measurement.as_ref().filter(|_| request.drops);
+    let known = measurement.and_then(|name| database.measurement(name));
+    let fields = known.into_iter().flat_map(|known| &known.fields);
+    fields.filter(|it| field.as_ref().is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
+}
+
+/// Refuses new records that do not fit, once records of the weight `freed` are gone.
+fn check_room<'d>(
+    map: &ClusterMap,
+    new: impl IntoIterator<Item = &'d Deletion>,
+    freed: usize,
+) -> Result<(), Refusal> {
+    let kept = map.deletions.iter().flat_map(|set| set.iter());
+    let mut total = kept.map(weight).sum::<usize>() - freed;
+    for deletion in new {
+        if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
+            let detail = "the condition of the deletion is too large; split it into several";
+            return Err(refuse(Code::TooLarge, detail));
+        }
+        total += weight(deletion);
+    }
+    if total <= MAX_BYTES {
+        return Ok(());
+    }
+    let detail = format!(
+        "the cluster keeps {} MiB of deletions, which is the limit; 'quorate deletions DATABASE' lists them, and a \
+         wider deletion, such as of a whole measurement or time range, replaces those that it includes",
+        MAX_BYTES >> 20
+    );
+    Err(refuse(Code::LimitExceeded, detail))
+}
+
+/// Roughly the memory that a record takes.
+fn weight(deletion: &Deletion) -> usize {
+    let Predicate { measurement, field, tags, .. } = deletion.predicate();
+    let names = weight_of_names(measurement.iter().chain(field));
+    RECORD_BYTES + names + weight_of(tags) + 4 * deletion.retired.len()
+}
+
+fn weight_of(condition: &Condition) -> usize {
+    match condition {
+        Condition::All(parts) | Condition::Any(parts) => {
+            NAME_BYTES + parts.iter().map(weight_of).sum::<usize>()
+        }
+        Condition::Not(inner) => NAME_BYTES + weight_of(inner),
+        Condition::TagIn { key, values } => weight_of_names(values.iter().chain([key])),
+        Condition::TagsEqual(one, other) => weight_of_names([one, other]),
+        Condition::TagMatches { key, pattern } => PATTERN_BYTES + key.len() + pattern.len(),
+        // No record tests a field.
+        Condition::Field { .. } | Condition::FieldMatches { .. } => 0,
+    }
+}
+
+fn weight_of_names<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> usize {
+    names.into_iter().map(|name| NAME_BYTES + name.len()).sum()
+}
+
+fn invalid(error: DeletionError) -> Refusal {
+    refuse(Code::Invalid, error.to_string())
+}
