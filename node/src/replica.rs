@@ -1,7 +1,7 @@
 //! This node's copies of shards: the checks that data must pass to enter them, and their digests.
 //!
 //! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So each of them is checked
-//! against the map, counted for truncations, and reflected in the highest version.
+//! against the map and its deletions, counted for truncations, and reflected in the highest version.
 //!
 //! [`check`] validates content. [`store`] appends batches, [`take_in`] ingests the rows of a repair, and [`image`]
 //! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`intake`] limits delivered
@@ -49,8 +49,12 @@ pub(crate) struct Replicas {
 }
 
 impl Replicas {
-    /// The highest version of a batch this node has accepted.
+    /// The highest version of a batch this node has accepted. Deletions count too, so that clients move past them.
     pub(crate) fn highest_version(&self) -> Version {
+        let deleted = self.cx.routing.current().deleted;
+        if deleted.0 > self.highest_version.load(Ordering::Relaxed) {
+            self.saw_version(deleted);
+        }
         Version(self.highest_version.load(Ordering::Relaxed))
     }
 

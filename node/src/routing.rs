@@ -10,7 +10,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use quorate_protocol::{
-    id::{DatabaseId, Epoch, MetaIndex, NodeId, PolicyId, ShardId},
+    id::{DatabaseId, Epoch, MetaIndex, NodeId, PolicyId, ShardId, Version},
     map::{ClusterMap, GroupDifferences},
 };
 use tokio::{
@@ -40,6 +40,8 @@ pub(crate) struct ShardRoute {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) map: Arc<ClusterMap>,
+    /// The highest version of any deletion.
+    pub(crate) deleted: Version,
     shards: HashMap<ShardId, Arc<ShardRoute>>,
 }
 
@@ -70,7 +72,7 @@ impl Snapshot {
                 (shard.id, Arc::new(place))
             }));
         }
-        Self { map, shards }
+        Self { deleted: map.deleted_version(), map, shards }
     }
 
     pub(crate) fn shard(&self, id: ShardId) -> Option<&ShardRoute> {

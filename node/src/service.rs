@@ -5,6 +5,7 @@
 
 mod change;
 mod current;
+mod delete;
 mod follow;
 pub(crate) mod grants;
 pub(crate) mod health;
@@ -29,14 +30,14 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Deliver, DescribeImage,
-        Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints, HintsDo,
-        HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, Mark, MarkList, Marks,
-        MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend,
-        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
-        RaftVoters, RaftVoting, ReadClock, ReadImage, Recheck, Rechecked, Recover, Repair, Request,
-        Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, Write,
-        WriteImage,
+        Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Delete, Deliver,
+        DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints,
+        HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, ListDeletions,
+        ListDrops, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, Ping,
+        Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand,
+        RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting, ReadClock, ReadImage,
+        ReadVersion, Recheck, Rechecked, Recover, Repair, Request, Scan, Select, ShardList, Shards,
+        Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -253,8 +254,9 @@ async fn dispatch(
             if let Some(why) = work.membership.superseded().or_else(|| work.membership.replaced()) {
                 return Err(work.cx.failure(Code::Unavailable, why));
             }
-            let task = Arc::clone(&work);
-            finish(&work, work.cx.tasks.spawn(async move { task.write(body, payload).await })).await
+            let (task, minor) = (Arc::clone(&work), peer.minor);
+            let write = work.cx.tasks.spawn(async move { task.write(body, payload, minor).await });
+            finish(&work, write).await.map(|(answer, _)| answer)
         }),
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
@@ -296,6 +298,19 @@ async fn dispatch(
             let change = Change::decode(&payload);
             let change = change.map_err(|why| work.cx.failure(Code::Malformed, why.to_string()))?;
             work.propose(peer, body, change).await
+        }),
+        Delete::OP => {
+            answer!(
+                Delete,
+                |body| async move { Ok((work.delete(body, &payload).await?, Bytes::new())) }
+            )
+        }
+        ListDeletions::OP => {
+            answer!(ListDeletions, |body| async move { work.deletion_list(body).await })
+        }
+        ListDrops::OP => answer!(ListDrops, |body| async move { work.drop_list(peer, body).await }),
+        ReadVersion::OP => answer!(ReadVersion, |_body| async move {
+            Ok((VersionRead { highest: work.replicas.highest_version() }, Bytes::new()))
         }),
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),

@@ -35,6 +35,8 @@ pub(crate) async fn follow_map(cx: Arc<Context>) {
     let mut watch = cx.meta.watch();
     loop {
         let map = Arc::clone(&watch.borrow_and_update());
+        let deletions: usize = map.deletions.iter().map(|set| set.len()).sum();
+        metrics::gauge!("quorate_deletions").set(deletions as f64);
         let lingering = cx.install(map);
         tokio::select! {
             biased;

@@ -120,8 +120,8 @@ async fn retarget(
         tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
     };
     if owners.contains(&drains.cx.node) {
-        match drains.replicas.take_hint(snapshot, batch.clone()).await {
-            Ok(()) => {}
+        match drains.replicas.take_hint(snapshot, batch.clone()).await.map_err(|it| it.code) {
+            Ok(_) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
             // Live writes go first, and the drain retries later.
             Err(Code::Busy) => return None,

@@ -6,7 +6,8 @@
 //!
 //! Invariants: rows keep their versions, so they overwrite no later write, and a second attempt changes nothing. A
 //! shard is dropped only once all of its rows are stored at quorum. A database or policy is created again only if the
-//! lost nodes created it, and not if it was dropped.
+//! lost nodes created it, and not if it was dropped. Deletions that only the lost nodes knew are recorded again, with
+//! their versions, and no covered value is written again.
 
 use std::{collections::BTreeMap, error::Error, fs, sync::Arc, time::Duration};
 
@@ -14,6 +15,7 @@ use quorate_certs::Credentials;
 use quorate_protocol::{
     batch::Batch,
     change::{Change, PolicySpec},
+    deletion::{Deletion, DeletionRequest},
     id::{ShardId, Version},
     map::{ClusterMap, ShardPlace},
     message::Notice,
@@ -23,7 +25,7 @@ use quorate_protocol::{
     },
 };
 use quorate_transport::env::{BoxFuture, Env};
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::Membership;
 use crate::{
@@ -35,6 +37,8 @@ use crate::{
 
 /// How often the node checks for shards to adopt.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long a change of metadata may take, in ms.
+const PROPOSE_MS: u32 = 10_000;
 
 /// Why a writer could not do something.
 pub type WriterError = Box<dyn Error + Send + Sync>;
@@ -69,6 +73,10 @@ pub trait Writer: Send + Sync {
 
 /// Runs for as long as the node does.
 pub(crate) async fn watch(membership: Arc<Membership>) {
+    while let Err(error) = delete_again(&membership).await {
+        tracing::warn!(%error, "deletions that only lost nodes knew are not recorded again yet");
+        sleep(POLL_INTERVAL).await;
+    }
     let Some(writers) = membership.writers.clone() else { return };
     let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -123,15 +131,49 @@ impl Membership {
     }
 }
 
+/// The maps that this node had in earlier clusters.
+fn former_maps(membership: &Membership) -> Result<Vec<ClusterMap>, WriterError> {
+    let directories = fs::read_dir(membership.data.join(FORMER))?;
+    directories.map(|directory| Ok(former_map(&directory?.path())?)).collect()
+}
+
+/// Records the deletions of lost clusters that the recovered one lacks. A dropped field keeps the type that it has now,
+/// because the recovered cluster may have acknowledged later values of it.
+async fn delete_again(membership: &Membership) -> Result<(), WriterError> {
+    if !membership.data.join(FORMER).exists() {
+        return Ok(());
+    }
+    let cx = &membership.cx;
+    cx.meta.watch().wait_for(|map| map.index.0 > 0).await.map(drop)?;
+    let (mut former, gaps) = (former_maps(membership)?, cx.meta.gaps());
+    former.retain(|map| gaps.iter().any(|gap| gap.cluster == map.cluster));
+    let (map, sets) = (cx.meta.map(), former.iter().flat_map(|map| &map.deletions));
+    let missing: Vec<&Deletion> =
+        sets.flat_map(|set| set.iter()).filter(|it| is_missing(&map, it)).collect();
+    for deletion in missing {
+        let request = DeletionRequest { drops: false, ..deletion.request.clone() };
+        let change = Change::Delete { request, version: deletion.version };
+        let outcome = cx.propose(change, PROPOSE_MS).await.map_err(|it| it.detail)?.outcome;
+        tracing::info!(?outcome, "a deletion that only lost nodes knew was proposed again");
+    }
+    Ok(())
+}
+
+/// Whether a map has the database of a deletion, but no record that includes the deletion.
+fn is_missing(map: &ClusterMap, deletion: &Deletion) -> bool {
+    let database = deletion.request.database;
+    let includes = |known: &Deletion| {
+        known.version >= deletion.version && known.predicate().includes(deletion.predicate())
+    };
+    map.database(database).is_some() && !map.deletions_in(database).any(includes)
+}
+
 async fn adopt(
     membership: &Membership,
     writers: &dyn Writers,
     kept: &[ShardId],
 ) -> Result<(), WriterError> {
-    let mut former = Vec::new();
-    for directory in fs::read_dir(membership.data.join(FORMER))? {
-        former.push(former_map(&directory?.path())?);
-    }
+    let former = former_maps(membership)?;
     let seeds = membership.cx.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
     let credentials = membership.cx.pool.dialer().credentials();
     let client = writers.connect(seeds, credentials, membership.cx.env.clone()).await?;
@@ -148,10 +190,11 @@ async fn write_all(
 ) -> Result<(), WriterError> {
     let gaps = membership.cx.meta.gaps();
     for shard in kept {
-        let place = former.iter().find_map(|map| map.shard(*shard));
-        let place = place.ok_or_else(|| format!("no metadata in {FORMER} has shard {shard}"))?;
+        let found = former.iter().find_map(|map| Some((map, map.shard(*shard)?)));
+        let (map, place) =
+            found.ok_or_else(|| format!("no metadata in {FORMER} has shard {shard}"))?;
         if make(client, &place, &gaps).await? {
-            write(membership, client, &place).await?;
+            write(membership, client, map, &place).await?;
         }
         membership.shards.drop_shard(*shard).await?;
     }
@@ -187,12 +230,14 @@ async fn make(
     Ok(true)
 }
 
-/// Writes all rows of a shard, each with its version.
+/// Writes the rows of a shard of the map `former`, each with its version.
 async fn write(
     membership: &Membership,
     client: &dyn Writer,
+    former: &ClusterMap,
     place: &ShardPlace<'_>,
 ) -> Result<(), WriterError> {
+    let current = membership.cx.meta.map();
     let mut scan = membership.shards.scan_begin(place.shard.id, ScanFilter::default()).await?;
     loop {
         let (rest, page) = membership.shards.scan_page(scan).await?;
@@ -202,11 +247,24 @@ async fn write(
         }
         let mut batches: BTreeMap<Version, Batch> = BTreeMap::new();
         for series in page {
-            add(&mut batches, &series?)?;
+            let mut series = series?;
+            strip(former, place, &mut series);
+            strip(&current, place, &mut series);
+            add(&mut batches, &series)?;
         }
         for (version, batch) in batches {
             client.write(place, version, &batch).await?;
         }
+    }
+}
+
+/// Takes out the values that a map's deletions cover. Names identify the database and policy, which may have new ids.
+fn strip(map: &ClusterMap, place: &ShardPlace<'_>, series: &mut SeriesRows) {
+    if let Some(database) = map.database_named(&place.database.name)
+        && let Some(policy) = database.policy_named(Some(&place.policy.name))
+        && let Some(deletions) = map.deletions_of(database.id)
+    {
+        deletions.cover(policy.id, &series.key).apply(&mut series.rows);
     }
 }
 

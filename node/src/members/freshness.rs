@@ -26,7 +26,7 @@ use std::{
 
 use quorate_protocol::{
     code::Code,
-    id::{ClusterId, NodeId, Sequence, ShardId},
+    id::{ClusterId, MetaIndex, NodeId, Sequence, ShardId},
     map::Node,
     message::{Contacted, Extent, Failure, Lacking, Notice},
 };
@@ -265,6 +265,15 @@ impl Membership {
         let lacks = locked(&self.freshness.saved).lacks;
         let journal = lacks.map_or(self.freshness.opened, |lacks| lacks.journal);
         Extent { journal, meta_index: self.cx.meta.map().index }
+    }
+
+    /// If this directory is an old copy, the highest index that its map is remembered to have had; otherwise 0.
+    pub(crate) fn forgotten_index(&self) -> MetaIndex {
+        if !self.freshness.is_old() {
+            return MetaIndex(0);
+        }
+        let opinions = self.freshness.opinions.borrow();
+        opinions.values().filter_map(|it| Some(it.known?.meta_index)).max().unwrap_or_default()
     }
 
     /// The extent to report to a member. Writes since the start count only after the member has given its opinion.

@@ -366,7 +366,7 @@ impl Round<'_> {
 }
 
 /// Has an owner end the writes that maps before `index` admitted.
-pub(super) async fn fence(
+pub(crate) async fn fence(
     repairs: &Arc<Repairs>,
     owner: NodeId,
     index: MetaIndex,
@@ -385,7 +385,7 @@ pub(super) async fn fence(
 }
 
 /// Proposes a change. Returns the index of the map that has it.
-pub(super) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
+pub(crate) async fn propose(cx: &Context, change: Change) -> Result<MetaIndex, Failure> {
     let proposed = cx.propose(change, COMMAND_MS).await?;
     match proposed.outcome {
         Outcome::Refused { code, detail } | Outcome::Partly { code, detail } => {

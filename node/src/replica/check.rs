@@ -2,7 +2,8 @@
 //!
 //! Invariant: a [`CheckedPart`] follows the rules of its format, and agrees with a map that is at least as new as the
 //! batch. So it can be folded here, and wherever a hint of it goes. Only this type reaches the journal and the hint
-//! queues from peers. [`CheckedRows`] agree with the map in the same way.
+//! queues from peers. [`CheckedRows`] agree with the map in the same way. Neither has a value that a deletion of
+//! that map covers: such values are taken out here, and the others go on.
 
 use std::sync::Arc;
 
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     batch::{Column, EncodedBatch, Home, KnownSeries, PartError},
     code::Code,
+    deletion::{CoveredRows, Stripped},
     hash::series_hash,
     id::{ShardId, Version},
     map::Measurement,
@@ -31,6 +33,14 @@ impl std::ops::Deref for CheckedPart {
     fn deref(&self) -> &EncodedBatch {
         &self.0
     }
+}
+
+/// What remains of a part after its check.
+#[derive(Debug)]
+pub(crate) struct Checked {
+    /// The values to store, or `None` if deletions cover all of them.
+    pub(crate) kept: Option<CheckedPart>,
+    pub(crate) covered: CoveredRows,
 }
 
 /// Checked rows; there is at least one.
@@ -69,7 +79,7 @@ impl Checks {
         &self,
         snapshot: &Arc<Snapshot>,
         batch: EncodedBatch,
-    ) -> Result<CheckedPart, Violation> {
+    ) -> Result<Checked, Violation> {
         if batch.header().rows <= MANY_ROWS {
             return check(snapshot, batch, &self.known);
         }
@@ -106,11 +116,31 @@ fn check(
     snapshot: &Snapshot,
     batch: EncodedBatch,
     known: &KnownSeries,
-) -> Result<CheckedPart, Violation> {
+) -> Result<Checked, Violation> {
     let part = batch.header().part;
     // The caller decides whether a shard that the map lacks is gone or not known yet.
     let home = home(snapshot, part.shard);
-    let Err(error) = batch.check(home.as_ref(), known) else { return Ok(CheckedPart(batch)) };
+    let verdict = batch.check(home.as_ref(), known);
+    // A part that is newer than every deletion has covered values only under a retired id, which is not registered.
+    let deletions = home.and_then(|home| snapshot.map.deletions_of(home.database.id));
+    let deletions = deletions.filter(|deletions| match &verdict {
+        Ok(()) => part.version <= deletions.version(),
+        Err(error) => matches!(error, PartError::Unregistered { .. }),
+    });
+    let Stripped { kept, covered } = match deletions {
+        Some(deletions) => deletions
+            .strip(batch)
+            .map_err(|error| Violation { code: Code::Corrupt, rule: error.to_string() })?,
+        None => Stripped { kept: Some(batch), covered: CoveredRows::default() },
+    };
+    let verdict = match &kept {
+        _ if covered.is_empty() => verdict,
+        kept => {
+            metrics::counter!("quorate_write_covered_parts_total").increment(1);
+            kept.as_ref().map_or(Ok(()), |kept| kept.check(home.as_ref(), known))
+        }
+    };
+    let Err(error) = verdict else { return Ok(Checked { kept: kept.map(CheckedPart), covered }) };
     let code = match &error {
         // A holder may know of fields that this node has not heard of yet.
         PartError::Unregistered { .. } if snapshot.map.index < part.meta_index => Code::StaleMeta,
@@ -120,11 +150,22 @@ fn check(
     Err(Violation { code, rule: error.to_string() })
 }
 
+/// Takes the covered values out of rows for a shard.
+fn strip_rows(snapshot: &Snapshot, shard: ShardId, rows: &mut Vec<SeriesRows>) {
+    let Some(place) = snapshot.shard(shard) else { return };
+    let Some(deletions) = snapshot.map.deletions_of(place.database) else { return };
+    rows.retain_mut(|SeriesRows { key, rows }| {
+        deletions.cover(place.policy, key).apply(rows);
+        !rows.is_empty()
+    });
+}
+
 fn check_rows(
     snapshot: &Snapshot,
     shard: ShardId,
-    rows: Vec<SeriesRows>,
+    mut rows: Vec<SeriesRows>,
 ) -> Result<Option<CheckedRows>, Violation> {
+    strip_rows(snapshot, shard, &mut rows);
     let Some(home) = home(snapshot, shard) else {
         return Err(Violation { code: Code::ShardGone, rule: "the map lacks it".to_owned() });
     };

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use quorate_protocol::{
     batch::{BatchHeader, EncodedBatch},
     code::{Class, Code},
-    id::{Epoch, MetaIndex},
+    id::{Epoch, MetaIndex, Sequence},
 };
 
 use super::{
@@ -105,31 +105,25 @@ impl Replicas {
         })
     }
 
-    /// Stores a hint from this node's own queues, because this node now owns its shard.
+    /// Stores a hint that another node, an earlier version or this node has accepted, without the values that deletions
+    /// cover. Returns its sequence in the journal, or 0 if no value was left. The holder quarantines a hint that is
+    /// refused for good, but gets only the code, so this node logs the rule.
     pub(crate) async fn take_hint(
         &self,
         snapshot: &Arc<Snapshot>,
         batch: EncodedBatch,
-    ) -> Result<(), Code> {
-        let batch = self.check_hint(snapshot, batch).await?;
-        self.store(snapshot, batch, Origin::Hint).await.map(drop).map_err(|refusal| refusal.code)
-    }
-
-    /// Checks a hint that another node, or an earlier version, has accepted. The holder quarantines a hint that is
-    /// refused for good, but gets only the code, so this node logs the rule.
-    pub(crate) async fn check_hint(
-        &self,
-        snapshot: &Arc<Snapshot>,
-        batch: EncodedBatch,
-    ) -> Result<CheckedPart, Code> {
+    ) -> Result<Sequence, Refusal> {
         let part = batch.header().part;
-        self.checks.check_part(snapshot, batch).await.map_err(|Violation { code, rule }| {
+        let checked = self.checks.check_part(snapshot, batch).await;
+        let checked = checked.map_err(|Violation { code, rule }| {
             if code.class() == Class::Never {
                 let (shard, version) = (part.shard, part.version);
                 tracing::warn!(%shard, %version, rule, "a hint is refused for good");
             }
             code
-        })
+        })?;
+        let Some(batch) = checked.kept else { return Ok(Sequence(0)) };
+        Ok(self.store(snapshot, batch, Origin::Hint).await?.sequence)
     }
 
     /// Checks that neither the version nor the times of a live write are too far ahead of the cluster's clock.

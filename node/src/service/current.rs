@@ -74,7 +74,7 @@ impl Core {
 
     /// Waits until this node's map is current. Fails with `NoLeader` if no majority of the voters answers, at once if
     /// they are known to be down, and with `DeadlineExceeded` if they have entries that do not arrive in time.
-    async fn catch_up(&self, deadline: Instant) -> Result<(), Failure> {
+    pub(super) async fn catch_up(&self, deadline: Instant) -> Result<(), Failure> {
         let mut ends = BTreeMap::new();
         if timeout_at(deadline, self.collect(&mut ends, deadline)).await == Ok(true) {
             return Ok(());

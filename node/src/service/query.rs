@@ -69,8 +69,34 @@ impl Core {
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
         if epoch.is_some() || minor == 0 {
             self.anti_entropy.counts_for_quorum(shard, times, minor).await?;
+            self.has_same_deletions(shard, index, times).await?;
         }
         self.in_epoch(shard, epoch)
+    }
+
+    /// Refuses a reader whose map is older than a deletion of these times, because another owner may answer it without
+    /// knowing that deletion. With a newer map, every owner waits until it knows.
+    async fn has_same_deletions(
+        &self,
+        shard: ShardId,
+        index: MetaIndex,
+        (from, to): (i64, i64),
+    ) -> Result<(), Failure> {
+        // A directory that was restored from a copy may have forgotten a deletion that counted on it.
+        let newest = self.cx.snapshot_for(self.membership.forgotten_index()).await;
+        let newest =
+            newest.map_err(|code| self.cx.failure(code, "this node's map is an old copy"))?;
+        let Some(place) = newest.shard(shard) else { return Ok(()) };
+        let (from, to) = (from.max(place.start), to.min(place.end));
+        let mut later =
+            newest.map.deletions_in(place.database).rev().take_while(|it| it.index > index);
+        if later.any(|deletion| deletion.predicate().overlaps(place.policy, from, to)) {
+            let detail = format!(
+                "shard {shard}: values were deleted after this read got its map; read again"
+            );
+            return Err(self.cx.failure(Code::StaleEpoch, detail));
+        }
+        Ok(())
     }
 
     /// Refuses a reader whose epoch is not the shard's, because it merges the answers of other owners.

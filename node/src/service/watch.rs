@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     frame::MAX_PAYLOAD,
-    id::MetaIndex,
+    id::{MetaIndex, Version},
     message::{MetaChanged, MetaGet, MetaState, MetaWatch},
 };
 
@@ -51,8 +51,10 @@ impl Core {
         }
         let mut watch = self.cx.meta.watch();
         loop {
-            for (index, update) in self.news(peer, have).updates {
-                send(reply, index, update).await?;
+            let news = self.news(peer, have);
+            let deleted = news.map.deleted_version();
+            for (index, update) in news.updates {
+                send(reply, index, update, deleted).await?;
                 have = index;
             }
             // The channel closes only when the node stops.
@@ -62,14 +64,23 @@ impl Core {
     }
 }
 
-/// Sends an update, in pieces if it is larger than a frame.
-async fn send(reply: &mut ReplySink, index: MetaIndex, mut update: Bytes) -> Result<(), Gone> {
+/// Sends an update, in pieces if it is larger than a frame. With the version of the deletions, an idle client moves
+/// past them before its next write.
+async fn send(
+    reply: &mut ReplySink,
+    index: MetaIndex,
+    mut update: Bytes,
+    deleted: Version,
+) -> Result<(), Gone> {
     metrics::counter!(SENT).increment(update.len() as u64);
     loop {
         let piece = update.split_to(update.len().min(MAX_PAYLOAD));
         // No map has 4 GiB.
         let left = u32::try_from(update.len()).unwrap_or(u32::MAX);
-        reply.more(&MetaChanged { index, left }, piece).await?;
+        match deleted {
+            Version(0) => reply.more(&MetaChanged { index, left }, piece).await?,
+            deleted => reply.more_with(&MetaChanged { index, left }, &deleted, piece).await?,
+        }
         if update.is_empty() {
             return Ok(());
         }

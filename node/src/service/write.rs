@@ -3,7 +3,8 @@
 //!
 //! Invariants: nothing is answered as stored before its sync, unless the answer says that it is only buffered. Hints
 //! are always synced, and count for truncations as copies do ([`crate::replica::accepted`]). A live write is stored in
-//! its epoch, or before a fence of the next epoch is answered ([`crate::replica::fence`]).
+//! its epoch, or before a fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
+//! never acknowledged, and the other values of its write are stored.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -13,8 +14,8 @@ use quorate_protocol::{
     code::Code,
     id::{NodeId, Sequence},
     message::{
-        Answer, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked, Write,
-        Written,
+        Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
+        Write, Written,
     },
 };
 
@@ -22,7 +23,7 @@ use super::Core;
 use crate::{
     marks::{self, MarkReason},
     replica::{
-        check::CheckedPart,
+        check::{Checked, CheckedPart},
         store::{Origin, Refusal, absent, fits},
     },
     routing::Snapshot,
@@ -51,8 +52,13 @@ fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
 }
 
 impl Core {
-    /// Stores a client's batch: this node's copy and the hints for other owners, at the same time.
-    pub(crate) async fn write(&self, request: Write, payload: Bytes) -> Result<Written, Failure> {
+    /// Stores a client's batch, and names its covered rows. `minor` is the client's.
+    pub(crate) async fn write(
+        &self,
+        request: Write,
+        payload: Bytes,
+        minor: u16,
+    ) -> Result<(Written, Bytes), Failure> {
         // The write counts before it reads any map. It checks the epoch only once, so a fence of a later epoch must
         // wait for it.
         let _under_way = self.replicas.fences.enter();
@@ -67,16 +73,42 @@ impl Core {
         }
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
         let snapshot = snapshot.map_err(|code| self.cx.failure(code, ""))?;
-        let batch = self.replicas.checks.check_part(&snapshot, batch).await;
-        let batch = batch.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
-        let refused = self.replicas.refuses_series(&snapshot, &batch).await;
+        let checked = self.replicas.checks.check_part(&snapshot, batch).await;
+        let Checked { kept, covered } =
+            checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
+        let mut written = match kept {
+            Some(batch) => self.write_checked(&request, &snapshot, batch).await,
+            None => {
+                let answer = Answer { error: None, sequence: Sequence(0), retry_after_ms: 0 };
+                let hints = request.hint_for.iter().map(|&target| HintAnswer { target, answer });
+                self.written(request.store.then_some(answer), hints.collect(), false)
+            }
+        };
+        if minor >= Delete::MINOR || covered.is_empty() {
+            return Ok((written, covered.into_payload()));
+        }
+        // An earlier client can only fail the whole part. It would retry a code that it does not know.
+        if let Some(copy) = &mut written.copy {
+            copy.error.get_or_insert(Code::Invalid);
+        }
+        Ok((written, Bytes::new()))
+    }
+
+    /// Stores this node's copy and the hints for other owners, at the same time.
+    async fn write_checked(
+        &self,
+        request: &Write,
+        snapshot: &Snapshot,
+        batch: CheckedPart,
+    ) -> Written {
+        let refused = self.replicas.refuses_series(snapshot, &batch).await;
         let copy = async {
             if !request.store {
                 return (None, false);
             }
             self.intake.live();
             let origin = Origin::Live { refused, epoch: request.epoch };
-            let stored = self.replicas.store(&snapshot, batch.clone(), origin).await;
+            let stored = self.replicas.store(snapshot, batch.clone(), origin).await;
             let buffered = stored.as_ref().is_ok_and(|appended| appended.buffered);
             (Some(answer(COPIES, stored.map(|appended| appended.sequence))), buffered)
         };
@@ -86,7 +118,7 @@ impl Core {
                 let result = match refused {
                     // A batch that this owner refuses must not reach another owner as a hint.
                     Some(code) => Err(code.into()),
-                    None => self.hint(&snapshot, *target, &batch, request.any).await,
+                    None => self.hint(snapshot, *target, &batch, request.any).await,
                 };
                 answers.push(HintAnswer { target: *target, answer: answer(HINTS, result) });
             }
@@ -97,13 +129,13 @@ impl Core {
         if copy.as_ref().is_some_and(|copy| copy.error.is_none()) {
             self.mark_refused(&batch, &hints).await;
         }
-        Ok(Written {
-            copy,
-            hints,
-            highest_version: self.replicas.highest_version(),
-            meta_index: self.cx.routing.index(),
-            buffered,
-        })
+        self.written(copy, hints, buffered)
+    }
+
+    fn written(&self, copy: Option<Answer>, hints: Vec<HintAnswer>, buffered: bool) -> Written {
+        let (highest_version, meta_index) =
+            (self.replicas.highest_version(), self.cx.routing.index());
+        Written { copy, hints, highest_version, meta_index, buffered }
     }
 
     /// Stores the hints that a holder delivers to this node.
@@ -136,8 +168,7 @@ impl Core {
                 if batch.header().part.shard != shard {
                     return Err(Refusal::from(Code::Corrupt));
                 }
-                let batch = core.replicas.check_hint(&snapshot, batch).await?;
-                Ok(core.replicas.store(&snapshot, batch, Origin::Hint).await?.sequence)
+                core.replicas.take_hint(&snapshot, batch).await
             }));
         }
         let mut answers = Vec::with_capacity(stores.len());

@@ -11,6 +11,7 @@ use quorate_protocol::{
     id::MetaIndex,
     message::Failure,
 };
+use serde::Serialize;
 
 use super::open::Open;
 
@@ -41,7 +42,17 @@ impl ReplySink {
     /// # Errors
     /// [`Gone`] if the requester no longer wants the answer.
     pub async fn more<M: Message>(&mut self, message: &M, payload: Bytes) -> Result<(), Gone> {
-        match self.open.frame(message, payload) {
+        self.more_with(message, &(), payload).await
+    }
+
+    /// As [`Self::more`], with an appendix behind the message that earlier versions skip.
+    pub(crate) async fn more_with<M: Message, T: Serialize>(
+        &mut self,
+        message: &M,
+        appendix: &T,
+        payload: Bytes,
+    ) -> Result<(), Gone> {
+        match self.open.frame(message, payload).and_then(|frame| frame.with_more(appendix)) {
             Ok(frame) => self.open.send(frame.with_flags(flags::MORE)).await,
             Err(error) => {
                 self.broken(&error).await;

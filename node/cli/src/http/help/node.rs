@@ -39,6 +39,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Comparisons of a shard with one other owner by values, by cause and outcome.",
     ),
     (
+        "quorate_deletions",
+        Gauge,
+        "Deletions that the cluster keeps; 'quorate deletions' lists them.",
+    ),
+    (
         "quorate_deliveries_bytes",
         Gauge,
         "Bytes of hints that other nodes have sent and this node has not answered yet.",
@@ -182,6 +187,11 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_write_copies_total",
         Counter,
         "Copies that this node was asked to store, by outcome.",
+    ),
+    (
+        "quorate_write_covered_parts_total",
+        Counter,
+        "Writes and delivered hints that had values which a deletion covers.",
     ),
     (
         "quorate_write_deliveries_total",

@@ -1,0 +1,251 @@
+//! Answers `Delete`: chooses the version, records the deletion, and waits until enough owners know it. Also lists the
+//! records.
+//!
+//! Invariants: the version is at least that of every write that was acknowledged before the request came. The answer
+//! comes only when every quorum of every affected shard includes an owner that knows the deletion. That owner refuses
+//! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletion_rules.rs`
+//! checks these rules exhaustively.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    consistency::Level,
+    deletion::{Deletion, DeletionRequest},
+    grant::Access,
+    id::{MetaIndex, NodeId, Version},
+    map::{ClusterMap, Shard},
+    message::{
+        Delete, Deleted, DeletionList, DropList, Failure, ListDeletions, ListDrops, ReadVersion,
+    },
+};
+use quorate_transport::pool::PeerState;
+use serde::Serialize;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::{Core, grants::allows};
+use crate::{meta::MetaError, repair::whole, session::Peer};
+
+/// The longest time that a deletion may take.
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a member may take to report its highest version.
+const ANSWER: Duration = Duration::from_secs(2);
+/// How long a deletion that a quorum knows waits for the other members that are up.
+const GRACE: Duration = Duration::from_millis(200);
+/// The pause before a member that has failed a fence is asked again.
+const PAUSE: Duration = Duration::from_millis(100);
+
+impl Core {
+    /// Deletes values. A request that is recorded already only waits for the owners again.
+    pub(crate) async fn delete(&self, body: Delete, payload: &[u8]) -> Result<Deleted, Failure> {
+        // The last tenth of the time is for the answer, which says how far the deletion has come.
+        let timeout = Duration::from_millis(body.deadline_ms.into()).min(MAX_TIMEOUT);
+        let deadline = Instant::now() + timeout * 9 / 10;
+        let request: DeletionRequest = postcard::from_bytes(payload)
+            .map_err(|error| self.cx.failure(Code::Malformed, error.to_string()))?;
+        request.check().map_err(|error| self.cx.failure(Code::Invalid, error.to_string()))?;
+        // An older map could lack a member that has accepted values.
+        self.catch_up(deadline).await?;
+        let mut map = self.map_at(self.cx.meta.map().index.max(body.meta_index)).await?;
+        if recorded(&map, &request).is_none() {
+            let version = self.choose_version(&map, &request, deadline).await?;
+            let change = Change::Delete { request: request.clone(), version };
+            map = self.map_at(whole::propose(&self.cx, change).await?).await?;
+        }
+        // A later record that includes this one may have replaced it already.
+        let newest = map.deletions_in(request.database).next_back();
+        let Some(deletion) = recorded(&map, &request).or(newest) else {
+            return Err(self.cx.failure(Code::DatabaseNotFound, "the database was dropped"));
+        };
+        self.fence_owners(&map, &request, deadline).await?;
+        tracing::info!(database = %request.database, id = %deletion.id, predicate = ?request.predicate, "values are deleted");
+        Ok(Deleted { id: deletion.id, version: deletion.version, index: map.index })
+    }
+
+    /// The lowest version that covers all writes so far. Fails if the deletion could not be completed now.
+    async fn choose_version(
+        &self,
+        map: &ClusterMap,
+        request: &DeletionRequest,
+        deadline: Instant,
+    ) -> Result<Version, Failure> {
+        self.check_all_can_delete(map)?;
+        // A spool may hold batches of any version up to now, which no node has seen.
+        let now = Version(self.cx.clocks.now());
+        let deadline = deadline.min(Instant::now() + ANSWER);
+        let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
+        let answers = join_all(members.iter().map(|node| self.highest_of(*node, deadline))).await;
+        let heard = members.iter().zip(&answers).filter(|(_, answer)| answer.is_ok());
+        if let Some(why) = shortfall(map, request, &heard.map(|(node, _)| *node).collect()) {
+            let detail = format!("nothing was deleted, because {why}; see 'quorate status'");
+            return Err(self.cx.failure(Code::Unavailable, detail));
+        }
+        Ok(answers.into_iter().map(|(Ok(version) | Err(version))| version).fold(now, Version::max))
+    }
+
+    fn check_all_can_delete(&self, map: &ClusterMap) -> Result<(), Failure> {
+        let is_earlier =
+            |node| self.cx.connection(node).is_some_and(|it| it.welcome().minor < Delete::MINOR);
+        let earlier = map.active_nodes().filter(|node| is_earlier(node.id));
+        let nodes = earlier.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        Err(self.cx.meta_failure(&MetaError::Earlier { nodes }))
+    }
+
+    /// The highest version that a member has accepted. If it is silent, the error is the highest version that it can
+    /// have accepted while it was in touch.
+    async fn highest_of(&self, node: NodeId, deadline: Instant) -> Result<Version, Version> {
+        if node == self.cx.node {
+            return Ok(self.replicas.highest_version());
+        }
+        let mut in_touch = Instant::now();
+        if let Some(connection) = self.cx.connection(node)
+            && let Ok((read, _)) = connection.request(&ReadVersion {}, Bytes::new(), deadline).await
+        {
+            return Ok(read.highest);
+        }
+        if let Some(PeerState::Down { since, .. }) = self.cx.pool.peer(node).map(|it| it.state()) {
+            in_touch = in_touch.min(since);
+        }
+        let silence = u64::try_from(in_touch.elapsed().as_nanos()).unwrap_or(u64::MAX);
+        Err(Version(self.cx.highest_credible().0.saturating_sub(silence)))
+    }
+
+    /// Waits until enough owners have this map, and have ended the writes that they judged by an older one.
+    async fn fence_owners(
+        &self,
+        map: &ClusterMap,
+        request: &DeletionRequest,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
+        let mut fences: FuturesUnordered<_> =
+            members.iter().map(|node| self.fence_member(*node, map.index)).collect();
+        let mut fenced = BTreeSet::new();
+        while let Some(why) = shortfall(map, request, &fenced) {
+            let Ok(Some(node)) = timeout_at(deadline, fences.next()).await else {
+                let detail = format!(
+                    "the deletion is recorded, but reads may still show its values, because {why}; repeat it when \
+                     'quorate status' shows these nodes as up"
+                );
+                return Err(self.cx.failure(Code::DeadlineExceeded, detail));
+            };
+            fenced.insert(node);
+        }
+        // Reads at level one then agree too, unless a node is slow.
+        let deadline = deadline.min(Instant::now() + GRACE);
+        while members.iter().any(|node| !fenced.contains(node) && self.cx.is_up(*node))
+            && let Ok(Some(node)) = timeout_at(deadline, fences.next()).await
+        {
+            fenced.insert(node);
+        }
+        Ok(())
+    }
+
+    async fn fence_member(&self, node: NodeId, index: MetaIndex) -> NodeId {
+        while whole::fence(&self.repairs, node, index).await.is_err() {
+            sleep(PAUSE).await;
+        }
+        node
+    }
+
+    /// Lists the deletions of a database.
+    pub(crate) async fn deletion_list(
+        &self,
+        request: ListDeletions,
+    ) -> Result<(DeletionList, Bytes), Failure> {
+        let map = self.map_at(request.meta_index).await?;
+        if map.database(request.database).is_none() {
+            return Err(self.cx.failure(Code::DatabaseNotFound, "the database was dropped"));
+        }
+        let list: Vec<&Deletion> = map.deletions_in(request.database).collect();
+        Ok((DeletionList { index: map.index }, self.encoded(&list)?))
+    }
+
+    /// Lists the measurements and fields of which every value up to a version is covered.
+    pub(crate) async fn drop_list(
+        &self,
+        peer: &Peer,
+        request: ListDrops,
+    ) -> Result<(DropList, Bytes), Failure> {
+        let map = self.map_at(request.meta_index).await?;
+        if !allows(&map, &peer.identity, request.database, Access::WRITE) {
+            let detail =
+                format!("the client is not granted to write to database {}", request.database);
+            return Err(self.cx.failure(Code::Unauthorised, detail));
+        }
+        let newer = map.deletions_in(request.database).filter(|it| request.version <= it.version);
+        let whole = newer.map(Deletion::predicate).filter(|it| it.is_by_names_alone());
+        let names = whole.map(|predicate| (&predicate.measurement, &predicate.field));
+        Ok((DropList {}, self.encoded(&names.collect::<Vec<_>>())?))
+    }
+
+    async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
+        let snapshot = self.cx.snapshot_for(index).await;
+        Ok(Arc::clone(&snapshot.map_err(|code| self.cx.failure(code, ""))?.map))
+    }
+
+    fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
+        let list = postcard::to_allocvec(list).map(Bytes::from);
+        list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
+    }
+}
+
+fn recorded<'m>(map: &'m ClusterMap, request: &DeletionRequest) -> Option<&'m Deletion> {
+    map.deletions_in(request.database).find(|known| known.request.nonce == request.nonce)
+}
+
+/// Names a shard that the deletion affects and for which these nodes are too few, with its other owners.
+fn shortfall(
+    map: &ClusterMap,
+    request: &DeletionRequest,
+    nodes: &BTreeSet<NodeId>,
+) -> Option<String> {
+    let mut affected = map.shards().filter(|place| {
+        place.database.id == request.database
+            && request.predicate.overlaps(place.policy.id, place.group.start, place.group.end)
+    });
+    let shard = affected.find(|place| !meets_every_quorum(map, place.shard, nodes))?.shard;
+    let others = shard.owners.iter().filter(|owner| !nodes.contains(owner));
+    let others: Vec<String> = others.map(|owner| map.name_of(*owner)).collect();
+    Some(format!("too few owners of shard {} answer (not {})", shard.id, others.join(", ")))
+}
+
+/// Whether these nodes are a quorum of a shard's owners. While the shard is not whole, its earlier owners may still
+/// form a quorum, so the nodes must also meet each of those.
+fn meets_every_quorum(map: &ClusterMap, shard: &Shard, nodes: &BTreeSet<NodeId>) -> bool {
+    let owners = shard.owners.iter().filter(|owner| nodes.contains(owner)).count();
+    let trusted = map.trusted(shard).filter(|owner| nodes.contains(owner)).count();
+    owners >= Level::Quorum.required(shard.owners.len())
+        && trusted >= map.trusted(shard).count().min(map.may_lack(shard) + 1)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{
+        id::{Epoch, ShardId},
+        map::NotWhole,
+    };
+
+    use super::*;
+
+    #[test]
+    fn a_new_owner_does_not_stand_in_for_one_that_the_old_quorums_had() {
+        let owners = [1, 2, 4].map(NodeId).into();
+        let shard = Shard { id: ShardId(1), epoch: Epoch(2), owners };
+        let meets = |map: &ClusterMap, nodes: &[u64]| {
+            meets_every_quorum(map, &shard, &nodes.iter().copied().map(NodeId).collect())
+        };
+        let whole = ClusterMap::default();
+        assert!(meets(&whole, &[1, 4]) && !meets(&whole, &[1, 3]));
+        let known = NotWhole { shard: shard.id, lacking: vec![NodeId(4)], gone: 0 };
+        let replaced = ClusterMap { not_whole: vec![known.into()], ..whole };
+        assert!(meets(&replaced, &[1, 2]));
+        assert!(!meets(&replaced, &[1, 4]), "node 2 and the replaced node may not know");
+    }
+}
