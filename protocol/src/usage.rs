@@ -22,6 +22,8 @@ pub struct Footprint {
     pub measurements: Vec<MeasurementFootprint>,
     /// The part of the measurements' bytes that is in batches which are not folded yet.
     pub fresh_bytes: u64,
+    /// The part of the measurements' bytes that pending purges will free, as far as it is known.
+    pub deleted_bytes: u64,
     /// The shards that still have to be purged of deleted values.
     pub unpurged_shards: u64,
 }
@@ -39,8 +41,6 @@ pub struct MeasurementFootprint {
     pub are_values_exact: bool,
     /// Its share of the shards' files, and its batches that are not folded yet.
     pub bytes: u64,
-    /// The part of these bytes that pending purges may free.
-    pub deleted_bytes: u64,
     /// Its tags, ascending by key.
     pub tags: Vec<TagFootprint>,
 }
@@ -58,6 +58,7 @@ impl Footprint {
     /// Adds the footprint of other shards.
     pub fn add(&mut self, other: Self) {
         self.fresh_bytes = self.fresh_bytes.saturating_add(other.fresh_bytes);
+        self.deleted_bytes = self.deleted_bytes.saturating_add(other.deleted_bytes);
         self.unpurged_shards = self.unpurged_shards.saturating_add(other.unpurged_shards);
         join(&mut self.measurements, other.measurements, |it| &it.name, MeasurementFootprint::add);
         self.trim(MAX_BYTES);
@@ -85,7 +86,6 @@ impl MeasurementFootprint {
         self.values = self.values.saturating_add(other.values);
         self.are_values_exact &= other.are_values_exact;
         self.bytes = self.bytes.saturating_add(other.bytes);
-        self.deleted_bytes = self.deleted_bytes.saturating_add(other.deleted_bytes);
         join(&mut self.tags, other.tags, |tag| &tag.key, |tag, other| tag.values.add(other.values));
     }
 

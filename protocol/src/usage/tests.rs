@@ -46,10 +46,14 @@ fn footprint(name: &'static str, series: Range<u64>, tags: u64) -> Footprint {
         values: 10,
         are_values_exact: true,
         bytes: 100,
-        deleted_bytes: 1,
         tags: (0..tags).map(tag).collect(),
     };
-    Footprint { measurements: vec![measurement], fresh_bytes: 7, unpurged_shards: 1 }
+    Footprint {
+        measurements: vec![measurement],
+        fresh_bytes: 7,
+        deleted_bytes: 2,
+        unpurged_shards: 1,
+    }
 }
 
 #[test]
@@ -58,11 +62,11 @@ fn footprints_add_up_by_measurement_and_tag() {
     sum.add(footprint("cpu", 0..9, 0));
     sum.add(footprint("mem", 2..6, 2));
     let row = |it: &MeasurementFootprint| {
-        (it.name.clone(), it.series.count(), it.values, it.bytes, it.deleted_bytes, it.tags.len())
+        (it.name.clone(), it.series.count(), it.values, it.bytes, it.tags.len())
     };
     let rows: Vec<_> = sum.measurements.iter().map(row).collect();
-    assert_eq!(rows, [("cpu".into(), 9, 10, 100, 1, 0), ("mem".into(), 6, 20, 200, 2, 2)]);
-    assert_eq!((sum.fresh_bytes, sum.unpurged_shards), (21, 3));
+    assert_eq!(rows, [("cpu".into(), 9, 10, 100, 0), ("mem".into(), 6, 20, 200, 2)]);
+    assert_eq!((sum.fresh_bytes, sum.deleted_bytes, sum.unpurged_shards), (21, 6, 3));
 }
 
 #[test]

@@ -9,9 +9,9 @@ use quorate_protocol::{
 use super::{Case, case};
 
 /// The payload of `measured`: one measurement with one tag, and a shard that failed.
-const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\0\
+const MEASURES: &[u8] = b"\x01\x03cpu\x02\0\x02\x05\x09\x14\x01\x64\
     \x01\x04host\x02\0\x02\x03\x04\
-    \x1e\0\x01\x08\x04gone";
+    \x1e\0\0\x01\x08\x04gone";
 
 pub(super) fn cases() -> [Case; 8] {
     let (shard, meta_index, measurement) = (ShardId(7), MetaIndex(12), Some("cpu".into()));
