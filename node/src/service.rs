@@ -33,11 +33,12 @@ use quorate_protocol::{
         Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Delete, Deliver,
         DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints,
         HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, ListDeletions,
-        ListDrops, Mark, MarkList, Marks, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, Ping,
-        Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand,
-        RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting, ReadClock, ReadImage,
-        ReadVersion, Recheck, Rechecked, Recover, Repair, Request, Scan, Select, ShardList, Shards,
-        Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        ListDrops, Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync,
+        MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
+        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
+        ReadClock, ReadImage, ReadVersion, Recheck, Rechecked, Recover, Repair, Request, Scan,
+        Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead,
+        Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -75,6 +76,7 @@ pub(crate) struct Core {
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) departure: Arc<Departure>,
     pub(crate) transfers: image::Transfers,
+    pub(crate) measuring: query::usage::Turns,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
     pub(crate) data: Arc<DataDir>,
 }
@@ -197,6 +199,7 @@ impl Service for NodeService {
                 Select::OP => return stream_in_epoch!(Select, select),
                 List::OP => return stream_in_epoch!(List, names),
                 Gather::OP => return stream!(Gather, gather, &peer),
+                Measure::OP => return stream!(Measure, measure),
                 Aggregate::OP => return stream!(Aggregate, aggregate),
                 Digest::OP => return stream_in_epoch!(Digest, digest),
                 Compare::OP => return stream!(Compare, compare),
@@ -338,7 +341,7 @@ async fn dispatch(
             answer!(Verify, |body| async move { Ok((work.verify(body).await?, Bytes::new())) })
         }
         Shards::OP => answer!(Shards, |_body| async move {
-            let list = postcard::to_stdvec(&work.shard_states());
+            let list = postcard::to_stdvec(&work.shard_states().await);
             let list = list.map_err(|why| work.cx.failure(Code::Internal, why.to_string()))?;
             Ok((ShardList {}, list.into()))
         }),

@@ -15,6 +15,7 @@ mod page;
 mod pull;
 mod scan;
 mod select;
+pub(crate) mod usage;
 mod verify;
 
 pub use self::verify::verified;

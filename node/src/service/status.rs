@@ -30,17 +30,17 @@ impl Core {
     }
 
     /// The size and state of every shard.
-    pub(crate) fn shard_states(&self) -> Vec<ShardState> {
-        let state = |size: crate::shard::ShardSize| ShardState {
+    pub(crate) async fn shard_states(&self) -> Vec<ShardState> {
+        let state = |(size, bytes): (crate::shard::ShardSize, u64)| ShardState {
             shard: size.shard,
             series: size.series,
             runs: size.runs,
-            bytes: size.bytes,
+            bytes,
             fresh_bytes: size.fresh_bytes,
             damaged: size.damaged,
             poisoned: size.poisoned,
         };
-        self.shards.sizes().into_iter().map(state).collect()
+        self.shards.sizes_on_disk().await.into_iter().map(state).collect()
     }
 
     fn queues(&self) -> Vec<QueueStatus> {

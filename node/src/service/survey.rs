@@ -51,7 +51,7 @@ impl Core {
     async fn report(&self) -> MemberReport {
         MemberReport {
             status: self.status(),
-            shards: self.shard_states(),
+            shards: self.shard_states().await,
             lacking: self.lacking().await,
             notices: Some(self.notices()),
             joining: self.membership.joining(),

@@ -10,7 +10,7 @@
 //!   [`fold_first`].
 //! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator.
 //! - [`list`] reads only keys and the tag index, and [`time_range`] only the state record. [`first_key`] tells
-//!   where a read of a shard would begin, mostly from memory.
+//!   where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
 pub(super) mod access;
 pub(super) mod aggregate;
@@ -34,4 +34,5 @@ pub(super) mod select;
 pub(super) mod slicing;
 pub(super) mod stored;
 pub(super) mod time_range;
+mod usage;
 pub(super) mod walk;

@@ -4,6 +4,7 @@
 //! at once: the [`pool`] opens a [`handle`] on demand. [`recovery`] creates the slots when the store opens.
 //! [`idle`] closes the shards that nobody uses, and their [`outline`]s let reads pass them by.
 
+mod disk_usage;
 pub(super) mod handle;
 pub(super) mod idle;
 pub(super) mod outline;

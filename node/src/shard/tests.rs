@@ -32,5 +32,6 @@ pub(super) mod support;
 mod transfer;
 mod unread;
 mod unreadable;
+mod usage;
 mod vectors;
 mod waits;

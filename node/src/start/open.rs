@@ -226,6 +226,7 @@ fn assemble(
         repairs,
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
+        measuring: Default::default(),
         transfers: Transfers::default(),
         data,
     }

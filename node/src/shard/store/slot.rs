@@ -82,6 +82,8 @@ pub(crate) struct Slot {
     pub(crate) is_overdue: AtomicBool,
     /// The size of the stored data, as of the last write to the file.
     stored: Mutex<StoredSize>,
+    /// The bytes of the files, as they were with that stored data; see [`super::disk_usage`].
+    on_disk: Mutex<Option<(StoredSize, u64)>>,
     /// The hashes of the fresh series. They are used only while the limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
@@ -135,6 +137,7 @@ impl Slot {
             is_overwritten: AtomicBool::new(false),
             is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),
+            on_disk: Mutex::default(),
             unfolded: Mutex::default(),
             progress: AtomicU64::new(0),
             check_credit: AtomicU64::new(0),
@@ -367,6 +370,10 @@ impl Slot {
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> StoredSize {
         *self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {
+        self.on_disk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of live runs that can be merged.

@@ -16,7 +16,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, clock, columns,
+    BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, bits, clock, columns,
     statistics::Statistics, versions,
 };
 
@@ -157,6 +157,12 @@ impl<'a> View<'a> {
             (true, None) => return Err(BlockError::NoVersionTable),
         };
         versions::decode_rows(self.versions, self.rows, shared)
+    }
+
+    /// The rows in which each column has a value. No value is decoded.
+    pub(crate) fn presence(&self) -> Result<Vec<Presence>, BlockError> {
+        let of = |section: &&[u8]| bits::decode(&mut Reader::new(section), self.rows);
+        self.columns.iter().map(of).collect()
     }
 
     /// Decodes the column with this index in [`Self::heads`].

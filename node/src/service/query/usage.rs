@@ -1,0 +1,81 @@
+//! Answers what takes the space in some shards.
+//!
+//! Invariants: a shard that cannot be read does not fail the others. The node works for at most [`Turns::AT_ONCE`] such
+//! requests, which bounds their memory and leaves processors to writes. The asker hears from the node while it waits.
+
+use std::{pin::pin, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    frame::MAX_PAYLOAD,
+    id::{MetaIndex, ShardId},
+    message::{Failure, Measure, Measured, Measures},
+    usage::Footprint,
+};
+use tokio::{sync::Semaphore, time::timeout};
+
+use crate::{service::Core, session::ReplySink};
+
+/// The time after which a frame shows that the node is still working.
+const HEARTBEAT: Duration = Duration::from_millis(250);
+
+/// The turns of requests that measure shards.
+pub(crate) struct Turns(Semaphore);
+
+impl Turns {
+    const AT_ONCE: usize = 2;
+}
+
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Semaphore::new(Self::AT_ONCE))
+    }
+}
+
+impl Core {
+    /// Streams the footprint of some shards.
+    pub(crate) async fn measure(&self, request: Measure, mut reply: ReplySink) {
+        let mut work = pin!(self.encoded_measures(request));
+        let mut payload = loop {
+            match timeout(HEARTBEAT, &mut work).await {
+                Ok(Ok(payload)) => break payload,
+                Ok(Err(failure)) => return reply.fail(failure).await,
+                Err(_) if reply.more(&Measured {}, Bytes::new()).await.is_err() => return,
+                Err(_) => {}
+            }
+        };
+        while payload.len() > MAX_PAYLOAD {
+            if reply.more(&Measured {}, payload.split_to(MAX_PAYLOAD)).await.is_err() {
+                return;
+            }
+        }
+        reply.send(&Measured {}, payload).await;
+    }
+
+    async fn encoded_measures(&self, request: Measure) -> Result<Bytes, Failure> {
+        if request.shards.len() > Measure::MAX_SHARDS {
+            let detail = format!("a request may name at most {} shards", Measure::MAX_SHARDS);
+            return Err(self.cx.failure(Code::TooLarge, detail));
+        }
+        self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
+        let mut measures = Measures::default();
+        let _turn = self.measuring.0.acquire().await;
+        for shard in request.shards {
+            match self.footprint(shard, request.meta_index).await {
+                Ok(footprint) => measures.footprint.add(footprint),
+                Err(Failure { code, detail, .. }) if detail.is_empty() => {
+                    measures.failed.push((shard, code.to_string()));
+                }
+                Err(failure) => measures.failed.push((shard, failure.detail)),
+            }
+        }
+        let encoded = postcard::to_stdvec(&measures);
+        encoded.map(Bytes::from).map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
+    }
+
+    async fn footprint(&self, shard: ShardId, index: MetaIndex) -> Result<Footprint, Failure> {
+        self.readable(shard, index).await?;
+        self.shards.footprint(shard).await.map_err(|error| self.replicas.shard_failure(&error))
+    }
+}

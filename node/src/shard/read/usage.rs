@@ -1,0 +1,169 @@
+//! Finds out what takes the space in a shard, from its series keys and the headers of its blocks.
+//!
+//! A measuring passes over the [`blocks`], the stored keys and the fresh batches, and counts them in a [`tally`].
+//!
+//! Invariants: no stored value is decoded, and each transaction takes some milliseconds. A batch that is folded meanwhile
+//! counts once: the fresh batches are taken before the runs are chosen, and those that the chosen runs have are skipped.
+
+mod blocks;
+mod sets;
+mod tally;
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use quorate_protocol::{
+    batch::{DecodedKeys, EncodedBatch, Outline},
+    id::{Sequence, ShardId},
+    point::key::measurement_of,
+    usage::{Footprint, scale},
+};
+
+use self::{blocks::Blocks, tally::Tally};
+use super::{
+    access::{Access, Snapshot},
+    filter::ScanFilter,
+    scope::Scope,
+    walk::{Position, Visit, Walk},
+};
+use crate::shard::{ShardStore, Unpurged, error::ShardError, write::fresh::Entry};
+
+impl ShardStore {
+    /// The footprint of a shard. Dropping the future ends the work.
+    pub(crate) async fn footprint(&self, shard: ShardId) -> Result<Footprint, ShardError> {
+        let access = Access::new(&self.inner, shard)?;
+        let mut measuring = Box::new(Measuring::new(access, self.unpurged(shard)));
+        loop {
+            let step = move || {
+                let found = measuring.step();
+                (measuring, found)
+            };
+            match self.inner.executor.run(step).await? {
+                (_, Ok(Some(footprint))) => return Ok(footprint),
+                (rest, Ok(None)) => measuring = rest,
+                (_, Err(error)) => return Err(error),
+            }
+        }
+    }
+}
+
+enum Pass {
+    Blocks,
+    Keys,
+    Fresh,
+}
+
+struct Measuring {
+    access: Access,
+    pass: Pass,
+    tally: Tally,
+    blocks: Blocks,
+    scope: Scope,
+    walk: Walk,
+    /// The bytes of the tables that find series.
+    index_bytes: u64,
+    /// What was still to be purged at the beginning. A purge may end after its series were counted.
+    unpurged: Option<Unpurged>,
+    /// The fresh batches that are still to be counted.
+    fresh: Vec<Arc<Entry>>,
+    /// The lists of series that batches repeat, and the numbers of those that are counted.
+    lists: (DecodedKeys, BTreeSet<usize>),
+}
+
+impl Measuring {
+    fn new(access: Access, unpurged: Option<Unpurged>) -> Self {
+        let (scope, config) = (ScanFilter::default().into(), &access.store.config);
+        let fresh = access.slot.as_ref().map(|slot| slot.fresh().behind(Sequence(0)));
+        Self {
+            pass: Pass::Blocks,
+            tally: Tally::default(),
+            blocks: Blocks::default(),
+            walk: Walk::new(&scope, config.scan_series),
+            scope,
+            index_bytes: 0,
+            unpurged,
+            fresh: fresh.unwrap_or_default(),
+            lists: (DecodedKeys::new(config.scan_cache_bytes), BTreeSet::new()),
+            access,
+        }
+    }
+
+    /// Does a bounded piece of work, and returns the footprint after the last one. This call blocks.
+    fn step(&mut self) -> Result<Option<Footprint>, ShardError> {
+        let Self { access, tally, blocks, scope, walk, index_bytes, .. } = self;
+        match self.pass {
+            Pass::Blocks => {
+                if access.read(|at| blocks.advance(at, tally))? != Some(false) {
+                    self.fresh.retain(|entry| entry.sequence > blocks.applied);
+                    self.pass = Pass::Keys;
+                }
+            }
+            Pass::Keys => {
+                let has_ended = access.read(|at| {
+                    *index_bytes = size_of_index(at)?;
+                    walk.page(at.txn, at.tables, at.shard.opening(), scope, |key, _| {
+                        tally.add_stored_series(key);
+                        Ok(Visit::Done)
+                    })?;
+                    Ok(walk.at == Position::End)
+                })?;
+                if has_ended != Some(false) {
+                    self.pass = Pass::Fresh;
+                }
+            }
+            Pass::Fresh if self.fresh.is_empty() => return Ok(Some(self.finish())),
+            Pass::Fresh => self.count_fresh(),
+        }
+        Ok(None)
+    }
+
+    fn count_fresh(&mut self) {
+        let mut allowance = self.access.store.config.scan_bytes.max(1);
+        while allowance > 0
+            && let Some(entry) = self.fresh.pop()
+        {
+            allowance = allowance.saturating_sub(entry.batch.bytes().len());
+            self.count_batch(&entry.batch);
+        }
+    }
+
+    /// Counts a fresh batch, whose measurements share its bytes by their values.
+    fn count_batch(&mut self, batch: &EncodedBatch) {
+        let (keys, counted) = &mut self.lists;
+        // An invalid batch is skipped. The fold will put it into quarantine.
+        let outlines = batch.outlines(keys).unwrap_or_default();
+        let values: Vec<u64> = outlines.iter().map(values_of).collect();
+        let total = values.iter().sum();
+        for (Outline { series, .. }, values) in outlines.into_iter().zip(values) {
+            let Some((first, _)) = series.keys.first() else { continue };
+            let bytes = scale(batch.bytes().len() as u64, values, total);
+            self.tally.add_fresh(measurement_of(first), values, bytes);
+            if series.number.is_none_or(|number| counted.insert(number)) {
+                series.keys.iter().for_each(|(key, _)| self.tally.add_series(key));
+            }
+        }
+    }
+
+    fn finish(&mut self) -> Footprint {
+        let Access { store, slot, .. } = &self.access;
+        let disk_bytes = slot.as_ref().map_or(0, |slot| store.disk_bytes(slot));
+        let files = tally::Files {
+            disk_bytes,
+            index_bytes: self.index_bytes,
+            unpurged: self.unpurged.take(),
+            rows: self.blocks.rows,
+            is_sampled: self.blocks.is_sampled,
+        };
+        std::mem::take(&mut self.tally).into_footprint(&files)
+    }
+}
+
+fn values_of(outline: &Outline) -> u64 {
+    let columns = outline.columns.iter().filter_map(|column| column.decode().ok());
+    columns.map(|column| column.present.count() as u64).sum()
+}
+
+fn size_of_index(at: Snapshot<'_>) -> heed::Result<u64> {
+    let [_, series, ids, keys, index, _] = at.tables;
+    let tables = [series, ids, keys, index].into_iter();
+    tables.map(|table| table.stat(at.txn).map(|stat| stat.non_free_page_size() as u64)).sum()
+}

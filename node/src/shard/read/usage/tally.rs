@@ -1,0 +1,195 @@
+//! The counts of one shard by measurement, and how its files are divided among them.
+//!
+//! Invariants: the shares of the measurements add up to the files on disk, except for rounding. The tags that are counted
+//! take at most [`MAX_TAG_BYTES`]; further tag keys are left out.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    point::key::{measurement_of, tags_of, unescape_measurement, unescape_tag},
+    usage::{Footprint, MeasurementFootprint, TagFootprint, scale},
+};
+
+use super::sets::{SetId, Sets};
+use crate::shard::Unpurged;
+
+/// The most tag keys of one measurement, so that accidental keys leave room for the tags of other measurements.
+const MAX_TAGS: usize = 256;
+/// The memory for all tag keys, and for one of them apart from its name.
+const MAX_TAG_BYTES: usize = 16 << 20;
+const TAG_BYTES: usize = 128;
+/// A series takes a share of the index in proportion to the length of its key plus this.
+const SERIES_WEIGHT: u64 = 32;
+
+/// What is known about the blocks of a measurement.
+#[derive(Default)]
+pub(super) struct BlockCounts {
+    pub(super) blocks: u64,
+    /// The rows, values and bytes of the blocks that were read.
+    pub(super) rows: u64,
+    pub(super) values: u64,
+    pub(super) read_bytes: u64,
+    pub(super) unread_bytes: u64,
+}
+
+impl BlockCounts {
+    const fn bytes(&self) -> u64 {
+        self.read_bytes + self.unread_bytes
+    }
+
+    /// The rows in the other blocks, if those are as dense as the ones that were read.
+    fn unread_rows(&self) -> u64 {
+        scale(self.rows, self.unread_bytes, self.read_bytes)
+    }
+}
+
+/// What is known about a shard's files as a whole.
+pub(super) struct Files {
+    pub(super) disk_bytes: u64,
+    pub(super) index_bytes: u64,
+    pub(super) unpurged: Option<Unpurged>,
+    /// The rows of all runs.
+    pub(super) rows: u64,
+    /// Whether some blocks were not read.
+    pub(super) is_sampled: bool,
+}
+
+struct Measurement {
+    series: SetId,
+    /// By escaped key.
+    tags: BTreeMap<Vec<u8>, SetId>,
+    blocks: BlockCounts,
+    index_weight: u64,
+    fresh_values: u64,
+    fresh_bytes: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Tally {
+    measurements: Vec<Measurement>,
+    /// The positions in `measurements`, by escaped name.
+    names: BTreeMap<Vec<u8>, usize>,
+    sets: Sets,
+    tag_bytes: usize,
+    stored_series: u64,
+}
+
+impl Tally {
+    /// The position of the measurement with this escaped name, which is added if it is new.
+    fn position(&mut self, name: &[u8]) -> usize {
+        if let Some(at) = self.names.get(name) {
+            return *at;
+        }
+        self.names.insert(name.to_vec(), self.measurements.len());
+        self.measurements.push(Measurement {
+            series: self.sets.begin(),
+            tags: BTreeMap::new(),
+            blocks: BlockCounts::default(),
+            index_weight: 0,
+            fresh_values: 0,
+            fresh_bytes: 0,
+        });
+        self.measurements.len() - 1
+    }
+
+    fn measurement(&mut self, name: &[u8]) -> &mut Measurement {
+        let at = self.position(name);
+        &mut self.measurements[at]
+    }
+
+    pub(super) fn blocks_of(&mut self, name: &[u8]) -> &mut BlockCounts {
+        &mut self.measurement(name).blocks
+    }
+
+    pub(super) fn add_fresh(&mut self, name: &[u8], values: u64, bytes: u64) {
+        let measurement = self.measurement(name);
+        measurement.fresh_values += values;
+        measurement.fresh_bytes += bytes;
+    }
+
+    /// Counts a series that the index has. Each may be added once.
+    pub(super) fn add_stored_series(&mut self, key: &[u8]) {
+        self.stored_series += 1;
+        self.measurement(measurement_of(key)).index_weight += key.len() as u64 + SERIES_WEIGHT;
+        self.add_series(key);
+    }
+
+    /// Counts a series and the values of its tags, unless they are known.
+    pub(super) fn add_series(&mut self, key: &[u8]) {
+        let at = self.position(measurement_of(key));
+        let Measurement { series, tags, .. } = &mut self.measurements[at];
+        self.sets.insert(*series, key);
+        for (tag, value) in tags_of(key) {
+            let set = match tags.get(tag).copied() {
+                Some(set) => set,
+                None if tags.len() >= MAX_TAGS || self.tag_bytes >= MAX_TAG_BYTES => continue,
+                None => {
+                    self.tag_bytes += tag.len() + TAG_BYTES;
+                    *tags.entry(tag.to_vec()).or_insert(self.sets.begin())
+                }
+            };
+            self.sets.insert(set, value);
+        }
+    }
+
+    /// Divides the files, with their free pages, in proportion to the blocks and the index of each measurement.
+    pub(super) fn into_footprint(mut self, files: &Files) -> Footprint {
+        let sum = |of: fn(&Measurement) -> u64| self.measurements.iter().map(of).sum::<u64>();
+        let (index_weight, fresh_bytes) = (sum(|it| it.index_weight), sum(|it| it.fresh_bytes));
+        let used = sum(|it| it.blocks.bytes()) + files.index_bytes;
+        let on_disk = |blocks: u64, series: u64, all_series: u64| {
+            let index = scale(files.index_bytes, series, all_series);
+            scale(files.disk_bytes, (blocks + index).min(used), used)
+        };
+        // Density varies much more than the values per row, so the known number of rows corrects the guesses.
+        let unread_rows = files.rows.saturating_sub(sum(|it| it.blocks.rows));
+        let guessed_rows = sum(|it| it.blocks.unread_rows());
+        let mut measurements = Vec::with_capacity(self.names.len());
+        for (name, at) in &self.names {
+            let counted = &self.measurements[*at];
+            let stored = on_disk(counted.blocks.bytes(), counted.index_weight, index_weight);
+            let rows = scale(unread_rows, counted.blocks.unread_rows(), guessed_rows);
+            let rows = files.is_sampled.then_some(rows);
+            measurements.push(counted.footprint(name, stored, rows, &mut self.sets));
+        }
+        measurements.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        let deleted = |it: &Unpurged| on_disk(it.bytes, it.series, self.stored_series);
+        Footprint {
+            measurements,
+            fresh_bytes,
+            deleted_bytes: files.unpurged.as_ref().map_or(0, deleted),
+            unpurged_shards: files.unpurged.is_some().into(),
+        }
+    }
+}
+
+impl Measurement {
+    /// `unread_rows` is `None` if all blocks of the shard were read.
+    fn footprint(
+        &self,
+        name: &[u8],
+        stored_bytes: u64,
+        unread_rows: Option<u64>,
+        sets: &mut Sets,
+    ) -> MeasurementFootprint {
+        let series = sets.take(self.series);
+        let tag = |(key, set): (&Vec<u8>, &SetId)| TagFootprint {
+            key: unescape_tag(key).into(),
+            values: sets.take(*set),
+        };
+        let mut tags: Vec<TagFootprint> = self.tags.iter().map(tag).collect();
+        tags.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        let counted = self.blocks.values + self.fresh_values;
+        // The sample misses a tiny measurement that lies within the blocks of others, but each series has a value.
+        let estimate =
+            |rows| series.count().max(counted + scale(self.blocks.values, rows, self.blocks.rows));
+        MeasurementFootprint {
+            name: unescape_measurement(name).into(),
+            values: unread_rows.map_or(counted, estimate),
+            series,
+            are_values_exact: unread_rows.is_none(),
+            bytes: stored_bytes + self.fresh_bytes,
+            tags,
+        }
+    }
+}

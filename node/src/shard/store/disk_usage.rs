@@ -1,0 +1,47 @@
+//! The space that the files of shards take, as `du` counts it.
+//!
+//! Invariant: the size of a shard is remembered only while the shard is closed and its runs stay the same. So a node with
+//! thousands of finished shards looks only at the few that change.
+
+use std::{fs, os::unix::fs::MetadataExt, path::Path, sync::Arc};
+
+use super::slot::Slot;
+use crate::shard::{Inner, ShardSize, ShardStore};
+
+/// The unit of `st_blocks`.
+const BLOCK_BYTES: u64 = 512;
+
+impl ShardStore {
+    /// Like [`Self::sizes`], with the bytes of all files of each shard.
+    pub(crate) async fn sizes_on_disk(&self) -> Vec<(ShardSize, u64)> {
+        let (sizes, inner) = (self.sizes(), Arc::clone(&self.inner));
+        let with_files = move |size: ShardSize| {
+            (size, inner.slot(size.shard).map_or(0, |slot| inner.disk_bytes(&slot)))
+        };
+        // The work fails only if the runtime is ending, and then no answer is sent.
+        let sizes = self.inner.executor.run(move || sizes.into_iter().map(with_files).collect());
+        sizes.await.unwrap_or_default()
+    }
+}
+
+impl Inner {
+    /// The bytes of a shard's directory. This call blocks.
+    pub(in crate::shard) fn disk_bytes(&self, slot: &Slot) -> u64 {
+        let is_resting = || !self.open.is_open(slot.id) && !slot.is_merging();
+        let state = is_resting().then(|| slot.stored());
+        if let Some((_, bytes)) = slot.on_disk().filter(|(known, _)| Some(*known) == state) {
+            return bytes;
+        }
+        let bytes = bytes_below(&self.open.path(slot.id));
+        *slot.on_disk() = state.filter(|_| is_resting()).map(|state| (state, bytes));
+        bytes
+    }
+}
+
+/// The bytes of a file, or of a directory with everything in it. Files that vanish meanwhile do not count.
+fn bytes_below(path: &Path) -> u64 {
+    let Ok(found) = fs::metadata(path) else { return 0 };
+    let entries = found.is_dir().then(|| fs::read_dir(path).ok()).flatten();
+    let below = entries.into_iter().flatten().flatten().map(|entry| bytes_below(&entry.path()));
+    found.blocks() * BLOCK_BYTES + below.sum::<u64>()
+}
