@@ -32,6 +32,7 @@ mod restore;
 mod shards;
 mod status;
 mod tokens;
+mod usage;
 
 use std::{fmt, time::Duration};
 
@@ -63,6 +64,7 @@ pub use self::{
     shards::{BucketDigest, DigestRange},
     status::ClusterReport,
     tokens::{TokenNews, TokenRights, TokenSecret, token_hash},
+    usage::{DatabaseUsage, Figure, MeasurementUsage},
 };
 use crate::{cluster, core::Core, error::Error};
 

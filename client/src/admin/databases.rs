@@ -257,7 +257,7 @@ impl Admin<'_> {
     }
 
     /// Fetches the map from a node.
-    async fn fresh_map(self) -> Result<Arc<ClusterMap>, Error> {
+    pub(super) async fn fresh_map(self) -> Result<Arc<ClusterMap>, Error> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         self.core.reached(deadline).await?;
         cluster::refresh(self.core, deadline).await;

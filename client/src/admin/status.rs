@@ -108,7 +108,7 @@ async fn ask(
 }
 
 impl ClusterReport {
-    fn status_of(&self, node: NodeId) -> Option<&MemberReport> {
+    pub(super) fn status_of(&self, node: NodeId) -> Option<&MemberReport> {
         self.members.iter().find(|(member, _)| *member == node)?.1.as_ref().ok()
     }
 

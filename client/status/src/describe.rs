@@ -45,6 +45,7 @@ fn node(status: &Snapshot, node: &Node) -> Value {
         "log_index": answer.map(|answer| answer.log_index),
         "applied_index": answer.map(|answer| answer.applied_index),
         "fresh_bytes": answer.map(|answer| answer.fresh_bytes),
+        "shard_bytes": status.replicas.bytes(node.id),
         "journal_bytes": answer.map(|answer| answer.journal_bytes),
         "sync_interval_ms": answer.map(|answer| answer.sync_interval_ms),
         "certificate_expires_s": answer.map(|answer| answer.certificate_expires_s),
@@ -65,6 +66,7 @@ fn shard(status: &Snapshot, place: &ShardPlace<'_>) -> Value {
             "behind": behind.is_behind(),
             "hints": behind.hints,
             "marks": behind.marks,
+            "bytes": status.replicas.of(node, place.shard.id).0.map(|state| state.bytes),
             "compared": !status.replicas.is_uncompared(node, place.shard),
             "proved": status.replicas.proved(node, place.shard.id),
         })

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A [`Snapshot`] holds a [`Survey`] of the nodes and the state of their [`Replicas`]. [`problems()`] says what needs
-//! attention, and [`describe()`] turns a snapshot into JSON.
+//! attention, and [`describe()`] turns a snapshot into JSON. [`usage`] shows what takes the space in a database.
 //!
 //! Invariant: taking a snapshot never fails. A node that cannot be reached counts as down, with the reason.
 
@@ -20,6 +20,7 @@ mod replicas;
 mod snapshot;
 mod summary;
 mod survey;
+pub mod usage;
 pub mod words;
 
 pub use describe::{accounting, describe};

@@ -142,6 +142,11 @@ impl Replicas {
         shard.owners.iter().map(|owner| self.proved(*owner, shard.id)).min()?
     }
 
+    /// The bytes of the files of all replicas on a node; none if the node has not answered.
+    pub fn bytes(&self, node: NodeId) -> Option<u64> {
+        Some(self.kept.get(&node)?.values().map(|state| state.bytes).sum())
+    }
+
     /// The writes that a replica lacks.
     pub fn behind(&self, node: NodeId, shard: ShardId) -> Behind {
         let of = |shard| self.behind.get(&(shard, node)).copied().unwrap_or_default();

@@ -31,6 +31,14 @@ pub fn first_few<S: Borrow<str>>(items: &[S], limit: usize) -> String {
     }
 }
 
+/// Quotes a word for a POSIX shell, if it needs that.
+pub fn shell_word(word: &str) -> String {
+    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+:,@".contains(c)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

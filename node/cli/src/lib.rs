@@ -45,6 +45,7 @@ mod style;
 mod table;
 mod time;
 mod token;
+mod usage;
 mod write;
 pub mod writers;
 
@@ -99,6 +100,7 @@ enum Command {
     Node(node::NodeArgs),
     Gateway(gateway::GatewayArgs),
     Status(status::Status),
+    Usage(usage::Usage),
     #[command(subcommand)]
     Db(db::Db),
     #[command(subcommand)]
@@ -165,6 +167,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Node(command) => block_on(node::run(command)),
         Command::Gateway(command) => block_on(gateway::run(command, env)),
         Command::Status(command) => block_on(status::run(command, env)),
+        Command::Usage(command) => block_on(usage::run(command, env)),
         Command::Db(command) => block_on(db::run(command, env)),
         Command::Rp(command) => block_on(rp::run(command, env)),
         Command::Grant(command) => block_on(grants::grant(command, env)),

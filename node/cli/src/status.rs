@@ -63,9 +63,10 @@ add keys. While a node is down, values that only the node itself knows are null.
   nodes       [{id, name, addr, zone, member: active|non-voter, state: alive|down,
               reason, role: leader|follower|candidate|learner, lag, version,
               poisoned, meta_index, log_index, applied_index, fresh_bytes,
-              journal_bytes, sync_interval_ms, certificate_expires_s,
+              shard_bytes, journal_bytes, sync_interval_ms, certificate_expires_s,
               notices: [{kind, detail, stops}]}]
               reason: why the node is down
+              shard_bytes: size of its shard files on disk
               lag: log_index of the leader - applied_index of the node
               certificate_expires_s: when its certificate expires (s since 1970)
               notices: what needs attention on the node; null if its version cannot say.
@@ -73,7 +74,7 @@ add keys. While a node is down, values that only the node itself knows are null.
   joining     names of nodes that are joining the cluster
   shards      [{id, owners, database, policy, group, start, end, sound, wanted,
               quorum, replicas: [{node, name, behind, hints, marks, compared, proved,
-              state: ok|empty|down|damaged|stopped|incomplete}]}]
+              bytes, state: ok|empty|down|damaged|stopped|incomplete}]}]
               sound: number of replicas that are ok or empty
               wanted: number of copies according to the policy
               quorum: whether more than half of the replicas are ok or empty

@@ -4,6 +4,7 @@
 
 use std::{env, net::SocketAddr, path::Path};
 
+use quorate_status::words::shell_word;
 use serde_json::{Value, json};
 
 use super::directory::DevDir;
@@ -77,7 +78,7 @@ impl Banner<'_> {
     }
 
     fn commands(&self) -> [String; 3] {
-        let (quorate, flags) = (quote(&program()), self.cluster_flags());
+        let (quorate, flags) = (shell_word(&program()), self.cluster_flags());
         let write = if self.needs_token {
             format!("echo {POINT} | {quorate} write metrics{flags}")
         } else {
@@ -95,7 +96,7 @@ impl Banner<'_> {
         if self.dir.is_default() && !is_set(CONNECT_VARIABLE) && !is_set(CERTS_VARIABLE) {
             return String::new();
         }
-        let certs = quote(&self.dir.admin_certs().to_string_lossy());
+        let certs = shell_word(&self.dir.admin_certs().to_string_lossy());
         format!(" --connect {} --certs {certs}", self.cluster.seeds().join(","))
     }
 }
@@ -111,12 +112,4 @@ fn program() -> String {
     let first = env::split_paths(&path).map(|dir| dir.join("quorate")).find(|file| file.is_file());
     let is_on_path = first.and_then(|file| file.canonicalize().ok()).as_ref() == Some(&own);
     if is_on_path { Path::new("quorate") } else { &own }.to_string_lossy().into_owned()
-}
-
-/// Quotes a word for a POSIX shell, if it needs that.
-fn quote(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "/._-+:,@".contains(c)) {
-        return word.to_owned();
-    }
-    format!("'{}'", word.replace('\'', r"'\''"))
 }

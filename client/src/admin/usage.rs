@@ -1,0 +1,262 @@
+//! Finds out what takes the space in a database.
+//!
+//! Invariants: each shard is measured on exactly one of its owners, or is reported as unmeasured with the reason. An owner
+//! that is known to be behind is asked last. Answers are added up as they come, so memory does not grow with the shards.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    id::{MetaIndex, NodeId, ShardId},
+    map::Shard,
+    message::{Measure, Measured, Measures},
+    usage::{Distinct, Footprint, MeasurementFootprint, TagFootprint},
+};
+use tokio::time::Instant;
+
+use super::{Admin, ClusterReport};
+use crate::{concurrent::Concurrent, error::Error};
+
+/// How long a node may take to show that it is up.
+const ALIVE: Duration = Duration::from_secs(2);
+/// How long a node may work on one request. A node that falls silent is given up much earlier.
+const MEASURING: Duration = Duration::from_secs(600);
+/// The shards of one request, and the requests that run at once.
+const SHARDS: usize = 32;
+const AT_ONCE: usize = 4;
+
+/// A number that may be an estimate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Figure {
+    /// The number.
+    pub value: u64,
+    /// Whether it was estimated from a sample.
+    pub is_estimate: bool,
+}
+
+/// What takes the space in a database, over all its retention policies.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DatabaseUsage {
+    /// The name of the database.
+    pub database: String,
+    /// The measurements in one copy of the data, the largest first.
+    pub measurements: Vec<MeasurementUsage>,
+    /// The part of the measurements' bytes that is only in journals so far.
+    pub fresh_bytes: u64,
+    /// The part of the measurements' bytes that deletions will free, roughly. It is known some seconds after a deletion.
+    pub deleted_bytes: u64,
+    /// The shards whose measured copy is not purged of deleted data yet. That data still counts in all figures.
+    pub unpurged_shards: u64,
+    /// The number of shards.
+    pub shards: usize,
+    /// The shards that no owner could measure, each with the reason. The measurements leave them out.
+    pub unmeasured: Vec<(ShardId, String)>,
+    /// The bytes of the files of all copies, without journals.
+    pub disk_bytes: u64,
+    /// The names of the owners whose files `disk_bytes` lacks in whole or in part, because they are down or of an earlier
+    /// release.
+    pub uncounted_nodes: Vec<String>,
+}
+
+/// The share of one measurement in a [`DatabaseUsage`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MeasurementUsage {
+    /// The name.
+    pub name: Bytes,
+    /// Its series. A series that many shards have counts once.
+    pub series: Figure,
+    /// Its stored values, including overwritten ones that still take space.
+    pub values: Figure,
+    /// Its share of one copy's files, index included.
+    pub bytes: u64,
+    /// Its tag keys, each with the number of its values. The key with the most values is first.
+    pub tags: Vec<(Bytes, Figure)>,
+}
+
+/// A shard that is still to be measured.
+struct Wanted {
+    /// The owners that were not asked yet, the best one last.
+    owners: Vec<NodeId>,
+    /// Why the shard is not measured so far.
+    reason: String,
+}
+
+impl Admin<'_> {
+    /// Returns the series, values and bytes of a database by measurement, and the number of values of each tag. Nodes
+    /// count them from their indexes. This needs the role `read` on the database.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with `DatabaseNotFound` or `Unauthorised`. [`Error::Unreachable`] if no node answers. Shards
+    /// without an owner that answers are no error; see [`DatabaseUsage::unmeasured`].
+    pub async fn database_usage(self, database: &str) -> Result<DatabaseUsage, Error> {
+        self.database_usage_with(database, |_, _| {}).await
+    }
+
+    /// Like [`Self::database_usage`], and calls `progress` with the number of measured shards and of all shards.
+    ///
+    /// # Errors
+    /// As [`Self::database_usage`].
+    pub async fn database_usage_with(
+        self,
+        database: &str,
+        mut progress: impl FnMut(usize, usize),
+    ) -> Result<DatabaseUsage, Error> {
+        let map = self.fresh_map().await?;
+        let found = map.database_named(database).ok_or_else(|| {
+            Error::refused(Code::DatabaseNotFound, format!("database {database:?} not found"))
+        })?;
+        let groups = found.policies.iter().flat_map(|policy| &policy.groups);
+        let shards: Vec<&Shard> = groups.flat_map(|group| &group.shards).collect();
+        let report = self.cluster_status(ALIVE).await?;
+        let (mut wanted, mut footprint) = (self.plan(&shards, &report), Footprint::default());
+        loop {
+            let requests = next_requests(&mut wanted, map.index);
+            if requests.is_empty() {
+                break;
+            }
+            let ask = |(node, request): (NodeId, Measure)| async move {
+                let answer = self.measure(node, &request).await;
+                (request.shards, answer)
+            };
+            let mut answers = Concurrent::new(requests.into_iter().map(ask), AT_ONCE);
+            progress(shards.len() - wanted.len(), shards.len());
+            while let Some((asked, answer)) = answers.next().await {
+                footprint.add(settle(&mut wanted, &asked, answer)?);
+                progress(shards.len() - wanted.len(), shards.len());
+            }
+        }
+        let (disk_bytes, uncounted_nodes) = self.on_disk(&shards, &report);
+        let mut measurements: Vec<_> = footprint.measurements.into_iter().map(usage_of).collect();
+        measurements.sort_by_key(|measurement| Reverse(measurement.bytes));
+        Ok(DatabaseUsage {
+            database: database.to_owned(),
+            measurements,
+            fresh_bytes: footprint.fresh_bytes,
+            deleted_bytes: footprint.deleted_bytes,
+            unpurged_shards: footprint.unpurged_shards,
+            shards: shards.len(),
+            unmeasured: wanted.into_iter().map(|(shard, it)| (shard, it.reason)).collect(),
+            disk_bytes,
+            uncounted_nodes,
+        })
+    }
+
+    /// Orders the owners of each shard that are up. Among equals the shard's id decides, which spreads the work.
+    fn plan(self, shards: &[&Shard], report: &ClusterReport) -> BTreeMap<ShardId, Wanted> {
+        let members = report.members.iter().filter_map(|(_, member)| member.as_ref().ok());
+        let lacking = members.flat_map(|member| &member.lacking);
+        let behind: BTreeSet<_> = lacking.map(|it| (it.shard, it.owner)).collect();
+        let wanted = |shard: &&Shard| {
+            let (mut owners, down): (Vec<NodeId>, Vec<NodeId>) =
+                shard.owners.iter().partition(|node| report.status_of(**node).is_some());
+            let turn = shard.id.0.checked_rem(owners.len() as u64).unwrap_or(0);
+            owners.rotate_left(turn as usize);
+            // Shard 0 stands for hints whose shards are not known.
+            let lacks = |node| [shard.id, ShardId(0)].map(|shard| behind.contains(&(shard, node)));
+            owners.sort_by_key(|node| Reverse(lacks(*node)));
+            let down: Vec<String> = down.into_iter().map(|node| self.core.name_of(node)).collect();
+            (
+                shard.id,
+                Wanted { owners, reason: format!("its owners are down: {}", down.join(", ")) },
+            )
+        };
+        shards.iter().map(wanted).collect()
+    }
+
+    async fn measure(self, node: NodeId, request: &Measure) -> Result<Measures, Error> {
+        self.core.dialled_connection(node, Instant::now() + ALIVE).await?;
+        let name = self.core.name_of(node);
+        if self.is_of_earlier_release(node) {
+            let detail = format!("node {name} is of an earlier release; upgrade it");
+            return Err(Error::refused(Code::Unsupported, detail));
+        }
+        let (Measured {}, payload) = self.exchange(node, request, MEASURING).await?;
+        let mut measures: Measures = self.decode(node, &payload)?;
+        measures.failed.iter_mut().for_each(|(_, why)| *why = format!("node {name}: {why}"));
+        Ok(measures)
+    }
+
+    fn is_of_earlier_release(self, node: NodeId) -> bool {
+        let connection = self.core.pool.peer(node).and_then(|peer| peer.connection());
+        connection.is_some_and(|connection| connection.welcome().minor < Measure::MINOR)
+    }
+
+    /// The bytes of all copies of the shards, and the names of the owners that have not reported all their files.
+    fn on_disk(self, shards: &[&Shard], report: &ClusterReport) -> (u64, Vec<String>) {
+        let ids: BTreeSet<ShardId> = shards.iter().map(|shard| shard.id).collect();
+        let mut owners: BTreeSet<NodeId> =
+            shards.iter().flat_map(|shard| &shard.owners).copied().collect();
+        let members = owners.iter().filter_map(|node| report.status_of(*node));
+        let copies = members.flat_map(|member| &member.shards).filter(|it| ids.contains(&it.shard));
+        let bytes = copies.fold(0, |sum: u64, copy| sum.saturating_add(copy.bytes));
+        owners
+            .retain(|node| report.status_of(*node).is_none() || self.is_of_earlier_release(*node));
+        (bytes, owners.into_iter().map(|node| self.core.name_of(node)).collect())
+    }
+}
+
+/// The requests that ask the next owner of each wanted shard. They alternate between the nodes.
+fn next_requests(
+    wanted: &mut BTreeMap<ShardId, Wanted>,
+    meta_index: MetaIndex,
+) -> Vec<(NodeId, Measure)> {
+    let mut by_node: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
+    for (shard, wanted) in wanted {
+        wanted
+            .owners
+            .pop()
+            .into_iter()
+            .for_each(|node| by_node.entry(node).or_default().push(*shard));
+    }
+    let mut requests = Vec::new();
+    for (node, shards) in by_node {
+        let request = |shards: &[ShardId]| (node, Measure { meta_index, shards: shards.to_vec() });
+        requests.extend(shards.chunks(SHARDS).map(request));
+    }
+    requests.sort_by_key(|(_, request)| request.shards.first().copied());
+    requests
+}
+
+/// Removes the shards that an answer covers from the wanted ones, and returns their footprint.
+fn settle(
+    wanted: &mut BTreeMap<ShardId, Wanted>,
+    asked: &[ShardId],
+    answer: Result<Measures, Error>,
+) -> Result<Footprint, Error> {
+    let Measures { footprint, failed } = match answer {
+        Ok(measures) => measures,
+        Err(error) if error.code() == Code::Unauthorised => return Err(error),
+        Err(error) => {
+            let failed = asked.iter().map(|shard| (*shard, error.to_string())).collect();
+            Measures { failed, ..Measures::default() }
+        }
+    };
+    for shard in asked {
+        match (failed.iter().find(|(failed, _)| failed == shard), wanted.get_mut(shard)) {
+            (Some((_, reason)), Some(wanted)) => wanted.reason.clone_from(reason),
+            _ => drop(wanted.remove(shard)),
+        }
+    }
+    Ok(footprint)
+}
+
+fn usage_of(measurement: MeasurementFootprint) -> MeasurementUsage {
+    let figure = |set: &Distinct| Figure { value: set.count(), is_estimate: set.is_estimate() };
+    let tag = |tag: TagFootprint| (tag.key, figure(&tag.values));
+    let mut tags: Vec<(Bytes, Figure)> = measurement.tags.into_iter().map(tag).collect();
+    tags.sort_by_key(|(_, values)| Reverse(values.value));
+    MeasurementUsage {
+        name: measurement.name,
+        series: figure(&measurement.series),
+        values: Figure { value: measurement.values, is_estimate: !measurement.are_values_exact },
+        bytes: measurement.bytes,
+        tags,
+    }
+}
