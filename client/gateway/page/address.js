@@ -8,7 +8,7 @@ import { DEFAULT_RANGE, WINDOWS, isRange } from "./range.js";
 
 /**
  * @typedef {object} State
- * @property {string} view "cluster", or empty for the queries.
+ * @property {string} view "cluster", "usage", or empty for the queries.
  * @property {string} db
  * @property {string} rp Empty for the default policy.
  * @property {string} m The measurement.
@@ -33,7 +33,7 @@ export function readAddress() {
   const oneOf = (/** @type {string} */ key, /** @type {string[]} */ words) =>
     words.includes(text(key)) ? text(key) : "";
   return {
-    view: oneOf("view", ["cluster"]),
+    view: oneOf("view", ["cluster", "usage"]),
     db: text("db"),
     rp: text("rp"),
     m: text("m"),

@@ -141,3 +141,12 @@ export async function csv(question) {
 export async function cluster(signal) {
   return (await request("api/cluster", { signal })).json();
 }
+
+/**
+ * What takes the space in a database.
+ * @param {string} db Empty for the first one that the caller may read.
+ * @param {AbortSignal} signal
+ */
+export async function usage(db, signal) {
+  return (await request(`api/usage?${new URLSearchParams({ db })}`, { signal })).json();
+}

@@ -4,7 +4,7 @@
 
 import { go } from "./address.js";
 import { RequestError, cluster as fetchCluster } from "./api.js";
-import { byId, element, fill, grid } from "./dom.js";
+import { byId, element, fill, section } from "./dom.js";
 import { failure } from "./failure.js";
 import { brief, count, localTime, size } from "./format.js";
 
@@ -12,7 +12,8 @@ import { brief, count, localTime, size } from "./format.js";
  * The parts of the gateway's answer that the view uses. `quorate status --help` explains most keys.
  * @typedef {{kind: string, detail: string, stops: boolean}} Notice
  * @typedef {{id: number, name: string, addr: string, zone: ?string, state: string, role: ?string, lag: ?number,
- *   version: ?string, poisoned: ?boolean, journal_bytes: ?number, certificate_expires_s: ?number, notices: ?Notice[]}} Member
+ *   version: ?string, poisoned: ?boolean, shard_bytes: ?number, journal_bytes: ?number,
+ *   certificate_expires_s: ?number, notices: ?Notice[]}} Member
  * @typedef {{name: string, state: string, behind: boolean, compared: boolean}} Replica
  * @typedef {{id: number, database: string, policy: string, start: number, end: number, replicas: Replica[]}} Shard
  * @typedef {{database: string, policy: string, shards: number, replicas: number, sound: number, behind: number,
@@ -63,17 +64,6 @@ const badge = (tone, text) => element("span", { className: `badge ${tone}` }, te
 /** @param {number} ns */
 const minute = (ns) => localTime(ns / 1e6).slice(0, 16);
 
-/**
- * Fills a section with a table, or with a sentence if there are no rows.
- * @param {string} id
- * @param {string[]} headings
- * @param {import("./dom.js").Child[][]} rows
- * @param {string} none
- */
-function section(id, headings, rows, none) {
-  fill(byId(id), rows.length ? grid(headings, rows) : element("p", {}, none));
-}
-
 /** @param {Status} status */
 function show(status) {
   fill(byId("figures"), ...figures(status));
@@ -81,7 +71,7 @@ function show(status) {
     element("li", { className: severity }, element("b", {}, severity), text),
   );
   fill(byId("problems"), ...problems);
-  const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ">Journal", "Certificate ends"];
+  const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ">Shards", ">Journal", "Certificate ends"];
   section("nodes", nodes, status.nodes.map(nodeRow), "There are no nodes.");
   const policies = ["Database", "Policy", "Sound replicas", ">Shards", ">Behind", ">Without quorum"];
   section(
@@ -150,6 +140,7 @@ function nodeRow(node) {
     node.zone,
     node.version,
     brief(node.lag),
+    node.shard_bytes !== null && size(node.shard_bytes),
     journal,
     expiry,
   ];

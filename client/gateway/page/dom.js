@@ -60,6 +60,17 @@ export function grid(headings, rows) {
 }
 
 /**
+ * Fills a section with a table, or with a sentence if there are no rows.
+ * @param {string} id
+ * @param {string[]} headings
+ * @param {Child[][]} rows
+ * @param {string} none
+ */
+export function section(id, headings, rows, none) {
+  fill(byId(id), rows.length ? grid(headings, rows) : element("p", {}, none));
+}
+
+/**
  * Gives a `select` these options, and selects one. Options that stay are left alone, so an open list stays open.
  * @param {HTMLSelectElement} select
  * @param {[value: string, label: string][]} options

@@ -2,7 +2,7 @@
 //
 // Reading order: `address` holds the state. `explore` turns it into a statement with `influxql`, sends that through
 // `api`, and hands the answer to `result`, which shows a `plot` or a `table`. `builder` and `toolbar` change the address.
-// `cluster` is the second view.
+// `cluster` and `usage` are the other views.
 //
 // Invariant: one view loads at a time. A newer state aborts the request for the older one, and a hidden tab does not
 // refresh.
@@ -11,9 +11,10 @@ import { go, readAddress, settle } from "./address.js";
 import { cluster } from "./cluster.js";
 import { byId } from "./dom.js";
 import { explore } from "./explore.js";
+import { usage } from "./usage.js";
 
 /** The id of each view's element, and its name in the address. */
-const VIEWS = Object.entries({ explore: "", cluster: "cluster" });
+const VIEWS = Object.entries({ explore: "", cluster: "cluster", usage: "usage" });
 
 let current = new AbortController();
 let isRefreshDue = false;
@@ -28,7 +29,7 @@ async function show() {
     byId(id).hidden = state.view !== view;
     byId(`to-${id}`).ariaCurrent = state.view === view ? "page" : null;
   }
-  const pause = await (state.view ? cluster(signal) : explore(state, signal));
+  const pause = await (state.view === "cluster" ? cluster(signal) : (state.view ? usage : explore)(state, signal));
   if (pause) setTimeout(() => signal.aborted || refresh(), pause);
 }
 

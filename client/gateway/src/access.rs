@@ -176,6 +176,14 @@ pub(crate) fn shows_secret(headers: &HeaderMap, parameters: &Parameters) -> bool
 }
 
 impl Caller {
+    /// The name of their token, if they have one.
+    pub(crate) fn token_name(&self) -> Option<&str> {
+        match self {
+            Self::Holder { token, .. } => Some(&token.name),
+            Self::Anybody | Self::ForeignPage => None,
+        }
+    }
+
     /// Whether they may write into a database. A token for all databases is also for one that does not exist yet: where
     /// the setting `create_databases` is on, the write creates it. No other token can create one by a write.
     pub(crate) fn may_write(&self, database: &str) -> Result<(), Refusal> {

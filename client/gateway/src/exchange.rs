@@ -27,7 +27,7 @@ use crate::{
     request::Request,
     route::{Endpoint, NoEndpoint, endpoint},
     shared::Shared,
-    statements,
+    statements, usage,
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -129,7 +129,7 @@ async fn serve(
         // These two endpoints decompress their bodies themselves.
         Endpoint::Prometheus => Ok(caller),
         Endpoint::RemoteRead => caller.may_query().map(|()| caller),
-        Endpoint::Overview => caller.may_query().map(|()| caller),
+        Endpoint::Overview | Endpoint::Usage => caller.may_query().map(|()| caller),
         _ => body::check_encoding(&headers).map(|()| caller),
     });
     let caller = match admitted {
@@ -158,6 +158,10 @@ async fn serve(
             remote_read::answer(shared, request).await
         }
         Endpoint::Overview => overview::answer(shared, &request.caller).await,
+        Endpoint::Usage => {
+            request.pace.query_begins();
+            usage::answer(shared, &request).await
+        }
         Endpoint::Ping | Endpoint::Health | Endpoint::Ready | Endpoint::Page => Ok(answer::done()),
     }
 }

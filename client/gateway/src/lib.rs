@@ -22,10 +22,11 @@
 //! `dismissal` answers connections beyond the limit. `exchange` takes a request from its headers to its answer: `route`
 //! picks the endpoint, `access` checks the caller, `body` reads the body, and `room` bounds the memory. Endpoints get a
 //! `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`,
-//! `remote_read`, `page`, `overview` and `health`.
+//! `remote_read`, `page`, `overview`, `usage` and `health`.
 //! `destination` finds the database and the policy, `wire` reads protobuf, and `escape` turns labels into tags.
 //! `intake` cuts a request into batches, `pipeline` keeps several batches in flight, and `store` writes each batch to
-//! the cluster. `content` streams large answers, `meter` counts queries, and `refusal` has all error answers.
+//! the cluster. `content` streams large answers, `meter` counts queries, `senders` counts points, and `refusal` has
+//! all error answers.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
@@ -57,12 +58,14 @@ mod remote_read;
 mod request;
 mod room;
 mod route;
+mod senders;
 mod server;
 mod shared;
 mod spare_batches;
 mod statements;
 mod store;
 mod tls;
+mod usage;
 mod wire;
 
 pub use config::{GATEWAY_SOURCE, GatewayConfig};

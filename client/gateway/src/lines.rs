@@ -66,7 +66,7 @@ pub(crate) async fn write(
     let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
     let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
     let deadline = shared.with_time_left(deadline);
-    pipeline::write((shared, &request.room), &to, &mut lines, deadline).await?;
+    pipeline::write((shared, &request.room, &request.caller), &to, &mut lines, deadline).await?;
     lines.answer()
 }
 

@@ -52,7 +52,7 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
     let to = shared.store.find(to, deadline).await?;
     let map = shared.store.client().map();
     let mut mapping = Mapping::new(&body.bytes, map.database_named(&to.database));
-    pipeline::write((shared, &request.room), &to, &mut mapping, deadline).await?;
+    pipeline::write((shared, &request.room, &request.caller), &to, &mut mapping, deadline).await?;
     Ok(mapping.intake)
 }
 

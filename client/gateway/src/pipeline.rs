@@ -13,6 +13,7 @@ use quorate_client::{Batch, Sent};
 use tokio::{task::yield_now, time::Instant};
 
 use crate::{
+    access::Caller,
     intake::{Batches, Intake},
     refusal::Refusal,
     room::Room,
@@ -31,7 +32,7 @@ const MAX_UNANSWERED: usize = 16;
 /// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
 /// first batches; after the first answer, each further batch has its own `timeout_ms`.
 pub(crate) async fn write(
-    (shared, room): (&Shared, &Room),
+    (shared, room, caller): (&Shared, &Room, &Caller),
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
@@ -50,6 +51,7 @@ pub(crate) async fn write(
     while let Some(ended) = pipeline.in_flight.next().await {
         pipeline.settle(ended, intake);
     }
+    shared.senders.count(caller.token_name(), intake.stored);
     if let Some(failure) = pipeline.failure {
         return Err(failure);
     }

@@ -17,6 +17,7 @@ use hyper::{
 use tokio::time::Instant;
 
 use crate::{
+    access::Caller,
     answer::{self, Answer, Dialect},
     body, destination,
     known_series::CachedBatch,
@@ -55,20 +56,20 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let version = version(&request.headers)?;
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
-    let room = &request.room;
+    let (room, caller) = (&request.room, &request.caller);
     let mut body = body::unpack_snappy(request.body, room, &shared.config).await?;
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
     // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
     if version == Version::V1
-        && let Some(answer) = write_known((shared, room), &to, &bytes, deadline).await?
+        && let Some(answer) = write_known((shared, room, caller), &to, &bytes, deadline).await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
     let deadline = shared.with_time_left(deadline);
-    let written = pipeline::write((shared, room), &to, &mut mapping, deadline).await;
+    let written = pipeline::write((shared, room, caller), &to, &mut mapping, deadline).await;
     Ok(answer(&mapping, version, written))
 }
 
@@ -82,7 +83,7 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 /// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
 /// nothing.
 async fn write_known(
-    (shared, room): (&Shared, &Room),
+    (shared, room, caller): (&Shared, &Room, &Caller),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,
@@ -102,7 +103,7 @@ async fn write_known(
     }
     // Only a very long request has anything left.
     let deadline = Instant::now() + shared.config.timeout();
-    let written = pipeline::write((shared, room), to, &mut mapping, deadline).await;
+    let written = pipeline::write((shared, room, caller), to, &mut mapping, deadline).await;
     Ok(Some(answer(&mapping, Version::V1, written)))
 }
 

@@ -29,6 +29,8 @@ pub(crate) enum Endpoint {
     Page,
     /// The state of the cluster, for the web page.
     Overview,
+    /// What takes the space in a database, for the web page.
+    Usage,
 }
 
 /// Why there is no endpoint.
@@ -55,6 +57,7 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoi
         "/v1/metrics" => Endpoint::Otlp,
         "/api/v1/read" | "/api/v1/prom/read" => Endpoint::RemoteRead,
         "/api/cluster" => Endpoint::Overview,
+        "/api/usage" => Endpoint::Usage,
         _ if page::asset(path).is_some() => Endpoint::Page,
         _ => return Err(NoEndpoint::Path),
     };
@@ -87,12 +90,13 @@ impl Endpoint {
             Self::RemoteRead => "remote_read",
             Self::Page => "page",
             Self::Overview => "overview",
+            Self::Usage => "usage",
         }
     }
 
     /// Whether it answers with what the cluster holds.
     pub(crate) const fn reads(self) -> bool {
-        matches!(self, Self::Query | Self::RemoteRead | Self::Overview)
+        matches!(self, Self::Query | Self::RemoteRead | Self::Overview | Self::Usage)
     }
 
     /// Who reads its errors.

@@ -107,6 +107,8 @@ impl Gateway {
             known_series: KnownSeries::new(config.known_series_bytes, config.known_series_copies),
             room: Room::new(config.buffer_bytes),
             query_room: Room::new(config.buffer_bytes),
+            senders: Default::default(),
+            usages: Default::default(),
             started: (SystemTime::now(), Instant::now()),
             metrics: OnceLock::new(),
             config,

@@ -8,8 +8,8 @@ use quorate_influxql::Engine;
 use tokio::time::Instant;
 
 use crate::{
-    access::Access, config::GatewayConfig, known_series::KnownSeries, room::Room,
-    spare_batches::SpareBatches, store::Store,
+    access::Access, config::GatewayConfig, known_series::KnownSeries, room::Room, senders::Senders,
+    spare_batches::SpareBatches, store::Store, usage::Usages,
 };
 
 /// The state that all requests of a gateway share.
@@ -23,6 +23,8 @@ pub(crate) struct Shared {
     pub(crate) engine: Engine,
     pub(crate) known_series: KnownSeries,
     pub(crate) spare_batches: SpareBatches,
+    pub(crate) senders: Senders,
+    pub(crate) usages: Usages,
     pub(crate) started: (SystemTime, Instant),
     /// Makes the page of `/metrics`, if the program has one.
     pub(crate) metrics: OnceLock<Box<dyn Fn() -> String + Send + Sync>>,

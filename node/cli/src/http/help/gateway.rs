@@ -29,6 +29,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Queries that the gateway is running, or that wait for their turn.",
     ),
     (
+        "quorate_gateway_points_total",
+        Counter,
+        "Points that senders have stored through the gateway, by the name of their token.",
+    ),
+    (
         "quorate_gateway_queries_total",
         Counter,
         "Queries by endpoint and outcome: done, invalid, limited, unavailable, or abandoned by the client.",

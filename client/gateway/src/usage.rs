@@ -1,0 +1,105 @@
+//! `/api/usage`: what takes the space in a database, and the points of each token, for the web page.
+//!
+//! Invariants: a caller learns only about databases that it may read, and about tokens only if it may see the metrics.
+//! The gateway measures one database at a time, and reuses the result for [`REST`] times as long as the measuring took. So
+//! any number of open pages costs the nodes little.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use hyper::StatusCode;
+use quorate_client::{
+    Client,
+    admin::{Database, DatabaseId},
+};
+use quorate_status::usage::{describe, gaps};
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::{
+    answer::{self, Answer},
+    refusal::Refusal,
+    request::Request,
+    shared::Shared,
+};
+
+const REST: u32 = 20;
+/// The least time for which a result is reused.
+const MIN_AGE: Duration = Duration::from_secs(10);
+/// The most results that are kept, and the most measurements and tags of a measurement in each.
+const MAX_KEPT: usize = 64;
+const MEASUREMENTS: usize = 100;
+const TAGS: usize = 3;
+
+/// The latest results.
+#[derive(Default)]
+pub(crate) struct Usages {
+    /// Each result with the moment until which it is reused.
+    kept: Mutex<BTreeMap<DatabaseId, (Instant, Value)>>,
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// Answers for the database that `db` names, or else for the first one that the caller may read.
+pub(crate) async fn answer(shared: &Shared, request: &Request) -> Result<Answer, Refusal> {
+    let (caller, client) = (&request.caller, shared.store.client());
+    let map = client.map();
+    let names = map.databases.iter().map(|database| database.name.as_str());
+    let mut readable: Vec<&str> = names.filter(|name| caller.may_read(name).is_ok()).collect();
+    readable.sort_unstable();
+    let named = request.parameters.get("db").filter(|name| !name.is_empty());
+    let mut usage = None;
+    if let Some(name) = named.or(readable.first().copied()) {
+        caller.may_read(name)?;
+        let missing = || Refusal::missing(format!("database not found: {name:?}"));
+        usage =
+            Some(shared.usages.of(client, map.database_named(name).ok_or_else(missing)?).await?);
+    }
+    let tokens = caller.may_monitor().is_ok().then(|| {
+        let points = shared.senders.points().into_iter();
+        points.map(|(token, points)| json!({"token": token, "points": points})).collect::<Value>()
+    });
+    let object = json!({"databases": readable, "usage": usage, "tokens": tokens});
+    Ok(answer::json(StatusCode::OK, &object))
+}
+
+impl Usages {
+    async fn of(&self, client: &Client, database: &Database) -> Result<Value, Refusal> {
+        if let Some(known) = self.known(database.id) {
+            return Ok(known);
+        }
+        let _turn = self.turn.lock().await;
+        // The request that had the turn before may have been for the same database.
+        if let Some(known) = self.known(database.id) {
+            return Ok(known);
+        }
+        let begun = Instant::now();
+        let usage = client.admin().database_usage(&database.name).await;
+        let usage = usage.map_err(|error| Refusal::of(error.code(), error.to_string()))?;
+        let mut object = describe(&usage, MEASUREMENTS, TAGS);
+        object["gaps"] = gaps(&usage).into();
+        object["measured"] =
+            humantime::format_rfc3339_seconds(SystemTime::now()).to_string().into();
+        let mut kept = self.current();
+        if kept.len() >= MAX_KEPT {
+            kept.pop_first();
+        }
+        let until = Instant::now() + MIN_AGE.max(begun.elapsed() * REST);
+        kept.insert(database.id, (until, object.clone()));
+        Ok(object)
+    }
+
+    fn known(&self, database: DatabaseId) -> Option<Value> {
+        self.current().get(&database).map(|(_, object)| object.clone())
+    }
+
+    /// The results that may still be used.
+    fn current(&self) -> MutexGuard<'_, BTreeMap<DatabaseId, (Instant, Value)>> {
+        let (mut kept, now) =
+            (self.kept.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        kept.retain(|_, (until, _)| *until > now);
+        kept
+    }
+}
