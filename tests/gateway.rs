@@ -8,7 +8,7 @@ mod bounds;
 mod cases;
 mod contract;
 mod distance;
-mod encoded;
+pub(crate) mod encoded;
 mod hangups;
 pub(crate) mod http;
 mod losses;

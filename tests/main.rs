@@ -107,6 +107,7 @@ mod typed_writes;
 mod unsound;
 mod upgrade;
 mod upkeep;
+mod usage;
 mod verification;
 mod versions;
 mod votes;

@@ -260,6 +260,7 @@ module.exports = {
     await page.emulateMedia({ colorScheme: "dark" });
     for (const [view, place, expected] of [
       ["Cluster", "#policies", "home"],
+      ["Usage", "#measurements", "room"],
       ["Explore", "#legend", "floor=1"],
     ]) {
       await page.getByRole("button", { name: view }).click();
@@ -292,6 +293,9 @@ module.exports = {
     await sees(page, "#legend", "floor=1");
     await page.reload();
     await sees(page, "#legend", "floor=1");
+    await page.getByRole("button", { name: "Usage" }).click();
+    await sees(page, "#measurements tr", "floor");
+    assert.equal(await page.locator("#senders").isVisible(), false);
     await page.getByRole("button", { name: "Cluster" }).click();
     await sees(page, "#cluster-notice", "token 'reader' may not");
     await page.locator("#cluster-notice button").click();
