@@ -31,10 +31,8 @@ class Sample(NamedTuple):
     """The runs, bytes and fresh bytes of each shard."""
     disk: int
     memory: int
-
-    @property
-    def stored(self) -> int:
-        return sum(shard["bytes"] or 0 for shard in self.shards)
+    stored: int
+    """The bytes of all runs."""
 
 
 def free_address(kind: socket.SocketKind) -> str:
@@ -71,7 +69,8 @@ class Node:
                 disk += 512 * file.stat().st_blocks
         status = dict(line.split(":", 1) for line in Path(f"/proc/{self.pid}/status").read_text().splitlines())
         memory = 1024 * int(status["RssAnon"].split()[0])
-        return Sample(time.monotonic() - began, [shard["replicas"][0] for shard in self.shards()], disk, memory)
+        shards = [shard["replicas"][0] for shard in self.shards()]
+        return Sample(time.monotonic() - began, shards, disk, memory, self.count("quorate_shard_run_bytes"))
 
     def read_s(self) -> float:
         """The time for the mean of every field by host and hour, which decodes all rows."""

@@ -36,3 +36,6 @@ struct ClientWriters;
 
 #[doc = include_str!("../docs/using/client-writing.md")]
 struct ClientWriting;
+
+#[doc = include_str!("../docs/operating/usage.md")]
+struct Usage;

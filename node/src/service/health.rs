@@ -115,6 +115,8 @@ impl View {
         core.feeds.publish();
         core.anti_entropy.publish_comparisons();
         set("quorate_shard_fresh_bytes", core.shards.stats().fresh_bytes as f64);
+        let run_bytes: u64 = core.shards.sizes().iter().map(|size| size.bytes).sum();
+        set("quorate_shard_run_bytes", run_bytes as f64);
         set("quorate_shard_copies_missing", core.thin_shards() as f64);
         set("quorate_marks_open", core.marks.list().len() as f64);
         if let Some(free) = core.free_bytes() {

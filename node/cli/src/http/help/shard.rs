@@ -52,6 +52,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Batches in quarantine, because they could not be folded.",
     ),
     (
+        "quorate_shard_run_bytes",
+        Gauge,
+        "Bytes of the rows in all shards of this node, without indexes and free pages.",
+    ),
+    (
         "quorate_shard_series",
         Gauge,
         "Series in the largest shard group of a database on this node, which max_series_per_database limits.",
