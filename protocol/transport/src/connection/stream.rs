@@ -14,7 +14,7 @@ use quorate_protocol::{
         nature::{is_endless, is_query},
     },
 };
-use serde::Serialize;
+use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     sync::OwnedSemaphorePermit,
     time::{Instant, timeout_at},
@@ -167,6 +167,18 @@ impl<R: Request> ReplyStream<R> {
             Some(frame) => reply::<R>(&frame).map(Some),
             None => Ok(None),
         }
+    }
+
+    /// Like [`Self::next`], and also returns what [`Frame::with_more`] has put behind the message, if anything.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub async fn next_with_more<T: DeserializeOwned>(
+        &mut self,
+    ) -> Result<Option<(Reply<R>, Option<T>)>, RequestError> {
+        let Some(frame) = self.frame().await? else { return Ok(None) };
+        let reply = reply::<R>(&frame)?;
+        Ok(Some((reply, frame.message_with_more::<R::Reply, T>()?.1)))
     }
 
     async fn frame(&mut self) -> Result<Option<Frame>, RequestError> {
