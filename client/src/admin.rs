@@ -1,4 +1,4 @@
-//! Administration: databases, tokens, the status of the cluster, repairs and hints.
+//! Administration: databases, deletions, tokens, the status of the cluster, repairs and hints.
 //!
 //! [`Client::admin`](crate::Client::admin) returns an [`Admin`], which has all these calls. The command `quorate` is
 //! built on them.
@@ -21,6 +21,7 @@
 // Invariant: a call that names a node is answered by that node, and its errors name the node.
 
 mod databases;
+mod deletions;
 mod export;
 mod grants;
 mod hints;
@@ -40,10 +41,11 @@ use bytes::Bytes;
 #[doc(inline)]
 pub use quorate_protocol::{
     change::{Change, Outcome, PolicyChange, PolicySpec},
+    deletion::Deletion,
     grant::{Access, ClientGrants, GrantScope},
     id::{DatabaseId, NodeId, ShardId},
     map::{ClusterMap, Database, Policy},
-    message::{Image, Spanned},
+    message::{Deleted, Image, Spanned},
     restore::Metadata,
     token::{Token, TokenHash},
 };
@@ -56,6 +58,7 @@ use tokio::time::Instant;
 
 pub use self::{
     databases::PolicyOptions,
+    deletions::DeleteQuery,
     hints::HintStream,
     image::{ImageDownload, ImageUpload},
     local::{PeerUsage, Usage},

@@ -24,15 +24,15 @@ use tokio_util::sync::DropGuard;
 
 pub use self::builder::ClientBuilder;
 use crate::{
-    admin::{Admin, PolicyOptions},
+    admin::{Admin, DeleteQuery, PolicyOptions},
     cluster,
     config::{FOREVER, WriteOptions},
     core::Core,
     error::{Error, LinesError, NotConverged, SpoolError, WriteError},
     lines::{self, LineOptions, LinesReceipt},
     read::{
-        self, FromRow, Grid, Listed, NameStream, Query, RowStream, StoredRows, TypedStream,
-        WindowStream,
+        self, Affected, FromRow, Grid, Listed, NameStream, Query, RowStream, StoredRows,
+        TypedStream, WindowStream,
     },
     receipt::Receipt,
     spool::Spool,
@@ -183,7 +183,8 @@ impl Client {
     /// while the cluster stores the rows. Like [`Self::write`], this waits for metadata and for room in the budget.
     ///
     /// Use it only if you can produce the rows again. The write is attempted once, whatever `options.retry_for` says.
-    /// Rows whose shard has just been replaced fail with a code that allows another attempt.
+    /// Rows whose shard has just been replaced fail with a code that allows another attempt. So do all rows of a part of
+    /// which a deletion covers some; [`Self::resend`] then names the covered rows.
     pub async fn send(&self, database: &str, batch: &Batch, options: &WriteOptions) -> Sent {
         write::send(&self.core, database, batch, options).await
     }
@@ -346,6 +347,15 @@ impl Client {
         read::list(&self.core, &query, &listed).await
     }
 
+    /// The dry run of [`Admin::delete`]: counts the series and values that it would remove now, for each policy and
+    /// measurement that has any. This reads at quorum, and needs only the role `read`.
+    ///
+    /// # Errors
+    /// As [`Self::query`]. [`Code::Invalid`](crate::error::Code::Invalid) if the query tests a field or has no times.
+    pub async fn preview_delete(&self, query: &DeleteQuery) -> Result<Vec<Affected>, Error> {
+        read::preview_delete(&self.core, query).await
+    }
+
     /// Follows the writes to a policy; `None` is the database's default policy. From now on, every batch that an owner
     /// has synced arrives at least once, or a gap is reported. See [`subscribe`].
     ///
@@ -376,7 +386,7 @@ impl Client {
 
 /// # The cluster
 impl Client {
-    /// Returns the administrative calls: databases, tokens, status, repairs and hints.
+    /// Returns the administrative calls: databases, deletions, tokens, status, repairs and hints.
     #[must_use]
     pub fn admin(&self) -> Admin<'_> {
         Admin::new(&self.core)

@@ -46,6 +46,7 @@
 //! | read rows or aggregates | [`Client::query_as`], [`Client::aggregate_every`] | [`read`] |
 //! | list series, tag keys or tag values | [`Client::series`], [`Client::list`] | [`read`] |
 //! | follow new writes | [`Client::subscribe`] | [`subscribe`] |
+//! | delete points, or drop a field | [`Admin::delete`](admin::Admin::delete), [`Client::preview_delete`] | [`admin`] |
 //! | manage databases, tokens and nodes | [`Client::admin`] | [`admin`] |
 //!
 //! # Features
@@ -63,7 +64,7 @@
 //   write
 //   admin
 //   cluster
-//   core
+//   core, lookup
 //   error, config, receipt, history
 
 pub mod admin;
@@ -79,6 +80,7 @@ pub mod error;
 #[doc(hidden)]
 pub mod history;
 mod lines;
+mod lookup;
 pub mod read;
 #[doc(hidden)]
 pub mod receipt;

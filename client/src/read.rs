@@ -49,6 +49,7 @@ mod outline;
 mod owners;
 mod plan;
 mod prepare;
+mod preview;
 mod query;
 mod row;
 mod rows;
@@ -74,10 +75,12 @@ pub use quorate_protocol::{
     select::{Comparison, Condition, Grid, Listed, Pick, Selector},
 };
 
+pub(crate) use self::preview::preview_delete;
 pub use self::{
     aggregate::{SeriesWindows, WindowStream},
     from_row::FromRow,
     names::NameStream,
+    preview::Affected,
     query::{Query, QueryBuilder},
     row::{Row, RowIter},
     rows::RowStream,

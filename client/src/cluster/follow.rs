@@ -9,8 +9,8 @@ use std::{sync::Arc, time::Duration};
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
     change::{Change, Outcome},
-    code::{Class, Code},
-    id::MetaIndex,
+    code::Code,
+    id::{MetaIndex, Version},
     message::{MetaChanged, MetaGet, MetaWatch, Propose, Proposed},
 };
 use quorate_transport::connection::{Connection, RequestError};
@@ -107,8 +107,13 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
     let most = core.config.transport.max_message as usize;
     let mut update = BytesMut::new();
     while !is_done()
-        && let Some((MetaChanged { left, .. }, piece)) = stream.next().await?
+        && let Some(((MetaChanged { left, .. }, piece), deleted)) =
+            stream.next_with_more::<Version>().await?
     {
+        // Otherwise a deletion could cover the next write of a client that has been idle.
+        if let Some(version) = deleted {
+            core.versions.observe(version);
+        }
         if update.len() + piece.len() > most {
             return Err(WatchError::TooLarge(most));
         }
@@ -174,42 +179,12 @@ pub(crate) async fn propose(
 ) -> Result<Proposed, Error> {
     let change = change.encode();
     let change = change.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
-    let mut last = Error::refused(Code::NoLeader, "no node answered in time");
-    let mut turn = 0usize;
-    loop {
-        if let Some(connection) = core.any(turn) {
-            let left = deadline.saturating_duration_since(Instant::now());
-            let request = Propose {
-                deadline_ms: u32::try_from(left.as_millis()).unwrap_or(u32::MAX),
-                forwarded: false,
-                after: core.topology.map().index,
-            };
-            let most = core.config.transport.max_message as usize;
-            match connection.exchange(&request, change.clone(), deadline, most).await {
-                Ok((proposed, updates)) => {
-                    take(core, &connection, &updates);
-                    if let Outcome::Refused { code, detail } = proposed.outcome {
-                        return Err(Error::Refused { code, detail });
-                    }
-                    if core.topology.reach(proposed.index, deadline).await.is_some() {
-                        return Ok(proposed);
-                    }
-                }
-                Err(RequestError::Failure(failure)) if failure.code.class() == Class::Never => {
-                    return Err(Error::refused(failure.code, failure.detail));
-                }
-                Err(RequestError::Failure(failure)) => {
-                    last = Error::refused(failure.code, failure.detail);
-                }
-                Err(error) => last = Error::refused(Code::NoLeader, error.to_string()),
-            }
-        } else if let Some(why) = core.last_failure() {
-            last = Error::refused(Code::NoLeader, why);
-        }
-        turn = turn.wrapping_add(1);
-        if Instant::now() + RETRY_PAUSE >= deadline {
-            return Err(last);
-        }
-        sleep(RETRY_PAUSE).await;
+    let request = |after, deadline_ms| Propose { deadline_ms, forwarded: false, after };
+    let (connection, (proposed, updates)) = core.ask_until(0, request, change, deadline).await?;
+    take(core, &connection, &updates);
+    if let Outcome::Refused { code, detail } = proposed.outcome {
+        return Err(Error::Refused { code, detail });
     }
+    let late = || Error::refused(Code::NoLeader, "no node has sent the changed map in time");
+    core.topology.reach(proposed.index, deadline).await.map(|_| proposed).ok_or_else(late)
 }

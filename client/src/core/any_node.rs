@@ -1,17 +1,24 @@
 //! Sends a request that any node can answer to the connected nodes in turn, until one answers.
 //!
 //! Invariant: the answer comes from a map that is at least as new as the client's, so a caller sees its own changes.
-//! Grants and tokens are read this way, because they are not part of the map.
+//! Grants, tokens and deletions are read this way, because they are not part of the map.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use quorate_protocol::{code::Code, id::MetaIndex, message::Request};
-use quorate_transport::connection::RequestError;
-use tokio::time::{Instant, timeout_at};
+use quorate_protocol::{
+    code::{Class, Code},
+    id::MetaIndex,
+    message::Request,
+};
+use quorate_transport::connection::{Connection, Reply, RequestError};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::Core;
 use crate::error::Error;
+
+/// The pause before the next node is asked.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 impl Core {
     /// Sends the request that `request` builds from the client's map index. Skips nodes with a minor version below
@@ -35,9 +42,7 @@ impl Core {
         let (mut failed, most) = (None, self.config.transport.max_message as usize);
         for connection in self.pool.up() {
             if connection.welcome().minor < minor {
-                let old =
-                    format!("node {} runs an earlier version", self.name_of(connection.node()));
-                failed.get_or_insert_with(|| Error::refused(Code::Unsupported, old));
+                failed.get_or_insert_with(|| self.too_old(&connection));
                 continue;
             }
             let request = request(self.topology.map().index);
@@ -50,5 +55,51 @@ impl Core {
             }
         }
         Err(failed.unwrap_or_else(|| Error::refused(Code::Unavailable, "no node is up")))
+    }
+
+    /// Like [`Self::ask_any`], but tries again until the deadline unless a node refuses permanently. `request` also gets
+    /// the time that is left, in milliseconds. Returns the answer with its connection.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the code of the last failure. [`Code::Unsupported`] as soon as one node is too old, for
+    /// requests that need all members to know them.
+    pub(crate) async fn ask_until<R: Request>(
+        &self,
+        minor: u16,
+        request: impl Fn(MetaIndex, u32) -> R,
+        payload: Bytes,
+        deadline: Instant,
+    ) -> Result<(Arc<Connection>, Reply<R>), Error> {
+        let mut last = Error::refused(Code::NoLeader, "no node answered in time");
+        let most = self.config.transport.max_message as usize;
+        for turn in 0.. {
+            if let Some(connection) = self.any(turn) {
+                if connection.welcome().minor < minor {
+                    return Err(self.too_old(&connection));
+                }
+                let left = deadline.saturating_duration_since(Instant::now()).as_millis();
+                let request =
+                    request(self.topology.map().index, u32::try_from(left).unwrap_or(u32::MAX));
+                last = match connection.exchange(&request, payload.clone(), deadline, most).await {
+                    Ok(reply) => return Ok((connection, reply)),
+                    Err(RequestError::Failure(failure)) => {
+                        Error::refused(failure.code, failure.detail)
+                    }
+                    Err(error) => Error::refused(Code::NoLeader, error.to_string()),
+                };
+            } else if let Some(why) = self.last_failure() {
+                last = Error::refused(Code::NoLeader, why);
+            }
+            if last.code().class() == Class::Never || Instant::now() + RETRY_PAUSE >= deadline {
+                break;
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+        Err(last)
+    }
+
+    fn too_old(&self, connection: &Connection) -> Error {
+        let node = self.name_of(connection.node());
+        Error::refused(Code::Unsupported, format!("node {node} runs an earlier version"))
     }
 }

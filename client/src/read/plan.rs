@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::{owners::budget::Budget, query::Query};
-use crate::{core::Core, error::Error};
+use crate::{core::Core, error::Error, lookup};
 
 /// A shard that may hold rows of a query, with everything that is needed to read it.
 #[derive(Clone)]
@@ -86,15 +86,7 @@ fn groups<'m>(policy: &'m Policy, query: &Query) -> impl Iterator<Item = &'m Arc
 
 /// The policy of a query, if everything that the query names exists.
 fn policy<'m>(map: &'m ClusterMap, query: &Query) -> Result<&'m Policy, Error> {
-    let database = map.database_named(&query.database).ok_or_else(|| {
-        let detail = format!("{:?}; 'quorate db ls' lists what there is", query.database);
-        Error::refused(Code::DatabaseNotFound, detail)
-    })?;
-    let policy = database.policy_named(query.policy.as_deref()).ok_or_else(|| {
-        let name = query.policy.as_ref().map_or("the default".to_owned(), |it| format!("{it:?}"));
-        let detail = format!("{name} in database {:?}", query.database);
-        Error::refused(Code::PolicyNotFound, detail)
-    })?;
+    let policy = lookup::policy(lookup::database(map, &query.database)?, query.policy.as_deref())?;
     // Such a node owns nothing, and its empty answer would look like a complete one.
     if let Some(node) = query.node
         && !map.node(node).is_some_and(Node::is_member)

@@ -18,7 +18,10 @@ use quorate_protocol::{
 };
 use serde::Serialize;
 
-use crate::error::{MAX_QUERY_BYTES, QueryError};
+use crate::{
+    error::{MAX_QUERY_BYTES, QueryError},
+    lookup,
+};
 
 /// The maximum overhead of encoding one name or value, in bytes.
 const OVERHEAD: usize = 8;
@@ -298,16 +301,7 @@ impl QueryBuilder {
 
     /// Reads only these times, in ns since the Unix epoch: `from..to`, `from..`, `..=last`.
     pub fn range(mut self, times: impl RangeBounds<i64>) -> Self {
-        self.query.from = match times.start_bound() {
-            Bound::Unbounded => i64::MIN,
-            Bound::Included(from) => *from,
-            Bound::Excluded(before) => before.saturating_add(1),
-        };
-        self.query.to = match times.end_bound() {
-            Bound::Unbounded => i64::MAX,
-            Bound::Included(last) => last.saturating_add(1),
-            Bound::Excluded(to) => *to,
-        };
+        (self.query.from, self.query.to) = lookup::half_open(times);
         self
     }
 

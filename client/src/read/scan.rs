@@ -5,7 +5,7 @@
 //!
 //! Invariant: a series is delivered whole or not at all, unless the scan has a limit of rows.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -115,7 +115,22 @@ pub(super) fn merge_versions(copies: &[Option<&Blocks>]) -> Result<Rows, (usize,
         let blocks = copy.blocks.iter().map(|block| Rows::decode(block));
         parts.push(Rows::merge(blocks.collect::<Result<_, _>>().map_err(|it| (source, it))?));
     }
-    Ok(Rows::merge(parts))
+    Ok(merge_copies(parts))
+}
+
+/// Merges decoded copies of a series. If a field was dropped and written again between the answers of two owners, its name
+/// has two ids, and the values of the older id are left out.
+pub(super) fn merge_copies(copies: Vec<Rows>) -> Rows {
+    let may_differ = copies.len() > 1;
+    let rows = Rows::merge(copies);
+    if !may_differ {
+        return rows;
+    }
+    // Columns ascend by id, so the newest id of a name stays. A column without a name is told apart by its id.
+    let named = rows.columns.iter();
+    let named = named.map(|it| ((&it.name[..], it.name.is_empty().then_some(it.field)), it.field));
+    let fields: Vec<_> = named.collect::<BTreeMap<_, _>>().into_values().collect();
+    if fields.len() == rows.columns.len() { rows } else { rows.select(&fields) }
 }
 
 impl Paged for Scan {

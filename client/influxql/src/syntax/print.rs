@@ -9,8 +9,9 @@ use quorate_client::PolicyOptions;
 
 use super::{
     ast::{
-        Action, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill, Input, Keys, Manage, Matcher, Measurement,
-        Operator, Order, Page, Pattern, PolicyChange, Select, Show, Statement, Subject, Target,
+        Action, Cardinality, Cast, Delete, DeleteKind, Expr, Field, Fill, Input, Keys, Manage,
+        Matcher, Measurement, Operator, Order, Page, Pattern, PolicyChange, Select, Show,
+        Statement, Subject, Target,
     },
     duration::{clock, short},
     parser::{Level, OPERATORS},

@@ -15,7 +15,7 @@ use quorate_protocol::{
 use super::ask;
 use crate::{
     error::{Error, MAX_QUERY_BYTES},
-    read::{owners::Owners, plan::Shard, query::encoded_bytes},
+    read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
 };
 
 /// For an answer that may need few rows: the least number of times that is fetched first, and the factor by which each
@@ -148,5 +148,5 @@ fn merge(copies: &[Option<&EncodedAnswer>]) -> Result<Piece, (usize, BlockError)
     }
     let rests = copies.iter().flatten().filter_map(|copy| copy.rest.clone());
     let rest = rests.reduce(|one, other| one.start.min(other.start)..one.end.max(other.end));
-    Ok(Piece { rows: Rows::merge(parts), rest })
+    Ok(Piece { rows: merge_copies(parts), rest })
 }

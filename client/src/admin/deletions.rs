@@ -1,0 +1,189 @@
+//! Deletes points, drops fields and measurements, and lists the deletions that the cluster keeps.
+//!
+//! Invariants: all attempts of one call are one request, which the cluster records once. When a call has returned, this
+//! client's new writes have higher versions than the deletion.
+
+use std::ops::RangeBounds;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    deletion::{Deletion, DeletionRequest, Predicate},
+    message::{Delete, Deleted, ListDeletions},
+    select::Condition,
+};
+use tokio::time::Instant;
+
+use super::Admin;
+use crate::{error::Error, lookup};
+
+/// Selects the values to delete. Names and values are unescaped.
+///
+/// ```
+/// use quorate_client::admin::DeleteQuery;
+///
+/// let old = DeleteQuery::all("metrics").measurement("cpu").tag("host", "web1").range(..1_700_000_000_000_000_000);
+/// assert_eq!(old.policy, None);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "nothing is deleted before Admin::delete"]
+#[non_exhaustive]
+pub struct DeleteQuery {
+    /// Name of the database.
+    pub database: String,
+    /// Name of the retention policy. Unlike in a [`Query`](crate::Query), `None` means all policies.
+    pub policy: Option<String>,
+    /// Name of the measurement; `None` for all measurements.
+    pub measurement: Option<Bytes>,
+    /// Name of the field; `None` for all fields.
+    pub field: Option<Bytes>,
+    /// The condition that a series must meet. It may test only tags.
+    pub condition: Condition,
+    /// First time, in ns.
+    pub from: i64,
+    /// The end, in ns, which is not included; `i64::MAX` for no end.
+    pub to: i64,
+}
+
+impl DeleteQuery {
+    /// Every value in all policies of a database. The other methods narrow this down.
+    pub fn all(database: impl Into<String>) -> Self {
+        let Predicate { measurement, field, tags: condition, from, to, .. } = Predicate::default();
+        Self { database: database.into(), policy: None, measurement, field, condition, from, to }
+    }
+
+    /// Only the values in this retention policy.
+    pub fn policy(self, name: impl Into<String>) -> Self {
+        Self { policy: Some(name.into()), ..self }
+    }
+
+    /// Only the values of this measurement.
+    pub fn measurement(self, name: impl AsRef<[u8]>) -> Self {
+        Self { measurement: Some(Bytes::copy_from_slice(name.as_ref())), ..self }
+    }
+
+    /// Only the values of this field. The field keeps its type, unlike with [`Admin::drop_field`].
+    pub fn field(self, name: impl AsRef<[u8]>) -> Self {
+        Self { field: Some(Bytes::copy_from_slice(name.as_ref())), ..self }
+    }
+
+    /// Only series with this tag value. An empty value selects the series without the tag.
+    pub fn tag(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
+        self.condition(Condition::tag(key, value))
+    }
+
+    /// Only series that meet this condition on tags. If you call it again, all conditions must hold.
+    pub fn condition(self, condition: Condition) -> Self {
+        Self { condition: self.condition.and(condition), ..self }
+    }
+
+    /// Only these times, in ns since the Unix epoch: `from..to`, `from..`, `..=last`.
+    pub fn range(self, times: impl RangeBounds<i64>) -> Self {
+        let (from, to) = lookup::half_open(times);
+        Self { from, to, ..self }
+    }
+
+    /// Checks the query, and returns its predicate for all policies.
+    pub(crate) fn predicate(&self) -> Result<Predicate, Error> {
+        let Self { measurement, field, condition: tags, from, to, .. } = self.clone();
+        let predicate = Predicate { policy: None, measurement, field, tags, from, to };
+        predicate.matcher().map_err(|why| Error::refused(Code::Invalid, why.to_string()))?;
+        Ok(predicate)
+    }
+}
+
+impl Admin<'_> {
+    /// Deletes values for good. Once this has returned, no read at quorum shows a selected value that was acknowledged
+    /// before the call, and points can be written to the same series and times again. The nodes free the space in the
+    /// background. [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::admin::DeleteQuery;
+    ///
+    /// client.admin().delete(&DeleteQuery::all("metrics").tag("host", "test")).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if the query tests a field or has no times. [`Code::DatabaseNotFound`],
+    /// [`Code::PolicyNotFound`], [`Code::Unauthorised`]; [`Code::Unsupported`] while a member runs an earlier version.
+    /// After a [retryable](Error::retryable) error the deletion may or may not take effect, so repeat the call.
+    pub async fn delete(self, query: &DeleteQuery) -> Result<Deleted, Error> {
+        self.send_deletion(query, false).await
+    }
+
+    /// Deletes all values of a field in all policies, and forgets its type. The next write gives the name a new type.
+    /// It is no error if the field does not exist.
+    ///
+    /// # Errors
+    /// As [`Self::delete`].
+    pub async fn drop_field(
+        self,
+        database: &str,
+        measurement: impl AsRef<[u8]>,
+        field: impl AsRef<[u8]>,
+    ) -> Result<Deleted, Error> {
+        let query = DeleteQuery::all(database).measurement(measurement).field(field);
+        self.send_deletion(&query, true).await
+    }
+
+    /// Like [`Self::drop_field`], for all fields of a measurement.
+    ///
+    /// # Errors
+    /// As [`Self::delete`].
+    pub async fn drop_measurement(
+        self,
+        database: &str,
+        measurement: impl AsRef<[u8]>,
+    ) -> Result<Deleted, Error> {
+        self.send_deletion(&DeleteQuery::all(database).measurement(measurement), true).await
+    }
+
+    /// Lists the deletions and drops that the cluster keeps for a database, oldest first. The cluster forgets a deletion
+    /// when its shard groups are gone, or when a later deletion includes it.
+    ///
+    /// # Errors
+    /// [`Code::DatabaseNotFound`], [`Code::Unauthorised`], [`Code::Unsupported`]; the code of the last failure if no
+    /// node has answered within [`meta_timeout`](crate::config::ClientConfig::meta_timeout).
+    pub async fn deletions(self, database: &str) -> Result<Vec<Deletion>, Error> {
+        let database = lookup::database(&*self.fresh_map().await?, database)?.id;
+        let deadline = Instant::now() + self.core.config.meta_timeout;
+        let request = |meta_index, _| ListDeletions { database, meta_index };
+        let (connection, (_, list)) =
+            self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await?;
+        self.decode(connection.node(), &list)
+    }
+
+    async fn send_deletion(self, query: &DeleteQuery, drops: bool) -> Result<Deleted, Error> {
+        let predicate = query.predicate()?;
+        let map = self.fresh_map().await?;
+        let database = lookup::database(&map, &query.database)?;
+        let policy = query.policy.as_deref().map(|name| lookup::policy(database, Some(name)));
+        let predicate = Predicate { policy: policy.transpose()?.map(|it| it.id), ..predicate };
+        let nonce = self.core.next_batch_id().0;
+        let wanted = DeletionRequest { nonce, database: database.id, predicate, drops };
+        let payload = postcard::to_allocvec(&wanted);
+        let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
+        let deadline = Instant::now() + self.core.config.meta_timeout;
+        let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
+        let answer = self.core.ask_until(Delete::MINOR, request, payload.into(), deadline).await;
+        let (_, (deleted, _)) = answer.map_err(explain)?;
+        self.core.observe(deleted.version, deleted.index);
+        // The deletion is in force even if the map arrives later.
+        self.core.topology.reach(deleted.index, deadline).await;
+        Ok(deleted)
+    }
+}
+
+/// Adds what to do after a deletion has failed.
+fn explain(error: Error) -> Error {
+    let advice = match error.code() {
+        Code::Unsupported => "deleting needs all nodes upgraded",
+        _ if error.retryable() => "the deletion may or may not take effect, so repeat it",
+        _ => return error,
+    };
+    let (code, detail) = error.into_reason();
+    Error::refused(code, format!("{detail}; {advice}"))
+}

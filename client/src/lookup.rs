@@ -1,0 +1,42 @@
+//! Turns the names and times that a caller gives into those of the cluster.
+//!
+//! Invariant: the error for a missing name quotes that name.
+
+use std::ops::{Bound, RangeBounds};
+
+use quorate_protocol::{
+    code::Code,
+    map::{ClusterMap, Database, Policy},
+};
+
+use crate::error::Error;
+
+pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Database, Error> {
+    map.database_named(name).ok_or_else(|| {
+        let detail = format!("{name:?}; 'quorate db ls' lists what there is");
+        Error::refused(Code::DatabaseNotFound, detail)
+    })
+}
+
+/// The policy with this name, or the default policy.
+pub(crate) fn policy<'m>(database: &'m Database, name: Option<&str>) -> Result<&'m Policy, Error> {
+    database.policy_named(name).ok_or_else(|| {
+        let name = name.map_or("the default".to_owned(), |it| format!("{it:?}"));
+        Error::refused(Code::PolicyNotFound, format!("{name} in database {:?}", database.name))
+    })
+}
+
+/// The first time of a range, and the time after its last. `i64::MIN` and `i64::MAX` stand for missing ends.
+pub(crate) fn half_open(times: impl RangeBounds<i64>) -> (i64, i64) {
+    let from = match times.start_bound() {
+        Bound::Unbounded => i64::MIN,
+        Bound::Included(from) => *from,
+        Bound::Excluded(before) => before.saturating_add(1),
+    };
+    let to = match times.end_bound() {
+        Bound::Unbounded => i64::MAX,
+        Bound::Included(last) => last.saturating_add(1),
+        Bound::Excluded(to) => *to,
+    };
+    (from, to)
+}

@@ -1,0 +1,73 @@
+//! Counts the values that a deletion would remove, without deleting them.
+//!
+//! Invariant: the count is a read at quorum with the selection of the deletion, so it is complete or fails. The nodes
+//! count the values, and memory grows only with the number of measurements.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    point::key::{measurement_of, unescape_measurement},
+    select::Grid,
+};
+
+use super::Query;
+use crate::{admin::DeleteQuery, cluster::current::current_map, core::Core, error::Error, lookup};
+
+/// What a deletion would remove from one measurement in one retention policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Affected {
+    /// The name of the policy.
+    pub policy: String,
+    /// The unescaped name of the measurement.
+    pub measurement: Bytes,
+    /// The number of series that would lose values.
+    pub series: u64,
+    /// The number of values. Each field of a point is one value.
+    pub values: u64,
+}
+
+pub(crate) async fn preview_delete(
+    core: &Arc<Core>,
+    deletion: &DeleteQuery,
+) -> Result<Vec<Affected>, Error> {
+    let predicate = deletion.predicate()?;
+    let map = current_map(core, core.config.connect_timeout).await?;
+    let database = lookup::database(&map, &deletion.database)?;
+    let policies = match deletion.policy.as_deref() {
+        Some(name) => vec![lookup::policy(database, Some(name))?.name.clone()],
+        None => database.policies.iter().map(|policy| policy.name.clone()).collect(),
+    };
+    let mut query = Query {
+        measurement: predicate.measurement,
+        fields: Vec::from_iter(predicate.field),
+        condition: Some(predicate.tags),
+        from: predicate.from,
+        to: predicate.to,
+        ..Query::all(&deletion.database)
+    };
+    let mut affected = Vec::new();
+    for policy in policies {
+        query.policy = Some(policy.clone());
+        for (measurement, (series, values)) in count(core, &query).await? {
+            affected.push(Affected { policy: policy.clone(), measurement, series, values });
+        }
+    }
+    Ok(affected)
+}
+
+/// The series and the values of a query, by measurement.
+async fn count(core: &Arc<Core>, query: &Query) -> Result<BTreeMap<Bytes, (u64, u64)>, Error> {
+    let mut counts = BTreeMap::<Bytes, (u64, u64)>::new();
+    let mut stream = super::aggregate(core, query, Grid::WHOLE).await?;
+    // With a single window, each series comes in one item.
+    while let Some(found) = stream.next().await.transpose()? {
+        let name = unescape_measurement(measurement_of(&found.key));
+        let (series, values) = counts.entry(name.into()).or_default();
+        let windows = found.fields.iter().flat_map(|field| &field.windows);
+        *series += 1;
+        *values += windows.map(|(_, partial)| partial.count).sum::<u64>();
+    }
+    Ok(counts)
+}
