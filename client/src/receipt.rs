@@ -84,7 +84,7 @@ pub struct PartReceipt {
     pub batch: BatchId,
     /// The shard.
     pub shard: ShardId,
-    /// Rows in the part.
+    /// Rows in the part, without those that a deletion covers.
     pub rows: usize,
     /// Whether the part reached the write's level.
     pub reached: bool,

@@ -27,12 +27,15 @@
 //! [`Client::write_lines`]: crate::Client::write_lines
 
 // Reading order: `call` runs one write. `route` splits its batch into parts, and `part` and `copy` send a part to its
-// owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again.
+// owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `drops`
+// handle the rows that meet a deletion.
 
 mod budget;
 mod call;
 mod converged;
 mod copy;
+mod covered;
+mod drops;
 mod gate;
 mod metadata;
 mod outcomes;

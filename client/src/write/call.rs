@@ -22,6 +22,8 @@ use tokio::time::Instant;
 use tracing::Instrument;
 
 use super::{
+    covered::{self, Coverage},
+    drops::Drops,
     gate::Gate,
     metadata::Rest,
     outcomes::{Outcomes, Started},
@@ -106,6 +108,8 @@ pub(super) struct Call<'a> {
     pub(super) stamped: bool,
     /// The write's position in the queue of writes whose version is not final yet.
     pub(super) turn: Option<Turn>,
+    /// The dropped fields whose values this write leaves out.
+    pub(super) drops: Drops,
     pub(super) notes: Notes,
     pub(super) outcomes: Outcomes,
 }
@@ -133,6 +137,7 @@ impl<'a> Call<'a> {
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
             turn: options.version.is_none().then(|| core.versions.begin()),
+            drops: Drops::default(),
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
             }),
@@ -179,10 +184,32 @@ impl<'a> Call<'a> {
         policy: Option<&str>,
         only: Option<&Selection>,
     ) -> MetaIndex {
-        match self.start(database, policy, only).await {
-            Some((map, database, policy)) => self.collect_all(map, database, policy).await.index,
-            None => self.core.topology.map().index,
+        let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
+            return self.core.topology.map().index;
+        };
+        // The loop ends because each further round needs another drop of a field.
+        loop {
+            map = self.collect_all(map, database, policy).await;
+            let again = self.settle_covered().await;
+            if again.is_empty() {
+                return map.index;
+            }
+            map = self.core.topology.map();
+            let rows = selection(self.batch, again.iter());
+            self.send_again(&map, (database, policy), &rows).await;
         }
+    }
+
+    /// Sends rows again by a newer map, with the same version.
+    async fn send_again(
+        &mut self,
+        map: &ClusterMap,
+        (database, policy): (DatabaseId, PolicyId),
+        rows: &Selection,
+    ) {
+        metrics::counter!("quorate_client_rerouted_total").increment(1);
+        self.notes.add(|| Step::Rerouted { index: map.index });
+        self.send_all(map, database, policy, Some(rows)).await;
     }
 
     /// Sends all rows, or the selected rows. Returns the map, database and policy that it used. If they cannot be
@@ -241,7 +268,10 @@ impl<'a> Call<'a> {
         policy: PolicyId,
         only: Option<&Selection>,
     ) {
-        let mut rest = self.send_known(map, database, policy, only).await;
+        let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
+        let Some(mut rest) = self.check_drops((database, policy), rest, conflicts).await else {
+            return;
+        };
         loop {
             let rows = rest.count();
             if rows == 0 {
@@ -254,7 +284,7 @@ impl<'a> Call<'a> {
         }
     }
 
-    /// Sends the rows whose fields and groups this map has. Returns the other rows and their missing metadata.
+    /// Like [`Self::send_ready`], but fails the rows with a type conflict.
     pub(super) async fn send_known(
         &mut self,
         map: &ClusterMap,
@@ -262,15 +292,28 @@ impl<'a> Call<'a> {
         policy: PolicyId,
         only: Option<&Selection>,
     ) -> Rest {
+        let (rest, conflicts) = self.send_ready(map, database, policy, only).await;
+        self.refuse(conflicts);
+        rest
+    }
+
+    /// Sends the rows whose fields and groups this map has. Returns the rows that lack metadata, and the rows with a type
+    /// conflict.
+    async fn send_ready(
+        &mut self,
+        map: &ClusterMap,
+        database: DatabaseId,
+        policy: PolicyId,
+        only: Option<&Selection>,
+    ) -> (Rest, Vec<FailedRows>) {
         let routed = self.stamp_and_route(map, database, policy, only).await;
         let Routed { shards, waiting, new_fields, new_times, refused, dropped } = routed;
-        self.refuse(refused);
         // Rows that waited for metadata can be dropped too, because the retention may have been shortened meanwhile.
         if let Some(dropped) = dropped {
             Dropped::join(&mut self.outcomes.dropped, dropped);
         }
         self.send(map, database, policy, shards).await;
-        Rest::new(waiting, (database, policy), new_fields, new_times)
+        (Rest::new(waiting, (database, policy), new_fields, new_times), refused)
     }
 
     /// Waits a limited time for the first dials of the nodes. Returns whether all dials have finished.
@@ -336,7 +379,9 @@ impl<'a> Call<'a> {
     ) -> Routed {
         let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
         match found {
-            Some((database, policy)) => route(database, policy, self.batch, self.version, only),
+            Some((database, policy)) => {
+                route(database, policy, self.batch, self.version, &self.drops, only)
+            }
             None => Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() },
         }
     }
@@ -363,7 +408,7 @@ impl<'a> Call<'a> {
                     epoch: shard.epoch,
                 };
                 let rows: usize = selection.iter().map(Vec::len).sum();
-                let bytes = match encode(self.batch, &header, &selection, schema) {
+                let bytes = match encode(self.batch, &header, &selection, schema, &self.drops) {
                     Ok(bytes) if bytes.len() <= MAX_PAYLOAD => bytes,
                     Ok(_) | Err(EncodeError::TooLarge { .. }) if rows > 1 => {
                         let pieces = split(self.batch, selection.clone(), rows / 2);
@@ -379,6 +424,12 @@ impl<'a> Call<'a> {
                     Ok(bytes) => {
                         let detail = format!("one row takes {} bytes encoded", bytes.len());
                         self.fail(row_ids(&selection), Code::TooLarge, detail);
+                        continue;
+                    }
+                    Err(EncodeError::Empty)
+                        if !self.drops.rows(self.batch, &selection).is_empty() =>
+                    {
+                        self.fail(row_ids(&selection), Code::Deleted, covered::REASON.to_owned());
                         continue;
                     }
                     Err(error) => {
@@ -405,10 +456,12 @@ impl<'a> Call<'a> {
                     to,
                     renewed: false,
                     gate: Gate::default(),
+                    coverage: Coverage::default(),
                     notes: self.notes.part(),
                 };
                 let result = part::start(self.core, part, self.goal, share);
-                self.outcomes.started.push(Started { shard: shard.shard, rows: selection, result });
+                let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
+                self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
             }
         }
     }
@@ -446,10 +499,8 @@ impl<'a> Call<'a> {
                 self.outcomes.give_up(moved);
                 return map;
             };
-            metrics::counter!("quorate_client_rerouted_total").increment(1);
-            self.notes.add(|| Step::Rerouted { index: newer.index });
             let rows = selection(self.batch, moved.iter().flat_map(|(_, failed)| &failed.rows));
-            self.send_all(&newer, database, policy, Some(&rows)).await;
+            self.send_again(&newer, (database, policy), &rows).await;
             map = newer;
         }
     }
@@ -476,9 +527,11 @@ fn encode(
     header: &PartHeader,
     selection: &Selection,
     schema: &Database,
+    drops: &Drops,
 ) -> Result<Bytes, EncodeError> {
     encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {
-        schema.field(measurement, field).filter(|known| known.kind == kind).map(|known| known.id)
+        let known = schema.field(measurement, field)?;
+        (known.kind == kind && !drops.has(measurement, field)).then_some(known.id)
     })
 }
 

@@ -255,6 +255,10 @@ impl Rest {
         Self { rows, lacks: Missing { database, policy, fields, times } }
     }
 
+    pub(super) fn lacks_fields(&self) -> bool {
+        self.count() > 0 && !self.lacks.fields.is_empty()
+    }
+
     pub(super) fn count(&self) -> usize {
         self.rows.iter().map(Vec::len).sum()
     }

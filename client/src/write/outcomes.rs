@@ -10,9 +10,9 @@ use quorate_protocol::{
 };
 use tokio::sync::oneshot;
 
-use super::{part::PartResult, route::Selection, rows::row_ids};
+use super::{covered::Covered, part::PartResult, route::Selection, rows::row_ids};
 use crate::{
-    error::{Certainty, FailedRows, WriteError},
+    error::{Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
 };
@@ -21,7 +21,17 @@ use crate::{
 pub(super) struct Started {
     pub(super) shard: ShardId,
     pub(super) rows: Selection,
+    /// The rows whose values of dropped fields were left out.
+    pub(super) dropped: Vec<RowId>,
     pub(super) result: oneshot::Receiver<PartResult>,
+}
+
+/// A part that has reached the level without some of its values.
+pub(super) struct Reached {
+    pub(super) receipt: PartReceipt,
+    pub(super) rows: Selection,
+    pub(super) dropped: Vec<RowId>,
+    pub(super) covered: Option<Covered>,
 }
 
 /// Parts that no node has stored because their group has changed.
@@ -32,7 +42,9 @@ pub(super) struct Outcomes {
     pub(super) started: Vec<Started>,
     /// Finished parts, each with its failure if it missed the level.
     pub(super) parts: Vec<(PartReceipt, Option<FailedRows>)>,
-    /// Rows that failed without a part.
+    /// Finished parts whose covered rows have yet to be found in the batch.
+    pub(super) covered: Vec<Reached>,
+    /// Rows that failed without a part, or apart from the other rows of their part.
     pub(super) failed: Vec<FailedRows>,
     pub(super) dropped: Option<Dropped>,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
@@ -48,9 +60,9 @@ impl Outcomes {
     /// needs.
     pub(super) async fn collect(&mut self) -> (Moved, Option<MetaIndex>) {
         let (mut moved, mut newest) = (Vec::new(), None);
-        for Started { shard, rows, result } in std::mem::take(&mut self.started) {
+        for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
             // A collector that vanished without an answer was stopped by `close`.
-            let Ok(PartResult { receipt, failure }) = result.await else {
+            let Ok(PartResult { receipt, failure, covered }) = result.await else {
                 self.failed.push(FailedRows {
                     rows: row_ids(&rows),
                     shard: Some(shard),
@@ -61,7 +73,11 @@ impl Outcomes {
                 continue;
             };
             let Some(failure) = failure else {
-                self.parts.push((receipt, None));
+                if covered.is_some() || !dropped.is_empty() {
+                    self.covered.push(Reached { receipt, rows, dropped, covered });
+                } else {
+                    self.parts.push((receipt, None));
+                }
                 continue;
             };
             let failed = FailedRows {
@@ -84,6 +100,19 @@ impl Outcomes {
     /// Records moved parts as failed, instead of routing them again.
     pub(super) fn give_up(&mut self, moved: Moved) {
         self.parts.extend(moved.into_iter().map(|(part, failed)| (part, Some(failed))));
+    }
+
+    /// Fails all rows of a part whose covered rows cannot be told from the others. Another attempt can tell them.
+    pub(super) fn doubt(&mut self, Reached { receipt, rows, .. }: Reached) {
+        let failed = FailedRows {
+            rows: row_ids(&rows),
+            shard: Some(receipt.shard),
+            code: Code::StaleMeta,
+            certainty: Certainty::Indefinite,
+            detail: "a deletion covers some of these rows; send them again to learn which"
+                .to_owned(),
+        };
+        self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
     pub(super) fn finish(

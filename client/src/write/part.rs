@@ -44,6 +44,7 @@ use crate::{
     write::{
         budget::Share,
         copy::{Carry, CopyTask, Event},
+        covered::{Coverage, Covered},
         gate::Gate,
         renew::renewed,
     },
@@ -66,6 +67,8 @@ pub(crate) struct Part {
     pub(crate) renewed: bool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
+    /// The rows that a deletion covers, as far as nodes have answered.
+    pub(crate) coverage: Coverage,
     /// Records the part's steps if the caller asked for a history.
     pub(crate) notes: Notes,
 }
@@ -93,6 +96,7 @@ pub(crate) struct PartFailure {
 pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
     pub(crate) failure: Option<PartFailure>,
+    pub(crate) covered: Option<Covered>,
 }
 
 /// Starts a part; the answer comes when the level is reached or lost, or at the deadline. The
@@ -468,8 +472,9 @@ impl Collector {
                 .collect(),
             tracker: self.record.tracker((self.part.from, self.part.to)),
         };
+        let covered = self.part.coverage.take(&self.part.bytes);
         // The caller may have dropped the write; the work goes on without it.
-        let _ = answer.send(PartResult { receipt, failure });
+        let _ = answer.send(PartResult { receipt, failure, covered });
     }
 }
 

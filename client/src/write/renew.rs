@@ -6,7 +6,7 @@
 
 use quorate_protocol::map::ClusterMap;
 
-use crate::write::{gate::Gate, part::Part};
+use crate::write::{covered::Coverage, gate::Gate, part::Part};
 
 /// Returns the part addressed to the shard's owners in this map, or `None` if the epoch is unchanged or the shard is
 /// gone.
@@ -27,6 +27,7 @@ pub(super) fn renewed(part: &Part, map: &ClusterMap) -> Option<Part> {
         to: part.to,
         renewed: true,
         gate: Gate::default(),
+        coverage: Coverage::default(),
         notes: part.notes.clone(),
     })
 }
@@ -81,6 +82,7 @@ mod tests {
             to: 0,
             renewed: false,
             gate: Gate::default(),
+            coverage: Coverage::default(),
             notes: Notes::default(),
         };
         assert!(renewed(&part, &map(1, &[1, 2])).is_none());

@@ -32,7 +32,7 @@ pub(super) struct Retries {
     /// When the client's last pause before the present attempt ended.
     resumed: Option<Instant>,
     /// Rows that an earlier attempt may have stored.
-    doubtful: HashSet<RowId>,
+    pub(super) doubtful: HashSet<RowId>,
 }
 
 impl Retries {

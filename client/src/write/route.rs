@@ -14,9 +14,11 @@ use quorate_protocol::{
     change::NewField,
     code::Code,
     id::{Epoch, GroupId, NodeId, ShardId, Version},
-    map::{Database, Group, Policy},
+    map::{Database, Field, Group, Policy},
+    schema::FieldType,
 };
 
+use super::drops::Drops;
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::Dropped,
@@ -54,12 +56,13 @@ enum Fate {
     Refused,
 }
 
-/// Routes all rows of `batch`, or only those in `only`.
+/// Routes all rows of `batch`, or only those in `only`, as if they had no values of the fields in `drops`.
 pub(crate) fn route(
     database: &Database,
     policy: &Policy,
     batch: &Batch,
     version: Version,
+    drops: &Drops,
     only: Option<&Selection>,
 ) -> Routed {
     let measurements = batch.measurements().len();
@@ -75,7 +78,7 @@ pub(crate) fn route(
         out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
     };
     for (index, measurement) in batch.measurements().iter().enumerate() {
-        let fates = fates(database, measurement, index, only, &mut router.out);
+        let fates = fates(database, measurement, index, drops, only, &mut router.out);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -100,6 +103,7 @@ fn fates(
     database: &Database,
     measurement: &MeasurementBuilder,
     index: usize,
+    drops: &Drops,
     only: Option<&Selection>,
     out: &mut Routed,
 ) -> Option<Vec<Fate>> {
@@ -107,7 +111,8 @@ fn fates(
     // The new fields of this measurement start at this index.
     let first_new = out.new_fields.len();
     let mut fates: Option<Vec<Fate>> = None;
-    for column in measurement.columns().iter().filter(|column| !column.is_empty()) {
+    let columns = measurement.columns().iter().filter(|column| !column.is_empty());
+    for column in columns.filter(|column| !drops.has(measurement.name(), column.name())) {
         let field = known.and_then(|known| known.field(column.name()));
         let fate = match field {
             Some(field) if field.kind == column.kind() => continue,
@@ -132,13 +137,7 @@ fn fates(
                 shard: None,
                 code: Code::TypeConflict,
                 certainty: Certainty::Definite,
-                detail: format!(
-                    "field {:?} of {:?} is {}, not {}",
-                    String::from_utf8_lossy(column.name()),
-                    String::from_utf8_lossy(measurement.name()),
-                    field.kind.name(),
-                    column.kind().name()
-                ),
+                detail: conflict(database, measurement, field, column.kind()),
             }),
             Some(_) => {}
             None => {
@@ -155,6 +154,28 @@ fn fates(
         }
     }
     fates
+}
+
+/// Describes a type conflict, and names the command that ends it.
+fn conflict(
+    database: &Database,
+    measurement: &MeasurementBuilder,
+    field: &Field,
+    given: FieldType,
+) -> String {
+    let [of, name] = [measurement.name(), &field.name].map(|name| String::from_utf8_lossy(name));
+    // People paste the command into a shell, so it has only names that mean nothing special there.
+    let is_plain = |name: &&str| {
+        let is_safe = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
+        !name.starts_with('-') && name.chars().all(is_safe)
+    };
+    let words = [(&*database.name, "DB"), (&*of, "MEASUREMENT"), (&*name, "FIELD")];
+    let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
+    format!(
+        "field {name:?} of {of:?} is {}, not {}; 'quorate drop-field {words}' deletes its values and frees its type",
+        field.kind.name(),
+        given.name()
+    )
 }
 
 struct Router<'a> {
@@ -267,9 +288,8 @@ mod tests {
 
     use quorate_protocol::{
         id::{DatabaseId, FieldId, PolicyId},
-        map::{Field, Measurement, Shard},
+        map::{Measurement, Shard},
         point::{Point, Value},
-        schema::FieldType,
     };
 
     use super::*;
@@ -315,7 +335,7 @@ mod tests {
     }
 
     fn run(database: &Database, batch: &Batch, version: u64) -> Routed {
-        route(database, &database.policies[0], batch, Version(version), None)
+        route(database, &database.policies[0], batch, Version(version), &Drops::default(), None)
     }
 
     #[test]
@@ -329,7 +349,17 @@ mod tests {
             let batch = batch(&[("a", "f", value(), first), ("b", "f", value(), second)]);
             let routed = |only: Option<&Selection>| {
                 let version = Version(HOUR as u64 + 10);
-                format!("{:?}", route(&database, &database.policies[0], &batch, version, only))
+                format!(
+                    "{:?}",
+                    route(
+                        &database,
+                        &database.policies[0],
+                        &batch,
+                        version,
+                        &Drops::default(),
+                        only
+                    )
+                )
             };
             let each = vec![vec![0, 1]];
             assert_eq!(routed(None), routed(Some(&each)));
@@ -356,6 +386,18 @@ mod tests {
         assert_eq!(routed.refused[0].code, Code::TypeConflict);
         assert_eq!(routed.refused[0].rows, vec![RowId { measurement: 0, row: 1 }]);
         assert!(routed.dropped.is_none());
+    }
+
+    #[test]
+    fn a_conflict_names_a_command_that_is_safe_to_paste() {
+        let (mut database, batch) = (database(0), batch(&[("a", "f", Value::Integer(1), 5)]));
+        assert!(
+            run(&database, &batch, 1).refused[0].detail.contains("'quorate drop-field db m f'")
+        );
+        database.name = "-db".to_owned();
+        let field = Field { id: FieldId(1), name: "$(f)".into(), kind: FieldType::Float };
+        let text = conflict(&database, &batch.measurements()[0], &field, FieldType::Integer);
+        assert!(text.contains("'quorate drop-field DB m FIELD'"), "{text}");
     }
 
     #[test]
@@ -420,7 +462,7 @@ mod tests {
         ]);
         let only = vec![vec![2]];
         let policy = &database.policies[0];
-        let routed = route(&database, policy, &batch, Version(1), Some(&only));
+        let routed = route(&database, policy, &batch, Version(1), &Drops::default(), Some(&only));
         let sent: Vec<u32> = routed.shards.iter().flat_map(|s| s.selection[0].clone()).collect();
         assert_eq!(sent, vec![2]);
         assert!(routed.refused.is_empty(), "reported by the first pass");

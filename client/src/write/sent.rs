@@ -45,6 +45,12 @@ pub(crate) async fn send(
 }
 
 impl Sent {
+    /// The version of the rows. Rows that are produced and sent again should keep it; see [`WriteOptions::version`].
+    #[must_use]
+    pub const fn version(&self) -> Version {
+        self.version
+    }
+
     /// Waits until every shard that the batch touched has reached the level.
     ///
     /// # Errors
@@ -53,6 +59,9 @@ impl Sent {
     pub async fn outcome(mut self) -> Result<Receipt, WriteError> {
         let (moved, _) = self.outcomes.collect().await;
         self.outcomes.give_up(moved);
+        for part in std::mem::take(&mut self.outcomes.covered) {
+            self.outcomes.doubt(part);
+        }
         let result = self.outcomes.finish(self.version, self.meta_index, self.level, &self.notes);
         self.report.end(&result);
         result

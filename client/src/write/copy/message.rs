@@ -136,7 +136,7 @@ pub(super) async fn write(
         hint_for: carry.iter().map(|carry| carry.target).collect(),
     };
     let reply = connection.request(&request, part.bytes.clone(), goal.deadline).await;
-    let (written, _) = reply.map_err(|error| {
+    let (written, covered) = reply.map_err(|error| {
         if let (RequestError::Protocol(_), Some(peer)) = (&error, &peer) {
             // An unreadable answer means that this connection can no longer be trusted.
             peer.evict(&connection);
@@ -151,6 +151,7 @@ pub(super) async fn write(
         refusal
     })?;
     core.observe(written.highest_version, written.meta_index);
+    part.coverage.add(&covered, written.meta_index);
     for HintAnswer { target, answer } in &written.hints {
         let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };
         match answer.error {

@@ -1,0 +1,137 @@
+//! Fails the rows of a write that a deletion covers.
+//!
+//! An owner stores a part without its covered values, and names the rows that had them. Its copy counts towards the
+//! level, so the other rows succeed.
+//!
+//! Invariants: a row is not acknowledged if any answer has named it. A quorum of the owners knows every deletion that has
+//! returned, so a write at quorum hears of each. A covered row never gets another version. If it has a field that was
+//! dropped since it was encoded, it is sent again under the field's next id, and its version alone then decides.
+
+use std::{
+    collections::{BTreeSet, HashSet},
+    mem,
+    sync::{Mutex, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{DecodedBatch, DecodedMeasurement, EncodedBatch},
+    code::Code,
+    deletion::CoveredRows,
+    id::MetaIndex,
+    map::ClusterMap,
+};
+
+use super::{Call, outcomes::Reached, route::Selection, rows::row_ids};
+use crate::error::{Certainty, FailedRows, RowId};
+
+/// The reason of rows that fail with [`Code::Deleted`].
+pub(super) const REASON: &str = "the write is older than the deletion, so the values that it covers are not stored; \
+                                 write them anew if they are wanted";
+
+/// Collects what the nodes answer about the covered rows of one part.
+#[derive(Debug, Default)]
+pub(crate) struct Coverage(Mutex<(CoveredRows, MetaIndex)>);
+
+/// A part with covered rows.
+#[derive(Debug)]
+pub(crate) struct Covered {
+    part: Bytes,
+    rows: CoveredRows,
+    /// The index of a map that has the deletions.
+    index: MetaIndex,
+}
+
+/// The rows of a batch that nodes have named as covered.
+#[derive(Default)]
+struct Named {
+    deleted: BTreeSet<RowId>,
+    /// Rows of measurements that were encoded with the id of a dropped field. Only that id may be covered.
+    retired: BTreeSet<RowId>,
+}
+
+impl Coverage {
+    /// Records the payload of a node's answer, and the index of that node's map.
+    pub(super) fn add(&self, payload: &[u8], index: MetaIndex) {
+        if !payload.is_empty() {
+            let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            known.0.add(payload);
+            known.1 = known.1.max(index);
+        }
+    }
+
+    /// The answers so far about the part with these bytes, or `None` if they name no row.
+    pub(super) fn take(&self, part: &Bytes) -> Option<Covered> {
+        let (rows, index) = mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        (!rows.is_empty()).then(|| Covered { part: part.clone(), rows, index })
+    }
+}
+
+impl Call<'_> {
+    /// Records the parts that have reached the level with covered rows. Returns the rows that must be sent again,
+    /// because one of their fields has lost its id.
+    pub(super) async fn settle_covered(&mut self) -> Vec<RowId> {
+        let mut again = Vec::new();
+        for part in mem::take(&mut self.outcomes.covered) {
+            let named = match &part.covered {
+                Some(covered) => self.named_rows(&part.rows, covered).await,
+                None => Some(Named::default()),
+            };
+            let Some(Named { mut deleted, retired }) = named else {
+                self.outcomes.doubt(part);
+                continue;
+            };
+            let Reached { mut receipt, dropped, .. } = part;
+            deleted.extend(dropped.into_iter().filter(|row| !retired.contains(row)));
+            receipt.rows = receipt.rows.saturating_sub(deleted.len() + retired.len());
+            let failed = (!deleted.is_empty()).then(|| FailedRows {
+                rows: deleted.into_iter().collect(),
+                shard: Some(receipt.shard),
+                code: Code::Deleted,
+                certainty: Certainty::Definite,
+                detail: REASON.to_owned(),
+            });
+            self.outcomes.failed.extend(failed);
+            self.outcomes.parts.extend((receipt.rows > 0).then_some((receipt, None)));
+            again.extend(retired);
+        }
+        // The other fields of these rows are stored.
+        self.retries.doubtful.extend(again.iter().copied());
+        again
+    }
+
+    /// Finds the rows that the nodes have named among the `rows` of a part. Returns `None` if the map that has the
+    /// deletions does not arrive in time.
+    async fn named_rows(&self, rows: &Selection, covered: &Covered) -> Option<Named> {
+        let map = self.core.topology.reach(covered.index, self.goal.deadline).await?;
+        let part = EncodedBatch::parse(covered.part.clone()).ok()?.decode().ok()?;
+        let places: HashSet<(&[u8], i64)> =
+            covered.rows.rows(&part).map(|(series, time)| (&series.key[..], time)).collect();
+        let stale = part.measurements.iter().filter(|it| has_retired_field(it, &part, &map));
+        let stale: BTreeSet<&[u8]> = stale.map(|measurement| &measurement.name[..]).collect();
+        let (mut named, mut sent) = (Named::default(), row_ids(rows).into_iter().peekable());
+        for (at, measurement) in (0_u32..).zip(self.batch.measurements()) {
+            let is_stale = stale.contains(&measurement.name()[..]);
+            let found = if is_stale { &mut named.retired } else { &mut named.deleted };
+            for (row, series, time) in measurement.rows() {
+                let row = sent.next_if_eq(&RowId { measurement: at, row: row.index() });
+                found.extend(
+                    row.filter(|_| places.contains(&(measurement.series_key(series), time))),
+                );
+            }
+        }
+        Some(named)
+    }
+}
+
+/// Whether a measurement of a part has a field id that this map no longer has.
+fn has_retired_field(
+    measurement: &DecodedMeasurement,
+    part: &DecodedBatch,
+    map: &ClusterMap,
+) -> bool {
+    map.database(part.header.part.database).is_some_and(|database| {
+        let id_now = |name: &[u8]| database.field(&measurement.name, name).map(|field| field.id);
+        measurement.columns.iter().any(|column| id_now(&column.name) != Some(column.field))
+    })
+}

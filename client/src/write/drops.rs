@@ -1,0 +1,111 @@
+//! Keeps a write from bringing a dropped field back, and from being refused because of one.
+//!
+//! A batch names its fields, so an old batch, such as one from a spool, would register a dropped field again with its old
+//! type. And a map from before a drop would refuse the field's new type.
+//!
+//! Invariants: a write that has its version registers no field that was dropped at or after that version. It leaves the
+//! values of such a field out, stores the other values of their rows, and reports those rows as covered. Rows that need
+//! no such check are sent first.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::Batch,
+    code::Code,
+    id::{DatabaseId, PolicyId},
+    message::{Delete, ListDrops},
+};
+use tokio::time::Instant;
+
+use super::{Call, metadata::Rest, route::Selection, rows::row_ids, selection};
+use crate::{
+    cluster,
+    error::{Error, FailedRows, RowId},
+};
+
+/// How long rows with a type conflict wait for a newer map.
+const REFRESH: Duration = Duration::from_millis(250);
+
+/// The measurements and fields whose values are covered at the version of a write. `None` stands for all names.
+#[derive(Debug, Default)]
+pub(crate) struct Drops(BTreeSet<(Option<Bytes>, Option<Bytes>)>);
+
+impl Drops {
+    pub(super) fn has(&self, measurement: &[u8], field: &[u8]) -> bool {
+        if self.0.is_empty() {
+            return false;
+        }
+        let [of, name] = [measurement, field].map(|name| Some(Bytes::copy_from_slice(name)));
+        let wider = [(of.clone(), name.clone()), (of, None), (None, name), (None, None)];
+        wider.iter().any(|names| self.0.contains(names))
+    }
+
+    /// The selected rows that have a value of a dropped field, ascending.
+    pub(super) fn rows(&self, batch: &Batch, selection: &Selection) -> Vec<RowId> {
+        let mut rows = BTreeSet::new();
+        for ((at, measurement), selected) in (0_u32..).zip(batch.measurements()).zip(selection) {
+            let columns = measurement.columns().iter();
+            let dropped = columns.filter(|column| self.has(measurement.name(), column.name()));
+            // Rows are counted in u32.
+            let found = dropped.flat_map(|column| column.rows().map(|row| row as u32));
+            let found = found.filter(|row| selected.binary_search(row).is_ok());
+            rows.extend(found.map(|row| RowId { measurement: at, row }));
+        }
+        rows.into_iter().collect()
+    }
+}
+
+impl Call<'_> {
+    /// Routes the rows with unknown or conflicting fields again, if a drop may change their fate. Returns the rows that
+    /// still wait for metadata, or `None` if all have failed.
+    pub(super) async fn check_drops(
+        &mut self,
+        (database, policy): (DatabaseId, PolicyId),
+        rest: Rest,
+        conflicts: Vec<FailedRows>,
+    ) -> Option<Rest> {
+        if conflicts.is_empty() && !rest.lacks_fields() {
+            return Some(rest);
+        }
+        if !conflicts.is_empty() {
+            cluster::refresh(self.core, self.halfway_deadline().min(Instant::now() + REFRESH))
+                .await;
+        }
+        let drops = match self.list_drops(database).await {
+            Ok(drops) if drops.0.is_empty() && conflicts.is_empty() => return Some(rest),
+            drops => drops,
+        };
+        let mut rows = row_ids(&rest.rows);
+        rows.extend(conflicts.into_iter().flat_map(|failed| failed.rows));
+        match drops {
+            Ok(drops) => {
+                self.drops = drops;
+                let (map, rows) = (self.core.topology.map(), selection(self.batch, rows.iter()));
+                Some(self.send_known(&map, database, policy, Some(&rows)).await)
+            }
+            Err(error) => {
+                let (code, detail) = error.into_reason();
+                self.fail(rows, code, detail);
+                None
+            }
+        }
+    }
+
+    async fn list_drops(&self, database: DatabaseId) -> Result<Drops, Error> {
+        // A write that has yet to get its version is newer than all drops.
+        if !self.stamped {
+            return Ok(Drops::default());
+        }
+        let (version, deadline) = (self.version, self.goal.deadline);
+        let request = |meta_index, _| ListDrops { database, version, meta_index };
+        match self.core.ask_until(Delete::MINOR, request, Bytes::new(), deadline).await {
+            Ok((_, (_, list))) => postcard::from_bytes(&list)
+                .map(Drops)
+                .map_err(|why| Error::refused(Code::Internal, why.to_string())),
+            // A cluster drops nothing while it has a member of an earlier version.
+            Err(error) if error.code() == Code::Unsupported => Ok(Drops::default()),
+            Err(error) => Err(error),
+        }
+    }
+}
