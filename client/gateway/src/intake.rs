@@ -3,7 +3,7 @@
 //! Invariant: a batch has at most a few thousand rows and a few MiB, even if a request refers to a long name in one byte,
 //! a million times.
 
-use quorate_client::Batch;
+use quorate_client::{Batch, Version};
 
 use crate::{
     spare_batches::Loan,
@@ -29,6 +29,8 @@ pub(crate) struct Intake {
     cost: usize,
     /// Whether the last batch ended because it was full, so that another one may follow.
     pub(crate) was_full: bool,
+    /// The version of the next batch, if the request has been sent before. A new version could undo a deletion.
+    pub(crate) version: Option<Version>,
     /// Points that have reached the level.
     pub(crate) stored: usize,
     /// Data points of OTLP that have no finite value.

@@ -169,7 +169,10 @@ impl<'a> Lines<'a> {
         if faults.is_empty() {
             return Ok(());
         }
-        Err(Refusal::invalid(format!("nothing is stored, because accept_partial=false: {faults}")))
+        let hint = self.intake.rejected.hint();
+        Err(Refusal::invalid(format!(
+            "nothing is stored, because accept_partial=false: {faults}{hint}"
+        )))
     }
 
     /// The bad lines and the reasons for refused points, one on each line.

@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use futures_util::{FutureExt, StreamExt, future::BoxFuture, stream::FuturesOrdered};
-use quorate_client::{Batch, Sent};
+use quorate_client::{Batch, Sent, Version};
 use tokio::{task::yield_now, time::Instant};
 
 use crate::{
@@ -83,8 +83,10 @@ impl Pipeline<'_> {
     async fn feed(&mut self, request: &mut impl Batches, end: Instant) -> Result<(), Malformed> {
         while let Some(batch) = request.next_batch()? {
             let is_last = !request.intake().was_full;
-            if let Err(refusal) = self.begin((batch, request.loan()), request.kept_bytes(), is_last)
-            {
+            let version = request.intake().version;
+            request.intake().version = version.map(|it| Version(it.0.saturating_add(1)));
+            let (loan, kept_bytes) = (request.loan(), request.kept_bytes());
+            if let Err(refusal) = self.begin((batch, loan), kept_bytes, version, is_last) {
                 self.failure = Some(refusal);
             }
             if is_last {
@@ -105,6 +107,7 @@ impl Pipeline<'_> {
         &mut self,
         (batch, loan): (Batch, Option<Loan>),
         kept_bytes: usize,
+        version: Option<Version>,
         is_last: bool,
     ) -> Result<(), Refusal> {
         if batch.is_empty() {
@@ -117,10 +120,10 @@ impl Pipeline<'_> {
         self.in_flight.push_back(Box::pin(async move {
             let mut written = Written::default();
             // A shared writer gives points their version only when it sends them. So only the last batch may use it.
-            let result = if is_last {
+            let result = if is_last && version.is_none() {
                 store.write(to, &batch, deadline, &mut written).await
             } else {
-                store.alone(to, &batch, deadline, &mut written).await
+                store.alone(to, &batch, version, deadline, &mut written).await
             };
             match loan {
                 Some(loan) => loan.give_back(batch),
@@ -175,12 +178,13 @@ pub(crate) struct UnderWay(Vec<(Sent, usize)>);
 
 /// Sends the first batches of a request without waiting for the cluster, and returns each batch to the request at once
 /// for reuse. Few requests have more batches; [`write()`] sends those. Returns none if the request is malformed or
-/// late, in which case [`write()`] produces the error.
+/// late, in which case [`write()`] produces the error. `first_sent` gets the version of the first batch.
 pub(crate) async fn send(
     shared: &Shared,
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
+    first_sent: &mut Option<Version>,
 ) -> Option<UnderWay> {
     let mut sent = Vec::new();
     while sent.len() < MAX_UNANSWERED
@@ -190,7 +194,9 @@ pub(crate) async fn send(
             return None;
         }
         if !batch.is_empty() {
-            sent.push((shared.store.send(to, &batch, deadline).await, batch.rows()));
+            let write = shared.store.send(to, &batch, deadline).await;
+            first_sent.get_or_insert(write.version());
+            sent.push((write, batch.rows()));
         }
         request.give_back(batch);
         if request.intake().was_full {

@@ -61,13 +61,16 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let to = shared.store.find(to, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
+    let mut first_sent = None;
     // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
     if version == Version::V1
-        && let Some(answer) = write_known((shared, room, caller), &to, &bytes, deadline).await?
+        && let Some(answer) =
+            write_known((shared, room, caller), &to, &bytes, deadline, &mut first_sent).await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
+    mapping.intake.version = first_sent;
     let deadline = shared.with_time_left(deadline);
     let written = pipeline::write((shared, room, caller), &to, &mut mapping, deadline).await;
     Ok(answer(&mapping, version, written))
@@ -81,19 +84,20 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 
 /// Writes a request with the cache of series from earlier requests. Returns none if the request must be written without
 /// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
-/// nothing.
+/// nothing, if they keep the version in `first_sent`.
 async fn write_known(
     (shared, room, caller): (&Shared, &Room, &Caller),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,
+    first_sent: &mut Option<quorate_client::Version>,
 ) -> Result<Option<Answer>, Refusal> {
     let wait = Duration::from_millis(shared.config.known_series_wait_ms);
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
     let known = &shared.known_series;
     let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
     let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
-    let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline).await else {
+    let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline, first_sent).await else {
         return Ok(None);
     };
     known.keep(mapping.take_cached());
@@ -149,7 +153,8 @@ fn check_complete(mapping: &Mapping<'_>) -> Result<(), Refusal> {
     let Mapping { intake, histograms, exemplars, .. } = mapping;
     let mut lost = Vec::new();
     if !intake.rejected.is_empty() || *histograms > 0 {
-        let (samples, reasons) = (intake.rejected.points, intake.rejected.reasons());
+        let (samples, reasons) =
+            (intake.rejected.points, intake.rejected.reasons() + &intake.rejected.hint());
         lost.push(format!(
             "{samples} samples and {histograms} native histograms are refused for good: {reasons}"
         ));

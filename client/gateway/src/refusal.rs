@@ -130,6 +130,7 @@ pub(crate) const fn stays(code: Code) -> bool {
             | Code::FutureTime
             | Code::LimitExceeded
             | Code::SeriesLimit
+            | Code::Deleted
             | Code::DatabaseNotFound
             | Code::PolicyNotFound
             | Code::AlreadyExists

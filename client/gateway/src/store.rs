@@ -14,8 +14,8 @@ use std::{
 };
 
 use quorate_client::{
-    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, WriteError,
-    WriteOptions, Writer, WriterConfig, error::RowId,
+    Batch, Client, ClusterMap, Code, Error, Level, Point, Pushed, Receipt, Sent, Version,
+    WriteError, WriteOptions, Writer, WriterConfig, error::RowId,
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
@@ -146,7 +146,7 @@ impl Store {
         {
             return self.share(&writer, to, batch, deadline, written).await;
         }
-        self.alone(to, batch, deadline, written).await
+        self.alone(to, batch, None, deadline, written).await
     }
 
     /// Starts to write a batch, which the caller may reuse at once. Failed rows are not retried.
@@ -156,17 +156,16 @@ impl Store {
     }
 
     /// Writes a batch without sharing it. If one row makes a node refuse other rows, the batch is split until only the
-    /// rows that cannot be stored are left out.
+    /// rows that cannot be stored are left out. A batch that has been sent before comes with its `version`.
     pub(crate) async fn alone(
         &self,
         to: &Destination,
         batch: &Batch,
+        mut version: Option<Version>,
         deadline: Instant,
         written: &mut Written,
     ) -> Result<(), Refusal> {
         let (mut left, mut divisions) = (vec![Cow::Borrowed(batch)], LATE_DIVISIONS);
-        // Halves keep the version of the first attempt, so that they replace nothing of the request's later batches.
-        let mut version = None;
         while let Some(batch) = left.pop() {
             let time = deadline.saturating_duration_since(Instant::now());
             let options = WriteOptions { version, ..to.options(time) };
@@ -174,6 +173,7 @@ impl Store {
             written.add(batch.rows(), &outcome);
             let Err(error) = outcome else { continue };
             passing(&error)?;
+            // Halves keep the version, so that they replace nothing of the request's later batches.
             version = Some(error.receipt.version);
             for failed in &error.failed {
                 let divides = fails_whole_part(failed.code) && failed.shard.is_some();
@@ -239,7 +239,11 @@ impl Store {
             }
         }
         result?;
-        if again.is_empty() { Ok(()) } else { self.alone(to, &again, deadline, written).await }
+        if again.is_empty() {
+            Ok(())
+        } else {
+            self.alone(to, &again, None, deadline, written).await
+        }
     }
 
     /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large

@@ -96,13 +96,16 @@ impl Rejected {
         lines.join("\n")
     }
 
-    /// What to say beside the reasons.
-    pub(crate) const fn hint(&self) -> &'static str {
+    /// What to say behind the reasons, which clients know in the words of InfluxDB.
+    pub(crate) fn hint(&self) -> String {
+        let mut hint = String::new();
         if self.old > 0 && self.old_is_early {
-            "; all times lie in January 1970: did you forget precision=s?"
-        } else {
-            ""
+            hint.push_str("; all times lie in January 1970: did you forget precision=s?");
         }
+        if self.reasons.iter().any(|reason| reason.starts_with(Code::TypeConflict.text())) {
+            hint.push_str("; 'quorate drop-field DB MEASUREMENT FIELD' deletes a field's values and frees its type");
+        }
+        hint
     }
 }
 
@@ -121,6 +124,11 @@ pub(super) fn of(code: Code, point: &Point, known: Option<&Database>) -> Option<
     match code {
         Code::TypeConflict => conflict(known?, point),
         Code::SeriesLimit => Some(format!("{code} (max_series_per_database): '{}'", series())),
+        Code::Deleted => Some(format!(
+            "{code}: '{}' at {} ns was written before a deletion of it; send it again if it is wanted",
+            series(),
+            point.time()
+        )),
         Code::FutureTime => {
             let time = point.time();
             Some(format!("{code}: '{}' at {time} ns; check the precision of the times", series()))
