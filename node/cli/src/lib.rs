@@ -9,6 +9,7 @@ mod children;
 mod confirm;
 mod connect;
 mod db;
+mod delete;
 mod deletion;
 mod demo;
 mod dev;
@@ -116,6 +117,10 @@ enum Command {
     Ql(ql::Ql),
     Series(series::SeriesArgs),
     Export(export::Export),
+    Delete(delete::Delete),
+    DropField(delete::DropField),
+    DropMeasurement(delete::DropMeasurement),
+    Deletions(delete::Deletions),
     #[command(subcommand)]
     Hints(hints::Hints),
     #[command(subcommand)]
@@ -180,6 +185,10 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Ql(command) => block_on(ql::run(command, env)),
         Command::Series(command) => block_on(series::run(command, env)),
         Command::Export(command) => block_on(export::run(command, env)),
+        Command::Delete(command) => block_on(delete::run(command, env)),
+        Command::DropField(command) => block_on(delete::drop_field(command, env)),
+        Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),
+        Command::Deletions(command) => block_on(delete::list(command, env)),
         Command::Hints(command) => block_on(hints::run(command, env)),
         Command::NodeCtl(command) => block_on(node_ctl::run(command, env)),
         Command::Repair(command) => block_on(repair::run(command, env)),

@@ -117,7 +117,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
     if fields != known {
         answer = start(client, query.clone(), args).await.map_err(incomplete)?;
     }
-    let formatter = Formatter::new(args.format(), fields, args.spreadsheet, args.filter.tz)?;
+    let formatter = Formatter::new(args.format(), fields, args.spreadsheet, args.filter.scope.tz)?;
     if show(client, answer, args, formatter).await.map_err(incomplete)? == 0 {
         args.filter.note_negation();
         crate::other_policies::note(client, &query).await;
@@ -188,7 +188,7 @@ async fn start(client: &Client, query: Query, args: &QueryArgs) -> Result<Answer
     let Some((every, agg)) = args.every.zip(args.agg) else {
         return Ok(Answer::Rows(client.query(query).await?));
     };
-    let grid = args.filter.tz.grid(every, query.from..query.to);
+    let grid = args.filter.scope.tz.grid(every, query.from..query.to);
     Ok(Answer::Windows(client.aggregate_by(query, grid).await?, agg))
 }
 

@@ -1,6 +1,6 @@
-//! The options that `query` and `series` share: which series and times to read, and at which level.
+//! The options that `query`, `series` and `delete` share: which series and times are meant, and the level of a read.
 //!
-//! Invariant: both commands select the same series for the same options.
+//! Invariant: all these commands select the same series for the same options.
 
 use clap::Args;
 use quorate_client::{Query, read::Condition};
@@ -16,8 +16,12 @@ use super::{
 };
 use crate::{connect::database, export::node_id, fail::Fail, tell};
 
+pub(crate) const NO_NEGATION: &str =
+    "--tag has no '!='; use --not-tag KEY=VALUE to leave series out";
+
+// The series and times that a command is about.
 #[derive(Args, Debug)]
-pub(crate) struct Filter {
+pub(crate) struct Scope {
     /// Only series with this tag: KEY=VALUE, KEY=A|B or KEY=~REGEX; may repeat, all must hold
     #[arg(long, value_name = "K=V", value_parser = parse_tag)]
     tag: Vec<TagMatch>,
@@ -33,6 +37,36 @@ pub(crate) struct Filter {
     /// The time zone of dates, windows and tables, such as Europe/Berlin
     #[arg(long, value_name = "ZONE", value_parser = parse_zone, default_value = "UTC")]
     pub(super) tz: Zone,
+}
+
+impl Scope {
+    /// Whether the options leave out no series and no time.
+    pub(crate) const fn is_everything(&self) -> bool {
+        self.tag.is_empty() && self.not_tag.is_empty() && self.from.is_none() && self.to.is_none()
+    }
+
+    /// Whether a tag was given as `KEY!=VALUE`, which tests a tag whose key ends with `!`.
+    pub(crate) fn has_negation(&self) -> bool {
+        self.tag.iter().chain(&self.not_tag).any(|tag| tag.key.ends_with(b"!"))
+    }
+
+    /// The query for these series and times.
+    pub(crate) fn query(&self, database: &str, now: u64) -> Query {
+        let excluded = self.not_tag.iter().map(|tag| !Condition::from(tag.clone()));
+        Query {
+            tags: self.tag.clone(),
+            condition: excluded.reduce(Condition::and),
+            from: self.from.map_or(i64::MIN, |time| self.tz.resolve(time, now)),
+            to: self.to.map_or(i64::MAX, |time| self.tz.resolve(time, now)),
+            ..Query::all(database)
+        }
+    }
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Filter {
+    #[command(flatten)]
+    pub(super) scope: Scope,
     /// How many owners of each shard must be read: one, quorum or all
     #[arg(long, value_name = "L", default_value = "quorum")]
     consistency: Level,
@@ -52,23 +86,18 @@ impl Filter {
 
     /// The query for all measurements and fields of a database that pass the filter.
     pub(crate) fn query(&self, map: &ClusterMap, database: &str, now: u64) -> Result<Query, Fail> {
-        let excluded = self.not_tag.iter().map(|tag| !Condition::from(tag.clone()));
         Ok(Query {
             policy: self.rp.clone(),
-            tags: self.tag.clone(),
-            condition: excluded.reduce(Condition::and),
-            from: self.from.map_or(i64::MIN, |time| self.tz.resolve(time, now)),
-            to: self.to.map_or(i64::MAX, |time| self.tz.resolve(time, now)),
             level: self.consistency,
             node: self.node.as_deref().map(|text| node_id(map, text)).transpose()?,
-            ..Query::all(database)
+            ..self.scope.query(database, now)
         })
     }
 
-    /// Explains an empty result if `--tag` was given as `KEY!=VALUE`, which tests a tag whose key ends with `!`.
+    /// Explains an empty result if a tag was given as `KEY!=VALUE`.
     pub(crate) fn note_negation(&self) {
-        if self.tag.iter().any(|tag| tag.key.ends_with(b"!")) {
-            tell("note: --tag has no '!='; use --not-tag KEY=VALUE to leave series out");
+        if self.scope.has_negation() {
+            tell(&format!("note: {NO_NEGATION}"));
         }
     }
 }
@@ -81,7 +110,7 @@ pub(crate) fn measurement<'m>(
 ) -> Result<&'m Measurement, Fail> {
     database(map, db)?.measurement(name.as_bytes()).ok_or_else(|| {
         Fail::failed(format!(
-            "nothing was ever written to measurement {name:?}; 'quorate schema {db}' lists what there is"
+            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {db}' lists what there is"
         ))
     })
 }

@@ -1,0 +1,207 @@
+//! `quorate delete`, and the commands that drop fields and measurements and that list deletions.
+//!
+//! Invariants: a name that the database lacks is an error, so that a typing mistake does not look like a success. A
+//! terminal is shown what would go, and is asked, unless `--yes` is given. A script is not asked and nothing is read for
+//! it, but it needs `--yes` to delete a whole database's points.
+
+mod describe;
+mod drop;
+mod list;
+
+use std::io::IsTerminal;
+
+use clap::{Args, builder::NonEmptyStringValueParser};
+use quorate_client::{
+    Client, Env, Level,
+    admin::{DeleteQuery, Deleted},
+    read::Affected,
+};
+use quorate_protocol::map::ClusterMap;
+use serde_json::{Value, json};
+
+pub(crate) use self::{
+    drop::{DropField, DropMeasurement, drop_field, drop_measurement},
+    list::{Deletions, list},
+};
+use crate::{
+    confirm::confirm,
+    connect::{Connect, resolve},
+    fail::Fail,
+    output::Output,
+    query::filter::{NO_NEGATION, Scope, measurement},
+    table::{Table, grouped},
+    tell,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate delete metrics --tag host=test1 --dry-run
+  quorate delete metrics --measurement cpu --tag 'host=~^tmp-' --yes
+  quorate delete metrics --measurement air --field co2 --from 2024-05-01 --to 2024-05-02
+
+Deleting cannot be undone, and needs the role admin. Points that are written afterwards are kept. Fields
+keep their types; see 'quorate drop-field' and 'quorate drop-measurement'.
+
+--json: database, deletion (its id) and version. With --dry-run, one object for each policy and
+measurement: policy, measurement, series, values.";
+
+/// Delete points by measurement, tags and time
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Delete {
+    /// The database
+    #[arg(value_name = "DB")]
+    database: String,
+    /// Only this measurement [default: all]
+    #[arg(long, value_name = "M", value_parser = NonEmptyStringValueParser::new())]
+    measurement: Option<String>,
+    /// Only the values of this field [default: all]
+    #[arg(long, value_name = "F", requires = "measurement")]
+    field: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
+    /// Only this retention policy [default: all]
+    #[arg(long, value_name = "POLICY")]
+    rp: Option<String>,
+    #[command(flatten)]
+    procedure: Procedure,
+}
+
+// The options of every command that deletes.
+#[derive(Args, Debug)]
+struct Procedure {
+    /// Count what would be deleted, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Do not count and ask on a terminal
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl Delete {
+    fn query(&self, now: u64) -> Result<DeleteQuery, Fail> {
+        if self.scope.has_negation() {
+            return Err(Fail::usage(NO_NEGATION));
+        }
+        let is_everything = self.measurement.is_none() && self.scope.is_everything();
+        let Procedure { dry_run, yes, .. } = self.procedure;
+        if is_everything && !dry_run && !yes && !std::io::stdin().is_terminal() {
+            return Err(Fail::usage(
+                "this would delete every point; select some with --measurement, --tag, --from or --to, or confirm with --yes",
+            ));
+        }
+        let read = self.scope.query(&self.database, now);
+        if read.from >= read.to {
+            return Err(Fail::usage("--from must be before --to"));
+        }
+        let tags = read.selection(read.output()).condition;
+        let mut query = DeleteQuery::all(&self.database).condition(tags).range(read.from..read.to);
+        query.policy.clone_from(&self.rp);
+        query.measurement = self.measurement.clone().map(Into::into);
+        query.field = self.field.clone().map(Into::into);
+        Ok(query)
+    }
+}
+
+pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
+    let query = args.query(env.clock.wall_ns())?;
+    let what = describe::values(&query);
+    args.procedure
+        .run(&env, &query, &what, async |client: &Client| client.admin().delete(&query).await)
+        .await
+}
+
+impl Procedure {
+    /// Removes the values of `query` with `work`, or only counts them. `what` says in words what goes.
+    async fn run(
+        &self,
+        env: &Env,
+        query: &DeleteQuery,
+        what: &str,
+        work: impl AsyncFnOnce(&Client) -> Result<Deleted, quorate_client::Error>,
+    ) -> Result<(), Fail> {
+        let all = async |client: &Client| {
+            resolve(client, &query.database, Level::Quorum, |map| check_names(map, query)).await?;
+            if self.dry_run {
+                return self.show_dry_run(&client.preview_delete(query).await?, what);
+            }
+            if !self.yes && std::io::stdin().is_terminal() {
+                ask(client, query, what).await?;
+            }
+            self.show_done(&query.database, work(client).await?, what)
+        };
+        self.connect.with(env, all).await
+    }
+
+    fn show_dry_run(&self, affected: &[Affected], what: &str) -> Result<(), Fail> {
+        let mut out = Output::new();
+        if self.connect.json {
+            affected.iter().try_for_each(|it| out.json(&described(it)))?;
+        } else {
+            out.line(&format!("this would delete {what}; nothing was changed"))?;
+            out.line(&counts(affected))?;
+        }
+        out.flush()
+    }
+
+    fn show_done(&self, database: &str, deleted: Deleted, what: &str) -> Result<(), Fail> {
+        let mut out = Output::new();
+        if self.connect.json {
+            let Deleted { id, version, .. } = deleted;
+            out.json(&json!({"database": database, "deletion": id, "version": version}))?;
+        } else {
+            out.line(&format!("deleted {what}"))?;
+            out.line(&format!(
+                "'quorate usage {database}' shows the space that is still to be freed"
+            ))?;
+        }
+        out.flush()
+    }
+}
+
+fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
+    let (database, Some(name)) = (&query.database, &query.measurement) else { return Ok(()) };
+    let name = String::from_utf8_lossy(name);
+    let found = measurement(map, database, &name)?;
+    match query.field.as_ref().filter(|field| found.field(field).is_none()) {
+        None => Ok(()),
+        Some(field) => Err(Fail::failed(format!(
+            "measurement {name:?} has no field {:?}; 'quorate schema {database}' lists what there is",
+            String::from_utf8_lossy(field)
+        ))),
+    }
+}
+
+/// Shows what would go, and goes on only if the user agrees. Damaged data can be deleted too, so a failed count is no
+/// error.
+async fn ask(client: &Client, query: &DeleteQuery, what: &str) -> Result<(), Fail> {
+    tell(&format!("this deletes {what}, and cannot be undone"));
+    match client.preview_delete(query).await {
+        Ok(affected) => tell(&counts(&affected)),
+        Err(error) if error.retryable() => {
+            tell(&format!("warning: the values cannot be counted now: {error}"));
+        }
+        Err(error) => return Err(error.into()),
+    }
+    confirm("yes")
+}
+
+/// A table of the counts, without a final newline.
+fn counts(affected: &[Affected]) -> String {
+    if affected.is_empty() {
+        return "no stored value is selected".to_owned();
+    }
+    let mut table = Table::new(&["policy", "measurement", ">series", ">values"]);
+    for Affected { policy, measurement, series, values, .. } in affected {
+        let measurement = String::from_utf8_lossy(measurement).into_owned();
+        table.row([policy.clone(), measurement, grouped(*series), grouped(*values)]);
+    }
+    table.render().trim_end().to_owned()
+}
+
+fn described(Affected { policy, measurement, series, values, .. }: &Affected) -> Value {
+    let measurement = String::from_utf8_lossy(measurement);
+    json!({"policy": policy, "measurement": measurement, "series": series, "values": values})
+}

@@ -1,0 +1,88 @@
+//! `quorate deletions`.
+//!
+//! Invariant: a deletion is listed in the words in which its command has described it.
+
+use clap::Args;
+use quorate_client::{
+    Env,
+    admin::{Database, DeleteQuery, Deletion},
+};
+use quorate_protocol::{deletion::Predicate, id::PolicyId};
+use serde_json::{Value, json};
+
+use super::describe;
+use crate::{
+    connect::{Connect, database, map_with},
+    fail::Fail,
+    output::Output,
+    table::Table,
+    time::format_time,
+};
+
+const HELP: &str = "\
+The cluster keeps a deletion so that late copies of its points stay deleted. It forgets the deletion when
+its shard groups are gone, or when a later deletion includes it.
+
+--json: one object per deletion: id, at_ns, version, drops, policy, measurement, field, tags, from_ns,
+to_ns. What the deletion does not restrict is null.";
+
+/// List the deletions that the cluster keeps for a database
+#[derive(Args, Debug)]
+#[command(after_help = HELP)]
+pub(crate) struct Deletions {
+    /// The database
+    #[arg(value_name = "DB")]
+    database: String,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(crate) async fn list(args: Deletions, env: Env) -> Result<(), Fail> {
+    let listed = args.connect.with(&env, async |client| {
+        map_with(client, &args.database).await?;
+        let deletions = client.admin().deletions(&args.database).await?;
+        Ok((client.map(), deletions))
+    });
+    let (map, deletions) = listed.await?;
+    let (database, mut out) = (database(&map, &args.database)?, Output::new());
+    if args.connect.json {
+        deletions.iter().try_for_each(|it| out.json(&described(database, it)))?;
+        return out.flush();
+    }
+    // A condition that was cut would misstate what is deleted.
+    let mut table = Table::new(&[">id", "at", "deleted"]).with_max_width(usize::MAX);
+    for deletion in &deletions {
+        let words = if deletion.request.drops { describe::dropped } else { describe::values };
+        let at = i64::try_from(deletion.at_ns).unwrap_or(i64::MAX);
+        let at = format_time(at - at % 1_000_000_000);
+        table.row([deletion.id.to_string(), at, words(&query(database, deletion))]);
+    }
+    out.table(&table)?;
+    out.flush()
+}
+
+/// The query that a deletion was made with. A policy that is gone is named by its id.
+fn query(database: &Database, deletion: &Deletion) -> DeleteQuery {
+    let Predicate { policy, measurement, field, tags, from, to } = deletion.predicate().clone();
+    let name =
+        |id: PolicyId| database.policy(id).map_or_else(|| id.to_string(), |it| it.name.clone());
+    let mut query = DeleteQuery::all(&database.name).condition(tags).range(from..to);
+    (query.policy, query.measurement, query.field) = (policy.map(name), measurement, field);
+    query
+}
+
+fn described(database: &Database, deletion: &Deletion) -> Value {
+    let query = query(database, deletion);
+    json!({
+        "id": deletion.id,
+        "at_ns": deletion.at_ns,
+        "version": deletion.version,
+        "drops": deletion.request.drops,
+        "policy": query.policy,
+        "measurement": query.measurement.as_deref().map(String::from_utf8_lossy),
+        "field": query.field.as_deref().map(String::from_utf8_lossy),
+        "tags": describe::tags(&query.condition),
+        "from_ns": (query.from > i64::MIN).then_some(query.from),
+        "to_ns": (query.to < i64::MAX).then_some(query.to),
+    })
+}
