@@ -6,6 +6,7 @@
 //! - A *fold* is the flush of that memtable: it writes the fresh batches of a shard to its file as a sorted *run*.
 //! - A *merge* is a size-tiered compaction: it makes one run out of several.
 //! - A *dense pass* is the final, full compaction of a shard whose time range is over. It writes a new, smaller file.
+//! - A *purge* copies a shard into a new file without the values that deletions cover. Reads hide them until then.
 //! - An *ingest* writes rows of another owner as a run, without the journal.
 //! - A shard is *poisoned* if it takes no writes after a failed sync or because its files are damaged. It is *lacking*
 //!   from a loss of data until repair has fetched everything again.
@@ -15,7 +16,8 @@
 //! | `store` | the state of each shard in memory, the open files, and recovery at the start |
 //! | `format` | files and tables |
 //! | `write` | admission of batches, folds and ingests |
-//! | `compact` | merges, dense passes, and the threads that run them |
+//! | `deletions` | the deletions of a shard, and how far it is purged |
+//! | `compact` | merges, dense passes, purges, and the threads that run them |
 //! | `build` | builds a run, for `write` and `compact` |
 //! | `read` | scans, selections, lists of names, and digests |
 //! | `verify`, `damage` | find damage, and remove it so that repair can follow |
@@ -31,7 +33,7 @@
 //! - `digest(shard, DigestFilter) -> Vec<BucketDigest>`;
 //! - `verify(shard) -> VerifyReport`, and `verify_dir(path)` for a directory that no process has open.
 //!
-//! Invariants: every scan that begins after a batch was accepted sees the batch, until its shard is dropped.
+//! Invariants: every scan that begins after a batch was accepted sees the batch, until it is deleted or dropped.
 //! [`ShardStore::applied_through`] never passes a record that is not in a committed run (or in quarantine), so the
 //! journal may forget everything below it. An acknowledgement only waits for the batch to be pushed onto a queue in
 //! memory.
@@ -41,7 +43,7 @@ use std::{
     hash::{BuildHasherDefault, DefaultHasher},
     path::PathBuf,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -59,6 +61,7 @@ mod compact;
 mod config;
 mod counters;
 mod damage;
+mod deletions;
 mod error;
 pub mod fault;
 mod format;
@@ -91,6 +94,7 @@ pub use self::{
     write::{cardinality::LookupError, fresh::Admission, ingest::MAX_INGEST_BYTES},
 };
 pub(crate) use self::{
+    deletions::{DeletionSource, ShardDeletions, Unpurged},
     image::{ImageHome, Incoming},
     read::{
         first_pages::{FirstPage, Wanted},
@@ -124,6 +128,7 @@ struct Inner {
     indexed: Arc<Budget>,
     stalls: Stalls,
     counters: Counters,
+    deletion_source: OnceLock<DeletionSource>,
     /// Data that could not be read or was put into quarantine, until it has a repair mark.
     losses: Losses,
     /// Counts how often a shard has lost data since the store was opened.

@@ -5,13 +5,16 @@
 //! The [`scheduler`] decides when a shard is folded, merged ([`merge`]) or rewritten by a [`dense`] pass. Merges and
 //! dense passes read each run through a [`cursor`], and [`interleave`] the rows by time. Rows that were written again
 //! are [`replaced`], and [`prune`] removes them from large runs. Several threads share a merge by [`ranges`] of series.
+//! A [`purge`] removes deleted values. It writes a new file, as a dense pass does, which begins as a [`draft`].
 //! The [`watchdog`] reports jobs that hang.
 
 pub(super) mod cursor;
 pub(super) mod dense;
+pub(super) mod draft;
 pub(super) mod interleave;
 pub(super) mod merge;
 pub(super) mod prune;
+pub(super) mod purge;
 mod ranges;
 mod replaced;
 pub(super) mod scheduler;

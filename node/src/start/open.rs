@@ -33,7 +33,7 @@ use crate::{
     replica::{Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
     routing::RoutingTable,
     service::{Core, image::Transfers},
-    shard::ShardStore,
+    shard::{DeletionSource, ShardDeletions, ShardGone, ShardStore},
     sink::ShardSink,
 };
 
@@ -163,6 +163,7 @@ pub(super) async fn open(
         tasks: TaskTracker::new(),
         cancel: CancellationToken::new(),
     });
+    shards.apply_deletions(deletions_of(&cx));
     let membership = Membership::new(
         Arc::clone(&cx),
         Arc::clone(&data),
@@ -186,6 +187,28 @@ pub(super) async fn open(
         highest_version: AtomicU64::new(highest_version.0),
     };
     Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
+}
+
+/// Lets the store find the deletions of a shard in the node's newest map.
+fn deletions_of(cx: &Arc<Context>) -> DeletionSource {
+    // A clone of the store must not keep the metadata of a stopped node open.
+    let cx = Arc::downgrade(cx);
+    Box::new(move |shard| {
+        let Some(snapshot) = cx.upgrade().map(|cx| cx.routing.current()) else { return Ok(None) };
+        let Some(route) = snapshot.shard(shard) else {
+            return if shard.0 < snapshot.map.next.shard {
+                Err(ShardGone(shard))
+            } else {
+                Ok(None)
+            };
+        };
+        let set = snapshot.map.deletions_of(route.database).map(Arc::clone);
+        Ok(set.map(|set| ShardDeletions {
+            set,
+            policy: route.policy,
+            times: route.start..route.end,
+        }))
+    })
 }
 
 /// Builds the upper rooms from the lower ones.

@@ -67,6 +67,11 @@ impl Limits {
     pub(crate) fn of(config: &Config) -> Self {
         Self::new(config.block_rows, config.block_bytes)
     }
+
+    /// The limits of a dense run, which are the largest.
+    pub(crate) fn dense(config: &Config) -> Self {
+        Self::new(config.dense_block_rows, 4 * config.block_bytes)
+    }
 }
 
 #[derive(Clone, Debug)]

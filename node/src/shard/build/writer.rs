@@ -146,6 +146,11 @@ impl<'a> Writer<'a> {
         self.encoder.fork()
     }
 
+    /// The size of the blocks so far.
+    pub(crate) const fn bytes(&self) -> u64 {
+        self.run.bytes
+    }
+
     /// Adds the blocks of an encoder.
     pub(crate) fn append(&mut self, encoder: Encoder<'_>) -> Result<(), ShardError> {
         self.encode_waiting()?;
@@ -167,7 +172,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds a block whose first row has the time `start`.
-    fn push(&mut self, start: i64, block: EncodedGroup) -> Result<(), ShardError> {
+    pub(crate) fn push(&mut self, start: i64, block: EncodedGroup) -> Result<(), ShardError> {
         let EncodedGroup { series, times, rows, bytes: block } = block;
         self.work.check_cancelled()?;
         self.work.yield_cpu();

@@ -1,27 +1,22 @@
 //! The dense pass, a full compaction: it rewrites an idle shard whose time range is over as one run in a new file.
 //!
-//! LMDB never shrinks a file, so only a new file gives space back. The pass first writes a *draft*: a complete
-//! environment in a subdirectory of the shard, with series numbered in the order of their keys, the smallest encodings,
-//! and stored digests. It then syncs the draft. If there was no fold meanwhile, one rename replaces the old file.
+//! The pass writes a [`draft`] with series numbered in the order of their keys, the smallest encodings, and stored digests.
+//! If there was no fold meanwhile, the draft replaces the old file.
 //!
-//! Invariants: after a crash at any point, the shard has either its old file or its new one. A leftover draft is
-//! removed when the shard is opened. The pass changes the ids of series, so no caller may keep an id from one pin to
-//! the next.
+//! Invariant: the pass changes the ids of series, so no caller may keep an id from one pin to the next.
 
 use std::{
-    fs::{self, File},
     ops::Bound,
-    path::Path,
     sync::{Arc, PoisonError},
-    thread,
 };
 
 use quorate_protocol::{hash::series_hash, id::ShardId};
 
 use super::{
     cursor::{Cursor, CursorError},
+    draft,
     interleave::interleave,
-    merge::{all_versions, mark_run_damaged},
+    merge::all_versions,
 };
 use crate::shard::{
     Inner, ShardStore,
@@ -31,12 +26,10 @@ use crate::shard::{
         work::Work,
         writer::{self, Writer},
     },
-    config::Config,
     error::ShardError,
     fault::Step,
     format::{
         block::Density,
-        directory,
         index::Postings,
         series::{self, InOrder, NewSeries, SeriesId},
         state::{self, StateRecord},
@@ -49,13 +42,6 @@ use crate::shard::{
     write::assign_ids::KEY_BYTES,
 };
 
-/// The subdirectory of the shard that holds the draft.
-const DRAFT: &str = "dense.new";
-/// The name of the old file in that subdirectory, after the draft has replaced it.
-const OLD: &str = "old.mdb";
-/// The size of a draft's transactions, as a multiple of [`Config::txn_bytes`]. They can be larger because each costs a
-/// sync, and only the small merges that run in between wait for them.
-pub(crate) const DRAFT_TXN: usize = 4;
 /// The series of this many transactions are added to the tag index together. With their tags, they take about twice
 /// that size in memory.
 const INDEXED_TXNS: usize = 64;
@@ -67,7 +53,7 @@ const KEPT_BLOCKS: usize = 64;
 
 impl ShardStore {
     /// Records that the time range of a shard is over, so that only late rows can arrive. The shard gets a dense pass
-    /// once it is idle; see [`Config::dense_idle_ms`].
+    /// once it is idle; see [`Config::dense_idle_ms`](crate::shard::Config::dense_idle_ms).
     pub fn set_over(&self, shard: ShardId) {
         if let Some(slot) = self.inner.slot(shard) {
             slot.set_over();
@@ -138,7 +124,7 @@ impl Inner {
     }
 }
 
-/// Whether a pass would gain enough to justify rewriting the shard. `percent` is [`Config::dense_ratio_percent`].
+/// Whether a pass would gain enough to justify rewriting the shard. `percent` is the setting `dense_ratio_percent`.
 pub(crate) fn is_worth(state: &StateRecord, percent: u64) -> bool {
     let bytes = |dense: bool| {
         let runs = state.runs.iter().filter(|run| run.dense == dense);
@@ -149,12 +135,6 @@ pub(crate) fn is_worth(state: &StateRecord, percent: u64) -> bool {
     // A damaged run cannot be rewritten, and its series must keep their ids.
     state.runs.iter().all(|run| !run.damaged)
         && (dense > 1 || new > 0 && new.saturating_mul(100) >= old.saturating_mul(percent))
-}
-
-/// Removes the draft that an interrupted pass has left in a shard's directory.
-pub(crate) fn remove_draft(shard: &Path) -> Result<(), ShardError> {
-    let draft = shard.join(DRAFT);
-    if draft.exists() { directory::delete(&draft) } else { Ok(()) }
 }
 
 /// Rewrites the shard if that is worthwhile, and returns whether it did.
@@ -173,65 +153,22 @@ fn densify(
     }
     store.probe.at(Step::DenseBegins)?;
     shard.check_again()?;
-    let path = shard.path.clone();
-    remove_draft(&path)?;
-    let draft = path.join(DRAFT);
-    fs::create_dir(&draft).map_err(directory::io_error("create", &draft))?;
-    match write(store, slot, &shard, &state, &draft, pass) {
-        Ok(true) => {}
-        Ok(false) => {
-            remove_draft(&path)?;
-            return Ok(false);
-        }
-        Err(CursorError::DamagedBlock(block)) => {
-            remove_draft(&path)?;
-            mark_run_damaged(Work::new(store, slot, &shard), &block)?;
-            return Ok(false);
-        }
-        Err(CursorError::Shard(error)) => {
-            // A test that simulates a crash leaves the draft behind. If the removal fails, the draft is removed when
-            // the shard is next opened.
-            if !matches!(error, ShardError::Interrupted) {
-                let _ = remove_draft(&path);
-            }
-            return Err(error);
-        }
+    let work = Work::new(store, slot, &shard);
+    match write(store, slot, &shard, &state, pass) {
+        Ok(true) => draft::sync(work)?,
+        Ok(false) => return draft::remove(&shard.path).map(|()| false),
+        Err(error) => return draft::abandon(work, error).map(|()| false),
     }
-    let file = draft.join("data.mdb");
-    File::open(&file)
-        .and_then(|file| file.sync_all())
-        .map_err(directory::io_error("sync", &file))?;
-    directory::sync(&draft)?;
-    store.probe.at(Step::DenseWritten)?;
-
     let writer = slot.lock_writes()?;
     if shard.state()? != state {
         // A fold has happened meanwhile. The pass is repeated when the shard is idle again.
-        remove_draft(&path)?;
-        return Ok(false);
+        return draft::remove(&shard.path).map(|()| false);
     }
-    drop(shard);
-    let replaced = store.open.replace(slot.id, || {
-        store.probe.at(Step::Replace)?;
-        let target = path.join("data.mdb");
-        // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
-        let _ = fs::hard_link(&target, draft.join(OLD));
-        fs::rename(&file, &target).map_err(directory::io_error("rename", &file))?;
-        store.probe.at(Step::Replaced)?;
-        directory::sync(&path)
-    })?;
-    drop(writer);
-    if replaced {
-        metrics::counter!("quorate_shard_dense_passes_total").increment(1);
-        directory::delete_gradually(&draft, &store.config, |pause| {
-            slot.note_progress();
-            if !store.cancel.is_cancelled() {
-                thread::sleep(pause);
-            }
-        })?;
-    } else {
-        slot.restart_idle_count();
-        remove_draft(&path)?;
+    // The draft has the same values as the old file, and so the same mark.
+    let replaced = draft::install((store, slot), (shard, writer), store.open.marks.get(slot.id))?;
+    match replaced {
+        true => metrics::counter!("quorate_shard_dense_passes_total").increment(1),
+        false => slot.restart_idle_count(),
     }
     Ok(replaced)
 }
@@ -242,12 +179,9 @@ fn write(
     slot: &Slot,
     shard: &OpenShard,
     state: &StateRecord,
-    path: &Path,
     pass: PassOptions,
 ) -> Result<bool, CursorError> {
-    let config = &store.config;
-    let large = Config { txn_bytes: config.txn_bytes.saturating_mul(DRAFT_TXN), ..*config };
-    let draft = OpenShard::open_draft(path.to_owned(), large, 0)?;
+    let draft = draft::create(shard)?;
     let work = Work { draft: true, long: Some(&[]), ..Work::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
     let keep = KEPT_BLOCKS.div_ceil(state.runs.len().max(1));
@@ -255,7 +189,7 @@ fn write(
     for run in &state.runs {
         cursors.push(Cursor::new(shard, run.id, false, keep)?);
     }
-    let limits = Limits::new(config.dense_block_rows, 4 * config.block_bytes);
+    let limits = Limits::dense(&store.config);
     let writer = Writer::new(work, Density::Dense, all_versions(&cursors));
     let mut assembler =
         Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits);

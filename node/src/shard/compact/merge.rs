@@ -74,8 +74,8 @@ impl Inner {
     pub(crate) fn merge_small_runs_first(&self, long: &Work<'_>, busy: &[Run]) {
         for slot in self.slots_snapshot().iter() {
             let is_own = slot.id == long.slot.id;
-            // If the shard of a dense pass has new runs, the pass will be abandoned anyway.
-            if !merges_are_behind(&self.config, slot) || is_own && long.draft {
+            // A dense pass names no runs as busy. If its shard has new runs, the pass will be abandoned anyway.
+            if !merges_are_behind(&self.config, slot) || is_own && long.draft && busy.is_empty() {
                 continue;
             }
             // The long compaction already holds the guard of its own shard.

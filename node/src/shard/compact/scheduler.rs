@@ -1,10 +1,12 @@
-//! Schedules folds, merges and dense passes on one pool of threads for all shards of a node.
+//! Schedules folds, merges, purges and dense passes on one pool of threads for all shards of a node.
 //!
 //! Invariants: folds go before merges, and merges before dense passes, but a shard with too many unmerged runs is
 //! merged before it is folded again. With two or more threads, one is always free for folds, and dense passes have
 //! a further thread, because they take minutes. Shards are merged in round-robin order. A shard has at most one fold,
 //! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick. All threads end when
 //! the store is closed.
+//!
+//! Each tick finds the shards that need a purge. A purge takes the place of a dense pass, but goes before merges.
 //!
 //! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
 //! folds free memory for writes while merges only make reads cheaper. Overdue pruning ranks with folds.
@@ -20,7 +22,7 @@ use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 use super::{
-    prune,
+    prune, purge,
     watchdog::{self, Watchdog},
 };
 use crate::{
@@ -32,6 +34,7 @@ use crate::{
 enum Job {
     Fold(Arc<Slot>),
     Merge(Arc<Slot>),
+    Purge(Arc<Slot>),
     Dense(Arc<Slot>),
 }
 
@@ -50,9 +53,9 @@ impl Job {
 #[derive(Default)]
 struct Plan {
     folding: BTreeSet<ShardId>,
-    /// The shards with a running merge or dense pass.
+    /// The shards with a running merge, purge or dense pass.
     merging: BTreeSet<ShardId>,
-    /// The number of dense passes among them.
+    /// The number of purges and dense passes among them.
     dense: usize,
     failed: BTreeSet<ShardId>,
     /// The shards whose last merge failed. Their folds do not wait for the next merge.
@@ -65,6 +68,10 @@ struct Plan {
     turn: ShardId,
     /// The idle shards that wait for a dense pass.
     quiet: BTreeMap<ShardId, Arc<Slot>>,
+    /// The shards that wait for a purge.
+    unpurged: BTreeMap<ShardId, Arc<Slot>>,
+    /// The shards that rest after a purge, and until when.
+    resting: BTreeMap<ShardId, Instant>,
 }
 
 /// The state that the threads share.
@@ -172,7 +179,12 @@ impl Pool {
         let slots = self.store.slots_snapshot();
         let quiet = slots.iter().filter(|slot| slot.is_quiet(self.idle));
         let quiet: Vec<Arc<Slot>> = quiet.map(Arc::clone).collect();
-        let mut plan = self.plan();
+        let unpurged = slots.iter().filter(|slot| self.store.needs_purge(slot));
+        let mut unpurged: BTreeMap<_, _> = unpurged.map(|it| (it.id, Arc::clone(it))).collect();
+        let (mut plan, now) = (self.plan(), Instant::now());
+        plan.resting.retain(|_, until| *until > now);
+        unpurged.retain(|id, _| !plan.resting.contains_key(id));
+        plan.unpurged = unpurged;
         plan.old = std::mem::replace(&mut plan.seen, self.store.accepted());
         plan.failed.clear();
         // A shard reports only once that it is idle, so the plan remembers it until its dense pass runs.
@@ -193,6 +205,14 @@ impl Pool {
         }
         if plan.merging.len() >= self.compactions {
             return None;
+        }
+        // A purge goes before merges, because a hot shard may always have one to do.
+        if plan.dense < self.merges
+            && let Some(id) = plan.unpurged.keys().copied().find(|id| !plan.merging.contains(id))
+        {
+            plan.merging.insert(id);
+            plan.dense += 1;
+            return plan.unpurged.remove(&id).map(Job::Purge);
         }
         if let Some(slot) = self.next_merge(&slots, plan) {
             plan.turn = slot.id;
@@ -265,6 +285,7 @@ impl Pool {
         let (slot, done) = match &job {
             Job::Fold(slot) => (slot, store.fold(slot)),
             Job::Merge(slot) => (slot, store.merge(slot)),
+            Job::Purge(slot) => (slot, store.purge(slot)),
             Job::Dense(slot) => (slot, store.densify(slot, store.config.dense_ratio_percent)),
         };
         let done = done.map_err(|error| store.stop_if_damaged(slot, error));
@@ -279,10 +300,14 @@ impl Pool {
             _ => {}
         }
         let mut plan = self.plan();
-        plan.dense -= usize::from(matches!(job, Job::Dense(_)));
+        plan.dense -= usize::from(matches!(job, Job::Purge(_) | Job::Dense(_)));
+        if matches!(job, Job::Purge(_)) {
+            plan.unpurged.remove(&slot.id);
+            plan.resting.insert(slot.id, Instant::now() + purge::rest(began.elapsed(), failed));
+        }
         match &job {
             Job::Fold(_) => plan.folding.remove(&slot.id),
-            Job::Merge(_) | Job::Dense(_) => plan.merging.remove(&slot.id),
+            Job::Merge(_) | Job::Purge(_) | Job::Dense(_) => plan.merging.remove(&slot.id),
         };
         match &job {
             Job::Merge(_) if failed => plan.unmergeable.insert(slot.id),
@@ -301,7 +326,7 @@ pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> boo
         Ok(done) => done,
         Err(ShardError::Gone(_) | ShardError::Closed) => false,
         Err(error) => {
-            tracing::warn!(%shard, %error, "cannot fold or merge; trying again later");
+            tracing::warn!(%shard, %error, "cannot fold, merge or purge; trying again later");
             metrics::counter!("quorate_shard_failed_folds_total").increment(1);
             false
         }

@@ -122,5 +122,18 @@ pub(crate) fn read_chunk<'a>(key: &'a [u8], value: &[u8]) -> Option<(&'a [u8], V
     rest.is_empty().then_some((list, ids))
 }
 
+/// The keys and values of the chunks for some ascending ids of the list with this key prefix.
+pub(crate) fn chunks(
+    list: &[u8],
+    mut ids: &[SeriesId],
+) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+    std::iter::from_fn(move || {
+        let key = chunk_key(list, *ids.first()?);
+        let (value, count) = chunk::encode(ids);
+        ids = ids.get(count.max(1)..).unwrap_or_default();
+        Some((key, value))
+    })
+}
+
 #[cfg(test)]
 mod tests;

@@ -32,7 +32,8 @@ pub(crate) const HASH_BYTES: usize = 64;
 const END: [u8; 2] = [0, 1];
 const ZERO: u8 = 0xff;
 
-fn series_key(hash: u64, ordinal: u32) -> [u8; 12] {
+/// The key of an entry in the table `series`.
+pub(crate) fn series_key(hash: u64, ordinal: u32) -> [u8; 12] {
     let mut key = [0; 12];
     key[..8].copy_from_slice(&hash.to_be_bytes());
     key[8..].copy_from_slice(&ordinal.to_be_bytes());

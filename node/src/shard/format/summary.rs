@@ -14,7 +14,7 @@ use std::{
 };
 
 use bytes::Buf;
-use quorate_protocol::id::{Sequence, Version};
+use quorate_protocol::id::{DeletionId, Sequence, Version};
 use rustix::fs::{Mode, OFlags};
 
 use crate::shard::store::slot::StoredSize;
@@ -27,6 +27,15 @@ pub(crate) struct Summary {
     pub(crate) applied: Sequence,
     pub(crate) highest_version: Version,
     pub(crate) stored: StoredSize,
+    pub(crate) purged: Option<Mark>,
+}
+
+/// The last deletion that a shard is purged of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Mark {
+    pub(crate) id: DeletionId,
+    /// When that deletion was recorded, which tells it from another one with the same id.
+    pub(crate) at_ns: u64,
 }
 
 /// The length of a file, and its modification time in ns.
@@ -96,7 +105,11 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
     out.extend(u64::from(summary.stored.damaged).to_le_bytes());
     out.extend(stamp.len.to_le_bytes());
     out.extend(stamp.changed.to_le_bytes());
-    // Earlier releases ignore a summary with this byte, and open the shard instead.
+    // Earlier releases ignore a summary that is longer than they know, and open the shard instead.
+    if let Some(Mark { id, at_ns }) = summary.purged {
+        out.extend(id.0.to_le_bytes());
+        out.extend(at_ns.to_le_bytes());
+    }
     out.extend(summary.stored.has_checksum.then_some(1));
     let crc = crc32fast::hash(&out[4..]);
     out[..4].copy_from_slice(&crc.to_le_bytes());
@@ -105,16 +118,17 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
 
 fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
     let crc = bytes.try_get_u32_le().ok()?;
-    if !matches!(bytes.len(), 64 | 65) || crc32fast::hash(bytes) != crc {
+    if !matches!(bytes.len(), 64 | 65 | 80 | 81) || crc32fast::hash(bytes) != crc {
         return None;
     }
-    let (mut rest, has_checksum) = (bytes, bytes.len() == 65);
+    let (mut rest, has_checksum) = (bytes, bytes.len() % 8 == 1);
     let mut next = || rest.try_get_u64_le().ok();
     let (applied, highest_version) = (Sequence(next()?), Version(next()?));
     let (series, runs, bytes, damaged) = (next()?, next()?, next()?, next()? != 0);
     let stored = StoredSize { series, runs, bytes, damaged, has_checksum };
-    let summary = Summary { applied, highest_version, stored };
-    Some((summary, FileStamp { len: next()?, changed: next()? }))
+    let stamp = FileStamp { len: next()?, changed: next()? };
+    let purged = next().zip(next()).map(|(id, at_ns)| Mark { id: DeletionId(id), at_ns });
+    Some((Summary { applied, highest_version, stored, purged }, stamp))
 }
 
 #[cfg(test)]
@@ -129,7 +143,8 @@ mod tests {
         fs::write(&data, "rows").unwrap();
         let stored =
             StoredSize { series: 3, runs: 2, bytes: 99, damaged: true, has_checksum: true };
-        let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored };
+        let purged = Some(Mark { id: DeletionId(5), at_ns: 6 });
+        let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored, purged };
         assert_eq!(read(shard), None);
         write(shard, summary, None).unwrap();
         assert_eq!(read(shard), Some(summary));

@@ -6,11 +6,15 @@
 use std::{path::Path, sync::Arc};
 
 use heed::RoTxn;
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{
+    deletion::{Cover, Deletion},
+    id::{DeletionId, ShardId},
+    point::key::unescape_measurement,
+};
 
-use super::block_cache::Damaged;
+use super::{block_cache::Damaged, scope::Scope};
 use crate::shard::{
-    Inner,
+    Inner, ShardDeletions,
     damage::quarantine,
     error::ShardError,
     fault::Step,
@@ -29,6 +33,33 @@ pub(super) struct Snapshot<'a> {
     pub(super) tables: &'a Tables,
     /// The live runs.
     pub(super) runs: &'a [Run],
+    /// The deletions that may cover values of these runs.
+    pub(super) pending: Option<Pending<'a>>,
+}
+
+/// The deletions of a shard that is not purged of the newest one.
+#[derive(Clone, Copy)]
+pub(super) struct Pending<'a> {
+    deletions: &'a ShardDeletions,
+    purged: DeletionId,
+}
+
+impl<'a> Pending<'a> {
+    /// Whether a pending deletion may cover a stored value that a read wants.
+    pub(super) fn concerns(&self, scope: &Scope) -> bool {
+        let wanted = scope.measurement.as_deref().map(unescape_measurement);
+        self.deletions.pending(self.purged).map(Deletion::predicate).any(|predicate| {
+            let names = predicate.measurement.as_deref().zip(wanted.as_deref());
+            predicate.overlaps(self.deletions.policy, scope.times.start, scope.times.end)
+                && names.is_none_or(|(deleted, wanted)| deleted == wanted)
+        })
+    }
+
+    /// The deletions to apply to the stored rows of a series, unless none of them is pending.
+    pub(super) fn cover(&self, key: &[u8]) -> Option<Cover<'a>> {
+        let cover = self.deletions.cover(key);
+        cover.deletions().last().is_some_and(|last| last.id > self.purged).then_some(cover)
+    }
 }
 
 /// The shard of a read.
@@ -37,6 +68,8 @@ pub(super) struct Access {
     pub(super) id: ShardId,
     /// `None` if the shard has no data.
     pub(super) slot: Option<Arc<Slot>>,
+    /// The deletions that the node knew when the read began.
+    pub(super) deletions: Option<ShardDeletions>,
     /// How often the shard had lost data when the read began.
     losses: u64,
     /// Whether the read has paid for the check of the shard's tables.
@@ -48,9 +81,17 @@ impl Access {
         if store.is_dropped(id) {
             return Err(ShardError::Gone(id));
         }
+        let deletions = store.deletions(id).map_err(|_| ShardError::Gone(id))?;
         let slot = store.slot(id);
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
-        Ok(Self { store: Arc::clone(store), id, slot, losses, is_checked: false })
+        Ok(Self { store: Arc::clone(store), id, slot, deletions, losses, is_checked: false })
+    }
+
+    /// The deletions that may cover stored values now.
+    pub(super) fn pending(&self) -> Option<Pending<'_>> {
+        let deletions = self.deletions.as_ref()?;
+        let purged = self.store.open.marks.purged(self.id, deletions);
+        (purged < deletions.set.newest()).then_some(Pending { deletions, purged })
     }
 
     /// Runs `body` in one read transaction. Returns `None` if the shard was never folded.
@@ -70,9 +111,10 @@ impl Access {
             if !std::mem::replace(&mut self.is_checked, true) {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
+            let pending = self.pending();
             let read = shard.env.read(|txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
-                let read = body(Snapshot { shard, txn, tables, runs });
+                let read = body(Snapshot { shard, txn, tables, runs, pending });
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);

@@ -28,7 +28,7 @@ use super::{
     scope::Scope,
 };
 use crate::shard::{
-    Inner, build::source::make_contiguous, error::ShardError, store::slot::Slot,
+    Inner, ShardDeletions, build::source::make_contiguous, error::ShardError, store::slot::Slot,
     write::fresh::Entry,
 };
 
@@ -56,6 +56,8 @@ pub(super) struct FreshRows {
     series: Vec<FreshSeries>,
     /// If there is a ceiling, the series after this key were left out.
     pub(super) ceiling: Option<Bytes>,
+    /// The deletions, if they may cover a value of the sources.
+    deletions: Option<ShardDeletions>,
 }
 
 impl FreshRows {
@@ -92,6 +94,16 @@ impl FreshRows {
         }
     }
 
+    /// Leaves the values that deletions cover out of all rows. Ordinary new batches are ruled out here, and cost no more.
+    pub(super) fn hide(&mut self, deletions: Option<&ShardDeletions>) {
+        let may_cover = |deletions: &&ShardDeletions| {
+            self.sources.iter().flatten().any(|source| {
+                deletions.set.may_cover(source.version, source.columns.iter().map(|it| it.field))
+            })
+        };
+        self.deletions = deletions.filter(may_cover).cloned();
+    }
+
     /// Removes the series with the smallest key, if that key is wanted.
     pub(super) fn pop_if(&mut self, is_wanted: impl FnOnce(&[u8]) -> bool) -> Option<FreshSeries> {
         self.series.pop_if(|first| is_wanted(&first.key))
@@ -109,7 +121,13 @@ impl FreshRows {
         pieces.extend(near.iter().filter_map(piece));
         // Usually the pieces do not overlap, so there is one part.
         let apart = pieces.chunk_by(|((_, last), ..), ((first, _), ..)| last < first);
-        apart.map(|pieces| join(pieces.iter().map(|(_, source, rows)| (*source, rows)))).collect()
+        let cover = self.deletions.as_ref().map(|it| it.cover(&series.key)).unwrap_or_default();
+        let part = |pieces: &[(_, &Source, Range<u32>)]| {
+            let mut rows = join(pieces.iter().map(|(_, source, rows)| (*source, rows)));
+            cover.apply(&mut rows);
+            rows
+        };
+        apart.map(part).collect()
     }
 }
 
@@ -241,7 +259,7 @@ impl<'a> Collector<'a> {
         };
         let mut series: Vec<_> = self.series.into_iter().filter_map(wanted).collect();
         series.sort_by(|a, b| b.key.cmp(&a.key));
-        Ok(FreshRows { sources: self.sources, series, ceiling: self.ceiling })
+        Ok(FreshRows { sources: self.sources, series, ceiling: self.ceiling, deletions: None })
     }
 
     /// Adds the wanted rows of a batch that the index does not have.

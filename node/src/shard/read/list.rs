@@ -1,13 +1,15 @@
 //! Lists series keys, measurements, tag keys or tag values of a shard, without reading values.
 //!
 //! Names do not come in the order of any table, so a list is made in rounds. Each round collects the next page of
-//! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series.
+//! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series. Until a deletion
+//! is purged, those still have the deleted series, so a round looks for the [`survivors`] instead.
 //!
 //! Invariant: names ascend bytewise, and each comes once. The list has the names of all wanted series that the shard had
-//! when it began.
+//! when it began, except for those whose values are all deleted.
 
 mod names;
 mod postings;
+mod survivors;
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -15,13 +17,14 @@ use quorate_protocol::{
     select::{Listed, Matcher},
 };
 
-use self::names::Names;
+use self::{names::Names, survivors::Survivors};
 use super::{
     access::{Access, Snapshot},
     filter::ScanFilter,
     first_pages::{self, FirstPage},
     fresh_rows,
     paged::{Page, Paged, Ready, STEPS, Stepped},
+    scanner::Scanner,
     scope::Scope,
     walk::{Position, Visit, Walk},
 };
@@ -95,6 +98,8 @@ fn tests_only(condition: &Matcher, tag: Option<&Bytes>) -> bool {
 
 /// Where a round finds the stored names.
 enum Source {
+    /// This source has the fresh names too.
+    Survivors(Box<Scanner<Survivors>>),
     Postings(Browser),
     Keys(Box<Walk>),
 }
@@ -117,7 +122,14 @@ impl Stepped for Lister {
             Some(source) => source,
             None => self.begin_round(access)?,
         };
-        if access.read(|snapshot| self.read_stored(&mut source, snapshot))? == Some(false) {
+        let is_over = match &mut source {
+            Source::Survivors(scanner) => self.read_survivors(scanner, access, ready)?,
+            Source::Postings(browser) => {
+                access.read(|at| self.read_postings(browser, at))? != Some(false)
+            }
+            Source::Keys(walk) => access.read(|at| self.read_keys(walk, at))? != Some(false),
+        };
+        if !is_over {
             self.source = Some(source);
             return Ok(false);
         }
@@ -134,6 +146,9 @@ impl Lister {
         if *listed == Listed::Series {
             scope.after = Some(names.after().clone());
         }
+        if let Some(scanner) = survivors::begin(access, scope) {
+            return Ok(Source::Survivors(Box::new(scanner)));
+        }
         if let Some(slot) = &access.slot {
             let only_measurements = self.uses_postings && *listed == Listed::Measurements;
             let add = |key: &[u8]| listed.names(key, |name| names.add(name));
@@ -145,18 +160,32 @@ impl Lister {
         })
     }
 
-    /// Collects some more stored names, and returns whether the round is over.
-    fn read_stored(&mut self, source: &mut Source, at: Snapshot<'_>) -> heed::Result<bool> {
+    /// Collects the names of some more series that still have a value, and returns whether the round is over.
+    fn read_survivors(
+        &mut self,
+        scanner: &mut Scanner<Survivors>,
+        access: &mut Access,
+        ready: &mut Ready<Bytes>,
+    ) -> Result<bool, ShardError> {
+        let Self { listed, names, .. } = self;
+        let mut is_over = scanner.step(access, ready)?;
+        for key in scanner.consumer().keys.drain(..) {
+            listed.names(&key, |name| names.add(name));
+            is_over |= *listed == Listed::Series && names.is_beyond(&key);
+        }
+        Ok(is_over)
+    }
+
+    /// Collects some more names from the index, and returns whether the round is over.
+    fn read_postings(&mut self, browser: &mut Browser, at: Snapshot<'_>) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
-        let walk = match source {
-            Source::Keys(walk) => walk,
-            Source::Postings(browser) => {
-                let [.., index, _] = at.tables;
-                return browser.advance(at.txn, index, |chunk| {
-                    postings::visit(chunk, at, scope, listed, names)
-                });
-            }
-        };
+        let [.., index, _] = at.tables;
+        browser.advance(at.txn, index, |chunk| postings::visit(chunk, at, scope, listed, names))
+    }
+
+    /// Collects some more names from stored keys, and returns whether the round is over.
+    fn read_keys(&mut self, walk: &mut Walk, at: Snapshot<'_>) -> heed::Result<bool> {
+        let Self { scope, listed, names, .. } = self;
         let mut has_enough = false;
         walk.page(at.txn, at.tables, at.shard.opening(), scope, |key, _| {
             listed.names(key, |name| names.add(name));

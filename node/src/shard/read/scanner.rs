@@ -4,18 +4,19 @@
 //! A concurrent fold moves rows from the first to the second, so the scanner misses none, and it merges rows that it
 //! finds twice. It reports a damaged block before any rows that the block may have affected. It keeps in memory only
 //! the wanted fresh rows and a cache of packed blocks. If the fresh rows are too many, the scanner works in rounds, each
-//! of which is a read of its own for the next range of keys.
+//! of which is a read of its own for the next range of keys. No value that a deletion covers reaches the consumer.
 
 use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
+    deletion::Cover,
     id::{Sequence, ShardId},
     rows::Rows,
 };
 
 use super::{
-    access::{Access, Snapshot},
+    access::{Access, Pending, Snapshot},
     block_cache::Damaged,
     fresh_rows::{FreshRows, FreshSeries},
     paged::{Paged, Ready, Stepped},
@@ -44,6 +45,12 @@ pub(super) trait Consumer {
 
     /// Begins a series, and returns whether summaries may replace its rows.
     fn begin(&mut self, key: Bytes) -> bool;
+
+    /// Takes the series as a whole, if it is enough to know that the series is stored and has lost no value to a deletion.
+    /// Returns whether that is enough.
+    fn take_undeleted(&mut self) -> bool {
+        false
+    }
 
     /// Takes the next piece of the series, and returns whether it wants more of them.
     fn take(&mut self, piece: Piece, ready: &mut Ready<Self::Item>) -> bool;
@@ -86,17 +93,8 @@ impl Start {
     /// Continues the read into a consumer.
     pub(super) fn feed<C: Consumer>(self, consumer: C) -> Paged<Scanner<C>> {
         let Self { access, scope, last, fresh } = self;
-        let (config, page_bytes) = (&access.store.config, scope.page_bytes);
-        let (is_collected, fresh) = (fresh.is_some(), fresh.unwrap_or_default());
-        let scanner = Scanner {
-            walk: Walk::new(&scope, config.scan_series),
-            blocks: Decoded::new(config.scan_cache_bytes, scope.needs_versions),
-            environment: None,
-            merger: Merger { shard: access.id, consumer, fresh, open: None, damaged: Vec::new() },
-            scope,
-            last,
-            is_collected,
-        };
+        let page_bytes = scope.page_bytes;
+        let scanner = Scanner::new(&access, scope, (last, fresh), consumer);
         Paged::new(access, scanner, page_bytes)
     }
 }
@@ -105,7 +103,8 @@ impl Start {
 fn collect(access: &Access, scope: &Scope, last: Sequence) -> Result<FreshRows, ShardError> {
     let fresh =
         access.slot.as_ref().map(|slot| FreshRows::collect(&access.store, slot, scope, last));
-    let fresh = fresh.transpose()?.unwrap_or_default();
+    let mut fresh = fresh.transpose()?.unwrap_or_default();
+    fresh.hide(access.deletions.as_ref());
     access.store.probe.at(Step::ScanBegins)?;
     Ok(fresh)
 }
@@ -153,6 +152,30 @@ impl<C: Consumer> Stepped for Scanner<C> {
 }
 
 impl<C: Consumer> Scanner<C> {
+    /// A read of the journal records up to `last`. `fresh` has their rows, if those were collected already.
+    pub(super) fn new(
+        access: &Access,
+        scope: Scope,
+        (last, fresh): (Sequence, Option<FreshRows>),
+        consumer: C,
+    ) -> Self {
+        let config = &access.store.config;
+        let (is_collected, fresh) = (fresh.is_some(), fresh.unwrap_or_default());
+        Self {
+            walk: Walk::new(&scope, config.scan_series),
+            blocks: Decoded::new(config.scan_cache_bytes, scope.needs_versions),
+            environment: None,
+            merger: Merger { shard: access.id, consumer, fresh, open: None, damaged: Vec::new() },
+            scope,
+            last,
+            is_collected,
+        }
+    }
+
+    pub(super) const fn consumer(&mut self) -> &mut C {
+        &mut self.merger.consumer
+    }
+
     fn read_stored(&mut self, at: Snapshot<'_>, ready: &mut Ready<C::Item>) -> heed::Result<()> {
         let environment = at.shard.opening();
         if self.environment.replace(environment) != Some(environment) {
@@ -165,9 +188,10 @@ impl<C: Consumer> Scanner<C> {
             walk.at = Position::End;
             return Ok(());
         }
+        let pending = at.pending.filter(|pending| pending.concerns(scope));
         let mut reader = Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks);
         walk.page(at.txn, at.tables, environment, scope, |key, id| {
-            merger.visit((key, id), &mut reader, scope, ready)
+            merger.visit((key, id), &mut reader, (scope, pending), ready)
         })?;
         metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.decoded);
         Ok(())
@@ -200,18 +224,22 @@ impl<C: Consumer> Merger<C> {
         &mut self,
         (key, id): (&[u8], SeriesId),
         reader: &mut Reader<'_, '_>,
-        scope: &Scope,
+        (scope, pending): (&Scope, Option<Pending<'_>>),
         ready: &mut Ready<C::Item>,
     ) -> heed::Result<Visit> {
         if self.fresh.ceiling.as_ref().is_some_and(|ceiling| key > &ceiling[..]) {
             return Ok(Visit::End);
         }
-        let mut series = match self.open.take() {
-            Some(series) if series.key == key => series,
-            _ if self.feed_fresh(Some(key), scope, ready) => self.begin(key, scope),
-            _ => return Ok(Visit::Unfinished),
+        let mut series = match self.open.take_if(|series| series.key == key) {
+            Some(series) => series,
+            None if self.feed_fresh(Some(key), scope, ready) => self.begin(key, scope),
+            None => return Ok(Visit::Unfinished),
         };
-        reader.enter(id);
+        let cover = pending.and_then(|pending| pending.cover(key));
+        if cover.is_none() && self.consumer.take_undeleted() {
+            return Ok(self.end(ready));
+        }
+        reader.enter(id, cover.is_some());
         loop {
             let fresh = series.fresh.as_ref().map(|fresh| fresh.times);
             let grid = scope.grid.as_ref().filter(|_| series.takes_summaries);
@@ -221,9 +249,8 @@ impl<C: Consumer> Merger<C> {
                 true => series.left.end = window.times.start,
                 false => series.left.start = window.times.end,
             }
-            if !self.feed_window(&series, window, ready) || series.left.is_empty() {
-                self.consumer.end(ready);
-                return Ok(if ready.is_full() { Visit::Full } else { Visit::Done });
+            if !self.feed_window(&series, window, cover.as_ref(), ready) || series.left.is_empty() {
+                return Ok(self.end(ready));
             }
             if ready.is_full() {
                 reader.keep();
@@ -231,6 +258,11 @@ impl<C: Consumer> Merger<C> {
                 return Ok(Visit::Unfinished);
             }
         }
+    }
+
+    fn end(&mut self, ready: &mut Ready<C::Item>) -> Visit {
+        self.consumer.end(ready);
+        if ready.is_full() { Visit::Full } else { Visit::Done }
     }
 
     fn begin(&mut self, key: &[u8], scope: &Scope) -> OpenSeries {
@@ -247,14 +279,20 @@ impl<C: Consumer> Merger<C> {
         scope: &Scope,
         ready: &mut Ready<C::Item>,
     ) -> bool {
+        // A purge has freed the series within which the last step ended, so only its fresh rows are left.
+        if let Some(OpenSeries { left, fresh, .. }) = self.open.take() {
+            let rows = fresh.map(|fresh| self.fresh.rows(&fresh, &left)).unwrap_or_default();
+            self.feed_rows(rows, None, ready);
+            self.consumer.end(ready);
+        }
         while let Some(series) = self.fresh.pop_if(|first| before.is_none_or(|key| first < key)) {
             self.consumer.begin(series.key.clone());
             // A last value needs only the last row, of perhaps thousands.
             let Range { start, end } = scope.times;
             let cut =
                 if scope.wants_one_row && scope.newest_first { series.times.1 } else { start };
-            if self.feed_rows(self.fresh.rows(&series, &(cut..end)), ready) && cut > start {
-                self.feed_rows(self.fresh.rows(&series, &(start..cut)), ready);
+            if self.feed_rows(self.fresh.rows(&series, &(cut..end)), None, ready) && cut > start {
+                self.feed_rows(self.fresh.rows(&series, &(start..cut)), None, ready);
             }
             self.consumer.end(ready);
             if ready.is_full() {
@@ -269,6 +307,7 @@ impl<C: Consumer> Merger<C> {
         &mut self,
         series: &OpenSeries,
         window: Window,
+        cover: Option<&Cover<'_>>,
         ready: &mut Ready<C::Item>,
     ) -> bool {
         for block in window.damaged {
@@ -283,17 +322,25 @@ impl<C: Consumer> Merger<C> {
                 if let Some(fresh) = series.fresh.as_ref().filter(|_| has_fresh) {
                     rows.append(&mut self.fresh.rows(fresh, &window.times));
                 }
-                self.feed_rows(rows, ready)
+                self.feed_rows(rows, cover, ready)
             }
         })
     }
 
-    fn feed_rows(&mut self, parts: Vec<Rows>, ready: &mut Ready<C::Item>) -> bool {
+    fn feed_rows(
+        &mut self,
+        parts: Vec<Rows>,
+        cover: Option<&Cover<'_>>,
+        ready: &mut Ready<C::Item>,
+    ) -> bool {
         if parts.is_empty() {
             return true;
         }
         ready.spend(parts.iter().map(Rows::approximate_bytes).sum::<usize>() / EXPANSION);
-        let rows = Rows::merge(parts);
+        let mut rows = Rows::merge(parts);
+        if let Some(cover) = cover {
+            cover.apply(&mut rows);
+        }
         rows.is_empty() || self.consumer.take(Piece::Rows(rows), ready)
     }
 }

@@ -59,6 +59,13 @@ impl Decoded {
         self.cache.clear();
         self.kept.clear();
     }
+
+    /// Makes all blocks have their versions from now on.
+    fn decode_versions(&mut self) {
+        if !std::mem::replace(&mut self.has_versions, true) {
+            self.clear();
+        }
+    }
 }
 
 /// The stored rows of a series within some times.
@@ -136,6 +143,8 @@ pub(super) struct Reader<'txn, 'a> {
     pub(super) bytes: usize,
     /// The number of single-series blocks that were decoded.
     pub(super) decoded: u64,
+    /// Whether a deletion may cover values of the current series, so that no header can answer for its rows.
+    is_covered: bool,
 }
 
 impl<'txn, 'a> Reader<'txn, 'a> {
@@ -158,11 +167,15 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             times: LastTimes::default(),
         });
         let runs = runs.collect();
-        Self { shard, txn, tables, scope, blocks, runs, bytes: 0, decoded: 0 }
+        Self { shard, txn, tables, scope, blocks, runs, bytes: 0, decoded: 0, is_covered: false }
     }
 
-    /// Moves to the next series.
-    pub(super) fn enter(&mut self, series: SeriesId) {
+    /// Moves to the next series. If a deletion may cover some of its values, all of its rows come with their versions.
+    pub(super) fn enter(&mut self, series: SeriesId, is_covered: bool) {
+        self.is_covered = is_covered;
+        if is_covered {
+            self.blocks.decode_versions();
+        }
         self.runs.iter_mut().for_each(|run| run.position = RunPosition::Unknown);
         self.blocks.kept.retain(|key, _| key.series == series);
     }
@@ -192,9 +205,8 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         let sources = self.sources(&within, fresh);
         let overlap = |two: &[Source]| two[1].times.0 <= two[0].times.1;
         if !self.blocks.has_versions && sources.windows(2).any(overlap) {
-            self.blocks.clear();
-            self.blocks.has_versions = true;
-            self.enter(series);
+            self.blocks.decode_versions();
+            self.enter(series, self.is_covered);
             return self.window(series, left, fresh, grid);
         }
         let (mut parts, mut damaged) = (Vec::new(), self.damaged(series, &within));
@@ -255,6 +267,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
         damaged: &mut Vec<Arc<Damaged>>,
     ) -> heed::Result<Part> {
         if let [Source { run: Some(at), .. }] = sources
+            && !self.is_covered
             && let Some(known) = self.known(*at, within, grid)
         {
             return Ok(known);

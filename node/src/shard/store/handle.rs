@@ -18,7 +18,7 @@ use super::{outline::Outline, slot::StoredSize};
 use crate::{
     lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized},
     shard::{
-        compact::dense,
+        compact::draft,
         config::Config,
         error::ShardError,
         format::{
@@ -27,7 +27,7 @@ use crate::{
             run::{self, BlockKey},
             series,
             state::{self, Run, StateRecord},
-            summary::{self, FileStamp, Summary},
+            summary::{self, FileStamp, Mark, Summary},
         },
         write::series_cache::{CacheBudget, Caches, SeriesCache},
     },
@@ -112,7 +112,7 @@ impl OpenShard {
         outline: Option<Arc<Outline>>,
         caches: &Caches,
     ) -> Result<Self, ShardError> {
-        dense::remove_draft(&path)?;
+        draft::remove(&path)?;
         let stamp = FileStamp::of(&path).ok();
         let env = if summary::read(&path).is_some() {
             Environment::open_lazily(&path, limits(&config), NAMES)?
@@ -141,11 +141,11 @@ impl OpenShard {
 
     /// Closes the environment. If `trusted` says that no sync has failed, it leaves a valid summary and returns the
     /// outline.
-    pub(crate) fn close(self, trusted: bool) -> Option<Arc<Outline>> {
+    pub(crate) fn close(self, trusted: bool, purged: Option<Mark>) -> Option<Arc<Outline>> {
         if !trusted {
             return None;
         }
-        let (summary, outline) = (self.summary().ok()?, self.outline().ok());
+        let (summary, outline) = (Summary { purged, ..self.summary().ok()? }, self.outline().ok());
         let Self { env, path, stamp, .. } = self;
         drop(env);
         if summary::read(&path) != Some(summary) {
@@ -212,11 +212,16 @@ impl OpenShard {
         })
     }
 
-    /// The summary that the next start needs.
+    /// The summary that the next start needs, as far as the file tells.
     pub(crate) fn summary(&self) -> Result<Summary, ShardError> {
         let state = self.state()?;
         let stored = self.stored()?;
-        Ok(Summary { applied: state.applied, highest_version: state.highest_version, stored })
+        Ok(Summary {
+            applied: state.applied,
+            highest_version: state.highest_version,
+            stored,
+            purged: None,
+        })
     }
 
     /// The outline, if it was made after the last write.

@@ -22,14 +22,16 @@ use super::{
 };
 use crate::shard::{
     config::Config,
+    deletions::PurgeMarks,
     error::ShardError,
     format::{directory, markers, summary},
     verify,
     write::series_cache::Caches,
 };
 
-/// How long a dense pass waits for other threads to unpin its shard. A read pins it for milliseconds, so only a
-/// continuous stream of reads reaches this timeout.
+/// How long new pins of a shard wait while its file is about to be replaced. A read pins it for milliseconds.
+const DRAIN_WAIT: Duration = Duration::from_millis(500);
+/// How long the replacement then waits for a longer pin, such as that of a verification, without delaying others.
 const REPLACE_WAIT: Duration = Duration::from_secs(10);
 
 type Locked<'a> = MutexGuard<'a, Registry>;
@@ -41,6 +43,8 @@ pub(crate) struct OpenShards {
     marker_directory: PathBuf,
     config: Config,
     caches: Caches,
+    /// How far each shard's file is purged.
+    pub(in crate::shard) marks: PurgeMarks,
     registry: Mutex<Registry>,
     /// Signals the end of a pin or a claim.
     released: Condvar,
@@ -56,7 +60,8 @@ impl OpenShards {
         let caches = Caches::new(cache_key, config.series_cache_bytes);
         let (registry, released) = (Mutex::default(), Condvar::new());
         let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
-        Self { root, marker_directory, config, caches, registry, released }
+        let marks = PurgeMarks::default();
+        Self { root, marker_directory, config, caches, marks, registry, released }
     }
 
     /// The directory of a shard.
@@ -141,14 +146,16 @@ impl OpenShards {
         (Claim { id, of: self }, shard)
     }
 
-    /// Waits until a shard is not in use, claims it, and closes it without a summary. Returns `None` after `limit`.
+    /// Waits until a shard is not in use, claims it, and closes it without a summary or a mark. Returns `None` after `limit`.
     fn evict(&self, id: ShardId, limit: Duration) -> Option<Claim<'_>> {
         let mut registry = self.wait_while(self.lock(), limit, |registry| registry.is_in_use(id));
         if registry.is_in_use(id) {
             return None;
         }
         registry.outlines.remove(&id);
-        Some(self.claim(registry, id, false).0)
+        let claim = self.claim(registry, id, false).0;
+        self.marks.set(id, None);
+        Some(claim)
     }
 
     /// Pins the shard, and creates it if it does not exist.
@@ -176,7 +183,8 @@ impl OpenShards {
     fn pin_waiting(&self, id: ShardId, may_wait: bool) -> Result<Option<Pin<'_>>, ShardError> {
         let limit = self.config.max_open_shards.max(1);
         loop {
-            let mut registry = self.lock_unclaimed(id);
+            let is_held = |it: &Registry| it.is_claimed(id) || it.draining.contains(&id);
+            let mut registry = self.wait_while(self.lock(), Duration::MAX, is_held);
             if let Some(shard) = registry.pin(id)? {
                 return Ok(Some(Pin { shard: Some(shard), of: self }));
             }
@@ -223,7 +231,8 @@ impl OpenShards {
     fn close_unpinned(&self, registry: Locked<'_>, id: ShardId) {
         let trusted = !registry.distrusted.contains(&id);
         let (_claim, shard) = self.claim(registry, id, false);
-        if let Some(outline) = shard.and_then(|shard| shard.close(trusted)) {
+        let purged = self.marks.get(id).map(|held| held.mark);
+        if let Some(outline) = shard.and_then(|shard| shard.close(trusted, purged)) {
             self.lock().outlines.insert(id, outline);
         }
     }
@@ -261,7 +270,13 @@ impl OpenShards {
         id: ShardId,
         replace: impl FnOnce() -> Result<(), ShardError>,
     ) -> Result<bool, ShardError> {
-        let Some(_claim) = self.evict(id, REPLACE_WAIT) else { return Ok(false) };
+        // The pins of a busy shard overlap without end, so new ones wait for a moment.
+        self.lock().draining.insert(id);
+        let claim = self.evict(id, DRAIN_WAIT);
+        let mut registry = self.lock();
+        registry.draining.remove(&id);
+        self.wake(registry);
+        let Some(_claim) = claim.or_else(|| self.evict(id, REPLACE_WAIT)) else { return Ok(false) };
         summary::remove(&self.path(id));
         replace().map(|()| true)
     }

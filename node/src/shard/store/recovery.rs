@@ -24,7 +24,7 @@
 use std::{
     path::Path,
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, OnceLock,
         atomic::{AtomicU64, Ordering},
     },
 };
@@ -42,6 +42,7 @@ use crate::{
         Config, Inner, ShardError, ShardStore, SlotEntry, Slots,
         build::work::Work,
         counters::Counters,
+        deletions::HeldMark,
         fault::{NoProbe, Probe, Step},
         format::{
             directory,
@@ -142,6 +143,7 @@ impl ShardStore {
                     slot.fresh().folded(found.applied);
                     slot.set_stored(found.stored);
                     slot.set_damaged_blocks(found.stored.damaged);
+                    open.marks.set(id, found.purged.map(HeldMark::saved));
                     if lacks.is_none() && found.stored.runs > 0 {
                         unnamed.push(id);
                     }
@@ -182,6 +184,7 @@ impl ShardStore {
             budget,
             stalls: Stalls::default(),
             counters: Counters::default(),
+            deletion_source: OnceLock::new(),
             losses,
             lost: watch::Sender::new(0),
             damage_found: Notify::new(),

@@ -57,6 +57,8 @@ pub(super) struct Registry {
     open: BTreeMap<ShardId, Entry>,
     /// The claimed shards, and whether each takes a place in the pool.
     claimed: BTreeMap<ShardId, bool>,
+    /// The shards whose file is about to be replaced. They get no new pins.
+    pub(super) draining: BTreeSet<ShardId>,
     /// A logical clock that grows with every use.
     clock: u64,
     /// The number of threads that wait for the end of a pin or a claim.

@@ -14,6 +14,7 @@ use std::sync::{
 use quorate_protocol::id::ShardId;
 
 use crate::shard::{
+    deletions::Unpurged,
     error::ShardError,
     write::{
         cardinality::FreshHashes,
@@ -84,6 +85,8 @@ pub(crate) struct Slot {
     stored: Mutex<StoredSize>,
     /// The bytes of the files, as they were with that stored data; see [`super::disk_usage`].
     on_disk: Mutex<Option<(StoredSize, u64)>>,
+    /// What the last purge has found, until it has freed that.
+    unpurged: Mutex<Unpurged>,
     /// The hashes of the fresh series. They are used only while the limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
@@ -138,6 +141,7 @@ impl Slot {
             is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),
             on_disk: Mutex::default(),
+            unpurged: Mutex::default(),
             unfolded: Mutex::default(),
             progress: AtomicU64::new(0),
             check_credit: AtomicU64::new(0),
@@ -374,6 +378,14 @@ impl Slot {
 
     pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {
         self.on_disk.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn unpurged(&self) -> Unpurged {
+        *self.unpurged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn set_unpurged(&self, unpurged: Unpurged) {
+        *self.unpurged.lock().unwrap_or_else(PoisonError::into_inner) = unpurged;
     }
 
     /// The number of live runs that can be merged.

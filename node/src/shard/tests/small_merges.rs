@@ -13,7 +13,7 @@ use crate::{
     shard::{
         Config, ShardError, ShardStore,
         build::work::Work,
-        compact::{dense, merge},
+        compact::{draft, merge},
         fault::Step,
     },
 };
@@ -120,7 +120,7 @@ fn small_runs_are_merged_while_large_ones_are_deleted_that_were_merged() {
 #[test]
 fn small_runs_are_merged_during_a_dense_pass_of_another_shard() {
     // A dense pass has larger transactions.
-    let busy = busy(OTHER, Step::Committed, ROWS * dense::DRAFT_TXN as u64);
+    let busy = busy(OTHER, Step::Committed, ROWS * draft::DRAFT_TXN as u64);
     now(busy.store.densify(SHARD)).unwrap();
     assert!(busy.visitor.visits.lock().unwrap().contains(&Step::Replaced));
     busy.assert_kept_up(OTHER);

@@ -5,11 +5,11 @@
 //! memory or in a live run, and a scan that looks in this order misses nothing. Acknowledgements never wait for a fold.
 
 use std::sync::{
-    Arc,
+    Arc, OnceLock,
     atomic::{AtomicU64, Ordering::Relaxed},
 };
 
-use quorate_protocol::id::Sequence;
+use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::{
     fresh::Entry,
@@ -58,8 +58,9 @@ fn write(
     state: &StateRecord,
 ) -> Result<Sequence, ShardError> {
     let mut series = begin(work)?;
+    let stripped = vec![OnceLock::new(); entries.len()];
     let (threads, identifier) = (thread_count(work, entries), Identifier::new(&series));
-    let (gathered, last) = take(work, entries, state.applied, &identifier, threads)?;
+    let (gathered, last) = take(work, (entries, &stripped), state.applied, &identifier, threads)?;
     let unknown = identifier.into_unknown();
     make_live(work, (gathered, unknown), &mut series, threads, Some(last))?;
     Ok(last)
@@ -72,32 +73,35 @@ fn thread_count(work: Work<'_>, entries: &[Arc<Entry>]) -> usize {
 }
 
 /// Checks the first batches that are not applied yet, up to the memory limit of a fold. Returns their rows, and the
-/// sequence of the last batch.
+/// sequence of the last batch. `stripped` has a place for the rest of each batch that loses values to a deletion.
 fn take<'a>(
     work: Work<'_>,
-    entries: &'a [Arc<Entry>],
+    (entries, stripped): (&'a [Arc<Entry>], &'a [OnceLock<EncodedBatch>]),
     applied: Sequence,
     identifier: &Identifier<'a>,
     threads: usize,
 ) -> Result<(Gathered, Sequence), ShardError> {
     let limit = work.store.config.fold_cells;
+    let deletions = work.store.deletions_for_run(work.slot.id).map(|it| it.set);
     let (cells, bytes) = (AtomicU64::new(0), AtomicU64::new(0));
     let has_room = || {
         cells.load(Relaxed) < limit
             && bytes.load(Relaxed) + identifier.bytes() < limit.saturating_mul(16)
     };
-    let read = |entry: &'a Arc<Entry>| {
+    let read = |(entry, stripped): (&'a Arc<Entry>, &'a OnceLock<EncodedBatch>)| {
         work.yield_cpu();
         let parts = match entry.batch.header().part.shard {
             shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
-            _ => gather::parts(&entry.batch, identifier).map_err(|error| error.to_string()),
+            _ => gather::parts(&entry.batch, (deletions.as_deref(), stripped), identifier)
+                .map_err(|error| error.to_string()),
         };
         cells.fetch_add(parts.iter().flatten().map(Part::cells).sum::<usize>() as u64, Relaxed);
         bytes.fetch_add(parts.iter().flatten().map(Part::bytes).sum::<usize>() as u64, Relaxed);
         (entry, parts)
     };
     let (mut taken, mut last) = (Gathered::default(), applied);
-    let wanted = entries.iter().filter(|entry| entry.sequence > applied).take_while(|_| has_room());
+    let wanted = entries.iter().zip(stripped).filter(|(entry, _)| entry.sequence > applied);
+    let wanted = wanted.take_while(|_| has_room());
     threads::in_order(threads, wanted, read, |(entry, parts)| {
         work.check_cancelled()?;
         match parts {

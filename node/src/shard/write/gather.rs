@@ -5,10 +5,11 @@
 //! Invariant: times ascend strictly within the piece of a batch. Pieces of a series may overlap, and conflicts between
 //! them are resolved only when they are passed to the assembler.
 
-use std::ops::Range;
+use std::{ops::Range, sync::OnceLock};
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch, Outline},
+    batch::{DecodeError, EncodedBatch, EncodedColumn, Outline},
+    deletion::{Deletions, StripError},
     id::Version,
     rows::Rows,
 };
@@ -41,16 +42,23 @@ pub(crate) struct Gathered {
     versions: Vec<Version>,
 }
 
-/// Checks a batch and names its series.
+/// Checks a batch and names its series. If deletions cover some of its values, the rest is kept in `stripped`, and stands
+/// in for the batch.
 pub(crate) fn parts<'a>(
     batch: &'a EncodedBatch,
+    (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
     identifier: &Identifier<'a>,
-) -> Result<Vec<Part>, DecodeError> {
-    let outlines = batch.encoded_outlines()?;
+) -> Result<Vec<Part>, StripError> {
+    let (version, mut outlines) = (batch.header().part.version, batch.encoded_outlines()?);
+    let fields = outlines.iter().flat_map(|outline| &outline.columns).map(EncodedColumn::field);
+    if let Some(deletions) = deletions.filter(|it| it.may_cover(version, fields)) {
+        let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
+        outlines = stripped.get_or_init(|| kept).encoded_outlines()?;
+    }
     let names = identifier.lists(outlines.iter().map(|outline| outline.series))?;
     let part = |(outline, series): (Outline<_>, _)| {
         let Outline { counts, times, columns, .. } = outline;
-        Part::new(Outline { series, counts, times, columns }, batch.header().part.version)
+        Part::new(Outline { series, counts, times, columns }, version)
     };
     Ok(outlines.into_iter().zip(names).map(part).collect())
 }

@@ -1,6 +1,6 @@
 //! Ingests: writes rows from another owner as a separate run, without the journal.
 //!
-//! Invariants: when an ingest returns, all of its rows are durable and visible. After an error or a crash, either all
+//! Invariants: when an ingest returns, all of its rows that no deletion covers are durable and visible. After an error or a crash, either all
 //! or none are. An ingest does not change `applied`, so the journal replays as before. Rows that the shard already has
 //! change neither reads nor digests, so a caller that does not know the result can repeat the ingest. The caller must
 //! first check that the rows belong to the shard.
@@ -91,8 +91,12 @@ impl Inner {
             let work = Work::new(self, &slot, &open).urgently();
             let mut series = begin(work)?;
             let (mut gathered, identifier) = (Gathered::default(), Identifier::new(&series));
-            for one in rows {
+            let deletions = self.deletions_for_run(shard);
+            for mut one in rows {
                 work.check_cancelled()?;
+                if let Some(deletions) = &deletions {
+                    deletions.cover(&one.key).apply(&mut one.rows);
+                }
                 gathered.add_rows(&one.key, one.rows, &identifier);
             }
             let Some(highest) = gathered.highest() else {

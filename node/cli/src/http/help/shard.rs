@@ -46,6 +46,7 @@ pub(super) const METRICS: &[Metric] = &[
         "Shards that stopped taking writes after a failed sync.",
     ),
     ("quorate_shard_pruned_runs_total", Counter, "Runs rewritten without their overwritten rows."),
+    ("quorate_shard_purges_total", Counter, "Shards rewritten without their deleted values."),
     (
         "quorate_shard_quarantined_batches_total",
         Counter,

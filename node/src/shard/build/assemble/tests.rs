@@ -55,10 +55,14 @@ fn assemble_encoded(
 ) -> (Vec<RowGroup>, Vec<Bytes>, Content) {
     let (mut gathered, mut model) = (Gathered::default(), Content::new());
     let cache = SeriesCache::new(0, CacheBudget::new(0), true);
+    let stripped = std::sync::OnceLock::new();
     let identifier = Identifier::new(&cache);
     for batch in batches {
         add_batch(&mut model, batch);
-        gathered.add(batch.header().part.version, gather::parts(batch, &identifier).unwrap());
+        gathered.add(
+            batch.header().part.version,
+            gather::parts(batch, (None, &stripped), &identifier).unwrap(),
+        );
     }
     let names = identifier.into_unknown();
     // The ids do not follow the order of arrival.

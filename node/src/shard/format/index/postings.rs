@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use quorate_protocol::point::key::unescaped_tag;
 
-use super::{chunk, chunk_key, tag_prefix, value_prefix};
+use super::{chunk, chunk_key, chunks, tag_prefix, value_prefix};
 use crate::{
     lmdb::Table,
     shard::{
@@ -272,15 +272,12 @@ fn put_all(
     txn: &mut RwTxn<'_>,
     index: &Table,
     prefix: &[u8],
-    mut ids: &[SeriesId],
+    ids: &[SeriesId],
     change: &mut Sum,
 ) -> heed::Result<()> {
-    while let Some(first) = ids.first() {
-        let (value, count) = chunk::encode(ids);
-        let key = chunk_key(prefix, *first);
+    for (key, value) in chunks(prefix, ids) {
         index.put(txn, &key, &value)?;
         change.add(TableId::Index, &key, &value);
-        ids = ids.get(count.max(1)..).unwrap_or_default();
     }
     Ok(())
 }

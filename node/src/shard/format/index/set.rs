@@ -35,6 +35,10 @@ impl IdSet {
         self.words.iter().map(|word| word.count_ones() as usize).sum()
     }
 
+    pub(in crate::shard) fn is_empty(&self) -> bool {
+        self.words.iter().all(|word| *word == 0)
+    }
+
     /// Keeps only the ids that `other` has too.
     pub(in crate::shard) fn intersect(&mut self, other: &Self) {
         self.words.truncate(other.words.len());

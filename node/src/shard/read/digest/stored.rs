@@ -2,8 +2,8 @@
 //!
 //! Invariants: the record describes one dense run, and counts only while the state record lists exactly that run. A
 //! run changes only by losing blocks, and every dense pass writes a new file, so an outdated record never matches. A
-//! bucket counts only while no other run and no fresh batch reaches into it. A shard with known damage uses no
-//! stored digest. Format: `SPEC.md`, section 17.
+//! bucket counts only while no other run, no fresh batch and no pending deletion reaches into it. A shard with
+//! known damage uses no stored digest. Format: `SPEC.md`, section 17.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -11,7 +11,10 @@ use bytes::Buf;
 use quorate_protocol::{
     hash::Slice,
     id::{Sequence, ShardId, Version},
-    rows::digest::{Cells, Hasher, Sum},
+    rows::{
+        Rows,
+        digest::{Cells, Hasher, Sum},
+    },
 };
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -25,6 +28,7 @@ use crate::shard::{
         series::SeriesId,
         state::{Run, StateRecord},
     },
+    store::handle::OpenShard,
 };
 
 /// The key of the record in the `state` table.
@@ -63,6 +67,44 @@ impl Buckets {
         i64::try_from(start).unwrap_or(i64::MAX)
     }
 
+    /// Adds or subtracts the values in some rows of one series. Returns `None` if a time lies outside of all buckets.
+    fn change(
+        &mut self,
+        hasher: &mut Hasher,
+        (cells, mut rows): (Cells<'_>, Range<usize>),
+        combine: fn(Sum, Sum) -> Sum,
+    ) -> Option<()> {
+        while let Some(first) = cells.times[rows.clone()].first() {
+            let index = self.index(*first);
+            let count =
+                cells.times[rows.clone()].partition_point(|time| self.index(*time) <= index);
+            let sum = self.sums.get_mut(usize::try_from(index).ok()?)?;
+            *sum = combine(*sum, hasher.sum(cells, rows.start..rows.start + count));
+            rows.start += count;
+        }
+        Some(())
+    }
+
+    /// Replaces some rows of the series with this key by others.
+    pub(in crate::shard) fn replace(&mut self, key: &[u8], old: &Rows, new: &Rows) -> Option<()> {
+        let (series, mut hasher) = (xxh3_128(key), Hasher::default());
+        let mut change = |Rows { times, versions, columns }: &Rows,
+                          combine: fn(Sum, Sum) -> Sum| {
+            let cells = Cells { series, times, versions, columns, up_to: Version(u64::MAX) };
+            self.change(&mut hasher, (cells, 0..times.len()), combine)
+        };
+        change(old, minus)?;
+        change(new, Sum::plus)
+    }
+
+    /// The stored digests of a run, if it has any.
+    pub(in crate::shard) fn read(shard: &OpenShard, run: &Run) -> Result<Option<Self>, ShardError> {
+        shard.env.read(|txn, [.., states]| {
+            let record = states.get(txn, KEY).map_err(|error| shard.env.wrap(error))?;
+            Ok(record.filter(|_| run.dense).and_then(|record| Self::decode(record, run)))
+        })
+    }
+
     /// The record for the run that these digests describe.
     pub(in crate::shard) fn encode(&self, run: &Run) -> Vec<u8> {
         let mut out = vec![0; 4];
@@ -96,7 +138,7 @@ impl Buckets {
     }
 
     /// Uses the buckets that lie within `wanted` and outside of `late`, and plans to read the rest. `late` is the time
-    /// range of all other runs and fresh batches.
+    /// range of all other runs, fresh batches and pending deletions.
     fn plan(&self, run: &Run, wanted: Range<i64>, late: Option<Range<i64>>) -> Plan {
         let rows = times(run.min_time, run.max_time);
         let is_late = |times: &Range<i64>| late.as_ref().is_some_and(|late| overlap(late, times));
@@ -122,6 +164,13 @@ fn identity(run: &Run) -> Vec<u8> {
     let counts = [run.blocks, run.rows, run.bytes].into_iter().flat_map(u64::to_le_bytes);
     let times = [run.min_time, run.max_time].into_iter().flat_map(i64::to_le_bytes);
     run.id.to_le_bytes().into_iter().chain(counts).chain(times).collect()
+}
+
+const fn minus(sum: Sum, part: Sum) -> Sum {
+    Sum {
+        values: sum.values.wrapping_sub(part.values),
+        digest: sum.digest.wrapping_sub(part.digest),
+    }
 }
 
 const fn times(first: i64, last: i64) -> Range<i64> {
@@ -159,7 +208,9 @@ impl Inner {
         }
         // Fresh batches are read first, because a concurrent fold moves rows from them into the runs.
         let fresh = slot.fresh().within(filter.from, filter.to, Sequence(u64::MAX));
-        let open = self.open.pin(shard).ok()??;
+        let (deletions, open) = (self.deletions(shard).ok()?, self.open.pin(shard).ok()??);
+        let pending = deletions.iter().flat_map(|it| it.pending(self.open.marks.purged(shard, it)));
+        let deleted: Vec<_> = pending.map(|it| it.predicate().from..it.predicate().to).collect();
         let found = open.env.read(|txn, tables| {
             let [.., states] = tables;
             let record = states.get(txn, KEY).map_err(|error| open.env.wrap(error))?;
@@ -174,7 +225,7 @@ impl Inner {
         let fresh = fresh.iter().map(|entry| entry.batch.header());
         let fresh = fresh.map(|header| times(header.min_time, header.max_time));
         let others = runs.iter().filter(|run| run.id != dense.id);
-        let late = others.map(|run| times(run.min_time, run.max_time)).chain(fresh);
+        let late = others.map(|run| times(run.min_time, run.max_time)).chain(fresh).chain(deleted);
         let late = late.reduce(|a, b| a.start.min(b.start)..a.end.max(b.end));
         Some(buckets.plan(dense, filter.from..filter.to, late))
     }
@@ -213,15 +264,7 @@ impl<S> Digester<S> {
             }
             let series = self.series.front()?.1;
             let cells = Cells { series, times, versions, columns, up_to: Version(u64::MAX) };
-            let mut rows = span.range();
-            while let Some(first) = times[rows.clone()].first() {
-                let index = buckets.index(*first);
-                let count =
-                    times[rows.clone()].partition_point(|time| buckets.index(*time) <= index);
-                let sum = buckets.sums.get_mut(usize::try_from(index).ok()?)?;
-                *sum = sum.plus(self.hasher.sum(cells, rows.start..rows.start + count));
-                rows.start += count;
-            }
+            buckets.change(&mut self.hasher, (cells, span.range()), Sum::plus)?;
         }
         Some(())
     }

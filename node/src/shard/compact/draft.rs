@@ -1,0 +1,113 @@
+//! Replaces the file of a shard by a new one, for a dense pass or a purge.
+//!
+//! LMDB never shrinks a file, so only a new file gives space back. The new file begins as a *draft*: a complete
+//! environment in a subdirectory of the shard, which no reader sees. It is synced, and one rename makes it live.
+//!
+//! Invariants: after a crash at any point, the shard has either its old file or its new one. A leftover draft is removed
+//! when the shard is opened. The caller holds the shard's [`MergeGuard`](crate::shard::store::slot::MergeGuard).
+
+use std::{
+    fs::{self, File},
+    path::Path,
+    sync::MutexGuard,
+    thread,
+};
+
+use super::{cursor::CursorError, merge::mark_run_damaged};
+use crate::shard::{
+    Inner,
+    build::work::Work,
+    config::Config,
+    deletions::HeldMark,
+    error::ShardError,
+    fault::Step,
+    format::directory,
+    store::{handle::OpenShard, pool::Pin, slot::Slot},
+};
+
+/// The subdirectory of the shard that holds the draft.
+const DRAFT: &str = "dense.new";
+/// The name of the old file in that subdirectory, after the draft has replaced it.
+const OLD: &str = "old.mdb";
+const DATA: &str = "data.mdb";
+/// The size of a draft's transactions, as a multiple of [`Config::txn_bytes`]. They can be larger because each costs a
+/// sync, and only the small merges that run in between wait for them.
+pub(crate) const DRAFT_TXN: usize = 4;
+
+/// Removes the draft in a shard's directory, if there is one.
+pub(crate) fn remove(shard: &Path) -> Result<(), ShardError> {
+    let draft = shard.join(DRAFT);
+    if draft.exists() { directory::delete(&draft) } else { Ok(()) }
+}
+
+/// Creates an empty draft of a shard.
+pub(super) fn create(shard: &OpenShard) -> Result<OpenShard, ShardError> {
+    remove(&shard.path)?;
+    let path = shard.path.join(DRAFT);
+    fs::create_dir(&path).map_err(directory::io_error("create", &path))?;
+    let txn_bytes = shard.config.txn_bytes.saturating_mul(DRAFT_TXN);
+    OpenShard::open_draft(path, Config { txn_bytes, ..shard.config }, 0)
+}
+
+/// Removes a draft that could not be written. A damaged block is recorded in the shard, and is no error.
+pub(super) fn abandon(work: Work<'_>, error: CursorError) -> Result<(), ShardError> {
+    match error {
+        CursorError::DamagedBlock(block) => {
+            remove(&work.shard.path)?;
+            mark_run_damaged(work, &block)
+        }
+        CursorError::Shard(error) => {
+            // A test that simulates a crash leaves the draft behind. If the removal fails, the draft is removed when
+            // the shard is next opened.
+            if !matches!(error, ShardError::Interrupted) {
+                let _ = remove(&work.shard.path);
+            }
+            Err(error)
+        }
+    }
+}
+
+/// Makes the complete and closed draft of a shard durable.
+pub(super) fn sync(work: Work<'_>) -> Result<(), ShardError> {
+    let draft = work.shard.path.join(DRAFT);
+    let file = draft.join(DATA);
+    File::open(&file)
+        .and_then(|file| file.sync_all())
+        .map_err(directory::io_error("sync", &file))?;
+    directory::sync(&draft)?;
+    work.at(Step::DenseWritten)
+}
+
+/// Makes a synced draft the file of its shard, with this purge mark, and then frees the old file. `writer` is the shard's
+/// write lock. Returns false, and removes the draft, if the shard stays pinned for too long.
+pub(super) fn install(
+    (store, slot): (&Inner, &Slot),
+    (shard, writer): (Pin<'_>, MutexGuard<'_, ()>),
+    mark: Option<HeldMark>,
+) -> Result<bool, ShardError> {
+    let path = shard.path.clone();
+    drop(shard);
+    let draft = path.join(DRAFT);
+    let replaced = store.open.replace(slot.id, || {
+        store.probe.at(Step::Replace)?;
+        let (file, target) = (draft.join(DATA), path.join(DATA));
+        // The link keeps the old file alive. Otherwise the rename would free all of it while no shard can be opened.
+        let _ = fs::hard_link(&target, draft.join(OLD));
+        fs::rename(&file, &target).map_err(directory::io_error("rename", &file))?;
+        store.probe.at(Step::Replaced)?;
+        directory::sync(&path)?;
+        store.open.marks.set(slot.id, mark);
+        Ok(())
+    })?;
+    drop(writer);
+    if !replaced {
+        return remove(&path).map(|()| false);
+    }
+    directory::delete_gradually(&draft, &store.config, |pause| {
+        slot.note_progress();
+        if !store.cancel.is_cancelled() {
+            thread::sleep(pause);
+        }
+    })?;
+    Ok(true)
+}

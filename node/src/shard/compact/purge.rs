@@ -1,0 +1,154 @@
+//! A purge frees the space and the series of deleted values, in hot and in finished shards.
+//!
+//! It first looks for covered values: in the outline, then among the series keys, and then in the blocks of the series
+//! that a deletion applies to ([`sieve`]). If there are any, it copies the shard into a new file ([`draft`]): first the
+//! [`runs`], while folds continue, and then the [`tables`] of series, while folds wait. All deletions that are pending at
+//! that time share the copy.
+//!
+//! Invariants: a purge changes no answer, because reads already hide what it removes. It raises the shard's mark only
+//! after the covered values are gone, so the purge after a crash simply begins again. A shard without covered values is not
+//! written, and a shard that was closed is closed again. Series keep their ids, so blocks without covered values are copied
+//! as they are.
+
+mod runs;
+mod sieve;
+mod tables;
+
+use std::{sync::MutexGuard, time::Duration};
+
+use quorate_protocol::{deletion::Deletion, point::key::escape_measurement};
+
+use self::{runs::RunCopier, sieve::Sieve};
+use super::{cursor::CursorError, draft};
+use crate::shard::{
+    Inner,
+    build::work::Work,
+    deletions::{HeldMark, ShardDeletions, Unpurged},
+    error::ShardError,
+    format::series,
+    store::{outline::Outline, slot::Slot},
+};
+
+/// The most rounds in which a purge copies runs while folds add new ones. It copies the rest while folds wait.
+const ROUNDS: usize = 8;
+/// After a purge, the shard rests for this many times as long as the purge took. A stream of deletions thus shares
+/// few rewrites, however large the shard is.
+const REST: u32 = 4;
+const LONGEST_REST: Duration = Duration::from_secs(600);
+/// The rest after a failure, such as a full disk.
+const REST_AFTER_FAILURE: Duration = Duration::from_secs(60);
+
+/// How long a shard waits for its next purge.
+pub(super) fn rest(took: Duration, has_failed: bool) -> Duration {
+    let rest = took.saturating_mul(REST).min(LONGEST_REST);
+    if has_failed { rest.max(REST_AFTER_FAILURE) } else { rest }
+}
+
+impl Inner {
+    /// Whether a shard may hold covered values, and can be purged. A damaged shard waits for its repair.
+    pub(in crate::shard) fn needs_purge(&self, slot: &Slot) -> bool {
+        let Ok(Some(deletions)) = self.deletions(slot.id) else { return false };
+        self.open.marks.has_pending(slot.id, &deletions)
+            && slot.poisoned().is_none()
+            && !slot.is_unread()
+            && !slot.has_damaged_blocks()
+    }
+
+    /// Purges a shard of all deletions that the node knows, unless another compaction of the shard is running. Returns
+    /// whether it has rewritten the shard.
+    pub(in crate::shard) fn purge(&self, slot: &Slot) -> Result<bool, ShardError> {
+        let Some(_right) = slot.try_begin_merge()? else { return Ok(false) };
+        let Ok(Some(deletions)) = self.deletions(slot.id) else { return Ok(false) };
+        let was_open = self.open.is_open(slot.id);
+        let is_rewritten = purge(self, slot, &deletions)?;
+        if is_rewritten {
+            metrics::counter!("quorate_shard_purges_total").increment(1);
+            slot.set_unpurged(Unpurged::default());
+            self.note_changed(slot)?;
+            slot.set_unmerged();
+        }
+        if !was_open && slot.fresh().first().is_none() {
+            self.open.close_idle(slot.id);
+        }
+        Ok(is_rewritten)
+    }
+}
+
+fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool, ShardError> {
+    let mark = deletions.mark().map(HeldMark::new);
+    // A running fold may not know these deletions. Every fold that begins after this lock does.
+    let writer = slot.lock_writes()?;
+    let pending = pending(store, slot, deletions);
+    let pinned = if pending.set.is_empty() { None } else { store.open.pin(slot.id)? };
+    let Some(shard) = pinned else {
+        store.open.marks.set(slot.id, mark);
+        return Ok(false);
+    };
+    let runs = shard.state()?.runs;
+    let next = shard
+        .env
+        .read(|txn, tables| series::next_id(txn, tables).map_err(|error| shard.env.wrap(error)))?;
+    drop(writer);
+
+    let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
+    let sieve = Sieve::new(work, &pending, next)?;
+    let written = sieve.examine(&runs).and_then(|found| {
+        slot.set_unpurged(found);
+        (found != Unpurged::default()).then(|| write(work, slot, &sieve)).transpose()
+    });
+    match written {
+        Ok(Some(writer)) => draft::install((store, slot), (shard, writer), mark),
+        Ok(None) => {
+            store.open.marks.set(slot.id, mark);
+            Ok(false)
+        }
+        Err(error) => draft::abandon(work, error).map(|()| false),
+    }
+}
+
+/// The deletions that a shard is not purged of, without those that its outline rules out.
+fn pending(store: &Inner, slot: &Slot, all: &ShardDeletions) -> ShardDeletions {
+    let (purged, outline) = (store.open.marks.purged(slot.id, all), store.open.outline(slot.id));
+    let may_cover = |deletion: &Deletion| {
+        all.is_reached_by(deletion) && outline.as_ref().is_none_or(|it| reaches(deletion, it))
+    };
+    ShardDeletions { set: all.set.subset(purged, may_cover).into(), ..all.clone() }
+}
+
+fn reaches(deletion: &Deletion, outline: &Outline) -> bool {
+    let predicate = deletion.predicate();
+    let may_have = |name: &bytes::Bytes| {
+        let mut escaped = Vec::new();
+        escape_measurement(&mut escaped, name);
+        outline.first_key(Some(&escaped)) != Some(None)
+    };
+    outline.overlaps(&(predicate.from..predicate.to))
+        && predicate.measurement.as_ref().is_none_or(may_have)
+}
+
+/// Writes the shard without its covered values into a draft. Returns the write lock, which keeps the draft complete.
+fn write<'a>(
+    source: Work<'_>,
+    slot: &'a Slot,
+    sieve: &Sieve<'_>,
+) -> Result<MutexGuard<'a, ()>, CursorError> {
+    // The copy would give damaged tables a valid checksum.
+    source.shard.check_again()?;
+    let draft = draft::create(source.shard)?;
+    let work = Work { draft: true, ..Work::new(source.store, slot, &draft) };
+    let mut copier = RunCopier::new(source.shard, sieve);
+    for _ in 0..ROUNDS {
+        let state = source.shard.state()?;
+        if !copier.catch_up(Work { long: Some(&state.runs), ..work }, &state)? {
+            break;
+        }
+    }
+    let writer = slot.lock_writes()?;
+    let (work, state) = (work.urgently(), source.shard.state()?);
+    copier.catch_up(work, &state)?;
+    tables::copy(source.shard, work, &copier.emptied_series())?;
+    copier.finish(work, state)?;
+    drop(draft);
+    draft::sync(source)?;
+    Ok(writer)
+}

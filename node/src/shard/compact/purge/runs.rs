@@ -1,0 +1,167 @@
+//! Copies the runs of a shard into a draft, without their covered values.
+//!
+//! Invariants: each run becomes one run with the same density and version table, or none if nothing remains of it. A block
+//! without covered values is copied as it is. The stored digests of a dense run lose exactly the values that the run loses.
+//! The copy takes at most three quarters of the space that was free when it began, so that writes still find room.
+
+use std::{collections::BTreeSet, io};
+
+use super::sieve::{Caught, Sieve, block_keys, note_alive, parse, read_block};
+use crate::shard::{
+    build::{
+        assemble::{Assembler, EncodedGroup, Limits},
+        source::{Source, Sources},
+        work::Work,
+        writer::{self, Writer},
+    },
+    compact::cursor::CursorError,
+    error::ShardError,
+    fault::Step,
+    format::{
+        block::Density,
+        directory::io_error,
+        index::set::IdSet,
+        state::{self, Run, StateRecord},
+    },
+    read::digest::stored::{self, Buckets},
+    store::handle::OpenShard,
+    write::gather::add_merged,
+};
+
+/// Copies the runs of one shard, in several rounds if folds add new ones.
+pub(super) struct RunCopier<'a> {
+    source: &'a OpenShard,
+    sieve: &'a Sieve<'a>,
+    /// The ids of the source's runs that were copied.
+    copied: BTreeSet<u32>,
+    /// The runs of the draft.
+    runs: Vec<Run>,
+    /// The series that have rows in the draft.
+    alive: IdSet,
+    /// The record of the stored digests for the draft.
+    digests: Option<Vec<u8>>,
+    /// The bytes that blocks may still take on the disk.
+    room: u64,
+}
+
+impl<'a> RunCopier<'a> {
+    pub(super) fn new(source: &'a OpenShard, sieve: &'a Sieve<'a>) -> Self {
+        let free = rustix::fs::statvfs(&source.path)
+            .map_or(u64::MAX, |disk| disk.f_bavail.saturating_mul(disk.f_frsize));
+        let (copied, runs, alive) = Default::default();
+        Self { source, sieve, copied, runs, alive, digests: None, room: free / 4 * 3 }
+    }
+
+    /// Copies the runs of a state that were not copied yet, and returns whether there were any. No run of an earlier
+    /// call may have been merged since.
+    pub(super) fn catch_up(
+        &mut self,
+        work: Work<'_>,
+        state: &StateRecord,
+    ) -> Result<bool, CursorError> {
+        let before = self.copied.len();
+        for run in &state.runs {
+            if self.copied.insert(run.id) {
+                self.copy(work, run)?;
+            }
+        }
+        Ok(self.copied.len() > before)
+    }
+
+    fn copy(&mut self, work: Work<'_>, run: &Run) -> Result<(), CursorError> {
+        let versions = self.source.versions(run.id)?;
+        let density = if run.dense { Density::Dense } else { Density::Cheap };
+        let table = versions.as_ref().map(|table| table.versions().to_vec());
+        let mut writer = Writer::new(work, density, table);
+        let mut buckets = Buckets::read(self.source, run)?;
+        for key in block_keys(self.source, run)? {
+            let block = read_block(self.source, key)?;
+            let view = parse(&block, versions.as_ref())?;
+            let written = writer.bytes();
+            let caught = self.sieve.sift(&block, &view, versions.as_ref())?;
+            note_alive(&mut self.alive, &view, caught.as_ref());
+            if let Some(caught) = caught {
+                buckets = buckets.and_then(|buckets| without(buckets, &caught));
+                add_rest(work, &mut writer, caught)?;
+            } else {
+                let (series, times, rows) = (key.series, view.time_range(), view.rows());
+                writer.push(key.start, EncodedGroup { series, times, rows, bytes: block.bytes })?;
+            }
+            self.take_room(writer.bytes() - written)?;
+        }
+        let finished = writer.finish()?;
+        work.commit(Step::Commit, |txn, tables| {
+            writer::store(&work, txn, tables, &finished.blocks)
+        })?;
+        work.at(Step::Committed)?;
+        if let (Some(buckets), Some(new)) = (buckets, &finished.run) {
+            self.digests = Some(buckets.encode(new));
+        }
+        self.runs.extend(finished.run);
+        Ok(())
+    }
+
+    fn take_room(&mut self, bytes: u64) -> Result<(), ShardError> {
+        let is_full = || {
+            io_error("find room for a purged copy of", &self.source.path)(
+                io::ErrorKind::StorageFull.into(),
+            )
+        };
+        self.room = self.room.checked_sub(bytes).ok_or_else(is_full)?;
+        Ok(())
+    }
+
+    /// The series that a deletion applies to and that have no rows left.
+    pub(super) fn emptied_series(&self) -> IdSet {
+        self.sieve.emptied(&self.alive)
+    }
+
+    /// Makes the runs live in the draft. `state` is the source's, with all of its runs copied.
+    pub(super) fn finish(self, work: Work<'_>, state: StateRecord) -> Result<(), ShardError> {
+        let record = StateRecord { runs: self.runs, ..state }.encode();
+        work.commit(Step::Commit, |txn, [.., states]| {
+            if let Some(digests) = &self.digests {
+                states.put(txn, stored::KEY, digests)?;
+            }
+            states.put(txn, state::KEY, &record)
+        })?;
+        work.at(Step::Committed)
+    }
+}
+
+/// Writes the rows that remain of a block.
+fn add_rest(
+    work: Work<'_>,
+    writer: &mut Writer<'_>,
+    Caught { mut block, cuts }: Caught,
+) -> Result<(), ShardError> {
+    let limits = Limits::dense(&work.store.config);
+    let (mut assembler, mut sources) =
+        (Assembler::new(writer.encoder(), limits), Sources::default());
+    let spans = std::mem::take(&mut block.spans);
+    let whole = sources.add(Source::of_block(block));
+    let mut cuts = cuts.into_iter().peekable();
+    for span in spans {
+        assembler.begin(&mut sources, span.series)?;
+        match cuts.next_if(|cut| cut.series == span.series) {
+            Some(cut) => add_merged(&mut sources, &mut assembler, cut.rest)?,
+            None => assembler.add(&mut sources, whole, span.rows)?,
+        }
+    }
+    writer.append(assembler.finish(&mut sources)?)?;
+    // The writer does this after each transaction, but deleted rows cause none.
+    work.check_cancelled()?;
+    work.yield_cpu();
+    if let Some(busy) = work.long {
+        work.store.merge_small_runs_first(&work, busy);
+    }
+    Ok(())
+}
+
+/// The digests of a run without the values that a block loses.
+fn without(mut buckets: Buckets, Caught { block, cuts }: &Caught) -> Option<Buckets> {
+    for cut in cuts {
+        buckets.replace(&cut.key, &block.rows_of(block.span_of(cut.series)?), &cut.rest)?;
+    }
+    Some(buckets)
+}

@@ -1,0 +1,183 @@
+//! The deletions that apply to a shard, and how far each shard has been purged of them.
+//!
+//! The store keeps no deletions itself. It asks the node's map at the start of every read and of every new run, so it
+//! knows a deletion from the moment at which the map shows it.
+//!
+//! Invariants: no live run of a shard has a value that a deletion up to the shard's [`Mark`] covers. Reads filter stored
+//! rows by the later deletions, and fresh rows by all. Folds and ingests leave covered values out, and lower the mark
+//! first if they know less than it says. A purge ([`super::compact::purge`]) raises the mark. A mark belongs to one file,
+//! and losing it is harmless, so only the summary of a closed shard saves it.
+
+use std::{
+    collections::BTreeMap,
+    ops::Range,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use quorate_protocol::{
+    deletion::{Cover, Deletion, Deletions},
+    id::{DeletionId, PolicyId, ShardId},
+};
+
+use super::{Inner, ShardGone, ShardStore, format::summary::Mark};
+
+/// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer in the map, because
+/// the deletions of such a shard may be forgotten.
+pub(crate) type DeletionSource =
+    Box<dyn Fn(ShardId) -> Result<Option<ShardDeletions>, ShardGone> + Send + Sync>;
+
+/// The deletions of a database, and the place of one shard in that database.
+#[derive(Clone, Debug)]
+pub(crate) struct ShardDeletions {
+    pub(crate) set: Arc<Deletions>,
+    pub(crate) policy: PolicyId,
+    /// The times of the shard's group.
+    pub(crate) times: Range<i64>,
+}
+
+impl ShardDeletions {
+    /// The deletions that apply to the series with this key.
+    pub(super) fn cover(&self, key: &[u8]) -> Cover<'_> {
+        self.set.cover(self.policy, key)
+    }
+
+    /// Whether a deletion can cover a value of the shard.
+    pub(super) fn is_reached_by(&self, deletion: &Deletion) -> bool {
+        deletion.predicate().overlaps(self.policy, self.times.start, self.times.end)
+    }
+
+    /// The deletions after `purged` that can cover a value of the shard.
+    pub(super) fn pending(&self, purged: DeletionId) -> impl Iterator<Item = &Deletion> {
+        self.set.after(purged).map(|(deletion, _)| deletion).filter(|it| self.is_reached_by(it))
+    }
+
+    /// The mark of a shard that is purged of all these deletions up to `id`.
+    pub(super) fn mark_at(&self, id: DeletionId) -> Option<Mark> {
+        let last = self.set.iter().rfind(|deletion| deletion.id <= id)?;
+        Some(Mark { id: last.id, at_ns: last.at_ns })
+    }
+
+    /// The mark of a shard that is purged of all these deletions.
+    pub(super) fn mark(&self) -> Option<Mark> {
+        self.mark_at(self.set.newest())
+    }
+}
+
+/// The deleted data that a shard still holds.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Unpurged {
+    /// The series that have no value left.
+    pub(crate) series: u64,
+    /// The share of the blocks that deleted values take, in bytes.
+    pub(crate) bytes: u64,
+}
+
+/// A mark, and whether it is known to speak of this cluster's deletions.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HeldMark {
+    pub(super) mark: Mark,
+    /// A saved mark counts only once the map has shown its very deletion. A cluster that was recovered without a majority
+    /// may have given the id to another one.
+    is_confirmed: bool,
+}
+
+impl HeldMark {
+    pub(super) const fn new(mark: Mark) -> Self {
+        Self { mark, is_confirmed: true }
+    }
+
+    pub(super) const fn saved(mark: Mark) -> Self {
+        Self { mark, is_confirmed: false }
+    }
+
+    fn purged(&mut self, deletions: &ShardDeletions) -> DeletionId {
+        let Mark { id, at_ns } = self.mark;
+        self.is_confirmed =
+            self.is_confirmed || deletions.set.get(id).is_some_and(|it| it.at_ns == at_ns);
+        if self.is_confirmed { id } else { DeletionId(0) }
+    }
+}
+
+/// The marks of all shards.
+#[derive(Debug, Default)]
+pub(super) struct PurgeMarks(Mutex<BTreeMap<ShardId, HeldMark>>);
+
+impl PurgeMarks {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, HeldMark>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn get(&self, shard: ShardId) -> Option<HeldMark> {
+        self.lock().get(&shard).copied()
+    }
+
+    pub(super) fn set(&self, shard: ShardId, mark: Option<HeldMark>) {
+        put(&mut self.lock(), shard, mark);
+    }
+
+    /// The last deletion that the shard is purged of, or 0. A read must ask this before its transaction begins, and while
+    /// it has the shard pinned.
+    pub(super) fn purged(&self, shard: ShardId, deletions: &ShardDeletions) -> DeletionId {
+        purged(&mut self.lock(), shard, deletions)
+    }
+
+    /// Whether a deletion is pending for the shard. If none is, the mark passes the deletions of other times and policies,
+    /// so that reads need not look at those again.
+    pub(super) fn has_pending(&self, shard: ShardId, deletions: &ShardDeletions) -> bool {
+        let mut marks = self.lock();
+        let purged = purged(&mut marks, shard, deletions);
+        let has_pending = deletions.pending(purged).next().is_some();
+        if !has_pending && purged < deletions.set.newest() {
+            put(&mut marks, shard, deletions.mark().map(HeldMark::new));
+        }
+        has_pending
+    }
+}
+
+fn purged(
+    marks: &mut BTreeMap<ShardId, HeldMark>,
+    shard: ShardId,
+    deletions: &ShardDeletions,
+) -> DeletionId {
+    marks.get_mut(&shard).map_or(DeletionId(0), |mark| mark.purged(deletions))
+}
+
+fn put(marks: &mut BTreeMap<ShardId, HeldMark>, shard: ShardId, mark: Option<HeldMark>) {
+    match mark {
+        Some(mark) => marks.insert(shard, mark),
+        None => marks.remove(&shard),
+    };
+}
+
+impl ShardStore {
+    /// Tells the store where it finds the deletions of its shards. Only the first call counts.
+    pub(crate) fn apply_deletions(&self, source: DeletionSource) {
+        self.inner.deletion_source.get_or_init(|| source);
+    }
+
+    /// What a purge is going to free in a shard, or `None` if no deletion is pending. The numbers are 0 until the purge
+    /// has examined the shard. It does no I/O.
+    pub(crate) fn unpurged(&self, shard: ShardId) -> Option<Unpurged> {
+        let slot = self.inner.slot(shard).filter(|slot| slot.stored().runs > 0)?;
+        let deletions = self.inner.deletions(shard).ok()??;
+        self.inner.open.marks.has_pending(shard, &deletions).then(|| slot.unpurged())
+    }
+}
+
+impl Inner {
+    /// The deletions of a shard's database, if it has any.
+    pub(super) fn deletions(&self, shard: ShardId) -> Result<Option<ShardDeletions>, ShardGone> {
+        self.deletion_source.get().map_or(Ok(None), |source| source(shard))
+    }
+
+    /// The deletions that a new run must leave out. The caller holds the shard's write lock. After a start the map may be
+    /// behind the mark, which then falls back to the last deletion that the run respects.
+    pub(super) fn deletions_for_run(&self, shard: ShardId) -> Option<ShardDeletions> {
+        // The lock comes first, so that no read confirms the mark by a newer map than this one.
+        let mut marks = self.open.marks.lock();
+        let deletions = self.deletions(shard).ok().flatten();
+        let mark = deletions.as_ref().and_then(|it| it.mark_at(purged(&mut marks, shard, it)));
+        put(&mut marks, shard, mark.map(HeldMark::new));
+        deletions
+    }
+}

@@ -1,0 +1,64 @@
+//! Finds the series that still have a value, in a shard that holds deleted values.
+//!
+//! Invariants: a stored series that no pending deletion applies to counts without a look at its rows. Any other series is
+//! read from its newest row on, up to the first value that is not deleted.
+
+use bytes::Bytes;
+use quorate_protocol::id::Sequence;
+
+use crate::shard::read::{
+    access::Access,
+    paged::Ready,
+    scanner::{Consumer, Piece, Scanner},
+    scope::Scope,
+};
+
+/// Collects the keys of the series that have a value.
+#[derive(Default)]
+pub(super) struct Survivors {
+    /// The current series, until it is known to have a value.
+    current: Option<Bytes>,
+    /// The keys that the caller has not taken yet, ascending.
+    pub(super) keys: Vec<Bytes>,
+}
+
+/// Begins to find the wanted series that have a value. Returns `None` if deletions have emptied none of them.
+pub(super) fn begin(access: &Access, scope: &Scope) -> Option<Scanner<Survivors>> {
+    let (deletions, slot) = (access.deletions.as_ref()?, access.slot.as_ref()?);
+    // Fresh batches are looked at first, because a concurrent fold moves rows from them into the runs. A batch of a later
+    // version than all deletions was not acknowledged before any of them.
+    let (last, fresh) = {
+        let fresh = slot.fresh();
+        (fresh.last(), fresh.behind(Sequence(0)))
+    };
+    let is_emptied =
+        fresh.iter().any(|it| it.batch.header().part.version <= deletions.set.version())
+            || access.pending().is_some_and(|pending| pending.concerns(scope));
+    is_emptied.then(|| {
+        let (newest_first, may_stop, wants_one_row, needs_versions) = (true, true, true, false);
+        let scope =
+            Scope { newest_first, may_stop, wants_one_row, needs_versions, ..scope.clone() };
+        Scanner::new(access, scope, (last, None), Survivors::default())
+    })
+}
+
+impl Consumer for Survivors {
+    type Item = Bytes;
+
+    fn begin(&mut self, key: Bytes) -> bool {
+        self.current = Some(key);
+        false
+    }
+
+    fn take_undeleted(&mut self) -> bool {
+        self.keys.extend(self.current.take());
+        true
+    }
+
+    fn take(&mut self, _: Piece, _: &mut Ready<Bytes>) -> bool {
+        self.keys.extend(self.current.take());
+        false
+    }
+
+    fn end(&mut self, _: &mut Ready<Bytes>) {}
+}
