@@ -1,7 +1,10 @@
 //! Repair: makes this node's copy of a shard include everything that the other owners have.
 //!
-//! Rows are never removed from a live shard, and they carry versions. So the union of two copies is always right, and a
-//! repair need not know which copy is ahead. Invariants: the node that may lack rows pulls them. A repair keeps no
+//! Rows carry versions, and only a deletion removes them. Every owner hides deleted values from digests and pulls, and
+//! leaves them out of what it ingests. So the union of two copies is always right, and a repair need not know which copy is
+//! ahead, or how far each is purged.
+//!
+//! Invariants: the node that may lack rows pulls them. A repair keeps no
 //! state on the other node, so an interrupted repair starts again and fetches what is still missing. At most
 //! [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
 //!

@@ -125,15 +125,17 @@ async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(
     if early > 0 { Err(AgreeError::Early(early)) } else { Ok(()) }
 }
 
-/// Fetches a region until this copy has the `had` values that the other owner had. Returns the number of rows that are
+/// Fetches a region until this copy has the `had` values that the other owner had, or as many as it has now. Returns the number of rows that are
 /// ahead of this node's clock.
 async fn fetch(source: &Source<'_>, region: Region, had: u64) -> Result<u64, AgreeError> {
     // Another version of a value may have won meanwhile.
-    let request = digests(source, region, (0, 1), Version(u64::MAX));
+    let request = || digests(source, region, (0, 1), Version(u64::MAX));
     for _ in 0..TRIES {
         let early = source.fetch(region).await?;
-        let here = source.repairs.replicas.compare_of(request).await.map_err(AgreeError::Here)?;
-        if early > 0 || values(&here) >= had {
+        let here = source.repairs.replicas.compare_of(request()).await.map_err(AgreeError::Here)?;
+        // A deletion may have taken values from both copies meanwhile. The other owner answers by a map that has it.
+        let here = values(&here);
+        if early > 0 || here >= had || here >= values(&ask(source, request()).await?) {
             return Ok(early);
         }
     }

@@ -2,7 +2,7 @@
 //! differ.
 //!
 //! With three owners, comparing all pairs in both directions reads eight copies. This pass reads each copy once.
-//! Invariants: it begins after the fences of all participants. Copies only grow, so owners that have had the same
+//! Invariants: it begins after the fences of all participants. Copies lose only deleted values, so owners that have had the same
 //! digest since then each have everything that any of them had at its fence. The result covers every other time at
 //! which one of them had a row.
 
