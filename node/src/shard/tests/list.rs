@@ -19,7 +19,7 @@ use super::{
 use crate::shard::{Config, ShardStore};
 
 /// The names of a list, and the number of its pages.
-fn list(
+pub(super) fn list(
     store: &ShardStore,
     series: (Option<Bytes>, Matcher),
     listed: &Listed,
@@ -113,7 +113,7 @@ proptest! {
         for (points, event) in &writes {
             journal.append(&store, SHARD, batch(points));
             match event {
-                Event::Nothing => {}
+                Event::Nothing | Event::Purge => {}
                 Event::Dense => now(store.densify(SHARD)).unwrap(),
                 Event::Fold | Event::Merge | Event::Reopen => fold(&store, SHARD).unwrap(),
             }

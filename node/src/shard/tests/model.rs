@@ -13,12 +13,17 @@ use quorate_protocol::{
         Value,
         key::{measurement_of, tags_of},
     },
+    select::{Listed, Matcher},
 };
 
 use tempfile::TempDir;
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::support::*;
+use super::{
+    list::list,
+    rules::{Map, Rule, purge, rule},
+    support::*,
+};
 use crate::shard::{
     BucketDigest, Config, DigestFilter, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
 };
@@ -122,6 +127,9 @@ enum Op {
     Settle(u64),
     /// The dense pass.
     Dense(u64),
+    /// A deletion or the drop of a field, in all shards.
+    Delete(Rule),
+    Purge(u64),
     Digest(u64, u64),
     /// Closes and opens the store, and replays the journal from some point before the released record.
     Reopen(u64),
@@ -168,6 +176,8 @@ fn op(shape: Shape) -> impl Strategy<Value = Op> {
         1 => Just(Op::FoldAll),
         2 => shard.clone().prop_map(Op::Settle),
         1 => shard.clone().prop_map(Op::Dense),
+        1 => rule(shape.series, shape.times, shape.versions).prop_map(Op::Delete),
+        2 => shard.clone().prop_map(Op::Purge),
         1 => (shard.clone(), 1_u64..9).prop_map(|(shard, every)| Op::Digest(shard, every)),
         1 => (0_u64..40).prop_map(Op::Reopen),
         1 => (shard.clone(), any::<prop::sample::Index>())
@@ -242,6 +252,8 @@ struct World {
     journal: Journal,
     models: BTreeMap<ShardId, Content>,
     dropped: BTreeSet<ShardId>,
+    map: Map,
+    rules: Vec<Rule>,
     /// The highest version of any batch.
     highest: Version,
     /// Whether the store was offered a record. Before that, it releases nothing.
@@ -251,7 +263,8 @@ struct World {
 impl World {
     fn new(config: Config) -> Self {
         let dir = scratch();
-        let store = open(config, dir.path());
+        let map = Map::default();
+        let store = map.serve(open(config, dir.path()));
         Self {
             dir,
             config,
@@ -259,6 +272,8 @@ impl World {
             journal: Journal::default(),
             models: BTreeMap::new(),
             dropped: BTreeSet::new(),
+            map,
+            rules: Vec::new(),
             highest: Version(0),
             offered: false,
         }
@@ -273,9 +288,37 @@ impl World {
         } else {
             add_batch(self.models.entry(shard).or_default(), &batch);
             self.journal.append(&self.store, shard, batch);
+            self.apply_rules();
         }
         self.highest = self.highest.max(Version(version));
         self.offered = true;
+    }
+
+    fn delete(&mut self, rule: Rule) {
+        self.map.delete(&rule);
+        self.rules.push(rule);
+        self.apply_rules();
+    }
+
+    fn apply_rules(&mut self) {
+        for model in self.models.values_mut() {
+            model.retain(|(key, time, field), (version, _)| {
+                !self.rules.iter().any(|rule| rule.covers(key, field.0 as u8 - 1, *time, version.0))
+            });
+        }
+    }
+
+    fn purge(&self, shard: ShardId) {
+        purge(&self.store, shard).unwrap();
+        assert_eq!(self.store.unpurged(shard), None);
+    }
+
+    /// The keys of the series that have a value.
+    fn series(&self, shard: ShardId) -> Vec<Bytes> {
+        let mut keys: Vec<Bytes> =
+            self.models[&shard].keys().map(|(key, ..)| key.clone()).collect();
+        keys.dedup();
+        keys
     }
 
     fn again(&mut self, which: usize) {
@@ -300,7 +343,7 @@ impl World {
     fn reopen(mut self, less: u64) -> Self {
         let released = self.store.applied_through();
         drop(self.store);
-        self.store = open(self.config, self.dir.path());
+        self.store = self.map.serve(open(self.config, self.dir.path()));
         let from = Sequence(released.0.saturating_sub(less));
         self.journal.replay(&self.store, from);
         self.offered = from.0 < self.journal.records.len() as u64;
@@ -326,6 +369,7 @@ impl World {
             add_rows(&mut found, &item.key, &item.rows);
             fold(&self.store, shard).unwrap();
             settle(&self.store, shard).unwrap();
+            self.purge(shard);
             now(self.store.densify(shard)).unwrap();
         }
         found
@@ -343,6 +387,8 @@ impl World {
         for (shard, model) in &self.models {
             assert_content(&scan(&self.store, *shard), model);
             self.digest(*shard, 1000);
+            // A single bucket comes from the stored digests, where the shard has them.
+            self.digest(*shard, 0);
             let report = self.store.verify(*shard).unwrap();
             assert!(report.is_good(), "{:?}", report.problems);
         }
@@ -383,6 +429,8 @@ fn run_case(shape: Shape, ops: Vec<Op>) {
             Op::Dense(shard) if world.live(id(shard)) => {
                 now(world.store.densify(id(shard))).unwrap();
             }
+            Op::Delete(rule) => world.delete(rule),
+            Op::Purge(shard) => world.purge(id(shard)),
             Op::Digest(shard, every) if world.live(id(shard)) => world.digest(id(shard), every),
             Op::Reopen(less) => world = world.reopen(less),
             Op::Drop(shard) => world.drop_shard(id(shard)),
@@ -400,6 +448,17 @@ fn run_case(shape: Shape, ops: Vec<Op>) {
     world.check();
     world.fold_all();
     world.models.keys().for_each(|shard| settle(&world.store, *shard).unwrap());
+    for shard in world.models.keys().copied() {
+        let listed = || {
+            let all = (None, Matcher::All(Vec::new()));
+            list(&world.store, all, &Listed::Series, None, usize::MAX).0
+        };
+        let series = world.series(shard);
+        assert!(shard != SHARD || listed() == series);
+        world.purge(shard);
+        assert!(shard != SHARD || listed() == series);
+        assert_eq!(world.store.series(shard), series.len() as u64);
+    }
     world.check();
     world.reopen(0).check();
 }

@@ -15,6 +15,7 @@ use quorate_protocol::{
     point::{Point, Value},
 };
 
+use super::rules::{Map, Rule, host, purge, rule};
 use crate::{
     executor::Executor,
     shard::{Config, ShardStore},
@@ -71,13 +72,8 @@ impl Cell {
     }
 
     fn point(&self) -> Point {
-        let host = match self.series % 5 {
-            0 => format!("{:0>600}", self.series),
-            1 => format!("a b,{}", self.series),
-            _ => format!("{}", self.series),
-        };
         let name = if self.series.is_multiple_of(2) { "cpu" } else { "cpu load" };
-        let mut builder = Point::builder(name).tag("host", host);
+        let mut builder = Point::builder(name).tag("host", host(self.series));
         if self.series.is_multiple_of(3) {
             builder = builder.tag("rack", format!("r{}", self.series % 4));
         }
@@ -134,6 +130,26 @@ pub(in crate::shard) fn winners(writes: &[Write]) -> Winners {
     winners
 }
 
+/// Deletions, each with the number of the write that it follows. Half of the cases have none.
+pub(in crate::shard) fn deletions() -> impl Strategy<Value = Vec<(usize, Rule)>> {
+    prop_oneof![Just(Vec::new()), prop::collection::vec((any::<usize>(), rule(12, 9, 5)), 1..4)]
+}
+
+/// The writes without the cells that a deletion covers, whenever they arrive.
+pub(in crate::shard) fn surviving(writes: &[Write], deletions: &[(usize, Rule)]) -> Vec<Write> {
+    let mut writes = writes.to_vec();
+    for (version, cells) in &mut writes {
+        cells.retain(|cell| {
+            let point = cell.point();
+            !deletions
+                .iter()
+                .any(|(_, rule)| rule.covers(point.key(), cell.field, cell.time, *version))
+        });
+    }
+    writes.retain(|(_, cells)| !cells.is_empty());
+    writes
+}
+
 /// What happens to a store between two writes.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::shard) enum Event {
@@ -141,6 +157,7 @@ pub(in crate::shard) enum Event {
     Fold,
     Merge,
     Dense,
+    Purge,
     /// The store is closed and opened again, and all writes are replayed.
     Reopen,
 }
@@ -151,6 +168,7 @@ pub(in crate::shard) fn event() -> impl Strategy<Value = Event> {
         3 => Just(Event::Fold),
         2 => Just(Event::Merge),
         1 => Just(Event::Dense),
+        2 => Just(Event::Purge),
         1 => Just(Event::Reopen),
     ]
 }
@@ -166,13 +184,28 @@ pub(in crate::shard) fn store(
     writes: &[Write],
     events: &[Event],
 ) -> ShardStore {
-    let open = || ShardStore::open(config, dir, Executor::Inline).unwrap();
+    deleting_store(config, dir, writes, events, &[])
+}
+
+/// Like [`store`], with deletions between the writes and their events.
+pub(in crate::shard) fn deleting_store(
+    config: Config,
+    dir: &Path,
+    writes: &[Write],
+    events: &[Event],
+    deletions: &[(usize, Rule)],
+) -> ShardStore {
+    let map = Map::default();
+    let open = || map.serve(ShardStore::open(config, dir, Executor::Inline).unwrap());
     let mut store = open();
     let accept = |store: &ShardStore, at: usize, (version, cells): &Write| {
         store.accept(SHARD, Sequence(at as u64 + 1), batch(*version, cells)).unwrap();
     };
     for (at, write) in writes.iter().enumerate() {
         accept(&store, at, write);
+        for (_, rule) in deletions.iter().filter(|(after, _)| after % writes.len() == at) {
+            map.delete(rule);
+        }
         match events.get(at % events.len().max(1)) {
             None | Some(Event::Nothing) => {}
             Some(Event::Fold) => block_on(store.flush(SHARD)).unwrap(),
@@ -181,6 +214,9 @@ pub(in crate::shard) fn store(
                 block_on(store.settle(SHARD)).unwrap();
             }
             Some(Event::Dense) => block_on(store.densify(SHARD)).unwrap(),
+            Some(Event::Purge) => {
+                purge(&store, SHARD).unwrap();
+            }
             Some(Event::Reopen) => {
                 drop(store);
                 store = open();

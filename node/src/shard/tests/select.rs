@@ -161,12 +161,14 @@ proptest! {
     fn selections_equal_the_evaluation_of_whole_series(
         writes in prop::collection::vec((1_u64..6, cells()), 1..16),
         events in prop::collection::vec(event(), 1..12),
+        deletions in naive::deletions(),
         config in config(),
         reads in prop::collection::vec((selection(), any::<Option<u64>>(), 1_usize..400), 24),
     ) {
         let dir = scratch();
         let writes: Vec<_> = writes.into_iter().map(|(v, cells)| (v, once(cells))).collect();
-        let store = naive::store(config, dir.path(), &writes, &events);
+        let store = naive::deleting_store(config, dir.path(), &writes, &events, &deletions);
+        let writes = naive::surviving(&writes, &deletions);
         let model = model(writes.iter().map(|(version, cells)| naive::batch(*version, cells)));
         for (selection, seed, cut) in reads {
             // Statistics cut an answer at the start of a window, and rows at its first time.

@@ -21,6 +21,7 @@ use quorate_protocol::{
 };
 use tempfile::TempDir;
 
+use super::rules::host;
 use crate::{
     executor::Executor,
     shard::{
@@ -92,14 +93,8 @@ fn value(cell: &Cell) -> Value {
 /// Cells of one row, with ascending fields.
 fn point(cells: &[Cell]) -> Point {
     let Cell { series, time, .. } = cells[0];
-    // Some long keys, which are cut in the table of keys; some with escapes.
-    let host = match series % 5 {
-        0 => format!("{series:0>600}"),
-        1 => format!("a b,{series}"),
-        _ => format!("{series}"),
-    };
     let name = if series.is_multiple_of(2) { "cpu" } else { "cpu load" };
-    let builder = Point::builder(name).tag("host", host);
+    let builder = Point::builder(name).tag("host", host(series));
     let add =
         |builder: PointBuilder, cell: &Cell| builder.field(format!("f{}", cell.field), value(cell));
     cells.iter().fold(builder, add).at(time).unwrap()

@@ -72,13 +72,14 @@ proptest! {
     fn aggregates_equal_a_naive_model(
         writes in prop::collection::vec((1_u64..6, cells()), 1..12),
         events in prop::collection::vec(event(), 1..12),
+        deletions in naive::deletions(),
         every in 0_u64..12, from in -10_i64..10, len in 0_i64..20, field in 0_u8..7, all: bool,
         small: bool,
     ) {
         let dir = tempfile::tempdir().unwrap();
         let writes: Vec<_> = writes.into_iter().map(|(v, cells)| (v, once(cells))).collect();
-        let store = naive::store(if small { small_blocks() } else { tiny() }, dir.path(), &writes, &events);
-        let winners = naive::winners(&writes);
+        let store = naive::deleting_store(if small { small_blocks() } else { tiny() }, dir.path(), &writes, &events, &deletions);
+        let winners = naive::winners(&naive::surviving(&writes, &deletions));
         let scan = ScanFilter {
             measurement: (!all).then(|| "cpu load".into()),
             fields: if field == 6 { vec![] } else { vec![format!("f{field}").into()] },

@@ -49,10 +49,11 @@ proptest! {
         writes in prop::collection::vec((1_u64..6, cells()), 1..10),
         events in prop::collection::vec(event(), 1..10),
         others in prop::collection::vec(event(), 1..30),
+        deletions in naive::deletions(),
         every in 0_u64..12, from in -10_i64..10, len in 0_i64..20, up_to in 0_u64..7, seed: u64,
     ) {
         let writes: Vec<_> = writes.into_iter().map(|(v, cells)| (v, once(cells))).collect();
-        let winners = naive::winners(&writes);
+        let winners = naive::winners(&naive::surviving(&writes, &deletions));
         // The other replica gets everything in small pieces, in another order, some of it twice.
         let pieces = writes.iter().flat_map(|(version, cells)| {
             cells.chunks(5).map(|cells| (*version, cells.to_vec()))
@@ -64,8 +65,8 @@ proptest! {
         }
         pieces.extend(pieces.first().cloned());
         let (one, two) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let a = naive::store(tiny(), one.path(), &writes, &events);
-        let b = naive::store(small_blocks(), two.path(), &pieces, &others);
+        let a = naive::deleting_store(tiny(), one.path(), &writes, &events, &deletions);
+        let b = naive::deleting_store(small_blocks(), two.path(), &pieces, &others, &deletions);
         let part = DigestFilter {
             from, to: from + len, buckets: Windows::new(every), up_to: Version(up_to),
             ..DigestFilter::default()
