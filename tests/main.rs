@@ -22,6 +22,8 @@ mod crash;
 mod cut_off;
 mod damaged_shards;
 mod deleting;
+mod deletion_faults;
+mod deletion_rules;
 mod deploy;
 mod determinism;
 mod dev;

@@ -71,7 +71,9 @@ impl Core {
         if unique.len() != request.hint_for.len() {
             return Err(self.cx.failure(Code::Malformed, "hint_for names a node twice"));
         }
-        let snapshot = self.cx.snapshot_for(request.meta_index).await;
+        // A directory that was restored from a copy may have forgotten a deletion that counted on it.
+        let index = request.meta_index.max(self.membership.forgotten_index());
+        let snapshot = self.cx.snapshot_for(index).await;
         let snapshot = snapshot.map_err(|code| self.cx.failure(code, ""))?;
         let checked = self.replicas.checks.check_part(&snapshot, batch).await;
         let Checked { kept, covered } =

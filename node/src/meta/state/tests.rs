@@ -1,6 +1,7 @@
 //! What commands come to, alone and in any order.
 
 mod alter;
+mod deletions;
 mod delta;
 mod grants;
 mod grid;

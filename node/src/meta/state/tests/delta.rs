@@ -2,8 +2,9 @@
 
 use quorate_protocol::{
     change::Consent,
+    deletion::{DeletionRequest, Predicate},
     grant::{Access, GrantScope},
-    id::GroupId,
+    id::{GroupId, Version},
     map::{GroupDifferences, MapDelta, MapUpdate, apply_updates},
 };
 
@@ -67,6 +68,12 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
             .prop_map(|(shards, confirmed)| whole(&shards, &[1, 2, 3, 4, 5], confirmed)),
         1 => (1..7u64, 1..9u64).prop_map(|(node, shard)| lose(node, &[shard])),
         1 => (4..7u64).prop_map(|n| add_node(&format!("n{n}"), n.into())),
+        3 => (1..4u32, prop::option::of("[a-c]"), any::<bool>(), 0..9u64).prop_map(|(database, field, drops, nonce)| {
+            let (measurement, field) = (Some("m".into()), field.map(Bytes::from));
+            let predicate = Predicate { measurement, field, ..Predicate::default() };
+            let request = DeletionRequest { nonce: nonce.into(), database: DatabaseId(database), predicate, drops };
+            Change::Delete { request, version: Version(nonce) }
+        }),
         1 => Just(Change::ExpireGroups { grace_ns: 0 }),
         2 => (name(), rule(), -40 * DAY as i64..40 * DAY as i64)
             .prop_map(|(database, name, at)| Change::TruncateGroups { database, name, at }),
@@ -137,6 +144,9 @@ proptest! {
         other.grants = last.grants.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
         other.not_whole = last.not_whole.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
         other.tokens = last.tokens.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
+        for deletion in last.deletions.iter().flat_map(|set| set.iter()) {
+            other.insert_deletion(deletion.clone()).unwrap();
+        }
         prop_assert_eq!(MapDelta::between(first, &other), MapDelta::between(first, last));
         prop_assert_eq!(&MapDelta::between(&other, last).changes, &[]);
     }

@@ -12,8 +12,13 @@ use crate::{meta::feed::Feed, service::grants::visible};
 
 /// What somebody shall have of a map.
 fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {
-    let mut cut =
-        ClusterMap { grants: Vec::new(), not_whole: Vec::new(), tokens: Vec::new(), ..map.clone() };
+    let mut cut = ClusterMap {
+        grants: Vec::new(),
+        not_whole: Vec::new(),
+        tokens: Vec::new(),
+        deletions: Vec::new(),
+        ..map.clone()
+    };
     if !who.permits(Role::Admin)
         && let Some(limits) = map.limits(who.name())
     {

@@ -1,0 +1,105 @@
+//! Which deletions the map keeps, and what a drop does to the fields.
+
+use quorate_protocol::{
+    deletion::{Deletion, DeletionRequest, Predicate},
+    id::{FieldId, Version},
+    select::Condition,
+};
+
+use super::*;
+
+const DB: DatabaseId = DatabaseId(1);
+
+fn delete(nonce: u128, predicate: Predicate, drops: bool) -> Change {
+    let request = DeletionRequest { nonce, database: DB, predicate, drops };
+    Change::Delete { request, version: Version(nonce as u64) }
+}
+
+fn names(measurement: &'static str, field: Option<&'static str>) -> Predicate {
+    let (measurement, field) = (Some(measurement.into()), field.map(Bytes::from));
+    Predicate { measurement, field, ..Predicate::default() }
+}
+
+fn host(name: impl AsRef<[u8]>) -> Predicate {
+    Predicate { tags: Condition::tag("host", name), ..names("m", None) }
+}
+
+fn nonces(cluster: &Cluster) -> Vec<u128> {
+    cluster.map.deletions_in(DB).map(|deletion| deletion.request.nonce).collect()
+}
+
+fn newest(cluster: &Cluster) -> &Deletion {
+    cluster.map.deletions_in(DB).next_back().unwrap()
+}
+
+#[test]
+fn a_dropped_name_gets_another_type_and_a_repeated_drop_spares_it() {
+    let mut cluster = Cluster::new();
+    let register = |kind| Change::RegisterFields {
+        database: DB,
+        fields: vec![field("m", "a", kind), field("m", "b", kind)],
+    };
+    cluster.apply(register(FieldType::String));
+    assert_eq!(cluster.apply(delete(1, names("m", Some("a")), true)), Outcome::Done);
+    cluster.apply(register(FieldType::Float));
+    assert_eq!(cluster.apply(delete(1, names("m", Some("a")), true)), Outcome::Done);
+    let fields = &cluster.map.databases[0].measurements[0].fields;
+    let fields: Vec<_> = fields.iter().map(|field| (field.id.0, field.kind)).collect();
+    assert_eq!(fields, [(3, FieldType::Float), (2, FieldType::String)]);
+
+    cluster.apply(delete(2, names("m", None), true));
+    assert_eq!(cluster.map.databases[0].measurements, []);
+    assert_eq!(nonces(&cluster), [2]);
+    assert_eq!(newest(&cluster).retired, [1, 2, 3].map(FieldId), "also of the record it replaces");
+}
+
+#[test]
+fn a_record_replaces_only_those_that_it_includes() {
+    let mut cluster = Cluster::new();
+    cluster.apply(delete(1, host("a"), false));
+    cluster.apply(delete(2, host("b"), false));
+    cluster.apply(delete(9, host("c"), false));
+    cluster.apply(delete(3, Predicate { to: 5, ..names("m", None) }, false));
+    cluster.apply(delete(4, host("a"), false));
+    assert_eq!(nonces(&cluster), [2, 9, 3, 4]);
+    cluster.apply(delete(5, names("m", None), false));
+    assert_eq!(nonces(&cluster), [9, 5], "a higher version is not included");
+    cluster.apply(Change::DropDatabase { name: "db".to_owned() });
+    assert_eq!(cluster.map.deletions, []);
+    assert_eq!(cluster.refused(delete(6, host("a"), false)), Code::DatabaseNotFound);
+}
+
+#[test]
+fn a_record_stays_until_its_groups_are_gone_and_its_times_have_expired() {
+    let mut cluster = Cluster::new();
+    (cluster.policy().duration, cluster.policy().group_duration) = (10 * DAY, DAY);
+    let day = |n: u64| (n * DAY) as i64;
+    cluster.apply(groups(&[day(0), day(20)]));
+    cluster.at_ns = 5 * DAY;
+    cluster.apply(delete(1, Predicate { to: day(1), ..host("a") }, false));
+    cluster.apply(delete(2, Predicate { to: day(3), ..host("b") }, false));
+    cluster.apply(delete(3, host("c"), false));
+    cluster.apply(delete(4, Predicate { to: day(1), ..host("d") }, false));
+    cluster.apply(groups(&[day(40)]));
+    for (today, kept) in [(10, &[1, 2, 3, 4][..]), (11, &[2, 3, 4]), (30, &[3, 4]), (31, &[4])] {
+        cluster.at_ns = today * DAY;
+        cluster.apply(Change::ExpireGroups { grace_ns: 0 });
+        assert_eq!(nonces(&cluster), kept, "on day {today}");
+    }
+}
+
+#[test]
+fn at_the_limit_only_a_deletion_that_replaces_others_is_taken() {
+    let mut cluster = Cluster::new();
+    let large = |nonce: u8| delete(nonce.into(), host(vec![nonce; 1_000_000]), false);
+    for nonce in 1..=16 {
+        assert_eq!(cluster.apply(large(nonce)), Outcome::Done);
+    }
+    assert_eq!(cluster.refused(large(17)), Code::LimitExceeded);
+    assert_eq!(cluster.apply(delete(18, names("m", None), false)), Outcome::Done);
+    assert_eq!(cluster.apply(large(19)), Outcome::Done);
+    assert_eq!(cluster.refused(delete(20, host(vec![1; 2 << 20]), false)), Code::TooLarge);
+    assert_eq!(cluster.refused(delete(21, host("a"), true)), Code::Invalid);
+    let elsewhere = Predicate { policy: Some(PolicyId(9)), ..host("a") };
+    assert_eq!(cluster.refused(delete(22, elsewhere, false)), Code::PolicyNotFound);
+}
