@@ -42,6 +42,7 @@ messages! {
     Hello Welcome Ping Pong Cancel ReadClock ClockRead Write Written Deliver Delivered Mark Marked
     HintFate HintFated HandOn HandedOn MetaGet MetaState Propose Proposed Join Joined MetaWatch
     MetaSync MetaSynced MetaLog MetaLogEnd
+    Delete Deleted ListDeletions DeletionList ReadVersion VersionRead ListDrops DropList
     MetaChanged Grants GrantList Tokens TokenList Scan Rows Aggregate Aggregated Digest Digested Verify Verified
     Shards ShardList Follow Followed Compare Compared Pull Pulled Repair Repaired Fence Fenced
     Span Spanned Arrivals ArrivalList Select Selected List Names Gather Gathered

@@ -6,8 +6,12 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Consent, NewField, Outcome, PolicyChange, PolicySpec},
     code::Code,
+    deletion::{Deletion, DeletionRequest, Predicate},
     grant::{Access, ClientGrants, GrantScope},
-    id::{ClusterId, DatabaseId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
+    id::{
+        ClusterId, DatabaseId, DeletionId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId,
+        ShardId, Version,
+    },
     map::{
         ClusterMap, Database, DeleteReason, Field, Group, Measurement, NextIds, Node, NodeState,
         NotWhole, Policy, Shard, Tombstone, Truncation, TruncationState,
@@ -29,6 +33,12 @@ const HASH: TokenHash = [
     0x2b, 0xb8, 0x0d, 0x53, 0x7b, 0x1d, 0xa3, 0xe3, 0x8b, 0xd3, 0x03, 0x61, 0xaa, 0x85, 0x56, 0x86,
     0xbd, 0xe0, 0xea, 0xcd, 0x71, 0x62, 0xfe, 0xf6, 0xa2, 0x5f, 0xe9, 0x7b, 0xf5, 0x27, 0xa2, 0x5b,
 ];
+
+fn drop_of_load() -> DeletionRequest {
+    let (measurement, field) = (Some("cpu".into()), Some("load".into()));
+    let predicate = Predicate { measurement, field, ..Predicate::default() };
+    DeletionRequest { nonce: 7, database: DatabaseId(1), predicate, drops: true }
+}
 
 fn changes() -> Vec<(&'static str, Change)> {
     vec![
@@ -205,6 +215,7 @@ fn changes() -> Vec<(&'static str, Change)> {
             Change::AddOwners { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
         ),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
+        ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
             "change-restore",
             Change::Restore {
@@ -337,6 +348,20 @@ fn commands_and_snapshots_are_encoded_as_specified() {
     let open = ClusterMap { tokens: vec![token.into()], ..ClusterMap::default() };
     assert_eq!(encode_snapshot(&open, 2, &[]).unwrap(), bytes);
     assert_eq!(decode_snapshot(&bytes).unwrap(), (open, 2, vec![]));
+    let (bytes, mut deleted) =
+        (vector("snapshot", "snapshot-deletions").bytes, ClusterMap::default());
+    let deletion = Deletion {
+        id: DeletionId(13),
+        request: drop_of_load(),
+        version: Version(300),
+        retired: vec![FieldId(1)],
+        index: MetaIndex(13),
+        at_ns: 400,
+        next_group: GroupId(4),
+    };
+    deleted.insert_deletion(deletion).unwrap();
+    assert_eq!(encode_snapshot(&deleted, 3, &[]).unwrap(), bytes);
+    assert_eq!(decode_snapshot(&bytes).unwrap(), (deleted, 3, vec![]));
     assert!(decode_snapshot(&vector("snapshot", "snapshot-bad-crc").bytes).is_err());
 }
 
