@@ -1,1 +1,50 @@
-//! Copies the databases of a running InfluxDB 1.x into a Quorate cluster.
+//! Copies the databases of a running InfluxDB 1.x into a Quorate cluster. `quorate import influx` is a thin shell around
+//! this library.
+//!
+//! ```no_run
+//! use quorate_import::{Import, ImportOptions, Influx};
+//!
+//! # async fn example(client: quorate_client::Client) -> Result<(), quorate_import::Error> {
+//! let influx = Influx::new("http://localhost:8086", None)?;
+//! let options = ImportOptions::default().database("telegraf").state("telegraf.state");
+//! let report = Import::plan(influx, &client, options).await?.run().await?;
+//! let total = report.total();
+//! println!("{} values copied, {} missing", total.copied, total.missing);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! An import has four phases. It *checks* the names and field types of InfluxDB against the cluster. It *counts* the
+//! values of each measurement, and divides them into slices of time. It *copies* each slice that is new or has changed
+//! since an earlier run. Finally it *compares* the count of each slice with the cluster's, and copies a slice that lacks
+//! values once more.
+//!
+//! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
+//! InfluxDB stores them. Points are streamed, so memory grows only with the schema and the number of slices. Dropping a
+//! future of this library, or killing the process, loses at most the work on the current slices.
+
+// Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
+// what the cluster gets, and `create` creates that. `slices`, `copy` and `compare` do the work of the other phases, and
+// `state` remembers the slices that were copied.
+mod catalog;
+mod compare;
+mod copy;
+mod create;
+mod error;
+mod import;
+mod influx;
+mod options;
+mod plan;
+mod report;
+mod slices;
+mod span;
+mod state;
+mod work;
+
+pub use crate::{
+    error::{Error, Problem},
+    import::Import,
+    influx::Influx,
+    options::{Event, ImportOptions, MixedTypes, Phase},
+    report::{Counts, MeasurementReport, Report},
+};

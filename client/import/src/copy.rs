@@ -1,0 +1,173 @@
+//! Copies one slice.
+//!
+//! Invariants: at most two batches of a slice are in memory: one is filled while the other is written at quorum. Copying
+//! a slice again changes nothing, so an attempt that breaks off is repeated from the slice's beginning. A value that
+//! Quorate can never store does not stop the others.
+
+use std::{
+    mem,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use quorate_client::WriteOptions;
+use quorate_protocol::{
+    batch::{Batch, ColumnRef, SeriesRef},
+    code::Code,
+    point::{PointError, Value},
+};
+
+use crate::{
+    error::Error,
+    influx::{Row, Token, quote},
+    options::Event,
+    plan::{Table, fix_tag},
+    report::Counts,
+    slices::Slice,
+    work::{OUTAGE, Pool, Sides},
+};
+
+/// The size at which a batch is written, counting eight bytes for each cell, and the bytes of strings and tags.
+const BATCH_BYTES: usize = 1 << 20;
+const FUTURE: &str = "points lie too far in the future; raise future_limit_s on the nodes, or \
+                      leave the points out with --to";
+
+/// Copies a slice. `shown` is the number of its values that count as progress already.
+pub(crate) async fn copy(sides: &Arc<Sides>, slice: &Slice, shown: u64) -> Result<Counts, Error> {
+    let shown = AtomicU64::new(shown);
+    let advance = |read: u64| {
+        let read = read.min(slice.values);
+        let before = shown.fetch_max(read, Ordering::Relaxed);
+        sides.options.emit(Event::Advanced(read.saturating_sub(before)));
+    };
+    let counts = sides.retry(|| copy_once(sides, slice, &advance)).await;
+    let counts = counts.map_err(|error| slice.table.explain(error))?;
+    advance(slice.values);
+    Ok(counts)
+}
+
+async fn copy_once(
+    sides: &Arc<Sides>,
+    slice: &Slice,
+    advance: &(dyn Fn(u64) + Sync),
+) -> Result<Counts, Error> {
+    let table = &slice.table;
+    let mut answer = sides.influx.query(&table.source.database, &select(slice)).await?;
+    let (mut filling, mut writes, mut read) = (Filling::default(), Pool::new(1), 0);
+    while let Some(row) = answer.next().await? {
+        filling.push(table, row, sides.options.fix_names)?;
+        if filling.bytes >= BATCH_BYTES {
+            read += filling.counts.copied;
+            let full = mem::take(&mut filling);
+            writes.spawn(write(Arc::clone(sides), Arc::clone(table), full)).await?;
+            advance(read);
+        }
+    }
+    let mut counts = write(Arc::clone(sides), Arc::clone(table), filling).await?;
+    writes.finish().await?.into_iter().for_each(|written| counts.add(written));
+    Ok(counts)
+}
+
+/// The statement that reads a slice. `::field` tells a field from a tag of the same name, and casts nothing.
+fn select(slice: &Slice) -> String {
+    let Slice { table, span, .. } = slice;
+    let fields = table.fields.iter().map(|field| format!("{}::field", quote(&field.source)));
+    let fields = fields.collect::<Vec<_>>().join(", ");
+    format!("SELECT {fields} FROM {} WHERE {span} GROUP BY *", table.source)
+}
+
+async fn write(sides: Arc<Sides>, table: Arc<Table>, filling: Filling) -> Result<Counts, Error> {
+    let Filling { batch, mut counts, .. } = filling;
+    if counts.copied == 0 {
+        return Ok(counts);
+    }
+    let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
+    match sides.client.write(&table.target.database, &batch, &options).await {
+        Ok(_) => Ok(counts),
+        Err(error) if error.failed.iter().all(|rows| rows.code == Code::FutureTime) => {
+            (counts.copied, counts.refusal) = (0, Some(FUTURE.to_owned()));
+            Ok(counts)
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// A batch that is being filled with rows of one table.
+#[derive(Default)]
+struct Filling {
+    batch: Batch,
+    /// The position of the measurement in the batch, and the series of the last row.
+    series: Option<(usize, SeriesRef)>,
+    /// The batch's column for each target of each field, once it has a value.
+    columns: Vec<Vec<Option<ColumnRef>>>,
+    bytes: usize,
+    counts: Counts,
+}
+
+impl Filling {
+    fn push(&mut self, table: &Table, row: &Row, fix_names: bool) -> Result<(), Error> {
+        let (time, cells) = row.timed()?;
+        if cells.len() != table.fields.len() {
+            return Err(Error::malformed());
+        }
+        if self.columns.is_empty() {
+            self.columns = table.fields.iter().map(|it| vec![None; it.targets.len()]).collect();
+        }
+        if row.begins_series || self.series.is_none() {
+            let series = self.begin_series(table, row, fix_names);
+            self.series = note(&mut self.counts, series);
+        }
+        let Some((position, series)) = self.series else { return Ok(()) };
+        let measurement = self.batch.measurement_mut(position);
+        let Some(row) = note(&mut self.counts, measurement.row(series, time)) else {
+            return Ok(());
+        };
+        self.bytes += 8 * (1 + cells.len());
+        let fields = table.fields.iter().zip(&mut self.columns).zip(cells);
+        for ((field, columns), cell) in fields.filter(|(_, cell)| **cell != Token::Nil) {
+            let changed = || Error::TypeChanged(format!("{:?} of {}", field.source, table.source));
+            let (target, value) = field.place(cell).ok_or_else(changed)?;
+            let ((kind, name), known) =
+                field.targets.get(target).zip(columns.get_mut(target)).ok_or_else(changed)?;
+            if let Value::String(text) = &value {
+                self.bytes += text.len();
+            }
+            let column = known.map_or_else(|| measurement.column(name.as_bytes(), *kind), Ok);
+            let set = column.and_then(|column| measurement.set(row, *known.insert(column), value));
+            if note(&mut self.counts, set).is_some() {
+                self.counts.copied += 1;
+            }
+        }
+        Ok(())
+    }
+
+    fn begin_series(
+        &mut self,
+        table: &Table,
+        row: &Row,
+        fix_names: bool,
+    ) -> Result<(usize, SeriesRef), PointError> {
+        self.bytes += row.tags.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        let position = self.batch.measurement_index(&table.target.measurement)?;
+        let measurement = self.batch.measurement_mut(position);
+        let series = match measurement.series(&row.tags) {
+            Err(_) if fix_names => {
+                let tags = row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value)));
+                measurement.series(&tags.collect::<Vec<_>>())
+            }
+            series => series,
+        };
+        Ok((position, series?))
+    }
+}
+
+/// Records why a value cannot be stored.
+fn note<T>(counts: &mut Counts, result: Result<T, PointError>) -> Option<T> {
+    let record = |error| {
+        let advice = "correct that in InfluxDB, or leave the measurement out with --exclude";
+        counts.refusal.get_or_insert_with(|| format!("{error}; {advice}"));
+    };
+    result.map_err(record).ok()
+}

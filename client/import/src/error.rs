@@ -1,0 +1,91 @@
+//! The reasons why an import cannot start or continue.
+//!
+//! Invariant: no error contains a password, or a URL as the user typed it.
+
+use std::{io, path::PathBuf};
+
+use quorate_client::WriteError;
+
+/// Something in InfluxDB that cannot be copied as it is.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Problem {
+    /// What is wrong, and where.
+    pub text: String,
+    /// The way out, in terms of the flags of `quorate import influx`. Problems of one kind have the same remedy.
+    pub remedy: &'static str,
+}
+
+/// Why an import cannot start or continue.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The URL or an option is invalid.
+    #[error("{0}")]
+    Options(String),
+    /// The check has found things that cannot be copied as they are. Nothing was changed.
+    #[error("nothing was copied, because the check has found problems")]
+    Problems(Vec<Problem>),
+    /// InfluxDB cannot be reached, is overloaded, or broke off an answer.
+    #[error("no complete answer from InfluxDB: {0}")]
+    Connection(String),
+    /// InfluxDB wants other credentials.
+    #[error(
+        "InfluxDB denies access: {0}; set INFLUX_USERNAME and INFLUX_PASSWORD to a user who may \
+         read the databases"
+    )]
+    Denied(String),
+    /// InfluxDB answered a statement with an error.
+    #[error("InfluxDB refuses a query: {0}")]
+    Statement(String),
+    /// The server does not answer as InfluxDB 1.4 or later does.
+    #[error(
+        "{0}; the URL must be that of the HTTP API of InfluxDB 1.4 or a later 1.x, such as \
+         http://localhost:8086"
+    )]
+    Unexpected(String),
+    /// InfluxDB has no database of the chosen name that the user may read.
+    #[error("InfluxDB shows no database {name:?}; it shows {known:?}")]
+    DatabaseNotFound {
+        /// The chosen name.
+        name: String,
+        /// The databases that InfluxDB shows.
+        known: Vec<String>,
+    },
+    /// A field got another type in InfluxDB after the check.
+    #[error("{0} got another type in InfluxDB during the import; run the import again")]
+    TypeChanged(String),
+    /// The cluster cannot hold all measurements or fields. No point was copied.
+    #[error("{0}; --exclude MEASUREMENT leaves a measurement out")]
+    Limit(String),
+    /// The state file cannot be read or written.
+    #[error("cannot use the state file {}: {source}; choose another with --state", path.display())]
+    State {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// A call to the cluster failed.
+    #[error(transparent)]
+    Client(Box<quorate_client::Error>),
+    /// The cluster did not store a batch.
+    #[error("Quorate did not store a batch: {0}")]
+    Write(#[from] WriteError),
+    /// A task of the import panicked, or its runtime shut down.
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl From<quorate_client::Error> for Error {
+    fn from(error: quorate_client::Error) -> Self {
+        Self::Client(Box::new(error))
+    }
+}
+
+impl Error {
+    /// An answer that does not have the form that InfluxDB gives it.
+    pub(crate) fn malformed() -> Self {
+        Self::Unexpected("the server's answer is malformed".to_owned())
+    }
+}

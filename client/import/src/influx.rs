@@ -1,0 +1,240 @@
+//! Sends statements to InfluxDB, and streams their answers.
+//!
+//! Answers come as MessagePack, because JSON does not tell `1.0` from `1`, and replaces bytes that are not UTF-8. They are
+//! chunked, so InfluxDB neither buffers them nor cuts them at its `max-row-limit`.
+//!
+//! Invariants: every wait has a deadline. A connection is used again only after its answer was read to the end.
+
+mod address;
+mod answer;
+mod msgpack;
+mod tls;
+
+use std::{
+    fmt,
+    path::Path,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use base64::{Engine, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use http_body_util::{BodyExt, Full};
+use hyper::{
+    Request, Response, StatusCode,
+    body::Incoming,
+    client::conn::http1::{SendRequest, handshake},
+    header::{ACCEPT, AUTHORIZATION, CONTENT_TYPE, HOST, LOCATION, USER_AGENT},
+};
+use hyper_util::rt::TokioIo;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    net::TcpStream,
+    time::timeout,
+};
+
+use self::{address::Address, answer::Answer, tls::Tls};
+pub(crate) use self::{answer::Row, msgpack::Token};
+use crate::error::Error;
+
+const MSGPACK: &str = "application/x-msgpack";
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long InfluxDB may be silent. It sends nothing while it counts a large shard.
+const SILENCE: Duration = Duration::from_secs(1_800);
+
+type Connection = SendRequest<Full<Bytes>>;
+
+/// The address of an InfluxDB server, with the credentials for it. `{}` prints the address, and `{:?}` no more than that.
+pub struct Influx {
+    address: Address,
+    tls: Option<Tls>,
+    /// Connections between two answers. There are at most as many as there were statements at once.
+    idle: Arc<Mutex<Vec<Connection>>>,
+}
+
+impl Influx {
+    /// The server at a URL of the form `http[s]://[USER:PASSWORD@]HOST[:PORT][/PATH]`. Nothing is dialled yet.
+    ///
+    /// HTTPS trusts the system's roots, or else the certificates in the PEM file `authority`. That file may also hold the
+    /// server's own self-signed certificate.
+    ///
+    /// # Errors
+    /// [`Error::Options`] if the URL is invalid, or there is no certificate to trust.
+    pub fn new(url: &str, authority: Option<&Path>) -> Result<Self, Error> {
+        let address = Address::parse(url).map_err(Error::Options)?;
+        if authority.is_some() && !address.is_https {
+            return Err(Error::Options("--ca needs a URL that begins with https://".to_owned()));
+        }
+        let tls = address.is_https.then(|| Tls::new(&address.host, authority));
+        let tls = tls.transpose().map_err(Error::Options)?;
+        Ok(Self { address, tls, idle: Arc::default() })
+    }
+
+    /// Logs in as this user, unless the URL names one. A URL that has a user without a password gets this password.
+    #[must_use]
+    pub fn credentials(mut self, user: Option<String>, password: Option<String>) -> Self {
+        self.address.user = self.address.user.or(user);
+        self.address.password = self.address.password.or(password);
+        self
+    }
+
+    /// Sends one statement.
+    pub(crate) async fn query(&self, database: &str, statement: &str) -> Result<Answer, Error> {
+        let request = self.request(database, statement)?;
+        let mut connection = self.connection().await?;
+        let response = within(SILENCE, connection.send_request(request)).await?;
+        check(&response)?;
+        let state = (response.into_body(), connection, Arc::clone(&self.idle));
+        let pieces = stream::try_unfold(state, |(mut body, connection, idle)| async move {
+            let Some(frame) = within(SILENCE, async { body.frame().await.transpose() }).await?
+            else {
+                if let Ok(mut idle) = idle.lock() {
+                    idle.push(connection);
+                }
+                return Ok::<_, Error>(None);
+            };
+            Ok(Some((frame.into_data().unwrap_or_default(), (body, connection, idle))))
+        });
+        Ok(Answer::new(pieces.boxed()))
+    }
+
+    fn request(&self, database: &str, statement: &str) -> Result<Request<Full<Bytes>>, Error> {
+        let form = form_urlencoded::Serializer::new(String::new())
+            .extend_pairs([("db", database), ("q", statement), ("epoch", "ns")])
+            .extend_pairs([("chunked", "true"), ("chunk_size", "1000")])
+            .finish();
+        let Address { authority, path, user, password, .. } = &self.address;
+        let mut request = Request::post(format!("{path}/query"))
+            .header(HOST, authority)
+            .header(USER_AGENT, concat!("quorate-import/", env!("CARGO_PKG_VERSION")))
+            .header(ACCEPT, MSGPACK)
+            .header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        if let Some(user) = user {
+            let pair = format!("{user}:{}", password.as_deref().unwrap_or_default());
+            let basic = format!("Basic {}", BASE64_STANDARD.encode(pair));
+            request = request.header(AUTHORIZATION, basic);
+        }
+        request.body(Full::from(form)).map_err(|error| Error::Options(error.to_string()))
+    }
+
+    async fn connection(&self) -> Result<Connection, Error> {
+        let take_idle = || self.idle.lock().ok()?.pop();
+        while let Some(mut connection) = take_idle() {
+            if within(CONNECT_TIMEOUT, connection.ready()).await.is_ok() {
+                return Ok(connection);
+            }
+        }
+        let connected = timeout(CONNECT_TIMEOUT, self.connect()).await;
+        let connected = connected.unwrap_or_else(|_| Err("timed out".to_owned()));
+        connected.map_err(|why| Error::Connection(format!("cannot connect to {self}: {why}")))
+    }
+
+    async fn connect(&self) -> Result<Connection, String> {
+        let stream = TcpStream::connect((self.address.host.as_str(), self.address.port)).await;
+        let stream = stream.map_err(|error| error.to_string())?;
+        stream.set_nodelay(true).map_err(|error| error.to_string())?;
+        match &self.tls {
+            Some(tls) => speak_http(tls.connect(stream).await?).await,
+            None => speak_http(stream).await,
+        }
+    }
+}
+
+impl fmt::Display for Influx {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Address { is_https, authority, path, .. } = &self.address;
+        write!(f, "{}://{authority}{path}", if *is_https { "https" } else { "http" })
+    }
+}
+
+impl fmt::Debug for Influx {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Influx({self})")
+    }
+}
+
+async fn speak_http<S>(stream: S) -> Result<Connection, String>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let (connection, driver) = handshake(TokioIo::new(stream)).await.map_err(|it| causes(&it))?;
+    // The driver ends when the connection and its answer are dropped, and passes its errors on to them.
+    tokio::spawn(driver);
+    Ok(connection)
+}
+
+async fn within<T>(
+    limit: Duration,
+    wait: impl Future<Output = hyper::Result<T>>,
+) -> Result<T, Error> {
+    match timeout(limit, wait).await {
+        Ok(ended) => ended.map_err(|error| Error::Connection(causes(&error))),
+        Err(_) => Err(Error::Connection(format!("it was silent for {} s", limit.as_secs()))),
+    }
+}
+
+/// The error with its cause, which hyper does not print.
+fn causes(error: &hyper::Error) -> String {
+    match std::error::Error::source(error) {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    }
+}
+
+/// Checks the status and the type of an answer.
+fn check(response: &Response<Incoming>) -> Result<(), Error> {
+    let header = |name: &str| {
+        response.headers().get(name).map(|value| String::from_utf8_lossy(value.as_bytes()))
+    };
+    let status = response.status();
+    let said = header("x-influxdb-error").map(|said| said.into_owned());
+    Err(match (status, said) {
+        (StatusCode::OK, _) if header(CONTENT_TYPE.as_str()).is_some_and(|it| it == MSGPACK) => {
+            return Ok(());
+        }
+        (StatusCode::OK, _) => Error::Unexpected("the server does not send MessagePack".to_owned()),
+        (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN, said) => {
+            Error::Denied(said.unwrap_or_else(|| status.to_string()))
+        }
+        (_, said) if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
+            Error::Connection(said.unwrap_or_else(|| status.to_string()))
+        }
+        (_, Some(said)) => Error::Statement(said),
+        (_, None) => Error::Unexpected(match header(LOCATION.as_str()) {
+            Some(location) => format!("the server redirects to {location}"),
+            None => format!("the server answers {status}"),
+        }),
+    })
+}
+
+/// A name as an identifier of InfluxQL.
+pub(crate) fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n"))
+}
+
+/// The name as text, if a statement can say it. InfluxDB's parser replaces carriage returns and bytes that are not UTF-8,
+/// and ends at a zero byte.
+pub(crate) fn sayable(name: &[u8]) -> Option<&str> {
+    std::str::from_utf8(name).ok().filter(|name| !name.contains(['\r', '\0']))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_name_cannot_leave_its_quotes() {
+        assert_eq!(quote("a\\\"; DROP DATABASE x\n"), r#""a\\\"; DROP DATABASE x\n""#);
+    }
+
+    #[test]
+    fn the_password_goes_only_into_the_request() {
+        let influx = Influx::new("http://me:p%40ss@db:8086/in/", None).unwrap();
+        let influx = influx.credentials(Some("other".to_owned()), Some("other".to_owned()));
+        assert_eq!(format!("{influx:?}"), "Influx(http://db:8086/in)");
+        let request = influx.request("db", "SHOW DATABASES").unwrap();
+        assert_eq!(request.uri(), "/in/query");
+        assert_eq!(request.headers()[AUTHORIZATION], "Basic bWU6cEBzcw==");
+    }
+}

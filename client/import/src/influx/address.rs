@@ -1,0 +1,81 @@
+//! Reads the URL of an InfluxDB server.
+//!
+//! Invariant: an error never repeats the URL, which may have a password.
+
+use hyper::Uri;
+use percent_encoding::percent_decode_str;
+
+/// The parts of a URL. It has no `Debug`, because of the password.
+pub(super) struct Address {
+    pub(super) is_https: bool,
+    /// The host and the port as the URL spells them.
+    pub(super) authority: String,
+    /// A name or an IP address, without brackets.
+    pub(super) host: String,
+    pub(super) port: u16,
+    /// The path before `/query`, without a final slash. A proxy may need one.
+    pub(super) path: String,
+    pub(super) user: Option<String>,
+    pub(super) password: Option<String>,
+}
+
+impl Address {
+    pub(super) fn parse(url: &str) -> Result<Self, String> {
+        Self::parts(url).ok_or_else(|| {
+            "the URL must have the form http://HOST:8086 or https://HOST:8086, without \
+             parameters; INFLUX_USERNAME and INFLUX_PASSWORD give the credentials"
+                .to_owned()
+        })
+    }
+
+    fn parts(url: &str) -> Option<Self> {
+        let (scheme, rest) = url.split_once("://")?;
+        let (is_https, usual_port) = match scheme.to_ascii_lowercase().as_str() {
+            "http" => (false, 80),
+            "https" => (true, 443),
+            _ => return None,
+        };
+        // A password may have any character, so it is removed before the rest is parsed.
+        let (login, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let decode = |text: &str| {
+            (!text.is_empty()).then(|| percent_decode_str(text).decode_utf8_lossy().into_owned())
+        };
+        let uri: Uri = format!("http://{rest}").parse().ok()?;
+        let (authority, host) = (uri.authority()?.as_str(), uri.host()?);
+        let port = if authority == host { usual_port } else { uri.port_u16()? };
+        (uri.query().is_none() && !host.is_empty()).then(|| Self {
+            is_https,
+            authority: authority.to_owned(),
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port,
+            path: uri.path().trim_end_matches('/').to_owned(),
+            user: decode(user),
+            password: decode(password),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn urls_are_read() {
+        let address = Address::parse("HTTPS://me:a/b@c#%25@[::1]/influx/").unwrap();
+        assert_eq!((address.is_https, address.host.as_str(), address.port), (true, "::1", 443));
+        assert_eq!((address.authority.as_str(), address.path.as_str()), ("[::1]", "/influx"));
+        assert_eq!(address.password.as_deref(), Some("a/b@c#%"));
+        let address = Address::parse("http://db:8086").unwrap();
+        assert_eq!((address.port, address.path.as_str(), address.user), (8086, "", None));
+    }
+
+    #[test]
+    fn a_wrong_url_is_not_repeated() {
+        let hosts = ["db:99999", "db/?u=me&p=secret", "", ":8086", "me:secret"];
+        let urls = hosts.map(|host| format!("http://{host}"));
+        for url in urls.iter().map(String::as_str).chain(["me:secret@db:8086", "ftp://db"]) {
+            assert!(!Address::parse(url).err().unwrap().contains("secret"), "{url}");
+        }
+    }
+}

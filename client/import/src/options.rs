@@ -1,0 +1,179 @@
+//! The options of an import, and what it tells its caller while it runs.
+//!
+//! Invariant: every option has a default, and by default an import changes no name, type or value.
+
+use std::{fmt, path::PathBuf, sync::Arc};
+
+use quorate_client::Env;
+
+use crate::{error::Error, span::Span};
+
+/// What happens to a field that has several types in InfluxDB, or another type in Quorate. No value is lost either way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum MixedTypes {
+    /// The field keeps the type that it has in Quorate, or else gets its newest type. Values of another type go into a
+    /// field that is named after their type, such as `usage_string`.
+    Split,
+    /// Like [`Self::Split`], but a new field with floats and integers gets the type float. Integers are converted if the
+    /// field has the type float and a float holds them exactly.
+    Float,
+}
+
+/// A phase of an import after its check.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    /// InfluxDB counts its values. A step is one measurement in one shard group.
+    Counting,
+    /// The values are copied. A step is one value.
+    Copying,
+    /// The cluster counts its values. A step is one value.
+    Comparing,
+}
+
+/// Something that happened during an import; see [`ImportOptions::on_event`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// A phase begins, which has this many steps.
+    Began(Phase, u64),
+    /// This many more steps of the current phase are done.
+    Advanced(u64),
+    /// Something gets another name or type, is left out, or differs between the two sides.
+    Warning(&'a str),
+    /// A request has failed, and is repeated.
+    Retrying(&'a Error),
+}
+
+/// What an import copies, and how. Messages name options by the flags of `quorate import influx`. The methods have the
+/// same names, except that [`Self::rename`] is `--as`.
+#[derive(Clone)]
+#[must_use]
+pub struct ImportOptions {
+    pub(crate) database: Option<String>,
+    pub(crate) rename: Option<String>,
+    pub(crate) excluded: Vec<String>,
+    pub(crate) span: Span,
+    pub(crate) mixed_types: Option<MixedTypes>,
+    pub(crate) fix_names: bool,
+    pub(crate) state: Option<PathBuf>,
+    pub(crate) again: bool,
+    pub(crate) jobs: usize,
+    pub(crate) env: Env,
+    observer: Arc<dyn Fn(Event<'_>) + Send + Sync>,
+}
+
+impl Default for ImportOptions {
+    fn default() -> Self {
+        Self {
+            database: None,
+            rename: None,
+            excluded: Vec::new(),
+            span: Span::ALL,
+            mixed_types: None,
+            fix_names: false,
+            state: None,
+            again: false,
+            jobs: 4,
+            env: Env::system(),
+            observer: Arc::new(|_| {}),
+        }
+    }
+}
+
+impl ImportOptions {
+    /// Copies only this database. By default, all databases except `_internal` are copied.
+    pub fn database(mut self, name: impl Into<String>) -> Self {
+        self.database = Some(name.into());
+        self
+    }
+
+    /// The name in Quorate of the database that [`Self::database`] has chosen.
+    pub fn rename(mut self, name: impl Into<String>) -> Self {
+        self.rename = Some(name.into());
+        self
+    }
+
+    /// Leaves out the measurements of this name. Each call adds a name.
+    pub fn exclude(mut self, measurement: impl Into<String>) -> Self {
+        self.excluded.push(measurement.into());
+        self
+    }
+
+    /// Copies only points at or after this time, in nanoseconds since the Unix epoch.
+    pub fn from(mut self, time: i64) -> Self {
+        self.span.first = time.max(Span::ALL.first);
+        self
+    }
+
+    /// Copies only points before this time, in nanoseconds since the Unix epoch.
+    pub fn to(mut self, time: i64) -> Self {
+        self.span.last = time.saturating_sub(1);
+        self
+    }
+
+    /// Copies fields of several types in this way. By default, such a field is a [`Problem`](crate::Problem).
+    pub fn mixed_types(mut self, way: MixedTypes) -> Self {
+        self.mixed_types = Some(way);
+        self
+    }
+
+    /// Replaces each character that Quorate does not allow in a name with `_`. By default, such a name is a
+    /// [`Problem`](crate::Problem).
+    pub fn fix_names(mut self, fix: bool) -> Self {
+        self.fix_names = fix;
+        self
+    }
+
+    /// A file that records which slices were copied, so that a later run skips those that have not changed. Any number of
+    /// imports can share one file. Without it, every run copies everything.
+    pub fn state(mut self, path: impl Into<PathBuf>) -> Self {
+        self.state = Some(path.into());
+        self
+    }
+
+    /// Also copies the slices that the state file records.
+    pub fn again(mut self, again: bool) -> Self {
+        self.again = again;
+        self
+    }
+
+    /// How many queries InfluxDB gets at once, at least 1. The default is 4.
+    pub fn jobs(mut self, jobs: usize) -> Self {
+        self.jobs = jobs.max(1);
+        self
+    }
+
+    /// The clock and the randomness. The default is [`Env::system`].
+    pub fn env(mut self, env: Env) -> Self {
+        self.env = env;
+        self
+    }
+
+    /// Calls `callback` with progress and warnings. It runs on the tasks of the import, so it should return quickly.
+    pub fn on_event(mut self, callback: impl Fn(Event<'_>) + Send + Sync + 'static) -> Self {
+        self.observer = Arc::new(callback);
+        self
+    }
+
+    pub(crate) fn emit(&self, event: Event<'_>) {
+        (self.observer)(event);
+    }
+
+    /// The earliest time that a policy with this retention keeps now.
+    pub(crate) fn horizon(&self, retention: u64) -> i64 {
+        let now = i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX);
+        if retention == 0 { i64::MIN } else { now.saturating_sub_unsigned(retention) }
+    }
+}
+
+impl fmt::Debug for ImportOptions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ImportOptions")
+            .field("database", &self.database)
+            .field("rename", &self.rename)
+            .field("state", &self.state)
+            .finish_non_exhaustive()
+    }
+}

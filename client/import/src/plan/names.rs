@@ -1,0 +1,95 @@
+//! Turns names that Quorate does not allow into names that it allows.
+//!
+//! Invariants: an allowed name stays as it is. A new name of a database, policy, measurement or field differs from all
+//! its neighbours, so nothing is merged.
+
+use std::collections::HashSet;
+
+/// Maximum length of the name of a database or a policy.
+const MAX_LABEL: usize = 64;
+/// A name that is too long is cut to this length, which leaves room to make it unique.
+const CUT_LABEL: usize = 56;
+
+/// The names that are taken among the neighbours of a name.
+pub(super) struct Names(HashSet<Vec<u8>>);
+
+impl Names {
+    pub(super) fn new<'a>(taken: impl Iterator<Item = &'a [u8]>) -> Self {
+        Self(taken.map(<[u8]>::to_vec).collect())
+    }
+
+    /// Takes this name, with as many `_` after it as make it unique.
+    pub(super) fn unused(&mut self, mut name: String) -> String {
+        while !self.0.insert(name.clone().into_bytes()) {
+            name.push('_');
+        }
+        name
+    }
+}
+
+/// For databases and policies.
+pub(super) fn fix_label(name: &str) -> String {
+    let fix = |c: char| if c.is_ascii_alphanumeric() || ".-".contains(c) { c } else { '_' };
+    let mut fixed: String = name.chars().map(fix).collect();
+    if fixed.len() > MAX_LABEL {
+        fixed.truncate(CUT_LABEL);
+    }
+    if fixed.is_empty() { "_".to_owned() } else { fixed }
+}
+
+pub(super) fn fix_measurement(name: &str) -> String {
+    fix_text(name, b"#\t\0", b"")
+}
+
+pub(super) fn fix_field(name: &str) -> String {
+    fix_text(name, b"\t\0", b",= ")
+}
+
+/// For tag keys and tag values, which need not be UTF-8.
+pub(crate) fn fix_tag(name: &[u8]) -> Vec<u8> {
+    fix(name, b"", b"")
+}
+
+fn fix_text(name: &str, leading: &[u8], escaped: &[u8]) -> String {
+    // Only ASCII is replaced, so the result is UTF-8.
+    String::from_utf8_lossy(&fix(name.as_bytes(), leading, escaped)).into_owned()
+}
+
+/// Replaces newlines, a first byte out of `leading`, and backslashes at the end or before a byte out of `escaped`.
+fn fix(name: &[u8], leading: &[u8], escaped: &[u8]) -> Vec<u8> {
+    let fixed = name.iter().enumerate().map(|(at, &byte)| match byte {
+        b'\n' => b'_',
+        b'\\' if name.get(at + 1).is_none_or(|next| escaped.contains(next)) => b'_',
+        _ if at == 0 && leading.contains(&byte) => b'_',
+        _ => byte,
+    });
+    fixed.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::point::Point;
+
+    use super::*;
+
+    #[test]
+    fn exactly_the_names_that_points_refuse_are_fixed() {
+        type Fix = fn(&str) -> String;
+        let fixes: [Fix; 3] =
+            [fix_measurement, |tag| String::from_utf8(fix_tag(tag.as_bytes())).unwrap(), fix_field];
+        let is_allowed = |part: usize, name: &str| {
+            let mut names = ["m", "t", "f"];
+            names[part] = name;
+            Point::builder(names[0]).tag(names[1], names[1]).field(names[2], 1.0).at(0).is_ok()
+        };
+        let alphabet = ["", "ä", "#", "\t", "\0", "\n", "\\", ",", "=", " ", "\""];
+        let pairs = alphabet.map(|a| alphabet.map(|b| format!("{a}{b}")));
+        let names = pairs.iter().flatten().flat_map(|two| alphabet.map(|c| format!("{two}{c}")));
+        for name in names.filter(|name| !name.is_empty()) {
+            for (part, fix) in fixes.iter().enumerate() {
+                assert!(is_allowed(part, &fix(&name)), "{part} {name:?}");
+                assert_eq!(fix(&name) == name, is_allowed(part, &name), "{part} {name:?}");
+            }
+        }
+    }
+}

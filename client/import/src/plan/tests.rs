@@ -1,0 +1,122 @@
+//! Tests of plans for schemas that do not fit Quorate.
+
+use quorate_protocol::{
+    id::{DatabaseId, FieldId, PolicyId},
+    point::Value,
+    schema::FieldType::{self, Boolean, Float, Integer, Unsigned},
+};
+
+use super::*;
+use crate::{influx::Token, options::MixedTypes};
+
+const DAY: u64 = 86_400_000_000_000;
+
+/// A policy for 30 days whose measurement `m` has these fields.
+fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::Policy {
+    let fields = fields.iter().map(|(name, kinds)| (Bytes::from(*name), kinds.to_vec()));
+    let (name, duration) = (name.to_owned(), 30 * DAY);
+    catalog::Policy {
+        spec: PolicySpec { name, duration, group_duration: DAY, replication: 0 },
+        spans: Vec::new(),
+        measurements: [("m".into(), fields.collect())].into(),
+    }
+}
+
+fn database(name: &str, policies: Vec<catalog::Policy>) -> catalog::Database {
+    catalog::Database { name: name.to_owned(), policies, tags: Vec::new() }
+}
+
+/// A cluster whose database `db` has the policy `autogen` and the field `f` of `m`.
+fn cluster(kind: FieldType, duration: u64) -> ClusterMap {
+    let policy = map::Policy {
+        id: PolicyId(1),
+        name: "autogen".to_owned(),
+        duration,
+        group_duration: DAY,
+        replication: 3,
+        groups: Vec::new(),
+        deleted: Vec::new(),
+    };
+    let fields = vec![map::Field { id: FieldId(1), name: "f".into(), kind }];
+    let database = map::Database {
+        id: DatabaseId(1),
+        name: "db".to_owned(),
+        default_policy: policy.id,
+        policies: vec![Arc::new(policy)],
+        measurements: vec![Arc::new(map::Measurement { name: "m".into(), fields })],
+    };
+    ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
+}
+
+fn remedies(plan: &Plan) -> Vec<&'static str> {
+    plan.problems.iter().map(|problem| problem.remedy).collect()
+}
+
+/// The field and the value that a cell of the first field becomes.
+fn place(plan: &Plan, cell: Token) -> Option<(&str, Value)> {
+    let field = &plan.tables[0].fields[0];
+    field.place(&cell).map(|(target, value)| (field.targets[target].1.as_str(), value))
+}
+
+#[test]
+fn a_field_of_several_types_loses_no_value() {
+    let policies = vec![
+        policy("raw", &[("f", &[Integer, Boolean]), ("f_float", &[Unsigned])]),
+        policy("means", &[("f", &[Float])]),
+    ];
+    let source = [database("db", policies)];
+    let with = |options: ImportOptions| plan(&source, &ClusterMap::default(), &options);
+    assert_eq!(remedies(&with(ImportOptions::default())), [MIXED_TYPES]);
+
+    let split = with(ImportOptions::default().mixed_types(MixedTypes::Split));
+    assert_eq!((split.problems.len(), split.warnings.len()), (0, 1));
+    assert_eq!(place(&split, Token::Integer(2)), Some(("f", Value::Integer(2))));
+    assert_eq!(place(&split, Token::Float(2.0)), Some(("f_float_", Value::Float(2.0))));
+    assert_eq!(place(&split, Token::Boolean(true)), Some(("f_boolean", Value::Boolean(true))));
+    assert_eq!(place(&split, Token::Text("new".into())), None);
+    assert_eq!(split.tables[0].fields[1].place(&Token::Integer(2)), Some((0, Value::Unsigned(2))));
+
+    let float = with(ImportOptions::default().mixed_types(MixedTypes::Float));
+    assert_eq!(place(&float, Token::Integer(2)), Some(("f", Value::Float(2.0))));
+    for large in [(1 << 53) + 1, i64::MAX] {
+        let placed = place(&float, Token::Integer(large.into()));
+        assert_eq!(placed, Some(("f_integer", Value::Integer(large))));
+    }
+    assert!(float.schemas[0].fields.iter().all(|new| new.field != "f_integer"));
+}
+
+#[test]
+fn what_the_cluster_has_already_decides() {
+    let source = [database("db", vec![policy("autogen", &[("f", &[Float])])])];
+    let options = ImportOptions::default;
+    let same = plan(&source, &cluster(Float, 30 * DAY), &options());
+    assert_eq!((same.problems.len(), same.warnings.len()), (0, 0));
+    let longer = plan(&source, &cluster(Float, 0), &options());
+    assert_eq!((longer.problems.len(), longer.warnings.len()), (0, 1));
+
+    let other = cluster(Integer, DAY);
+    assert_eq!(remedies(&plan(&source, &other, &options())), [MIXED_TYPES, RETENTION]);
+    let solved = plan(&source, &other, &options().mixed_types(MixedTypes::Float).from(0));
+    assert_eq!((solved.problems.len(), solved.tables[0].retention), (0, DAY));
+    assert_eq!(place(&solved, Token::Float(1.5)), Some(("f_float", Value::Float(1.5))));
+}
+
+#[test]
+fn fixed_names_merge_nothing() {
+    let policies = vec![policy("a b", &[]), policy("a_b", &[("x\\", &[Float])])];
+    let source = [database("my db", policies), database("my_db", vec![])];
+    let map = ClusterMap::default();
+    assert_eq!(remedies(&plan(&source, &map, &ImportOptions::default())), [FIX_NAMES; 3]);
+    let fixed = plan(&source, &map, &ImportOptions::default().fix_names(true));
+    assert_eq!((fixed.problems.len(), fixed.warnings.len()), (0, 3));
+    let Schema { name, policies, fields } = &fixed.schemas[0];
+    assert_eq!([name, &policies[0].name, &policies[1].name], ["my_db_", "a_b_", "a_b"]);
+    assert_eq!(fields[0].field, "x_");
+}
+
+#[test]
+fn a_name_that_no_query_can_read_is_a_problem() {
+    let source = [database("db", vec![policy("p", &[("a\rb", &[Float]), ("_name", &[Float])])])];
+    let plan = plan(&source, &ClusterMap::default(), &ImportOptions::default().fix_names(true));
+    assert_eq!(remedies(&plan), [UNREADABLE; 2]);
+}

@@ -1,0 +1,65 @@
+//! The result of an import.
+//!
+//! Invariant: all numbers count values, of which a point has one for each of its fields. InfluxDB cannot count points
+//! without reading them all.
+
+/// The counts of one measurement, or of several together.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Counts {
+    /// The values that InfluxDB had when the import counted them, without the expired ones.
+    pub influx: u64,
+    /// The values that the cluster has in the same slices of time. It can have more, if senders write to it too.
+    pub quorate: u64,
+    /// The values that the cluster lacks. A surplus in one slice does not make up for a lack in another.
+    pub missing: u64,
+    /// The values that this run has written.
+    pub copied: u64,
+    /// The values that InfluxDB still has although they are beyond the retention. They are not copied.
+    pub expired: u64,
+    /// Why a value was refused and what to do about it, if that is known.
+    pub refusal: Option<String>,
+}
+
+impl Counts {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.influx += other.influx;
+        self.quorate += other.quorate;
+        self.missing += other.missing;
+        self.copied += other.copied;
+        self.expired += other.expired;
+        self.refusal = self.refusal.take().or(other.refusal);
+    }
+}
+
+/// The result for one measurement in one policy, by its names in Quorate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MeasurementReport {
+    /// The database.
+    pub database: String,
+    /// The retention policy.
+    pub policy: String,
+    /// The measurement.
+    pub measurement: String,
+    /// Its counts.
+    pub counts: Counts,
+}
+
+/// The result of an import. The copy is complete if no value is [missing](Counts::missing).
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Report {
+    /// The measurements that have values in InfluxDB.
+    pub measurements: Vec<MeasurementReport>,
+}
+
+impl Report {
+    /// The sum of all measurements.
+    #[must_use]
+    pub fn total(&self) -> Counts {
+        let mut total = Counts::default();
+        self.measurements.iter().for_each(|measurement| total.add(measurement.counts.clone()));
+        total
+    }
+}

@@ -1,0 +1,91 @@
+//! The state file, which lists the slices that were copied.
+//!
+//! The file has a header, and then the key of one slice in each line. A key is a hash of where the slice comes from,
+//! where it goes, and what InfluxDB has counted in it.
+//!
+//! Invariant: a key is appended only after the cluster has acknowledged all of its slice. A lost or torn line only makes
+//! a later run copy that slice again, so the file needs neither a lock nor a sync.
+
+use std::{
+    collections::HashSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader, Read, Write},
+    path::{Path, PathBuf},
+};
+
+use crate::error::Error;
+
+const HEADER: &str = "quorate-import 1";
+
+/// The slices that earlier runs have copied. The default remembers nothing.
+#[derive(Debug, Default)]
+pub(crate) struct State {
+    copied: HashSet<u64>,
+    file: Option<(PathBuf, File)>,
+}
+
+impl State {
+    /// Reads the file, or creates it and its directory.
+    pub(crate) fn open(path: &Path) -> Result<Self, Error> {
+        Self::read(path).map_err(|source| Error::State { path: path.to_owned(), source })
+    }
+
+    fn read(path: &Path) -> io::Result<Self> {
+        path.parent().map_or(Ok(()), fs::create_dir_all)?;
+        let mut file = File::options().read(true).append(true).create(true).open(path)?;
+        let mut header = Vec::new();
+        (&file).take(HEADER.len() as u64).read_to_end(&mut header)?;
+        if header.is_empty() {
+            file.write_all(HEADER.as_bytes())?;
+        } else if header != HEADER.as_bytes() {
+            return Err(io::Error::other("it is not the state file of an import"));
+        }
+        let mut copied = HashSet::new();
+        for line in BufReader::new(&file).split(b'\n') {
+            copied.extend(u64::from_str_radix(&String::from_utf8_lossy(&line?), 16).ok());
+        }
+        Ok(Self { copied, file: Some((path.to_owned(), file)) })
+    }
+
+    pub(crate) fn has(&self, key: u64) -> bool {
+        self.copied.contains(&key)
+    }
+
+    /// Records a slice for later runs.
+    pub(crate) fn record(&self, key: u64) -> Result<(), Error> {
+        let Some((path, file)) = self.file.as_ref().filter(|_| !self.has(key)) else {
+            return Ok(());
+        };
+        // The newline comes first, so that a torn line does not spoil the next one.
+        let (mut file, line) = (file, format!("\n{key:016x}"));
+        file.write_all(line.as_bytes())
+            .map_err(|source| Error::State { path: path.clone(), source })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_torn_line_loses_only_its_own_slice() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("new/state");
+        let keys = [u64::MAX, u64::MAX - 1, 7];
+        let state = State::open(&path).unwrap();
+        keys[..2].iter().for_each(|key| state.record(*key).unwrap());
+        let text = fs::read(&path).unwrap();
+        fs::write(&path, &text[..text.len() - 3]).unwrap();
+        State::open(&path).unwrap().record(keys[2]).unwrap();
+        let state = State::open(&path).unwrap();
+        assert_eq!(keys.map(|key| state.has(key)), [true, false, true]);
+    }
+
+    #[test]
+    fn another_file_is_left_alone() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        fs::write(&file, "cpu usage=1\n").unwrap();
+        assert!(matches!(State::open(file.path()), Err(Error::State { .. })));
+        assert_eq!(fs::read(&file).unwrap(), b"cpu usage=1\n");
+    }
+}

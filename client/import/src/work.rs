@@ -1,0 +1,99 @@
+//! What the tasks of an import share, how many of them run at once, and how they repeat a failed request.
+//!
+//! Invariants: dropping a [`Pool`] ends its tasks. A request is repeated only for a bounded time.
+
+use std::time::Duration;
+
+use quorate_client::{Client, backoff::Backoff};
+use tokio::{
+    task::JoinSet,
+    time::{Instant, sleep},
+};
+
+use crate::{
+    error::Error,
+    influx::Influx,
+    options::{Event, ImportOptions},
+};
+
+/// How long an outage of InfluxDB or of the cluster may last.
+pub(crate) const OUTAGE: Duration = Duration::from_secs(60);
+/// How long a statement that InfluxDB has refused is repeated. Most such errors are final, but a server that shuts down
+/// or has too many queries answers in the same way.
+const REFUSAL: Duration = Duration::from_secs(3);
+/// The pause between two attempts starts at the first value, and doubles up to the second.
+const FIRST_PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
+/// The two sides of an import, and its options.
+#[derive(Debug)]
+pub(crate) struct Sides {
+    pub(crate) influx: Influx,
+    pub(crate) client: Client,
+    pub(crate) options: ImportOptions,
+}
+
+impl Sides {
+    /// Repeats an attempt until it succeeds, or has failed for too long.
+    pub(crate) async fn retry<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let (mut backoff, mut since) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), None);
+        loop {
+            let error = match attempt().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error,
+            };
+            let patience = match &error {
+                Error::Connection(_) => OUTAGE,
+                Error::Client(error) if error.retryable() => OUTAGE,
+                Error::Statement(_) => REFUSAL,
+                _ => return Err(error),
+            };
+            if since.is_none() {
+                self.options.emit(Event::Retrying(&error));
+            }
+            if since.get_or_insert_with(Instant::now).elapsed() >= patience {
+                return Err(error);
+            }
+            let pause = backoff.failed(&*self.options.env.entropy);
+            sleep(pause).await;
+        }
+    }
+}
+
+/// Runs a limited number of tasks at once, and collects their results in any order.
+pub(crate) struct Pool<T> {
+    tasks: JoinSet<Result<T, Error>>,
+    limit: usize,
+    results: Vec<T>,
+}
+
+impl<T: Send + 'static> Pool<T> {
+    pub(crate) fn new(limit: usize) -> Self {
+        Self { tasks: JoinSet::new(), limit, results: Vec::new() }
+    }
+
+    /// Waits for a free place, and starts a task. The error is that of an earlier task.
+    pub(crate) async fn spawn(
+        &mut self,
+        task: impl Future<Output = Result<T, Error>> + Send + 'static,
+    ) -> Result<(), Error> {
+        if self.tasks.len() >= self.limit
+            && let Some(ended) = self.tasks.join_next().await
+        {
+            self.results.push(ended??);
+        }
+        self.tasks.spawn(task);
+        Ok(())
+    }
+
+    /// Waits for all tasks, or for the first error.
+    pub(crate) async fn finish(mut self) -> Result<Vec<T>, Error> {
+        while let Some(ended) = self.tasks.join_next().await {
+            self.results.push(ended??);
+        }
+        Ok(self.results)
+    }
+}
