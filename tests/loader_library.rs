@@ -77,3 +77,39 @@ fn an_application_interrupts_a_load_of_csv_and_resumes_it() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn an_export_creates_its_policies_and_keeps_their_points_apart() {
+    const EXPORT: &str = "\
+# DDL
+CREATE DATABASE plant WITH NAME year
+CREATE DATABASE plant WITH NAME autogen
+# DML
+# CONTEXT-DATABASE:plant
+# CONTEXT-RETENTION-POLICY:year
+pump flow=1 1
+# CONTEXT-DATABASE:plant
+# CONTEXT-RETENTION-POLICY:autogen
+pump flow=2 1
+pump flow=3 2
+";
+    real(async {
+        let mut cluster = Cluster::real(1).await;
+        let client = cluster.client().await;
+        // The second load finds the database and its policies.
+        for lines in [100, 2] {
+            let options = LoadOptions::new("copy").create().batch(lines);
+            let loader = Loader::open(Source::reader("x", EXPORT.as_bytes()), &options).unwrap();
+            let report = loader.load(&client).await.unwrap();
+            assert_eq!((report.tally.points, report.next_line), (3, 12));
+        }
+        let map = client.map();
+        let default = map.database_named("copy").unwrap().policy_named(None).unwrap();
+        assert_eq!((default.name.as_str(), default.replication), ("autogen", 3));
+        for (policy, count) in [("year", 1), ("autogen", 2)] {
+            let query = Query::builder("copy").policy(policy).build().unwrap();
+            let series = client.aggregate(query, 0).await.unwrap().next().await.unwrap().unwrap();
+            assert_eq!(series.fields[0].windows[0].1.count, count, "{policy}");
+        }
+    });
+}

@@ -73,6 +73,9 @@ pub enum Error {
     /// The database does not exist.
     #[error("database {0:?} not found; create it before the load")]
     DatabaseNotFound(String),
+    /// The database or a policy cannot be created.
+    #[error("--create failed: {0}")]
+    Create(#[source] Box<quorate_influxql::Error>),
     /// The client cannot find out whether the database exists.
     #[error(transparent)]
     Client(Box<quorate_client::Error>),

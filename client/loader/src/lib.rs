@@ -32,8 +32,9 @@
 
 // Reading order: `loader` runs a load. `input` decompresses and decodes, `parse` turns text into points, and `read` runs
 // both on threads. `send` writes the batches and counts the results, `rejects` keeps the lines that were not written,
-// and `state` saves checkpoints.
+// and `state` saves checkpoints. `create` creates the database and policies of an export.
 mod blocks;
+mod create;
 mod dry_run;
 mod error;
 mod event;

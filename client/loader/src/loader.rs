@@ -9,9 +9,11 @@ use quorate_client::{Client, Database};
 use tokio::sync::Notify;
 
 use crate::{
+    create::Creation,
     error::Error,
     input::{Input, Source},
     options::LoadOptions,
+    parse::contexts::Destination,
     read,
     rejects::Rejects,
     report::Report,
@@ -28,6 +30,7 @@ const IN_FLIGHT: usize = 4;
 pub struct Loader {
     options: LoadOptions,
     input: Input,
+    creation: Option<Creation>,
     sender: Sender,
     finished: bool,
     interrupter: Interrupter,
@@ -65,6 +68,8 @@ impl Loader {
     /// If an option is invalid, a file cannot be opened, or the state file is in use or belongs to another load.
     pub fn open(source: Source, options: &LoadOptions) -> Result<Self, Error> {
         let mut input = Input::open(source, &options.reading)?;
+        let creation = options.reading.create.then(|| Creation::read(&mut input, options));
+        let creation = creation.transpose()?;
         let parsing = options.parsing();
         let (checkpointer, rejects, finished) = match &options.state {
             None => (None, Rejects::open(options)?, false),
@@ -79,7 +84,7 @@ impl Loader {
             sender.resume(checkpointer);
         }
         let interrupter = Interrupter(Arc::default());
-        Ok(Self { options: options.clone(), input, sender, finished, interrupter })
+        Ok(Self { options: options.clone(), input, creation, sender, finished, interrupter })
     }
 
     /// The size of the input in bytes, before decompression; none unless it is a regular file.
@@ -118,11 +123,15 @@ impl Loader {
         if let Some(report) = self.finished() {
             return Ok(report);
         }
-        let Self { options, mut input, mut sender, interrupter, .. } = self;
+        let Self { options, mut input, creation, mut sender, interrupter, .. } = self;
         let guesses_times = input.reading.guesses_times();
         let ended = async {
+            if let Some(creation) = creation {
+                creation.run(client, &options).await?;
+            }
             let database = find_database(client, &options.database, options.write.timeout).await?;
             input.content.set_database(Some(&database));
+            input.content.set_destination(destination(&options, &database));
             sender.start(Some(client));
             run(&mut sender, input, &interrupter.0).await
         };
@@ -156,6 +165,15 @@ async fn find_database(
     }
     client.current_map(timeout).await.map_err(|error| Error::Client(Box::new(error)))?;
     find().ok_or_else(|| Error::DatabaseNotFound(name.to_owned()))
+}
+
+/// The policy that receives the points of an export.
+fn destination(options: &LoadOptions, database: &Database) -> Destination {
+    match (&options.write.retention_policy, database.policy_named(None)) {
+        (None, _) if options.reading.create => Destination::Own,
+        (None, Some(default)) => Destination::Default(default.name.clone()),
+        _ => Destination::Named,
+    }
 }
 
 /// Sends the input until it ends or the load is interrupted, and waits for the answers.

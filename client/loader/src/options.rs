@@ -98,7 +98,16 @@ impl LoadOptions {
         self
     }
 
-    /// Loads only one part, `DB` or `DB:POLICY`, of an export by `influx_inspect`.
+    /// Creates the database if it is missing, and the policies that the statements at the head of an export by
+    /// `influx_inspect` name. The points of each policy then go into the policy of that name, unless
+    /// [`Self::retention_policy`] names one. Databases and policies that exist keep their settings.
+    pub fn create(mut self) -> Self {
+        self.reading.create = true;
+        self
+    }
+
+    /// Loads only one part, `DB` or `DB:POLICY`, of an export by `influx_inspect`. If `DB` has several policies, the load
+    /// ends before the second one, unless [`Self::create`] keeps them apart.
     pub fn context(mut self, context: impl Into<String>) -> Self {
         self.reading.context = Some(context.into());
         self

@@ -26,6 +26,7 @@ use crate::{
     parse::{
         chunk::{Chunk, Form},
         content::{Content, Selection, Stop},
+        contexts::Contexts,
         cutter::Cutter,
         lines::BadLine,
         precision::{Span, span},
@@ -43,6 +44,8 @@ pub(crate) struct ParsedBatch {
     pub(crate) chunks: Vec<Chunk>,
     pub(crate) batch: Batch,
     pub(crate) points: usize,
+    /// The policy of the points, if the input decides it.
+    pub(crate) policy: Option<String>,
     /// Lines that could not be parsed, each with the index of its chunk in `chunks`.
     pub(crate) errors: Vec<(usize, BadLine)>,
     /// Warnings about lines that give no points.
@@ -209,9 +212,18 @@ impl Parser {
         self.send(chunk, false)
     }
 
-    fn send(&mut self, chunk: Chunk, open: bool) -> Option<()> {
+    /// Sends a chunk as one batch, or as one for each of its policies.
+    fn send(&mut self, mut chunk: Chunk, open: bool) -> Option<()> {
+        while let Some(rest) = self.content.contexts().and_then(|it| it.split_off(&mut chunk)) {
+            let next_line = rest.first_line;
+            self.send_batch(std::mem::replace(&mut chunk, rest), next_line, false)?;
+        }
+        self.send_batch(chunk, self.cutter.line(), open)
+    }
+
+    fn send_batch(&mut self, chunk: Chunk, next_line: usize, open: bool) -> Option<()> {
         let start = (self.checkpoint.offset, self.hash.clone());
-        self.advance(&chunk.text, self.cutter.line(), open);
+        self.advance(&chunk.text, next_line, open);
         if matches!(chunk.form, Form::OverlongPiece) {
             return Some(());
         }
@@ -221,7 +233,8 @@ impl Parser {
             self.advance(before, *line, false);
         }
         self.checkpoint.before = self.content.before();
-        let mut parsed = ParsedBatch { notes, ..ParsedBatch::default() };
+        let policy = self.content.contexts().and_then(Contexts::policy);
+        let mut parsed = ParsedBatch { notes, policy, ..ParsedBatch::default() };
         chunks.into_iter().for_each(|chunk| parsed.add(chunk, self.options));
         parsed.times = span(&parsed.batch, self.options);
         if parsed.has_whole_rows() {

@@ -20,6 +20,7 @@ use crate::{
     options::LoadOptions,
     parse::{
         chunk::{Chunk, Form},
+        contexts,
         csv::Rows,
     },
     read::ParsedBatch,
@@ -35,6 +36,11 @@ pub(crate) struct Rejects {
     noted: Vec<String>,
     /// The table whose header was last written to the file.
     table: Option<Rows>,
+    database: String,
+    /// The policy of the current batch, if the input decides it.
+    policy: Option<String>,
+    /// The policy that the last headers in the file name. They send a corrected line to its own policy.
+    headed: Option<String>,
     observer: Observer,
     /// Whether the file still needs a byte-order mark. Without it, the same options would not read the file as UTF-8.
     needs_bom: bool,
@@ -58,6 +64,9 @@ impl Rejects {
             file: file.transpose()?,
             noted: Vec::new(),
             table: None,
+            database: options.database.clone(),
+            policy: None,
+            headed: None,
             observer: options.observer.clone(),
             needs_bom: options.reading.needs_bom(),
         })
@@ -109,6 +118,10 @@ impl Rejects {
             entry.extend_from_slice(format!("{}\n", rows.header()).as_bytes());
             self.table = Some(rows.clone());
         }
+        if let Some(policy) = self.policy.as_ref().filter(|_| self.headed != self.policy) {
+            entry.extend(contexts::headers(&self.database, policy));
+            self.headed = Some(policy.clone());
+        }
         entry.extend_from_slice(format!("# {rejected}\n").as_bytes());
         entry.extend_from_slice(raw);
         entry.push(b'\n');
@@ -117,6 +130,7 @@ impl Rejects {
 
     /// Reports the warnings of a batch, and records its lines that could not be parsed.
     pub(crate) fn unreadable(&mut self, parsed: &ParsedBatch) -> Result<(), Error> {
+        self.policy.clone_from(&parsed.policy);
         for note in &parsed.notes {
             if self.noted.len() > MAX_WARNINGS || self.noted.contains(note) {
                 continue;

@@ -181,7 +181,10 @@ impl Sender {
         let Some(client) = self.client.clone().filter(|_| !parsed.batch.is_empty()) else {
             return self.answered(Some(Ok(Answered { number, parsed, sent: None })));
         };
-        let (database, options) = (self.database.clone(), Arc::clone(&self.options));
+        let (database, mut options) = (self.database.clone(), Arc::clone(&self.options));
+        if let Some(policy) = &parsed.policy {
+            Arc::make_mut(&mut options).retention_policy = Some(policy.clone());
+        }
         let retry = self.retry.clone();
         let mut write = Box::pin(async move {
             let mut parsed = parsed;

@@ -92,7 +92,7 @@ impl Checkpointer {
         };
         if state.plan != plan {
             return Err(mismatch(
-                "the database, --rp, --precision, --rejects, or how the input is read, is another",
+                "the database, --rp, --create, --precision, --rejects, or how the input is read, is another",
             ));
         }
         if options.default_time.is_some_and(|time| time != state.default_time) {

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use self::flags::ReadFlags;
 pub(crate) use self::{
     flags::{WithFlag, parse_rate},
-    progress::Console,
+    progress::{Console, animate, short},
     report::{describe, round, sentence, verdict},
 };
 use super::{
@@ -44,7 +44,8 @@ Examples:
   quorate write metrics rooms.csv --measurement room --tags floor,wing --dry-run | head
   quorate write metrics log.csv --measurement log --time Datum,Uhrzeit --timezone Europe/Berlin
   quorate write metrics raw.csv --measurement meter --header time,kwh --decimal ,
-  quorate write plant export.gz --context plant:autogen    one database of an influx_inspect export
+  quorate write plant export.gz --create    a database of an influx_inspect export, with its policies
+  quorate write plant export.gz --context plant:year --rp year    only one of its policies
 
 A line is MEASUREMENT[,TAG=VALUE...] FIELD=VALUE[,FIELD=VALUE...] [TIME]. Values are 1.5 (float),
 1i (integer), 1u (unsigned), true, or \"text\". Writing a line twice changes nothing.
@@ -95,6 +96,10 @@ pub(crate) struct Write {
     /// The retention policy [default: the database's default one]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
+    /// Create the database and the policies at the head of an influx_inspect export, and load each policy into
+    /// its own
+    #[arg(long)]
+    create: bool,
     /// Unit of the times: ns, n, us, u, ms, s, m or h
     #[arg(long, value_name = "P", default_value = "ns")]
     precision: Precision,
@@ -130,7 +135,7 @@ pub(crate) struct Write {
           default_missing_value = "1s", value_parser = parse_positive)]
     trace: Option<u64>,
     /// Only print the lines that would be written, in canonical form; needs no cluster
-    #[arg(long, conflicts_with_all = ["rate", "state", "retry", "trace"])]
+    #[arg(long, conflicts_with_all = ["rate", "state", "retry", "trace", "create"])]
     dry_run: bool,
     #[command(flatten)]
     connect: Connect,
@@ -145,8 +150,9 @@ impl Write {
     }
 
     fn options(&self, env: &Env) -> LoadOptions {
+        let options = LoadOptions::new(&self.database);
         self.reading
-            .apply(LoadOptions::new(&self.database))
+            .apply(if self.create { options.create() } else { options })
             .with(self.rp.as_ref(), LoadOptions::retention_policy)
             .precision(self.precision)
             .with(self.default_time, LoadOptions::default_time)
@@ -196,7 +202,11 @@ pub(crate) async fn run(args: Write, env: Env) -> Result<(), Fail> {
         tell(&format!("{path}: this load is finished; remove that file to load it again"));
         return args.conclude(&report);
     }
-    let (client, _) = args.connect.open_for_write(&env, &args.database).await?;
+    let client = if args.create {
+        args.connect.open(&env).await?
+    } else {
+        args.connect.open_for_write(&env, &args.database).await?.0
+    };
     let signals = Signals::new()
         .map_err(|error| Fail::failed(format!("cannot watch for signals: {error}")))?;
     let bar = console.start_bar(loader.size(), loader.position());

@@ -37,6 +37,9 @@ pub(crate) struct ReadOptions {
     pub(crate) format: Option<Format>,
     pub(crate) encoding: Encoding,
     pub(crate) context: Option<String>,
+    /// Whether the head of an export is run. It decides which lines are loaded, and into which policies.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) create: bool,
     pub(crate) csv: CsvOptions,
 }
 

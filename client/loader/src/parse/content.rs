@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     chunk::{Chunk, Form},
-    contexts::{Contexts, Position},
+    contexts::{Contexts, Destination, Position},
     csv::{TableContext, Tables},
     cutter::Cutter,
     scan::Scan,
@@ -62,6 +62,21 @@ impl Content {
     pub(crate) fn set_database(&mut self, database: Option<&Arc<Database>>) {
         if let Self::Rows(tables) = self {
             tables.set_database(database);
+        }
+    }
+
+    /// Sets the policy that receives the points of an export.
+    pub(crate) fn set_destination(&mut self, destination: Destination) {
+        if let Self::Lines(contexts) = self {
+            contexts.destination = destination;
+        }
+    }
+
+    /// The contexts of an export; none for CSV.
+    pub(crate) const fn contexts(&self) -> Option<&Contexts> {
+        match self {
+            Self::Lines(contexts) => Some(contexts),
+            Self::Rows(_) => None,
         }
     }
 

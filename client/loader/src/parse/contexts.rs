@@ -1,7 +1,7 @@
 //! Follows the headers of `influx_inspect export`, which name the context (database and policy) of its points.
 //!
-//! Invariant: points of two contexts never go into one database unless the user asked for it. If no context is chosen,
-//! the points of the first context are loaded, and the load ends at the first point of another context.
+//! Invariant: one load never puts the points of two contexts into one policy. Unless each policy has a destination of
+//! its own, the points of the first wanted context are loaded, and the load ends at the first point of another one.
 
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
@@ -16,7 +16,7 @@ const POLICY: &[u8] = b"# CONTEXT-RETENTION-POLICY:";
 /// The common prefix of both headers.
 const HEADER: &[u8] = b"# CONTEXT-";
 /// The database of InfluxDB's own statistics, which is part of every complete export.
-const INTERNAL: &str = "_internal";
+pub(crate) const INTERNAL: &str = "_internal";
 /// Maximum number of skipped contexts that messages name.
 const MAX_NAMED: usize = 20;
 
@@ -35,6 +35,11 @@ impl Context {
             Some(policy) => format!("{}:{policy}", self.database),
             None => self.database.clone(),
         }
+    }
+
+    /// Whether the context with the name `other` is a policy of the same database.
+    fn has_database_of(&self, other: &str) -> bool {
+        other.strip_prefix(&self.database).is_some_and(|rest| rest.starts_with(':'))
     }
 
     /// Whether `chosen`, written as DB or DB:POLICY, names this context.
@@ -56,6 +61,18 @@ pub(crate) struct Position {
     others: Vec<String>,
 }
 
+/// The policy that receives the points of a context.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum Destination {
+    /// The policy that the user named. This also stands for no policy, in a dry run.
+    #[default]
+    Named,
+    /// The database's default policy, which has this name.
+    Default(String),
+    /// The policy that has the name of the context's policy.
+    Own,
+}
+
 /// Keeps the contexts of one input apart.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Contexts {
@@ -64,6 +81,7 @@ pub(crate) struct Contexts {
     position: Position,
     /// How the lines of the input are parsed.
     pub(crate) form: Form,
+    pub(crate) destination: Destination,
 }
 
 enum Verdict {
@@ -80,7 +98,7 @@ enum Header {
 
 impl Contexts {
     pub(crate) fn new(chosen: Option<String>) -> Self {
-        Self { chosen, position: Position::default(), form: Form::Text }
+        Self { chosen, form: Form::Text, ..Self::default() }
     }
 
     pub(crate) fn resume(&mut self, position: &Position) {
@@ -90,6 +108,29 @@ impl Contexts {
     /// The position for a checkpoint; none before the first header.
     pub(crate) fn position(&self) -> Option<&Position> {
         self.position.now.is_some().then_some(&self.position)
+    }
+
+    /// The policy for the points that were selected last, if it depends on their context.
+    pub(crate) fn policy(&self) -> Option<String> {
+        let now = self.position.now.as_ref()?;
+        now.policy.clone().filter(|_| matches!(self.destination, Destination::Own))
+    }
+
+    /// If policies have destinations of their own, cuts a chunk before its first header that follows another line, and
+    /// returns the rest. A batch then has the points of only one policy.
+    pub(crate) fn split_off(&self, chunk: &mut Chunk) -> Option<Chunk> {
+        if !matches!(self.destination, Destination::Own) {
+            return None;
+        }
+        memmem::find(&chunk.text, HEADER)?;
+        let is_header = |text: &[u8]| text.starts_with(HEADER);
+        let (range, line) = chunk
+            .lines()
+            .skip(1)
+            .find(|(range, _)| chunk.text.get(range.clone()).is_some_and(is_header))?;
+        let rest = chunk.part(range.start..chunk.text.len(), line);
+        chunk.text.truncate(range.start);
+        Some(rest)
     }
 
     /// The lines of a chunk that are to be loaded.
@@ -173,14 +214,16 @@ impl Contexts {
         }
         *found = true;
         let name = now.name();
-        let other = loaded.as_ref().filter(|other| self.chosen.is_none() && **other != name);
-        if let Some(other) = other {
-            return Verdict::Stop(format!(
-                "the points from line {} on are of {name}, those before it of {other}; load \
-                 --context {other} and --context {name} one by one, each into its own database or \
-                 --rp",
-                now.line
-            ));
+        match (loaded.as_ref(), &self.destination, &now.policy) {
+            (Some(other), Destination::Own, _) if now.has_database_of(other) => {}
+            (Some(other), ..) if *other != name => return Verdict::Stop(mixed(now, other)),
+            (None, Destination::Default(default), Some(policy)) if default != policy => {
+                notes.push(format!(
+                    "the points of {name} go into the default policy {default}; --rp or --create \
+                     keeps them in a policy of their own"
+                ));
+            }
+            _ => {}
         }
         *loaded = Some(name);
         Verdict::Load
@@ -199,12 +242,27 @@ impl Contexts {
     }
 }
 
+/// Why a load that has written the points of `other` ends at the context `now`.
+fn mixed(now: &Context, other: &str) -> String {
+    let (name, line) = (now.name(), now.line);
+    let or_create = if now.has_database_of(other) { ", or use --create without --rp" } else { "" };
+    format!(
+        "the points from line {line} on are of {name}, those before it of {other}; load --context \
+         {other} and --context {name} one by one, each into its own database or --rp{or_create}"
+    )
+}
+
 fn header(line: &[u8]) -> Option<Header> {
     let text = |name: &[u8]| String::from_utf8_lossy(name.trim_ascii()).into_owned();
     if let Some(name) = line.strip_prefix(DATABASE) {
         return Some(Header::Database(text(name)));
     }
     line.strip_prefix(POLICY).map(|name| Header::Policy(text(name)))
+}
+
+/// The lines that begin the points of a policy.
+pub(crate) fn headers(database: &str, policy: &str) -> Vec<u8> {
+    [DATABASE, database.as_bytes(), b"\n", POLICY, policy.as_bytes(), b"\n"].concat()
 }
 
 /// Whether a line that could not be parsed is a statement, such as an export has below `# DDL`.
@@ -293,12 +351,32 @@ till,no=1 sum=99 1
     }
 
     #[test]
+    fn two_policies_of_a_chosen_database_are_not_mixed() {
+        for lines in [1, 3, 100] {
+            let (sums, _, stopped) = load(Some("shop"), lines);
+            assert_eq!(sums, ["20.5", "21", "22"]);
+            let stopped = stopped.unwrap();
+            assert!(stopped.contains("shop:year") && stopped.contains("--create"), "{stopped}");
+        }
+    }
+
+    #[test]
+    fn a_default_policy_of_another_name_is_reported() {
+        for (chosen, warnings) in [("shop:year", 1), ("shop:autogen", 0)] {
+            let mut contexts = Contexts::new(Some(chosen.to_owned()));
+            contexts.destination = Destination::Default("autogen".to_owned());
+            let notes = contexts.select(Chunk { text: EXPORT.into(), ..Chunk::default() }).notes;
+            let found = notes.iter().filter(|note| note.contains("default policy autogen"));
+            assert_eq!(found.count(), warnings, "{notes:?}");
+        }
+    }
+
+    #[test]
     fn one_of_them_can_be_chosen() {
         for lines in [1, 3, 100] {
             for (chosen, expected) in [
                 ("shop:year", &["99"][..]),
                 ("shop:autogen", &["20.5", "21", "22"][..]),
-                ("shop", &["20.5", "21", "22", "99"][..]),
                 ("_internal", &[][..]),
             ] {
                 let (sums, _, missing) = load(Some(chosen), lines);

@@ -120,17 +120,22 @@ fn new_bar(size: Option<u64>) -> ProgressBar {
             (ProgressBar::new_spinner(), "{spinner} {bytes} {binary_bytes_per_sec} {msg} {elapsed}")
         }
     };
-    if let Ok(style) = ProgressStyle::with_template(style) {
+    animate(&bar, style);
+    bar
+}
+
+/// Gives a bar this template, and redraws it regularly.
+pub(crate) fn animate(bar: &ProgressBar, template: &str) {
+    if let Ok(style) = ProgressStyle::with_template(template) {
         bar.set_style(style);
     }
     if !bar.is_hidden() {
         bar.enable_steady_tick(TICK);
     }
-    bar
 }
 
 /// A number in at most six characters.
-fn short(number: f64) -> String {
+pub(crate) fn short(number: f64) -> String {
     match number {
         n if n < 1e4 => format!("{n:.0}"),
         n if n < 1e6 => format!("{:.1}k", n / 1e3),
