@@ -25,6 +25,7 @@ mod grants;
 mod hints;
 mod hints_import;
 mod http;
+mod import;
 mod legacy;
 mod manual;
 mod node;
@@ -117,6 +118,8 @@ enum Command {
     Ql(ql::Ql),
     Series(series::SeriesArgs),
     Export(export::Export),
+    #[command(subcommand)]
+    Import(import::Import),
     Delete(delete::Delete),
     DropField(delete::DropField),
     DropMeasurement(delete::DropMeasurement),
@@ -189,6 +192,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::DropField(command) => block_on(delete::drop_field(command, env)),
         Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),
         Command::Deletions(command) => block_on(delete::list(command, env)),
+        Command::Import(command) => block_on(import::run(command, env)),
         Command::Hints(command) => block_on(hints::run(command, env)),
         Command::NodeCtl(command) => block_on(node_ctl::run(command, env)),
         Command::Repair(command) => block_on(repair::run(command, env)),

@@ -1,0 +1,179 @@
+//! `quorate import influx`: copies the databases of a running InfluxDB 1.x.
+//!
+//! Invariants: `quorate_import` does the copying. No flag takes a password, and the URL is never printed as it was typed.
+
+mod progress;
+mod report;
+
+use std::{env, path::PathBuf};
+
+use clap::{Args, Subcommand, ValueEnum};
+use quorate_client::{Client, Env};
+use quorate_import::{Import as Plan, ImportOptions, Influx, MixedTypes};
+use tokio::time::Instant;
+
+use self::progress::Progress;
+use crate::{
+    connect::Connect,
+    fail::Fail,
+    signals::stop_signal,
+    time::{Time, parse_time},
+    write::WithFlag,
+};
+
+const PASSWORD_VARIABLE: &str = "INFLUX_PASSWORD";
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate import influx http://localhost:8086 --dry-run    checks and counts, and changes nothing
+  quorate import influx http://localhost:8086              all databases except _internal
+  quorate import influx http://localhost:8086 --database 'my db' --as my_db
+  INFLUX_USERNAME=admin INFLUX_PASSWORD=... quorate import influx https://db:8086 --ca ca.pem
+
+The import copies databases, retention policies, field types and points from InfluxDB 1.4 or later, and
+changes nothing there. It does not copy users, continuous queries or subscriptions. Databases and
+policies that exist in Quorate keep their settings. If both sides have a value for the same series,
+field and time, the value of InfluxDB wins.
+
+Run the same command again to continue after an interruption, or to catch up. InfluxDB counts and sums
+its values by the hour, and the import copies only the slices of time that have changed. It does not
+notice an overwritten string or boolean, which --again copies, and it deletes nothing.
+
+At the end the import compares the counts of both sides. The exit code is 1 if Quorate lacks a value.";
+
+/// Copy data from another system
+#[derive(Debug, Subcommand)]
+pub(crate) enum Import {
+    Influx(Box<FromInflux>),
+}
+
+/// The values of `--mixed-types`.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum MixedTypesFlag {
+    Split,
+    Float,
+}
+
+/// Copy the databases of a running InfluxDB 1.x
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct FromInflux {
+    /// The address of InfluxDB's HTTP API, with scheme and port
+    #[arg(value_name = "URL")]
+    url: String,
+    /// Copy only this database [default: all except _internal]
+    #[arg(long, value_name = "DB")]
+    database: Option<String>,
+    /// The name of that database in Quorate
+    #[arg(long = "as", value_name = "NAME", requires = "database")]
+    rename: Option<String>,
+    /// Leave this measurement out; may be repeated
+    #[arg(long, value_name = "MEASUREMENT")]
+    exclude: Vec<String>,
+    /// Copy only points at or after this time: a date, RFC 3339, now-7d or ns
+    #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
+    from: Option<Time>,
+    /// Copy only points before this time
+    #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
+    to: Option<Time>,
+    /// Copy fields that have several types: split puts each older type into a field of its own, and float also
+    /// turns integers into floats
+    #[arg(long, value_name = "WAY", value_enum)]
+    mixed_types: Option<MixedTypesFlag>,
+    /// Replace characters that Quorate does not allow in names with '_'
+    #[arg(long)]
+    fix_names: bool,
+    /// The user of InfluxDB; INFLUX_PASSWORD has the password
+    #[arg(long, env = "INFLUX_USERNAME", value_name = "NAME")]
+    username: Option<String>,
+    /// For HTTPS, trust the CA or the self-signed certificate in this PEM file [default: the system's roots]
+    #[arg(long, value_name = "FILE")]
+    ca: Option<PathBuf>,
+    /// How many queries InfluxDB gets at once
+    #[arg(long, value_name = "N", default_value = "4", value_parser = clap::value_parser!(u8).range(1..=64))]
+    jobs: u8,
+    /// File that records what was copied [default: quorate/import in $XDG_STATE_HOME or ~/.local/state]
+    #[arg(long, value_name = "FILE")]
+    state: Option<PathBuf>,
+    /// Also copy what earlier runs have copied
+    #[arg(long)]
+    again: bool,
+    /// Only create the databases, policies and field types
+    #[arg(long)]
+    schema_only: bool,
+    /// Only check names and types, and count the values on both sides
+    #[arg(long, conflicts_with_all = ["schema_only", "again"])]
+    dry_run: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+impl WithFlag for ImportOptions {}
+
+impl FromInflux {
+    fn options(&self, env: &Env) -> ImportOptions {
+        let time = |time: Time| time.resolve(env.clock.wall_ns());
+        let mixed_types = self.mixed_types.map(|way| match way {
+            MixedTypesFlag::Split => MixedTypes::Split,
+            MixedTypesFlag::Float => MixedTypes::Float,
+        });
+        self.exclude
+            .iter()
+            .fold(ImportOptions::default(), ImportOptions::exclude)
+            .with(self.database.as_ref(), ImportOptions::database)
+            .with(self.rename.as_ref(), ImportOptions::rename)
+            .with(self.from.map(time), ImportOptions::from)
+            .with(self.to.map(time), ImportOptions::to)
+            .with(mixed_types, ImportOptions::mixed_types)
+            .fix_names(self.fix_names)
+            .jobs(self.jobs.into())
+            .with(self.state.clone().or_else(default_state), ImportOptions::state)
+            .again(self.again)
+            .env(env.clone())
+    }
+
+    async fn import(&self, influx: Influx, client: &Client, env: &Env) -> Result<(), Fail> {
+        let (json, started) = (self.connect.json, Instant::now());
+        let progress = Progress::new(json);
+        let plan = Plan::plan(influx, client, progress.follow(self.options(env))).await;
+        let plan = match plan {
+            Ok(plan) => plan,
+            Err(error) => {
+                drop(progress);
+                return Err(report::failure(error, json, None));
+            }
+        };
+        if self.schema_only {
+            let created = plan.create().await;
+            drop(progress);
+            created.map_err(|error| report::failure(error, json, None))?;
+            return report::schema(&plan.databases(), json);
+        }
+        let ended = if self.dry_run { plan.dry_run().await } else { plan.run().await };
+        drop(progress);
+        let resumes = (!self.dry_run).then_some(report::RESUMES);
+        let counts = ended.map_err(|error| report::failure(error, json, resumes))?;
+        report::print(&counts, started.elapsed(), self.dry_run, json)?;
+        if self.dry_run { Ok(()) } else { report::verdict(&counts) }
+    }
+}
+
+/// One file serves all imports of a user, so the same command continues from any directory.
+fn default_state() -> Option<PathBuf> {
+    let absolute = |name| env::var_os(name).map(PathBuf::from).filter(|path| path.is_absolute());
+    let home = absolute("XDG_STATE_HOME").or_else(|| Some(absolute("HOME")?.join(".local/state")));
+    Some(home?.join("quorate/import"))
+}
+
+pub(crate) async fn run(Import::Influx(args): Import, env: Env) -> Result<(), Fail> {
+    let influx = Influx::new(&args.url, args.ca.as_deref()).map_err(Fail::usage)?;
+    let influx = influx.credentials(args.username.clone(), env::var(PASSWORD_VARIABLE).ok());
+    let import = async |client: &Client| {
+        let stop = stop_signal(false)?;
+        tokio::select! {
+            ended = args.import(influx, client, &env) => ended,
+            () = stop => Err(Fail::failed(format!("interrupted; {}", report::RESUMES))),
+        }
+    };
+    args.connect.with(&env, import).await
+}

@@ -1,0 +1,79 @@
+//! Shows the events of an import on standard error: a progress bar for each phase, and messages above it.
+//!
+//! Invariant: the bar appears only on a terminal, and disappears when the [`Progress`] is dropped. Elsewhere, a line
+//! says how far the import has come, twice a minute.
+
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
+
+use indicatif::{ProgressBar, ProgressDrawTarget};
+use quorate_import::{Event, ImportOptions, Phase};
+
+use crate::{
+    table::grouped,
+    tell,
+    write::{animate, short},
+};
+
+const LINE_EVERY: Duration = Duration::from_secs(30);
+
+/// The bar of one import.
+pub(super) struct Progress(ProgressBar);
+
+impl Progress {
+    pub(super) fn new(is_hidden: bool) -> Self {
+        let target =
+            if is_hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let bar = ProgressBar::with_draw_target(None, target).with_prefix("checking");
+        animate(&bar, "{prefix} {spinner} {elapsed}");
+        Self(bar)
+    }
+
+    /// Makes an import with these options report to this bar.
+    pub(super) fn follow(&self, options: ImportOptions) -> ImportOptions {
+        let (bar, last_line) = (self.0.clone(), Mutex::new(Instant::now()));
+        options.on_event(move |event| match event {
+            Event::Began(phase, steps) => begin(&bar, phase, steps),
+            Event::Advanced(steps) => advance(&bar, steps, &last_line),
+            Event::Warning(text) => bar.suspend(|| tell(&format!("warning: {text}"))),
+            Event::Retrying(error) => bar.suspend(|| tell(&format!("{error}; trying again"))),
+            _ => {}
+        })
+    }
+}
+
+impl Drop for Progress {
+    fn drop(&mut self) {
+        self.0.finish_and_clear();
+    }
+}
+
+fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
+    bar.reset();
+    bar.set_length(steps);
+    bar.set_message("");
+    bar.set_prefix(match phase {
+        Phase::Counting => "counting",
+        Phase::Copying => "copying",
+        _ => "comparing",
+    });
+    animate(bar, "{prefix} {wide_bar} {percent}% {msg}{elapsed} left {eta}");
+}
+
+fn advance(bar: &ProgressBar, steps: u64, last_line: &Mutex<Instant>) {
+    bar.inc(steps);
+    let (done, all) = (bar.position(), bar.length().unwrap_or_default());
+    if !bar.is_hidden() {
+        if bar.prefix() == "copying" {
+            let rate = done as f64 / bar.elapsed().as_secs_f64().max(0.001);
+            bar.set_message(format!("{} values {}/s ", short(done as f64), short(rate)));
+        }
+    } else if let Ok(mut last_line) = last_line.lock()
+        && last_line.elapsed() >= LINE_EVERY
+    {
+        *last_line = Instant::now();
+        tell(&format!("{}: {} of {}", bar.prefix(), grouped(done), grouped(all)));
+    }
+}

@@ -1,0 +1,155 @@
+//! Prints the result of an import, or why it failed.
+//!
+//! Invariant: every problem and every missing value comes with the way out.
+
+use std::time::Duration;
+
+use quorate_import::{Counts, Error, MeasurementReport, Problem, Report};
+use serde_json::{Value, json};
+
+use crate::{
+    fail::{Fail, advice, with_advice},
+    output::Output,
+    table::{Table, count, grouped},
+    tell,
+    write::round,
+};
+
+pub(super) const RESUMES: &str = "the same command continues the import";
+/// Three names and four numbers do not fit into 80 columns.
+const TABLE_WIDTH: usize = 160;
+
+/// Prints the counts by measurement, and their sum.
+pub(super) fn print(
+    report: &Report,
+    took: Duration,
+    is_dry_run: bool,
+    json: bool,
+) -> Result<(), Fail> {
+    let (mut out, total, seconds) = (Output::new(), report.total(), took.as_secs_f64());
+    if json {
+        let measurements: Vec<Value> = report.measurements.iter().map(describe).collect();
+        let head = json!({ "seconds": round(seconds, 3), "measurements": measurements });
+        out.json(&with_counts(head, &total))?;
+        return out.flush();
+    }
+    if total.expired > 0 {
+        let expired = values(total.expired);
+        tell(&format!("note: left out {expired} that InfluxDB still has beyond the retention"));
+    }
+    if !report.measurements.is_empty() {
+        out.table(&table(report))?;
+    }
+    let (influx, copied) = (values(total.influx), values(total.copied));
+    out.line(&match total.missing {
+        missing if is_dry_run => {
+            format!("dry run: InfluxDB has {influx}, and Quorate lacks {}", grouped(missing))
+        }
+        0 => format!("copied {copied} in {seconds:.1} s; Quorate has all {influx} of InfluxDB"),
+        _ => format!("copied {copied} in {seconds:.1} s"),
+    })?;
+    out.flush()
+}
+
+fn values(number: u64) -> String {
+    count(usize::try_from(number).unwrap_or(usize::MAX), "value", "values")
+}
+
+fn table(report: &Report) -> Table {
+    let header =
+        ["database", "policy", "measurement", ">influxdb", ">quorate", ">missing", ">copied"];
+    let mut table = Table::new(&header).with_max_width(TABLE_WIDTH);
+    for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
+        let numbers = [counts.influx, counts.quorate, counts.missing, counts.copied].map(grouped);
+        table.row([database, policy, measurement].into_iter().chain(&numbers));
+    }
+    table
+}
+
+fn describe(report: &MeasurementReport) -> Value {
+    let MeasurementReport { database, policy, measurement, counts, .. } = report;
+    let names = json!({ "database": database, "policy": policy, "measurement": measurement });
+    with_counts(names, counts)
+}
+
+fn with_counts(mut object: Value, counts: &Counts) -> Value {
+    let Counts { influx, quorate, missing, copied, expired, refusal, .. } = counts;
+    let counts = json!({
+        "influxdb": influx, "quorate": quorate, "missing": missing, "copied": copied,
+        "expired": expired, "refusal": refusal,
+    });
+    if let (Value::Object(object), Value::Object(counts)) = (&mut object, counts) {
+        object.extend(counts);
+    }
+    object
+}
+
+/// Fails if the cluster lacks values, and says why for each measurement.
+pub(super) fn verdict(report: &Report) -> Result<(), Fail> {
+    for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
+        if counts.missing > 0 {
+            let why = counts.refusal.as_deref().unwrap_or(
+                "run the import again; if that does not help, 'influx_inspect export' and \
+                 'quorate write' copy it without InfluxDB's queries",
+            );
+            let missing = values(counts.missing);
+            tell(&format!(
+                "{database}.{policy}: measurement {measurement:?} lacks {missing}: {why}"
+            ));
+        }
+    }
+    match report.total().missing {
+        0 => Ok(()),
+        missing => Err(Fail::failed(format!("the copy lacks {}", values(missing)))),
+    }
+}
+
+/// Prints the result of `--schema-only`.
+pub(super) fn schema(databases: &[&str], json: bool) -> Result<(), Fail> {
+    let mut out = Output::new();
+    if json {
+        out.json(&json!({ "databases": databases }))?;
+    } else {
+        for database in databases {
+            out.line(&format!("database {database} has the policies and field types of InfluxDB"))?;
+        }
+    }
+    out.flush()
+}
+
+/// Turns an error into a message. `next` says how to go on after an outage.
+pub(super) fn failure(error: Error, json: bool, next: Option<&str>) -> Fail {
+    let next = match &error {
+        Error::Problems(problems) => {
+            list(problems, json);
+            None
+        }
+        Error::Write(error) => advice(error.code()).or(next),
+        Error::Connection(_) | Error::Statement(_) => next,
+        _ => None,
+    };
+    match error {
+        Error::Options(text) => Fail::Usage(text),
+        Error::Client(error) => (*error).into(),
+        other => Fail::Failed(with_advice(&other.to_string(), next)),
+    }
+}
+
+/// Prints the problems of each kind, followed by their remedy.
+fn list(problems: &[Problem], json: bool) {
+    if json {
+        let describe = |it: &Problem| json!({ "problem": it.text, "remedy": it.remedy });
+        let problems: Vec<Value> = problems.iter().map(describe).collect();
+        let mut out = Output::new();
+        // The command fails anyway, and says why on standard error.
+        let _ = out.json(&json!({ "problems": problems })).and_then(|()| out.flush());
+    }
+    let mut problems: Vec<&Problem> = problems.iter().collect();
+    problems.sort_by_key(|problem| problem.remedy);
+    for kind in problems.chunk_by(|a, b| a.remedy == b.remedy) {
+        kind.iter().for_each(|problem| tell(&problem.text));
+        if let Some(problem) = kind.first() {
+            tell(&format!("note: {}", problem.remedy));
+        }
+    }
+}
