@@ -1,7 +1,8 @@
 //! Seeded faults on real processes: nodes and a gateway are killed, stopped and frozen, and data directories are cut,
 //! flipped, restored and erased, while registers are overwritten through the client library and through the gateway.
+//! A [`Deleter`] deletes points and drops fields in the same shards.
 //!
-//! Invariants: every read at quorum agrees with the model of [`registers`], or fails. After the last fault the cluster
+//! Invariants: every read at quorum agrees with the model of its load, or fails. After the last fault the cluster
 //! becomes healthy and all replicas become equal, without a command. A node that has lost data counts as lost until it
 //! has been compared, and no other node fails while it runs. A seed decides the faults, but not the timing of the
 //! processes. Odd seeds have three nodes and even seeds five. `tests/README.md` says how to run many seeds.
@@ -32,7 +33,10 @@ use tempfile::TempDir;
 use tokio::time::sleep;
 
 use self::registers::{DATABASE, Load};
-use crate::gateway::process::{BINARY, GatewayProcess};
+use crate::{
+    deleter::Deleter,
+    gateway::process::{BINARY, GatewayProcess},
+};
 
 /// The seed that always runs, and its rounds: all nodes fail, one is restored, the gateway is killed, a file is cut.
 const SHORT: (u64, u64) = (39, 2);
@@ -77,6 +81,7 @@ enum Loss {
 
 struct Scene {
     load: Load,
+    deleter: Deleter,
     gateway: GatewayProcess,
     cluster: Processes,
     client: Client,
@@ -99,8 +104,10 @@ impl Scene {
         let gateway = GatewayProcess::start(&cluster, &[]).await;
         let client = cluster.client().await;
         let load = Load::start(&cluster, &client, gateway.addr(), seed);
+        let deleter =
+            Deleter::start([cluster.client().await, client.clone()], DATABASE, seed, true);
         let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
-        Self { load, gateway, cluster, client, dice, down, frozen, story }
+        Self { load, deleter, gateway, cluster, client, dice, down, frozen, story }
     }
 
     fn tell(&mut self, event: &str) {
@@ -219,12 +226,14 @@ impl Scene {
         self.load.progress().await;
         self.tell("the writers stop");
         self.load.stop().await;
+        let deleter = self.deleter.stop(&self.client).await;
         wait_for("equal replicas", CONVERGENCE, async || equal(&self.client).await).await;
         let members = self.cluster.ids().len().to_string();
         let wait = ["status", "--wait", "healthy", "--timeout", "30s", "--members", &members];
         let status = self.cluster.quorate(&wait).await;
         assert_eq!(status.code, Some(0), "{}{}", status.stdout, status.stderr);
         let summary = self.load.check_all(&self.client).await;
+        let summary = format!("{summary}, {} deletions", deleter.check_end(&self.client).await);
         for log in self.cluster.ids().into_iter().map(|node| self.cluster.log(node)) {
             assert!(!log.contains("panicked at"), "a node has panicked:\n{log}");
         }

@@ -1,5 +1,8 @@
 //! Commands that delete data say how much, and ask on a terminal. Reads name the other policies that have points.
 
+mod commands;
+mod writes;
+
 use std::{fs::File, io::Write};
 
 use quorate_client::{Batch, Point};

@@ -1,8 +1,8 @@
 //! A cluster is whole again after any sequence of faults.
 //!
-//! Each sequence is drawn from a seed, and runs on its own simulated cluster while writers write. An event hits one
-//! node, a minority, a majority or all nodes. Between the events, new clients read at quorum and must get everything or
-//! fail. `QUORATE_SEED=N` runs one sequence alone.
+//! Each sequence is drawn from a seed, and runs on its own simulated cluster while writers write and a [`Deleter`]
+//! deletes. An event hits one node, a minority, a majority or all nodes. Between the events, new clients read at quorum
+//! and must get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
 //!
 //! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
 //! member follows one leader, votes and can do its work, or `status` names a command that gets there. Within
@@ -34,6 +34,7 @@ use quorate_tests::harness::{
 use tokio::time::{Instant, sleep, timeout};
 
 use self::{damage::Losses, draw::Event, visitors::Visitors};
+use crate::deleter::{self, Deleter};
 
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
@@ -387,6 +388,9 @@ async fn sequence(seed: u64) {
         Writer::start(&world.client, "db", number, 2, pause, options.clone(), &world.ledger)
     };
     let writers: Vec<Writer> = (1..=2).map(start).collect();
+    let clients = [world.cluster.client().await, world.client.clone()];
+    // An old directory may run while another owner is away, so only the end state is checked beside one.
+    let deleter = Deleter::start(clients, "db", seed, world.copy.is_none());
     world.suffer(seed / 1_000_000).await;
     let client = world.mend().await;
     world.wait_verified().await;
@@ -394,13 +398,15 @@ async fn sequence(seed: u64) {
     for writer in writers {
         writer.stop().await;
     }
+    let deleter = deleter.stop(&client).await;
     assert!(world.client.settle(TIME_LIMIT).await, "writes do not end");
     world.check_readers().await;
     wait_for("equal replicas", end - Instant::now(), async || equal(&client).await).await;
+    deleter.check_end(&client).await;
     let read = wait_for("everything read at quorum", TIME_LIMIT, async || {
         export(&client, "db", None).await.map_err(|error| error.to_string())
     });
-    world.ledger.check(&[(NodeId(0), read.await)]).assert_whole();
+    world.ledger.check(&[(NodeId(0), deleter::others(&read.await))]).assert_whole();
     world.cluster.finish().await;
 }
 

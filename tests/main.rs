@@ -21,6 +21,7 @@ mod copies;
 mod crash;
 mod cut_off;
 mod damaged_shards;
+mod deleter;
 mod deleting;
 mod deletion_faults;
 mod deletion_rules;

@@ -24,7 +24,10 @@ use tokio::{task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::time_of_day;
-use crate::gateway::http::{Request, ask};
+use crate::{
+    deleter,
+    gateway::http::{Request, ask},
+};
 
 pub(super) const DATABASE: &str = "chaos";
 const WRITERS: u64 = 2;
@@ -143,7 +146,7 @@ impl Shared {
         let read = export(client, DATABASE, None).await.map_err(|error| error.to_string())?;
         let mut model = self.model.lock().unwrap();
         model.successes[2] += 1;
-        let faults = model.faults(&floor, &read);
+        let faults = model.faults(&floor, &deleter::others(&read));
         if !faults.is_empty() {
             let (count, some) = (faults.len(), faults[..faults.len().min(5)].join("\n  "));
             let violation =

@@ -18,6 +18,7 @@ use quorate_tests::harness::{
 use tokio::{task::JoinHandle, time::sleep};
 
 use super::World;
+use crate::deleter;
 
 /// The length of a shard group, in ns.
 const WEEK: i64 = 7 * 24 * 3_600 * 1_000_000_000;
@@ -60,7 +61,7 @@ impl World {
             let acknowledged = ledger.now();
             let read = export(&client, "db", None).await;
             client.close().await;
-            Some((acknowledged, read.ok()?))
+            Some((acknowledged, deleter::others(&read.ok()?)))
         });
         self.visitors.readers.push((name, reader));
     }
