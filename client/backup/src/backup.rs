@@ -1,0 +1,139 @@
+//! Adds a snapshot to a directory: the metadata, and one copy of each shard.
+//!
+//! The shards are those of the metadata at the start, because later groups have only later writes. The snapshot gets the
+//! fields, deletions and tokens of the metadata at the end, because the copies may include later writes.
+//!
+//! Invariant: the manifest has an index for each shard of its metadata, and each was brought up to date by this run.
+
+mod owners;
+mod plan;
+mod shard;
+
+use std::{collections::BTreeMap, path::Path, sync::Arc};
+
+use futures_util::{StreamExt, TryStreamExt, stream};
+use quorate_client::Client;
+use quorate_protocol::{deletion::Deletion, id::ShardId, restore::Metadata};
+
+use self::shard::{Copied, Target};
+use crate::{
+    directory::{Directory, blocking},
+    error::Error,
+    format::{Manifest, ShardEntry, shards},
+    snapshot::Snapshot,
+    transfer::{CALL_TIMEOUT, Phase, Run, SHARDS_AT_ONCE, Transfer},
+};
+
+/// A deletion during the run makes it visit the shards concerned again. The limit lets a run end while deletions go on.
+const PASSES: usize = 2;
+
+/// The options of [`backup`].
+#[derive(Clone, Debug, Default)]
+pub struct BackupOptions {
+    /// The only database to back up. By default the snapshot has all.
+    pub database: Option<String>,
+    /// The rate, the retries and the progress.
+    pub transfer: Transfer,
+}
+
+/// Adds a snapshot of the cluster to a directory, which is created if it is missing. The snapshot has every write that was
+/// acknowledged at quorum before this call. Only data that the directory does not have yet is copied.
+///
+/// # Errors
+/// The directory has other files, is in use, or cannot be written. Or a shard has lacked a quorum of its owners for longer
+/// than [`Transfer::patience`]. The next call reuses what this one has copied.
+pub async fn backup(
+    client: &Client,
+    dir: &Path,
+    options: &BackupOptions,
+) -> Result<Snapshot, Error> {
+    let (run, only) = (Run::new(client, &options.transfer), options.database.as_deref());
+    let began_ns = run.now_ns();
+    let mut metadata = export(&run, only).await?;
+    let (root, cluster) = (dir.to_owned(), metadata.cluster);
+    let target = blocking(move || Target::new(Directory::for_backup(&root, cluster)?)).await?;
+    let (mut copies, mut due) = (BTreeMap::new(), shards(&metadata, |_, _, _| true));
+    for _ in 0..PASSES {
+        if !due.is_empty() {
+            copy_all(&run, &target, &due, &mut copies).await?;
+            let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
+            keep_copied_groups(&mut metadata, &copies);
+            due = deleted_from(&earlier, &metadata);
+        }
+    }
+    let manifest = manifest(metadata, &copies, &due);
+    let only = options.database.clone();
+    let manifest = Manifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
+    let (number, snapshot) = (target.number, Snapshot::of(target.number, &manifest));
+    target.directory.run(move |directory| directory.write_manifest(number, &manifest)).await?;
+    Ok(snapshot)
+}
+
+/// The current metadata, without the databases that are not wanted.
+async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
+    let mut metadata = run.retry(|| run.client.admin().export_metadata(CALL_TIMEOUT)).await?;
+    // From here on, a shard that the client's map lacks is gone, and the owners are asked with these deletions.
+    if run.client.map().index < metadata.index {
+        run.retry(|| run.client.current_map(CALL_TIMEOUT)).await?;
+    }
+    if let Some(name) = only {
+        metadata.databases.retain(|database| database.name == name);
+        let id = metadata.databases.first().ok_or_else(|| Error::NoDatabase(name.to_owned()))?.id;
+        metadata.deletions.retain(|deletion| deletion.request.database == id);
+    }
+    Ok(metadata)
+}
+
+/// Brings the copies of these shards up to date. A shard that is gone gets none.
+async fn copy_all(
+    run: &Run,
+    target: &Target,
+    due: &[ShardId],
+    copies: &mut BTreeMap<ShardId, Copied>,
+) -> Result<(), Error> {
+    run.reached(Phase::Copying, 0, due.len());
+    let earlier: Vec<_> = due.iter().map(|id| (*id, copies.remove(id))).collect();
+    let work = stream::iter(earlier).map(|(id, earlier)| shard::copy(run, target, id, earlier));
+    let mut work = work.buffer_unordered(SHARDS_AT_ONCE);
+    while let Some(copy) = work.try_next().await? {
+        copies.extend(copy.map(|copy| (copy.entry.shard, copy)));
+        run.shard_done();
+    }
+    Ok(())
+}
+
+/// Leaves out the groups that were created after the run began.
+fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, Copied>) {
+    for database in &mut metadata.databases {
+        for policy in &mut Arc::make_mut(database).policies {
+            let groups = &mut Arc::make_mut(policy).groups;
+            groups.retain(|group| group.shards.iter().all(|shard| copies.contains_key(&shard.id)));
+        }
+    }
+}
+
+/// The shards that may have lost values to a deletion between two exports, ascending.
+fn deleted_from(earlier: &Metadata, later: &Metadata) -> Vec<ShardId> {
+    let new: Vec<&Deletion> =
+        later.deletions.iter().filter(|it| it.index > earlier.index).collect();
+    shards(later, |database, policy, group| {
+        let mut own = new.iter().filter(|deletion| deletion.request.database == database.id);
+        own.any(|deletion| deletion.request.predicate.overlaps(policy.id, group.start, group.end))
+    })
+}
+
+/// The manifest for this metadata. The `inexact` shards were copied before a deletion that may concern them.
+fn manifest(
+    metadata: Metadata,
+    copies: &BTreeMap<ShardId, Copied>,
+    inexact: &[ShardId],
+) -> Manifest {
+    let mut manifest = Manifest::default();
+    for copy in shards(&metadata, |_, _, _| true).iter().filter_map(|id| copies.get(id)) {
+        let is_exact = inexact.binary_search(&copy.entry.shard).is_err();
+        manifest.shards.push(ShardEntry { is_exact, ..copy.entry });
+        manifest.values += copy.values;
+        manifest.bytes += copy.bytes;
+    }
+    Manifest { metadata, ..manifest }
+}

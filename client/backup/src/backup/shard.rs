@@ -1,0 +1,249 @@
+//! Brings the copy of one shard up to date.
+//!
+//! If a quorum of the owners agrees on a finished shard, it travels as the file of one of them. Any other shard travels as
+//! rows that are read at quorum. An index is written after each file, so that the next attempt or run can build on it.
+//!
+//! Invariant: earlier files are used again only for the values that a quorum of the owners has confirmed in this run.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use quorate_client::{admin::ImageDownload, read::StoredRows};
+use quorate_protocol::{
+    aggregate::Windows,
+    id::{NodeId, ShardId},
+    rows::{Rows, digest::Sum},
+};
+
+use super::{owners::Owners, plan};
+use crate::{
+    directory::{Directory, Draft, blocking},
+    error::{Error, or_damage},
+    format::{Content, FileName, Index, Kind, Piece, ShardEntry, rows::Encoder},
+    transfer::Run,
+};
+
+/// Rows are handed to another thread when they take this much memory.
+const BATCH_BYTES: usize = 2 << 20;
+
+/// The directory that a run writes to.
+pub(super) struct Target {
+    pub(super) directory: Arc<Directory>,
+    /// The number of the new snapshot.
+    pub(super) number: u64,
+    /// The newest index of each shard when the run began. An interrupted run may have written it.
+    newest: BTreeMap<ShardId, ShardEntry>,
+}
+
+impl Target {
+    pub(super) fn new(directory: Arc<Directory>) -> Result<Self, Error> {
+        let next = directory.snapshots()?.last().map_or(1, |last| last.saturating_add(1));
+        let mut newest = BTreeMap::new();
+        // The indexes of a shard come in the order of their numbers.
+        for FileName { shard, kind, checksum } in directory.files()? {
+            if let Kind::Index(number) = kind {
+                newest.insert(shard, ShardEntry { shard, number, checksum, is_exact: true });
+            }
+        }
+        // If manifests were removed by hand, a snapshot must still never name an index with a higher number than its own.
+        let number = newest.values().map(|entry| entry.number).fold(next, u64::max);
+        Ok(Self { directory, number, newest })
+    }
+}
+
+/// A shard whose copy is up to date.
+pub(super) struct Copied {
+    pub(super) entry: ShardEntry,
+    pub(super) values: u64,
+    pub(super) bytes: u64,
+}
+
+/// Copies what has changed in a shard. `earlier` is the result of an earlier pass. Returns `None` if the shard is gone.
+pub(super) async fn copy(
+    run: &Run,
+    target: &Target,
+    shard: ShardId,
+    earlier: Option<Copied>,
+) -> Result<Option<Copied>, Error> {
+    let entry = earlier.map(|it| it.entry).or_else(|| target.newest.get(&shard).copied());
+    let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
+    let (mut copy, mut retries) = (ShardCopy { run, target, shard, saved, index }, run.retries());
+    while let Some(owners) = Owners::of(&run.client, shard) {
+        match copy.update(&owners).await {
+            Ok(()) => {
+                let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
+                return Ok(Some(Copied {
+                    entry: copy.save().await?,
+                    values: copy.index.sum().values,
+                    bytes,
+                }));
+            }
+            Err(Error::Cluster(_)) if run.client.map().shard(shard).is_none() => break,
+            Err(error) => retries.wait(error).await?,
+        }
+    }
+    Ok(None)
+}
+
+/// An index in the directory.
+type Saved = Option<(ShardEntry, Index)>;
+
+/// Reads an index, and also returns the part of it whose files are there. What is damaged or missing is copied again.
+fn load(directory: &Directory, entry: Option<ShardEntry>) -> Result<(Saved, Index), Error> {
+    let empty = Index::Rows(Vec::new());
+    let Some(entry) = entry else { return Ok((None, empty)) };
+    let Ok(index) = or_damage(directory.index(entry.index()))? else { return Ok((None, empty)) };
+    let is_there = |file: &Content, kind| {
+        directory.check_length(file.name(entry.shard, kind), file.bytes).is_ok()
+    };
+    let usable = match index.clone() {
+        Index::Image { file, .. } if !is_there(&file, Kind::Image) => empty,
+        Index::Rows(pieces) => {
+            Index::Rows(pieces.into_iter().filter(|it| is_there(&it.file, Kind::Rows)).collect())
+        }
+        image => image,
+    };
+    Ok((Some((entry, index)), usable))
+}
+
+struct ShardCopy<'a> {
+    run: &'a Run,
+    target: &'a Target,
+    shard: ShardId,
+    saved: Saved,
+    /// What the directory has of the shard.
+    index: Index,
+}
+
+impl ShardCopy<'_> {
+    async fn update(&mut self, owners: &Owners<'_>) -> Result<(), Error> {
+        // Nodes store the digest of a finished shard. For any other one it would cost a further read of all values.
+        let has_ended = owners.times.end <= self.run.now_ns().cast_signed();
+        if (has_ended || matches!(self.index, Index::Image { .. }))
+            && let Some((sum, holders)) = owners.agreed().await?
+            && (sum == self.index.sum() || self.copy_image(sum, holders).await?)
+        {
+            return Ok(());
+        }
+        self.copy_rows(owners).await
+    }
+
+    /// Returns whether one of the owners has supplied a file with this digest.
+    async fn copy_image(&mut self, sum: Sum, mut holders: Vec<NodeId>) -> Result<bool, Error> {
+        // Different shards begin with different owners, so that all nodes share the work.
+        let first = (self.shard.0 as usize).checked_rem(holders.len()).unwrap_or(0);
+        holders.rotate_left(first);
+        for node in holders {
+            match self.download(node, sum).await {
+                Ok(Some(file)) => {
+                    self.index = Index::Image { file, sum };
+                    return Ok(true);
+                }
+                // If the failure lasts, the read of rows reports it.
+                Ok(None) | Err(Error::Cluster(_)) => {}
+                Err(other) => return Err(other),
+            }
+        }
+        Ok(false)
+    }
+
+    async fn download(&self, node: NodeId, sum: Sum) -> Result<Option<Content>, Error> {
+        let shard = self.shard;
+        let download = self.run.client.admin().download_image(shard, node).await?;
+        let has_sum = |it: &ImageDownload| {
+            Sum { values: it.image().values, digest: it.image().digest } == sum
+        };
+        let Some(mut download) = download.filter(has_sum) else { return Ok(None) };
+        let mut draft = self.target.directory.run(Directory::draft).await?;
+        while let Some(chunk) = download.next().await? {
+            let bytes = chunk.len();
+            draft = blocking(move || draft.write(&chunk).map(|()| draft)).await?;
+            self.run.moved(bytes).await;
+        }
+        blocking(move || draft.publish(shard, Kind::Image)).await.map(Some)
+    }
+
+    async fn copy_rows(&mut self, owners: &Owners<'_>) -> Result<(), Error> {
+        let mut pieces = match &self.index {
+            Index::Rows(pieces) => pieces.clone(),
+            Index::Image { .. } => Vec::new(),
+        };
+        let grid = plan::grid(&owners.span().await?, &pieces);
+        let digests =
+            Vec::from_iter(owners.digests(grid).await?.into_iter().map(|(_, buckets)| buckets));
+        for times in plan::plan(&mut pieces, grid, &digests, owners.quorum()) {
+            pieces.extend(self.copy_piece(times, grid).await?);
+            self.index = Index::Rows(pieces.clone());
+            self.save().await?;
+        }
+        self.index = Index::Rows(pieces);
+        Ok(())
+    }
+
+    /// Writes the rows of these times to a file, unless there are none.
+    async fn copy_piece(&self, times: Range<i64>, grid: Windows) -> Result<Option<Piece>, Error> {
+        let shard = self.shard;
+        let mut rows = self.run.client.stored_rows(shard, times)?;
+        let mut file = RowsFile {
+            draft: self.target.directory.run(Directory::draft).await?,
+            encoder: Encoder::new(grid),
+        };
+        while let Some(batch) = next_batch(&mut rows).await? {
+            let bytes;
+            (bytes, file) = blocking(move || Ok((file.append(&batch)?, file))).await?;
+            self.run.moved(bytes).await;
+        }
+        blocking(move || file.publish(shard)).await
+    }
+
+    /// Writes the index if it has changed.
+    async fn save(&mut self) -> Result<ShardEntry, Error> {
+        let (shard, number, index) = (self.shard, self.target.number, self.index.clone());
+        let superseded = match &self.saved {
+            Some((entry, saved)) if *saved == index => return Ok(*entry),
+            // No snapshot can name an index that was written for the one that is being made.
+            Some((entry, _)) if entry.number == number => Some(entry.index()),
+            _ => None,
+        };
+        let write = move |directory: &Arc<Directory>| {
+            let checksum = directory.write_index(shard, number, &index)?;
+            superseded.map_or(Ok(()), |name| directory.remove(name))?;
+            Ok((ShardEntry { shard, number, checksum, is_exact: true }, index))
+        };
+        Ok(self.saved.insert(self.target.directory.run(write).await?).0)
+    }
+}
+
+/// The next few series, or `None` after the last.
+async fn next_batch(rows: &mut StoredRows) -> Result<Option<Vec<(Bytes, Rows)>>, Error> {
+    let (mut batch, mut bytes) = (Vec::new(), 0);
+    while bytes < BATCH_BYTES
+        && let Some((key, series)) = rows.next().await?
+    {
+        bytes += key.len() + series.approximate_bytes();
+        batch.push((key, series));
+    }
+    Ok((!batch.is_empty()).then_some(batch))
+}
+
+/// A rows file that is being written. Its methods block.
+struct RowsFile {
+    draft: Draft,
+    encoder: Encoder,
+}
+
+impl RowsFile {
+    /// Returns the number of bytes that were written.
+    fn append(&mut self, batch: &[(Bytes, Rows)]) -> Result<usize, Error> {
+        let mut entries = Vec::new();
+        batch.iter().for_each(|(key, rows)| self.encoder.add(key, rows, &mut entries));
+        self.draft.write(&entries).map(|()| entries.len())
+    }
+
+    fn publish(self, shard: ShardId) -> Result<Option<Piece>, Error> {
+        if self.encoder.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(self.encoder.finish(self.draft.publish(shard, Kind::Rows)?)))
+    }
+}

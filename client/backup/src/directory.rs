@@ -1,0 +1,244 @@
+//! The directory of a backup: its layout, and reading and removing its files. [`draft`] writes them.
+//!
+//! Invariants: one process at a time adds or removes files, and none removes the files of snapshots while another reads
+//! them. Files with names that a backup does not write are never read or removed. Only the owner can read what is
+//! created here, because it includes all points and the hashes of tokens.
+
+mod draft;
+mod lock;
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, DirBuilder, File},
+    io::{self, Read},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::AtomicU64},
+};
+
+use quorate_protocol::id::{ClusterId, ShardId};
+use xxhash_rust::xxh3::{Xxh3, xxh3_128};
+
+pub(crate) use self::draft::Draft;
+use self::lock::Lock;
+use crate::{
+    error::Error,
+    format::{FileName, Index, MISMATCH, Manifest, unseal},
+};
+
+const SNAPSHOTS: &str = "snapshots";
+const DATA: &str = "data";
+/// Has the files that are being written.
+const PARTIAL: &str = "partial";
+const LOCK: &str = "lock";
+/// Begins the name of the empty file that says whose backup this is.
+const CLUSTER: &str = "cluster-";
+/// Files are read in pieces of this size.
+pub(crate) const CHUNK_BYTES: usize = 1 << 20;
+
+/// An open backup, with the locks that its user needs. All methods but [`Self::run`] block.
+#[derive(Debug)]
+pub(crate) struct Directory {
+    root: PathBuf,
+    /// The number of drafts so far.
+    drafts: AtomicU64,
+    _locks: Vec<Lock>,
+}
+
+/// Runs blocking work on another thread.
+pub(crate) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| Error::Stopped)?
+}
+
+impl Directory {
+    fn new(root: &Path, locks: Vec<Lock>) -> Arc<Self> {
+        Arc::new(Self { root: root.to_owned(), drafts: AtomicU64::new(0), _locks: locks })
+    }
+
+    /// Opens a backup without writing to it, so it may be on a read-only medium.
+    pub(crate) fn for_reading(root: &Path) -> Result<Arc<Self>, Error> {
+        Ok(Self::new(root, vec![Lock::reader(root)?]))
+    }
+
+    pub(crate) fn for_pruning(root: &Path) -> Result<Arc<Self>, Error> {
+        let directory = Self::new(root, vec![Lock::remover(root)?, Lock::writer(root)?]);
+        directory.clear_partial()?;
+        Ok(directory)
+    }
+
+    /// Opens the backup of a cluster, or makes one of a directory that is missing or empty.
+    pub(crate) fn for_backup(root: &Path, cluster: ClusterId) -> Result<Arc<Self>, Error> {
+        let marker = format!("{CLUSTER}{:032x}", cluster.0);
+        create(root)?;
+        // The first check keeps the lock file out of a foreign directory, and the second one counts.
+        check_owner(root, &marker)?;
+        let directory = Self::new(root, vec![Lock::writer(root)?]);
+        check_owner(root, &marker)?;
+        lock::open_or_create(&root.join(marker))?;
+        sync(root)?;
+        [DATA, PARTIAL, SNAPSHOTS].into_iter().try_for_each(|name| create(&root.join(name)))?;
+        sync(root)?;
+        directory.clear_partial()?;
+        Ok(directory)
+    }
+
+    /// Calls the blocking methods on another thread. The locks last until `work` has ended, even if the caller is gone.
+    pub(crate) async fn run<T: Send + 'static>(
+        self: &Arc<Self>,
+        work: impl FnOnce(&Arc<Self>) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let directory = Arc::clone(self);
+        blocking(move || work(&directory)).await
+    }
+
+    pub(crate) fn root(&self) -> &Path {
+        &self.root
+    }
+
+    pub(crate) fn path(&self, name: FileName) -> PathBuf {
+        self.root.join(DATA).join(name.to_string())
+    }
+
+    fn manifest_path(&self, number: u64) -> PathBuf {
+        self.root.join(SNAPSHOTS).join(manifest_name(number))
+    }
+
+    /// The numbers of the snapshots, ascending.
+    pub(crate) fn snapshots(&self) -> Result<Vec<u64>, Error> {
+        let number = |name: String| {
+            let number = name.strip_suffix(".manifest")?.parse().ok()?;
+            (manifest_name(number) == name).then_some(number)
+        };
+        let numbers = names(&self.root.join(SNAPSHOTS))?.into_iter().filter_map(number);
+        Ok(BTreeSet::from_iter(numbers).into_iter().collect())
+    }
+
+    /// All images, rows files and indexes.
+    pub(crate) fn files(&self) -> Result<BTreeSet<FileName>, Error> {
+        Ok(names(&self.root.join(DATA))?.iter().filter_map(|name| FileName::parse(name)).collect())
+    }
+
+    pub(crate) fn manifest(&self, number: u64) -> Result<Manifest, Error> {
+        let path = self.manifest_path(number);
+        unseal(&fs::read(&path).map_err(Error::reading(&path))?, &path)
+    }
+
+    pub(crate) fn index(&self, name: FileName) -> Result<Index, Error> {
+        let path = self.path(name);
+        let file = fs::read(&path).map_err(Error::reading(&path))?;
+        self.confirm(name, xxh3_128(&file))?;
+        unseal(&file, &path)
+    }
+
+    /// Checks that the files of an index exist and have their lengths, without reading them.
+    pub(crate) fn check_lengths(&self, shard: ShardId, index: &Index) -> Result<(), Error> {
+        index.files(shard).into_iter().try_for_each(|(name, bytes)| self.check_length(name, bytes))
+    }
+
+    pub(crate) fn check_length(&self, name: FileName, bytes: u64) -> Result<(), Error> {
+        match self.length(name)? {
+            found if found == bytes => Ok(()),
+            found => Err(Error::damaged(
+                &self.path(name),
+                format!("has {found} bytes instead of {bytes}"),
+            )),
+        }
+    }
+
+    pub(crate) fn length(&self, name: FileName) -> Result<u64, Error> {
+        let path = self.path(name);
+        Ok(fs::metadata(&path).map_err(Error::reading(&path))?.len())
+    }
+
+    pub(crate) fn open(&self, name: FileName) -> Result<File, Error> {
+        let path = self.path(name);
+        File::open(&path).map_err(Error::reading(&path))
+    }
+
+    /// Reads a whole file, and compares it with the checksum in its name. `read` is told the size of each piece.
+    pub(crate) fn check(&self, name: FileName, mut read: impl FnMut(u64)) -> Result<(), Error> {
+        let (file, mut hash) = (self.open(name)?, Xxh3::new());
+        loop {
+            let chunk = self.chunk(name, &file)?;
+            if chunk.is_empty() {
+                return self.confirm(name, hash.digest128());
+            }
+            hash.update(&chunk);
+            read(chunk.len() as u64);
+        }
+    }
+
+    /// Reads the next piece of an open file. It is empty at the end.
+    pub(crate) fn chunk(&self, name: FileName, file: &File) -> Result<Vec<u8>, Error> {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let read = file.take(CHUNK_BYTES as u64).read_to_end(&mut chunk);
+        read.map(|_| chunk).map_err(Error::reading(&self.path(name)))
+    }
+
+    /// Fails unless the checksum of what was read is the one in the name.
+    pub(crate) fn confirm(&self, name: FileName, checksum: u128) -> Result<(), Error> {
+        if checksum == name.checksum {
+            Ok(())
+        } else {
+            Err(Error::damaged(&self.path(name), MISMATCH))
+        }
+    }
+
+    pub(crate) fn remove(&self, name: FileName) -> Result<(), Error> {
+        remove(&self.path(name))
+    }
+
+    /// Removes snapshots durably, so that none can return after its files are gone.
+    pub(crate) fn remove_snapshots(&self, numbers: &[u64]) -> Result<(), Error> {
+        numbers.iter().try_for_each(|number| remove(&self.manifest_path(*number)))?;
+        sync(&self.root.join(SNAPSHOTS))
+    }
+
+    /// Removes the drafts of a run that was killed.
+    fn clear_partial(&self) -> Result<(), Error> {
+        let partial = self.root.join(PARTIAL);
+        let drafts = names(&partial)?.into_iter().filter(|name| name.parse::<u64>().is_ok());
+        drafts.map(|name| partial.join(name)).try_for_each(|path| remove(&path))
+    }
+}
+
+fn manifest_name(number: u64) -> String {
+    format!("{number:06}.manifest")
+}
+
+/// Fails unless a directory is empty, or has this marker.
+fn check_owner(root: &Path, marker: &str) -> Result<(), Error> {
+    let names = names(root)?;
+    let is_marker = |name: &&String| name.starts_with(CLUSTER) && name.len() == marker.len();
+    match names.iter().find(is_marker) {
+        Some(found) if found == marker => Ok(()),
+        Some(_) => Err(Error::OtherCluster(root.to_owned())),
+        None if names.iter().all(|name| name == LOCK || name == "lost+found") => Ok(()),
+        None => Err(Error::Foreign(root.to_owned())),
+    }
+}
+
+/// The names in a directory. A missing one has none, because a copy through object storage loses empty directories.
+fn names(directory: &Path) -> Result<Vec<String>, Error> {
+    let name = |entry: io::Result<fs::DirEntry>| -> io::Result<String> {
+        Ok(entry?.file_name().to_string_lossy().into_owned())
+    };
+    match fs::read_dir(directory).and_then(|entries| entries.map(name).collect()) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        other => other.map_err(Error::at(directory)),
+    }
+}
+
+fn create(directory: &Path) -> Result<(), Error> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(Error::at(directory))
+}
+
+fn remove(file: &Path) -> Result<(), Error> {
+    fs::remove_file(file).map_err(Error::at(file))
+}
+
+fn sync(directory: &Path) -> Result<(), Error> {
+    File::open(directory).and_then(|file| file.sync_all()).map_err(Error::at(directory))
+}

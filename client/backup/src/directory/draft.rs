@@ -1,0 +1,100 @@
+//! Writes the files of a backup.
+//!
+//! Invariants: a file gets its name only when its content is durable. A manifest gets its name only when the names of all
+//! other files are durable. A draft that is dropped leaves nothing behind.
+
+use std::{
+    fs::{self, File},
+    io::Write,
+    path::{Path, PathBuf},
+    sync::{Arc, atomic::Ordering},
+};
+
+use quorate_protocol::id::ShardId;
+use serde::Serialize;
+use xxhash_rust::xxh3::Xxh3;
+
+use super::{DATA, Directory, PARTIAL, SNAPSHOTS, lock::open_or_create, sync};
+use crate::{
+    error::Error,
+    format::{Content, Index, Kind, Manifest, seal},
+};
+
+/// A draft is synced after this many bytes, so that no long burst of writes delays a node on the same disk.
+const SYNC_BYTES: u64 = 8 << 20;
+
+/// A file that is being written. Its methods block.
+pub(crate) struct Draft {
+    directory: Arc<Directory>,
+    path: PathBuf,
+    file: File,
+    hash: Box<Xxh3>,
+    bytes: u64,
+}
+
+impl Draft {
+    pub(crate) fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.file.write_all(bytes).map_err(Error::at(&self.path))?;
+        self.hash.update(bytes);
+        let before = self.bytes;
+        self.bytes += bytes.len() as u64;
+        if before / SYNC_BYTES < self.bytes / SYNC_BYTES {
+            self.file.sync_data().map_err(Error::at(&self.path))?;
+        }
+        Ok(())
+    }
+
+    /// Moves the file into `data/`. A file of the same name has the same content, unless it is damaged, so it is replaced.
+    pub(crate) fn publish(self, shard: ShardId, kind: Kind) -> Result<Content, Error> {
+        let content = Content { bytes: self.bytes, checksum: self.hash.digest128() };
+        self.rename(&self.directory.path(content.name(shard, kind)))?;
+        Ok(content)
+    }
+
+    fn rename(&self, to: &Path) -> Result<(), Error> {
+        self.file.sync_data().and_then(|()| fs::rename(&self.path, to)).map_err(Error::at(to))
+    }
+}
+
+impl Drop for Draft {
+    fn drop(&mut self) {
+        // After a rename there is no such file. If the removal fails, the next run tries again.
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl Directory {
+    pub(crate) fn draft(self: &Arc<Self>) -> Result<Draft, Error> {
+        let number = self.drafts.fetch_add(1, Ordering::Relaxed);
+        let path = self.root.join(PARTIAL).join(number.to_string());
+        let file = open_or_create(&path)?;
+        Ok(Draft { directory: Arc::clone(self), path, file, hash: Box::new(Xxh3::new()), bytes: 0 })
+    }
+
+    /// Writes the index of a shard for the snapshot `number`, and returns its checksum.
+    pub(crate) fn write_index(
+        self: &Arc<Self>,
+        shard: ShardId,
+        number: u64,
+        index: &Index,
+    ) -> Result<u128, Error> {
+        Ok(self.draft_of(index)?.publish(shard, Kind::Index(number))?.checksum)
+    }
+
+    /// Completes a snapshot.
+    pub(crate) fn write_manifest(
+        self: &Arc<Self>,
+        number: u64,
+        manifest: &Manifest,
+    ) -> Result<(), Error> {
+        sync(&self.root.join(DATA))?;
+        self.draft_of(manifest)?.rename(&self.manifest_path(number))?;
+        sync(&self.root.join(SNAPSHOTS))
+    }
+
+    fn draft_of(self: &Arc<Self>, record: &impl Serialize) -> Result<Draft, Error> {
+        let mut draft = self.draft()?;
+        draft.write(&seal(record).map_err(Error::at(&self.root))?)?;
+        Ok(draft)
+    }
+}

@@ -1,0 +1,148 @@
+//! Why a backup, a restore or the upkeep of a directory has failed.
+//!
+//! Invariant: a message names the cause and, where there is one, the way out.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+};
+
+use quorate_protocol::id::ShardId;
+
+/// A file of a backup that does not have the content that was written.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{} {problem}", path.display())]
+pub struct Damage {
+    /// The file.
+    pub path: PathBuf,
+    /// What is wrong with it, such as "is missing".
+    pub problem: String,
+}
+
+/// Why a call has failed. Earlier snapshots and existing databases are unharmed in every case.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The cluster has refused a call, or has been unavailable for too long.
+    #[error(transparent)]
+    Cluster(#[from] quorate_client::Error),
+    /// The file system has returned an error.
+    #[error("{}: {source}{}", path.display(), advice(source))]
+    Io {
+        /// The file or directory.
+        path: PathBuf,
+        /// The error.
+        source: io::Error,
+    },
+    /// A file is damaged or missing.
+    #[error("{0}; 'quorate backup verify' shows which snapshots are intact")]
+    Damaged(#[from] Damage),
+    /// A later version has written the file.
+    #[error("{} was written by a later version of Quorate; upgrade this program", .0.display())]
+    Newer(PathBuf),
+    /// The directory is no backup, and is not empty.
+    #[error("{} has other files and is no backup; name a new or empty directory", .0.display())]
+    Foreign(PathBuf),
+    /// The directory belongs to another cluster.
+    #[error("{} has the backups of another cluster; name a new or empty directory", .0.display())]
+    OtherCluster(PathBuf),
+    /// The directory does not exist, or is no backup.
+    #[error("{} is no backup; name the directory that 'quorate backup' has written", .0.display())]
+    NoBackup(PathBuf),
+    /// Another process is using the directory.
+    #[error("{} is in use by {by}; try again when that has ended", path.display())]
+    InUse {
+        /// The directory.
+        path: PathBuf,
+        /// The kinds of work that exclude this call.
+        by: &'static str,
+    },
+    /// No snapshot is the one that was asked for.
+    #[error("{} has no {wanted}; 'quorate backup ls' lists its snapshots", path.display())]
+    NoSnapshot {
+        /// The directory.
+        path: PathBuf,
+        /// What was asked for, such as "snapshot 3".
+        wanted: String,
+    },
+    /// The cluster does not have the database that is to be backed up.
+    #[error("database {0:?} not found; 'quorate db ls' lists databases")]
+    NoDatabase(String),
+    /// A restore would overwrite this database.
+    #[error(
+        "database {0:?} exists, and a restore never overwrites one; restore it beside that one with --database and \
+         --as, or drop it first"
+    )]
+    Exists(String),
+    /// An unfinished restore of other data has reserved the name of a database.
+    #[error(
+        "database {name:?} is being restored from another snapshot; continue with that --snapshot, or give it up with \
+         'quorate db drop {working_name}'"
+    )]
+    Reserved {
+        /// The name that is reserved.
+        name: String,
+        /// The name of the unfinished database.
+        working_name: String,
+    },
+    /// The owners of so many restored shards have stopped making progress with their copies.
+    #[error(
+        "{0} restored shards still lack replicas; see 'quorate status', and run the restore again to continue"
+    )]
+    Unreplicated(usize),
+    /// A restored replica does not have the digest that the snapshot records.
+    #[error(
+        "node {node} has {found} values of shard {shard}, and their digest is not that of the {expected} values in the \
+         snapshot; drop the unfinished database that 'quorate db ls' shows, and restore again"
+    )]
+    Differs {
+        /// The shard, by its id in the new database.
+        shard: ShardId,
+        /// The name of its owner.
+        node: String,
+        /// The number of values in the snapshot.
+        expected: u64,
+        /// The number of values on the node.
+        found: u64,
+    },
+    /// The async runtime is stopping.
+    #[error("the runtime is stopping")]
+    Stopped,
+}
+
+fn advice(error: &io::Error) -> &'static str {
+    match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            "; make room, for example with 'quorate backup prune', and run the backup again to continue"
+        }
+        _ => "",
+    }
+}
+
+impl Error {
+    /// Adds the path to an error of the file system.
+    pub(crate) fn at(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Io { path: path.to_owned(), source }
+    }
+
+    /// Like [`Self::at`], for a read of a file that must be there.
+    pub(crate) fn reading(path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| match source.kind() {
+            io::ErrorKind::NotFound => Self::damaged(path, "is missing"),
+            io::ErrorKind::PermissionDenied => Self::at(path)(source),
+            _ => Self::damaged(path, format!("cannot be read: {source}")),
+        }
+    }
+
+    pub(crate) fn damaged(path: &Path, problem: impl Into<String>) -> Self {
+        Self::Damaged(Damage { path: path.to_owned(), problem: problem.into() })
+    }
+}
+
+/// Separates damage, which a caller may survive, from all other errors.
+pub(crate) fn or_damage<T>(result: Result<T, Error>) -> Result<Result<T, Damage>, Error> {
+    match result {
+        Err(Error::Damaged(damage)) => Ok(Err(damage)),
+        other => other.map(Ok),
+    }
+}

@@ -1,0 +1,213 @@
+//! The records of a backup and the names of its files, as `SPEC.md`, section 20, defines them.
+//!
+//! A [`Manifest`] names one [`Index`] for each shard, and an index names the files with the shard's values.
+//!
+//! Invariants: every byte of every file is covered by a checksum. These types are stored, so a change to one of them
+//! needs a new format number.
+
+pub(crate) mod rows;
+
+use std::{fmt, path::Path};
+
+use quorate_protocol::{
+    aggregate::Windows,
+    id::ShardId,
+    map::{Database, Group, Policy},
+    restore::Metadata,
+    rows::digest::Sum,
+};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::error::Error;
+
+const MAGIC: &[u8; 8] = b"QBACKUP\n";
+const FORMAT: u32 = 1;
+/// The problem of a file whose bytes have changed.
+pub(crate) const MISMATCH: &str = "does not match its checksum";
+
+/// One snapshot.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Manifest {
+    /// When the run began, in ns since the Unix epoch.
+    pub(crate) began_ns: u64,
+    /// The database to which the run was limited.
+    pub(crate) only: Option<String>,
+    pub(crate) values: u64,
+    /// The bytes of all images and rows files of the snapshot.
+    pub(crate) bytes: u64,
+    /// The bytes that the run has copied.
+    pub(crate) copied_bytes: u64,
+    /// One entry for each shard in the metadata, ascending.
+    pub(crate) shards: Vec<ShardEntry>,
+    pub(crate) metadata: Metadata,
+}
+
+/// A shard of a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct ShardEntry {
+    pub(crate) shard: ShardId,
+    /// The number of the snapshot for which the index was written.
+    pub(crate) number: u64,
+    /// The checksum of the index.
+    pub(crate) checksum: u128,
+    /// Whether the shard was copied after all deletions that may concern it. Otherwise a restore may find fewer values.
+    pub(crate) is_exact: bool,
+}
+
+impl ShardEntry {
+    pub(crate) const fn index(&self) -> FileName {
+        FileName { shard: self.shard, kind: Kind::Index(self.number), checksum: self.checksum }
+    }
+}
+
+/// The files that together have the values of one shard.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Index {
+    /// A node's file of the finished shard.
+    Image { file: Content, sum: Sum },
+    /// Rows files, whose buckets do not overlap.
+    Rows(Vec<Piece>),
+}
+
+/// Identifies the bytes of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Content {
+    pub(crate) bytes: u64,
+    pub(crate) checksum: u128,
+}
+
+/// A rows file, and the part of it that still counts.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Piece {
+    pub(crate) file: Content,
+    /// The number of values in the file, including those that no longer count.
+    pub(crate) values: u64,
+    /// The length of a bucket in ns, a power of two.
+    pub(crate) bucket: u64,
+    /// The start and the digest of each bucket that counts, ascending.
+    pub(crate) buckets: Vec<(i64, Sum)>,
+}
+
+impl Piece {
+    pub(crate) fn sum(&self) -> Sum {
+        total(self.buckets.iter().map(|(_, sum)| *sum))
+    }
+
+    /// Whether the rows of this time count.
+    pub(crate) fn has(&self, time: i64) -> bool {
+        let (start, _) = Windows::new(self.bucket).bounds(time);
+        self.buckets.binary_search_by_key(&start, |(start, _)| *start).is_ok()
+    }
+}
+
+impl Index {
+    /// The digest of the shard.
+    pub(crate) fn sum(&self) -> Sum {
+        match self {
+            Self::Image { sum, .. } => *sum,
+            Self::Rows(pieces) => total(pieces.iter().map(Piece::sum)),
+        }
+    }
+
+    /// The name and the length of each file.
+    pub(crate) fn files(&self, shard: ShardId) -> Vec<(FileName, u64)> {
+        let named = |kind, file: &Content| (file.name(shard, kind), file.bytes);
+        match self {
+            Self::Image { file, .. } => vec![named(Kind::Image, file)],
+            Self::Rows(pieces) => pieces.iter().map(|it| named(Kind::Rows, &it.file)).collect(),
+        }
+    }
+}
+
+impl Content {
+    pub(crate) const fn name(&self, shard: ShardId, kind: Kind) -> FileName {
+        FileName { shard, kind, checksum: self.checksum }
+    }
+}
+
+/// The shards of the groups that are wanted, ascending.
+pub(crate) fn shards(
+    metadata: &Metadata,
+    is_wanted: impl Fn(&Database, &Policy, &Group) -> bool,
+) -> Vec<ShardId> {
+    let mut shards = Vec::new();
+    for database in &metadata.databases {
+        for policy in &database.policies {
+            let groups = policy.groups.iter().filter(|group| is_wanted(database, policy, group));
+            shards.extend(groups.flat_map(|group| &group.shards).map(|shard| shard.id));
+        }
+    }
+    shards.sort_unstable();
+    shards
+}
+
+pub(crate) fn total(sums: impl IntoIterator<Item = Sum>) -> Sum {
+    sums.into_iter().fold(Sum::default(), Sum::plus)
+}
+
+/// The kinds of files in `data/`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Kind {
+    Image,
+    Rows,
+    /// An index that was written for the snapshot with this number.
+    Index(u64),
+}
+
+/// The name of a file in `data/`. It includes the XXH3-128 of the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct FileName {
+    pub(crate) shard: ShardId,
+    pub(crate) kind: Kind,
+    pub(crate) checksum: u128,
+}
+
+impl FileName {
+    /// Returns `None` for a name that no backup writes.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        let (stem, extension) = text.split_once('.')?;
+        let (shard, checksum) = stem.split_once('-')?;
+        let kind = match extension {
+            "image" => Kind::Image,
+            "rows" => Kind::Rows,
+            other => Kind::Index(other.strip_suffix(".index")?.parse().ok()?),
+        };
+        let checksum = u128::from_str_radix(checksum, 16).ok()?;
+        Some(Self { shard: ShardId(shard.parse().ok()?), kind, checksum })
+            .filter(|name| name.to_string() == text)
+    }
+}
+
+impl fmt::Display for FileName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:032x}.", self.shard, self.checksum)?;
+        match self.kind {
+            Kind::Image => f.write_str("image"),
+            Kind::Rows => f.write_str("rows"),
+            Kind::Index(number) => write!(f, "{number}.index"),
+        }
+    }
+}
+
+/// The file of a manifest or an index.
+pub(crate) fn seal(record: &impl Serialize) -> std::io::Result<Vec<u8>> {
+    let head = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
+    let mut file = postcard::to_extend(record, head).map_err(std::io::Error::other)?;
+    file.extend(xxh3_128(&file).to_le_bytes());
+    Ok(file)
+}
+
+/// Reads what [`seal`] has written. The checksum comes first, so that a damaged format number is not taken for a later one.
+pub(crate) fn unseal<T: DeserializeOwned>(file: &[u8], path: &Path) -> Result<T, Error> {
+    let is_intact = |(body, sum): &(&[u8], &[u8; 16])| xxh3_128(body).to_le_bytes() == **sum;
+    let body = file.split_last_chunk().filter(is_intact).map(|(body, _)| body);
+    let (format, record) = body
+        .and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk())
+        .ok_or_else(|| Error::damaged(path, MISMATCH))?;
+    if u32::from_le_bytes(*format) != FORMAT {
+        return Err(Error::Newer(path.to_owned()));
+    }
+    postcard::from_bytes(record)
+        .map_err(|error| Error::damaged(path, format!("is malformed: {error}")))
+}

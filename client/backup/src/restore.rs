@@ -1,0 +1,252 @@
+//! Restores the databases of a snapshot.
+//!
+//! Each shard is loaded into one owner, and the cluster makes the other replicas. The cluster's map holds all progress, so
+//! a restore needs no state of its own, and never writes to the backup.
+//!
+//! Invariant: the databases get their names together and last, after every replica that is up has shown the digest that
+//! the snapshot records. Until then no client can use them.
+
+mod choose;
+mod load;
+mod replicas;
+
+use std::{path::Path, sync::Arc, time::Duration};
+
+use futures_util::{StreamExt, stream};
+use quorate_client::{Client, admin};
+use quorate_protocol::{
+    id::ShardId,
+    map::{ClusterMap, Database, Group, Policy},
+    restore::{Metadata, Unfinished, is_new},
+};
+
+use self::choose::{Chosen, Stored, choose};
+use crate::{
+    directory::blocking,
+    error::Error,
+    snapshot::Snapshot,
+    transfer::{CALL_TIMEOUT, Phase, Run, SHARDS_AT_ONCE, Transfer},
+};
+
+/// [`Restore::expiring`] looks this far ahead.
+const SOON: Duration = Duration::from_secs(24 * 3600);
+/// The most shards that one metadata command marks as loaded.
+const MARKED_AT_ONCE: usize = 256;
+
+/// The options of a [`Restore`].
+#[derive(Clone, Debug, Default)]
+pub struct RestoreOptions {
+    /// The number of the snapshot. By default it is the newest that has [`Self::database`], or else the newest of the
+    /// whole cluster, or else the newest of all.
+    pub snapshot: Option<u64>,
+    /// The only database to restore. By default all databases of the snapshot are restored.
+    pub database: Option<String>,
+    /// The name that [`Self::database`] gets in the cluster. By default it keeps its name.
+    pub rename: Option<String>,
+    /// Whether the restored policies keep their points for ever, instead of for as long as they did.
+    pub keep_expired: bool,
+    /// Whether existing tokens and clients get the rights back that they had in the restored databases. A cluster that has
+    /// never had a database gets the tokens and grants of the snapshot in any case.
+    pub with_grants: bool,
+    /// The rate, the retries and the progress.
+    pub transfer: Transfer,
+}
+
+/// Restored data that its retention policy will delete at once, or within a day.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Expiring {
+    /// The database, by its new name.
+    pub database: String,
+    /// The policy.
+    pub policy: String,
+    /// How long the policy keeps points, in ns.
+    pub duration: u64,
+    /// The number of values that expire.
+    pub values: u64,
+    /// How many of them are too old already.
+    pub overdue_values: u64,
+    /// They all lie before this time, in ns.
+    pub before: i64,
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Restored {
+    /// The names of the new databases.
+    pub databases: Vec<String>,
+    /// The number of their shards.
+    pub shards: usize,
+    /// The number of their values.
+    pub values: u64,
+    /// The bytes that this run has sent.
+    pub sent_bytes: u64,
+    /// The number of replicas whose digests were compared.
+    pub replicas: usize,
+    /// The number of replicas that the policies want beyond those. Their nodes are down, or the cluster has too few.
+    pub missing_replicas: usize,
+    /// The number of shards from which values were deleted while the backup ran. Their replicas were compared with each
+    /// other, because the snapshot has no exact digest of them.
+    pub inexact_shards: usize,
+}
+
+/// A restore that has been checked, and has changed nothing yet. The backup cannot be pruned while this value lives.
+#[derive(Debug)]
+pub struct Restore {
+    run: Run,
+    chosen: Chosen,
+    options: RestoreOptions,
+    is_new_cluster: bool,
+}
+
+impl Restore {
+    /// Chooses the snapshot, and checks that its files are there and that the names of its databases are free.
+    ///
+    /// # Errors
+    /// There is no such snapshot, a file of it is missing or damaged, or a name is taken.
+    pub async fn prepare(
+        client: &Client,
+        dir: &Path,
+        options: RestoreOptions,
+    ) -> Result<Self, Error> {
+        let run = Run::new(client, &options.transfer);
+        let (root, number, database) = (dir.to_owned(), options.snapshot, options.database.clone());
+        let chosen = blocking(move || choose(&root, number, database.as_deref())).await?;
+        let map = run.retry(|| client.current_map(CALL_TIMEOUT)).await?;
+        let restore = Self { run, chosen, options, is_new_cluster: is_new(&map) };
+        restore.sources().try_for_each(|source| restore.check_name(&map, source))?;
+        Ok(restore)
+    }
+
+    /// The snapshot that is restored.
+    #[must_use]
+    pub const fn snapshot(&self) -> &Snapshot {
+        &self.chosen.snapshot
+    }
+
+    /// The data that retention will delete when the restore has ended, or within a day. [`RestoreOptions::keep_expired`]
+    /// prevents that.
+    #[must_use]
+    pub fn expiring(&self) -> Vec<Expiring> {
+        let mut expiring = Vec::new();
+        for source in self.sources().filter(|_| !self.options.keep_expired) {
+            expiring.extend(
+                source.policies.iter().filter_map(|policy| self.expiring_in(source, policy)),
+            );
+        }
+        expiring
+    }
+
+    /// Whether the snapshot has tokens or grants that this restore does not give back; see [`RestoreOptions::with_grants`].
+    #[must_use]
+    pub fn omits_grants(&self) -> bool {
+        let Metadata { grants, tokens, .. } = &self.chosen.metadata;
+        self.access().is_none() && !(grants.is_empty() && tokens.is_empty())
+    }
+
+    /// Restores the databases, or continues an interrupted restore of the same snapshot.
+    ///
+    /// # Errors
+    /// A file is damaged, a replica differs from the snapshot, or a node that is needed has been unavailable for longer
+    /// than [`Transfer::patience`]. The unfinished databases then stay under their working names.
+    pub async fn run(self) -> Result<Restored, Error> {
+        let (run, admin) = (&self.run, self.run.client.admin());
+        let mut restores = Vec::new();
+        for source in &self.chosen.metadata.databases {
+            restores.push(self.begin(source).await?);
+        }
+        // Every shard of the metadata has an index; `choose` has checked that.
+        let stored =
+            |shard: &admin::RestoredShard| Some((*shard, self.chosen.shards.get(&shard.source)?));
+        let shards: Vec<_> = restores.iter().flat_map(|it| &it.shards).filter_map(stored).collect();
+        self.load_all(&shards).await?;
+        replicas::wait(run, &restores, shards.len()).await?;
+        let compared = replicas::compare_all(run, &shards).await?;
+        run.retry(|| admin.finish_restores(&restores, self.access())).await?;
+        Ok(Restored {
+            databases: self.sources().map(|source| self.name_of(source).to_owned()).collect(),
+            shards: shards.len(),
+            values: compared.values,
+            sent_bytes: run.bytes(),
+            replicas: compared.replicas,
+            missing_replicas: compared.missing,
+            inexact_shards: shards.iter().filter(|(_, stored)| !stored.is_exact).count(),
+        })
+    }
+
+    fn sources(&self) -> impl Iterator<Item = &Database> {
+        self.chosen.metadata.databases.iter().map(Arc::as_ref)
+    }
+
+    fn name_of<'a>(&'a self, source: &'a Database) -> &'a str {
+        let RestoreOptions { database, rename, .. } = &self.options;
+        database.as_ref().and(rename.as_deref()).unwrap_or(&source.name)
+    }
+
+    fn access(&self) -> Option<&Metadata> {
+        (self.is_new_cluster || self.options.with_grants).then_some(&self.chosen.metadata)
+    }
+
+    /// Checks for all databases before the first one begins what the cluster checks again for each.
+    fn check_name(&self, map: &ClusterMap, source: &Database) -> Result<(), Error> {
+        let name = self.name_of(source);
+        if map.database_named(name).is_some() {
+            return Err(Error::Exists(name.to_owned()));
+        }
+        let mut unfinished = map.databases.iter().filter_map(|database| Unfinished::of(database));
+        match unfinished.find(|it| it.name == name && it.origin != self.chosen.origin(source)) {
+            Some(other) => {
+                Err(Error::Reserved { name: name.to_owned(), working_name: other.working_name() })
+            }
+            None => Ok(()),
+        }
+    }
+
+    fn expiring_in(&self, source: &Database, policy: &Policy) -> Option<Expiring> {
+        let now = self.run.now_ns();
+        let over_at =
+            |time: u64| policy.groups.iter().filter(move |group| policy.is_over(group, time, 0));
+        let values = |group: &Arc<Group>| -> u64 {
+            let stored = group.shards.iter().filter_map(|shard| self.chosen.shards.get(&shard.id));
+            stored.map(|stored| stored.index.sum().values).sum()
+        };
+        let soon = now.saturating_add(SOON.as_nanos() as u64);
+        let expiring = Expiring {
+            database: self.name_of(source).to_owned(),
+            policy: policy.name.clone(),
+            duration: policy.duration,
+            values: over_at(soon).map(values).sum(),
+            overdue_values: over_at(now).map(values).sum(),
+            before: over_at(soon).map(|group| group.end).max()?,
+        };
+        (expiring.values > 0).then_some(expiring)
+    }
+
+    async fn begin(&self, source: &Database) -> Result<admin::Restore, Error> {
+        let (mut wanted, origin) = (source.clone(), self.chosen.origin(source));
+        if self.options.keep_expired {
+            wanted.policies.iter_mut().for_each(|policy| Arc::make_mut(policy).duration = 0);
+        }
+        let (admin, name) = (self.run.client.admin(), self.name_of(source));
+        self.run.retry(|| admin.begin_restore(&self.chosen.metadata, &wanted, name, origin)).await
+    }
+
+    /// Loads the shards that are not loaded yet. Each is marked at once, so that its replicas are made meanwhile.
+    async fn load_all(&self, shards: &[(admin::RestoredShard, &Stored)]) -> Result<(), Error> {
+        let Self { run, chosen, .. } = self;
+        let due = shards.iter().filter(|(shard, _)| !shard.is_loaded);
+        let loads: Vec<_> = due
+            .map(|(shard, stored)| load::load(run, &chosen.directory, *shard, &stored.index))
+            .collect();
+        run.reached(Phase::Copying, shards.len() - loads.len(), shards.len());
+        let mut ended =
+            stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE).ready_chunks(MARKED_AT_ONCE);
+        while let Some(results) = ended.next().await {
+            let loaded: Vec<ShardId> = results.iter().flatten().copied().collect();
+            run.retry(|| run.client.admin().mark_loaded(&loaded)).await?;
+            results.into_iter().try_for_each(|result| result.map(|_| run.shard_done()))?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,110 @@
+//! Chooses the snapshot of a restore, and reads its indexes.
+//!
+//! Invariant: an older snapshot never silently takes the place of a damaged one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::Arc,
+};
+
+use quorate_protocol::{id::ShardId, map::Database, restore::Metadata};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::{
+    directory::Directory,
+    error::{Error, or_damage},
+    format::{Index, Manifest, shards},
+    snapshot::Snapshot,
+};
+
+/// The part of a snapshot that is restored.
+#[derive(Debug)]
+pub(super) struct Chosen {
+    pub(super) directory: Arc<Directory>,
+    pub(super) snapshot: Snapshot,
+    /// The metadata, without the databases that are not wanted and the tokens that were revoked since.
+    pub(super) metadata: Metadata,
+    /// Each shard of that metadata.
+    pub(super) shards: BTreeMap<ShardId, Stored>,
+}
+
+/// What a snapshot has of a shard.
+#[derive(Debug)]
+pub(super) struct Stored {
+    pub(super) index: Index,
+    /// See [`ShardEntry::is_exact`](crate::format::ShardEntry::is_exact).
+    pub(super) is_exact: bool,
+}
+
+impl Chosen {
+    /// Identifies a database of this snapshot, also in a copy of the directory.
+    pub(super) fn origin(&self, database: &Database) -> u64 {
+        let (began, id) = (self.snapshot.began_ns.to_le_bytes(), database.id.0.to_le_bytes());
+        xxh3_64(&[&self.metadata.cluster.0.to_le_bytes()[..], &began, &id].concat())
+    }
+}
+
+/// Reads the snapshot with this number, or the default one, for one database or all. This call blocks.
+pub(super) fn choose(
+    root: &Path,
+    number: Option<u64>,
+    database: Option<&str>,
+) -> Result<Chosen, Error> {
+    let directory = Directory::for_reading(root)?;
+    let numbers = directory.snapshots()?;
+    let Some((found, manifest)) = find(&directory, &numbers, number, database)? else {
+        let number = number.map(|number| format!(" {number}")).unwrap_or_default();
+        let with = database.map(|name| format!(" with database {name:?}")).unwrap_or_default();
+        return Err(Error::NoSnapshot {
+            path: root.to_owned(),
+            wanted: format!("snapshot{number}{with}"),
+        });
+    };
+    let snapshot = Snapshot::of(found, &manifest);
+    let Manifest { mut metadata, shards: entries, .. } = manifest;
+    metadata.databases.retain(|it| database.is_none_or(|name| it.name == name));
+    // A token that the newest snapshot lacks was revoked after this one.
+    for newer in numbers.iter().rev().take_while(|newer| **newer > found) {
+        if let Ok(newest) = or_damage(directory.manifest(*newer))? {
+            let hashes = BTreeSet::from_iter(newest.metadata.tokens.iter().map(|token| token.hash));
+            metadata.tokens.retain(|token| hashes.contains(&token.hash));
+            break;
+        }
+    }
+    let read = |shard: ShardId| {
+        let entry = entries
+            .binary_search_by_key(&shard, |entry| entry.shard)
+            .ok()
+            .and_then(|at| entries.get(at));
+        let entry =
+            entry.ok_or_else(|| Error::damaged(root, format!("has no index of shard {shard}")))?;
+        let index = directory.index(entry.index())?;
+        directory.check_lengths(shard, &index)?;
+        Ok((shard, Stored { index, is_exact: entry.is_exact }))
+    };
+    let shards =
+        shards(&metadata, |_, _, _| true).into_iter().map(read).collect::<Result<_, Error>>()?;
+    Ok(Chosen { directory, snapshot, metadata, shards })
+}
+
+/// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).
+fn find(
+    directory: &Directory,
+    numbers: &[u64],
+    wanted: Option<u64>,
+    database: Option<&str>,
+) -> Result<Option<(u64, Manifest)>, Error> {
+    let mut newest = None;
+    for number in
+        numbers.iter().rev().filter(|number| wanted.is_none_or(|wanted| wanted == **number))
+    {
+        let manifest = directory.manifest(*number)?;
+        let has = |name: &str| manifest.metadata.databases.iter().any(|it| it.name == name);
+        if database.map_or(manifest.only.is_none(), has) {
+            return Ok(Some((*number, manifest)));
+        }
+        newest = newest.or(Some((*number, manifest)));
+    }
+    Ok(newest.filter(|_| database.is_none()))
+}

@@ -1,0 +1,96 @@
+//! Sends the files of one shard to its first owner.
+//!
+//! Invariant: the owner stores nothing of a file before that whole file has matched its checksum. So a damaged file leaves
+//! no trace, and the restore can continue from an intact copy of the backup.
+
+use std::{io::BufReader, sync::Arc};
+
+use quorate_client::admin::RestoredShard;
+use quorate_protocol::id::ShardId;
+use xxhash_rust::xxh3::Xxh3;
+
+use crate::{
+    directory::{CHUNK_BYTES, Directory},
+    error::Error,
+    format::{Content, Index, Kind, Piece, rows::read_entries},
+    transfer::Run,
+};
+
+/// Rows are sent in batches of this size. The node writes a run for each frame, and a batch usually fits into one.
+const BATCH_BYTES: usize = 3 << 20;
+
+/// Loads a shard, and returns its new id. Whatever an earlier attempt has stored does no harm.
+pub(super) async fn load(
+    run: &Run,
+    directory: &Arc<Directory>,
+    shard: RestoredShard,
+    index: &Index,
+) -> Result<ShardId, Error> {
+    match index {
+        Index::Image { file, .. } => run.retry(|| upload(run, directory, shard, *file)).await?,
+        Index::Rows(pieces) => {
+            for piece in pieces {
+                ingest(run, directory, shard, piece).await?;
+            }
+        }
+    }
+    Ok(shard.id)
+}
+
+async fn upload(
+    run: &Run,
+    directory: &Arc<Directory>,
+    shard: RestoredShard,
+    content: Content,
+) -> Result<(), Error> {
+    let name = content.name(shard.source, Kind::Image);
+    let upload = run.client.admin().upload_image(shard.id, shard.owner, content.bytes).await?;
+    let Some(mut upload) = upload else { return Ok(()) };
+    let mut source =
+        (directory.run(move |directory| directory.open(name)).await?, Box::new(Xxh3::new()));
+    loop {
+        let read = move |directory: &Arc<Directory>| {
+            let (file, mut hash) = source;
+            let chunk = directory.chunk(name, &file)?;
+            hash.update(&chunk);
+            Ok((chunk, (file, hash)))
+        };
+        let chunk;
+        (chunk, source) = directory.run(read).await?;
+        if chunk.is_empty() {
+            directory.confirm(name, source.1.digest128())?;
+            return Ok(upload.finish().await?);
+        }
+        let bytes = chunk.len();
+        upload.write(chunk.into()).await?;
+        run.moved(bytes).await;
+    }
+}
+
+async fn ingest(
+    run: &Run,
+    directory: &Arc<Directory>,
+    shard: RestoredShard,
+    piece: &Piece,
+) -> Result<(), Error> {
+    let (name, piece) = (piece.file.name(shard.source, Kind::Rows), piece.clone());
+    let open = move |directory: &Arc<Directory>| {
+        directory.check(name, |_| {})?;
+        Ok((BufReader::with_capacity(CHUNK_BYTES, directory.open(name)?), piece))
+    };
+    let mut source = directory.run(open).await?;
+    loop {
+        let read = move |directory: &Arc<Directory>| {
+            let (mut file, piece) = source;
+            let entries = read_entries(&mut file, &piece, BATCH_BYTES);
+            Ok((entries.map_err(Error::reading(&directory.path(name)))?, (file, piece)))
+        };
+        let entries;
+        (entries, source) = directory.run(read).await?;
+        if entries.is_empty() {
+            return Ok(());
+        }
+        run.retry(|| run.client.admin().ingest_rows(shard.id, shard.owner, &entries)).await?;
+        run.moved(entries.iter().map(|(key, block)| key.len() + block.len()).sum()).await;
+    }
+}

@@ -1,0 +1,105 @@
+//! Waits for the replicas of restored shards, and compares them with the snapshot.
+//!
+//! Invariant: a shard passes only if at least one of its owners has answered, and every owner that is up has its digest.
+
+use std::time::Duration;
+
+use futures_util::{StreamExt, TryStreamExt, future::join_all, stream};
+use quorate_client::{
+    admin::{DigestRange, Restore, RestoredShard},
+    error::{Code, Error as ClusterError},
+};
+use quorate_protocol::{id::ShardId, rows::digest::Sum};
+use tokio::time::{Instant, sleep};
+
+use super::choose::Stored;
+use crate::{
+    error::Error,
+    format::total,
+    transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT, Phase, Run, SHARDS_AT_ONCE},
+};
+
+/// The pause between two looks at the replicas.
+const POLL: Duration = Duration::from_millis(200);
+/// How long the cluster may take for the next shard.
+const STALL: Duration = Duration::from_secs(1800);
+
+/// Waits until all `shards` have the replicas that the nodes which are up can give them.
+pub(super) async fn wait(run: &Run, restores: &[Restore], shards: usize) -> Result<(), Error> {
+    let (mut fewest, mut since) = (usize::MAX, Instant::now());
+    loop {
+        let left =
+            run.retry(|| run.client.admin().unreplicated_shards(restores, CALL_TIMEOUT)).await?;
+        run.reached(Phase::Replicating, shards.saturating_sub(left), shards);
+        if left == 0 {
+            return Ok(());
+        } else if left < fewest {
+            (fewest, since) = (left, Instant::now());
+        } else if since.elapsed() > STALL {
+            return Err(Error::Unreplicated(left));
+        }
+        sleep(POLL).await;
+    }
+}
+
+/// The result of a comparison.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Compared {
+    pub(super) values: u64,
+    /// The number of replicas that have answered.
+    pub(super) replicas: usize,
+    /// How many more the policies want.
+    pub(super) missing: usize,
+}
+
+pub(super) async fn compare_all(
+    run: &Run,
+    shards: &[(RestoredShard, &Stored)],
+) -> Result<Compared, Error> {
+    run.reached(Phase::Comparing, 0, shards.len());
+    let mut comparisons = Vec::new();
+    for &(shard, stored) in shards {
+        comparisons.push(run.retry(move || compare(run, shard.id, stored)));
+    }
+    let (mut all, mut ended) =
+        (Compared::default(), stream::iter(comparisons).buffer_unordered(SHARDS_AT_ONCE));
+    while let Some(one) = ended.try_next().await? {
+        all.values += one.values;
+        all.replicas += one.replicas;
+        all.missing += one.missing;
+        run.shard_done();
+    }
+    Ok(all)
+}
+
+async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared, Error> {
+    let (map, admin) = (run.client.map(), run.client.admin());
+    let refused = |code, what| ClusterError::Refused {
+        code,
+        detail: format!("restored shard {shard} {what}"),
+    };
+    let place = map.shard(shard).ok_or_else(|| refused(Code::ShardGone, "is gone"))?;
+    let ask = |node| admin.shard_digest(shard, node, DigestRange::default(), DIGEST_TIMEOUT);
+    let answers = join_all(Vec::from_iter(place.shard.owners.iter().copied().map(ask))).await;
+    let (mut expected, mut replicas) = (stored.index.sum(), 0);
+    for (answer, node) in answers.into_iter().zip(&place.shard.owners) {
+        let found = match answer {
+            Err(ClusterError::Unreachable { .. }) => continue,
+            other => total(other?.iter().map(|it| Sum { values: it.values, digest: it.digest })),
+        };
+        // The first owner has the snapshot's files, without the values that its later deletions cover.
+        if !stored.is_exact && replicas == 0 && found.values < expected.values {
+            expected = found;
+        }
+        if found != expected {
+            let (node, expected, found) = (map.name_of(*node), expected.values, found.values);
+            return Err(Error::Differs { shard, node, expected, found });
+        }
+        replicas += 1;
+    }
+    if replicas == 0 {
+        return Err(refused(Code::Unavailable, "has no owner that is up").into());
+    }
+    let missing = (place.policy.replication as usize).saturating_sub(replicas);
+    Ok(Compared { values: expected.values, replicas, missing })
+}

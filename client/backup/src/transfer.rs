@@ -1,0 +1,209 @@
+//! What a backup and a restore share: progress, the limit on their rate, and retries.
+//!
+//! Invariants: all shards of a run share one rate, and a pause is not made up for. Every step is retried for a bounded
+//! time.
+
+use std::{
+    fmt,
+    num::NonZeroU64,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use quorate_client::{Client, transport::backoff::Backoff};
+use tokio::time::{Instant, sleep, sleep_until};
+
+use crate::error::Error;
+
+/// The number of shards that are worked on at a time.
+pub(crate) const SHARDS_AT_ONCE: usize = 4;
+/// How long a call may take that reads no values.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a node may take to read all values of a shard. The transport notices a dead node much earlier.
+pub(crate) const DIGEST_TIMEOUT: Duration = Duration::from_secs(1800);
+/// The longest delay that a limited run may catch up on. Without it, the time of each transfer would lower the rate.
+const BURST: Duration = Duration::from_millis(100);
+
+/// The part of the work that is being done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Phase {
+    /// Shards are copied out of the cluster, or into it.
+    Copying,
+    /// The nodes make the other replicas of restored shards.
+    Replicating,
+    /// The digests of restored shards are compared with the snapshot.
+    Comparing,
+    /// The files of a backup are read. Progress counts bytes in this phase, and shards in the others.
+    Verifying,
+}
+
+/// How far a phase is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Progress {
+    /// The phase.
+    pub phase: Phase,
+    /// How much of it is done.
+    pub done: u64,
+    /// The value of `done` at its end.
+    pub total: u64,
+    /// The bytes that the run has transferred so far.
+    pub bytes: u64,
+}
+
+/// What a run tells [`Transfer::on_event`].
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub enum Event<'a> {
+    /// The run has advanced.
+    Progress(Progress),
+    /// A step has failed for the first time, and will be tried again.
+    Retrying(&'a Error),
+}
+
+/// How a backup or a restore moves its data.
+#[derive(Clone)]
+pub struct Transfer {
+    /// The most bytes of files that are written or read per second. By default there is no limit.
+    pub rate: Option<NonZeroU64>,
+    /// How long a step waits for nodes that it cannot do without. The default is one minute.
+    pub patience: Duration,
+    /// Is called for each event, and must not block.
+    pub on_event: Arc<dyn Fn(Event<'_>) + Send + Sync>,
+}
+
+impl Default for Transfer {
+    fn default() -> Self {
+        Self { rate: None, patience: Duration::from_secs(60), on_event: Arc::new(|_| {}) }
+    }
+}
+
+impl fmt::Debug for Transfer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { rate, patience, .. } = self;
+        f.debug_struct("Transfer")
+            .field("rate", rate)
+            .field("patience", patience)
+            .finish_non_exhaustive()
+    }
+}
+
+/// One backup or restore in progress.
+#[derive(Debug)]
+pub(crate) struct Run {
+    pub(crate) client: Client,
+    transfer: Transfer,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    progress: Progress,
+    /// When the bytes so far are within the rate.
+    due: Instant,
+}
+
+impl Run {
+    pub(crate) fn new(client: &Client, transfer: &Transfer) -> Self {
+        let progress = Progress { phase: Phase::Copying, done: 0, total: 0, bytes: 0 };
+        let state = Mutex::new(State { progress, due: Instant::now() });
+        Self { client: client.clone(), transfer: transfer.clone(), state }
+    }
+
+    pub(crate) fn now_ns(&self) -> u64 {
+        self.client.env().clock.wall_ns()
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.state().progress.bytes
+    }
+
+    /// Reports that `done` of `total` shards have passed a phase.
+    pub(crate) fn reached(&self, phase: Phase, done: usize, total: usize) {
+        let (done, total) = (done as u64, total as u64);
+        self.report(|progress| *progress = Progress { phase, done, total, ..*progress });
+    }
+
+    pub(crate) fn shard_done(&self) {
+        self.report(|progress| progress.done += 1);
+    }
+
+    /// Counts transferred bytes, and waits until the rate allows them.
+    pub(crate) async fn moved(&self, bytes: usize) {
+        self.report(|progress| progress.bytes += bytes as u64);
+        let Some(rate) = self.transfer.rate else { return };
+        let due = {
+            let (mut state, now) = (self.state(), Instant::now());
+            state.due = state.due.max(now.checked_sub(BURST).unwrap_or(now))
+                + Duration::from_secs_f64(bytes as f64 / rate.get() as f64);
+            state.due
+        };
+        sleep_until(due).await;
+    }
+
+    /// Repeats a step while it fails for a reason that may pass, within the patience.
+    pub(crate) async fn retry<T, E, F>(&self, mut step: impl FnMut() -> F) -> Result<T, Error>
+    where
+        E: Into<Error>,
+        F: Future<Output = Result<T, E>>,
+    {
+        let mut retries = self.retries();
+        loop {
+            let error = match step().await {
+                Ok(done) => return Ok(done),
+                Err(error) => error.into(),
+            };
+            retries.wait(error).await?;
+        }
+    }
+
+    /// The state of [`Self::retry`], for a step that needs a mutable borrow.
+    pub(crate) fn retries(&self) -> Retries<'_> {
+        let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
+        Retries { run: self, backoff, waited: Duration::ZERO }
+    }
+
+    fn report(&self, change: impl FnOnce(&mut Progress)) {
+        let progress = {
+            let mut state = self.state();
+            change(&mut state.progress);
+            state.progress
+        };
+        (self.transfer.on_event)(Event::Progress(progress));
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The failures of one step. Only pauses count against the patience, because an attempt may rightly take long.
+pub(crate) struct Retries<'a> {
+    run: &'a Run,
+    backoff: Backoff,
+    waited: Duration,
+}
+
+impl Retries<'_> {
+    /// Pauses before the next attempt, or returns the error if there is to be none.
+    pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
+        let Run { client, transfer, .. } = self.run;
+        let may_pass = match &error {
+            Error::Cluster(error) => error.retryable(),
+            // A node that has just returned may still be filling its replica.
+            Error::Differs { .. } => true,
+            _ => false,
+        };
+        if !may_pass || self.waited >= transfer.patience {
+            return Err(error);
+        }
+        if self.waited.is_zero() {
+            (transfer.on_event)(Event::Retrying(&error));
+        }
+        let pause = self.backoff.failed(&*client.env().entropy);
+        self.waited += pause;
+        sleep(pause).await;
+        Ok(())
+    }
+}

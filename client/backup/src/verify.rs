@@ -1,0 +1,116 @@
+//! Reads a whole backup, and reports the files that are damaged or missing.
+//!
+//! Invariant: every file is read once, also if several snapshots share it, or none uses it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use crate::{
+    directory::Directory,
+    error::{Damage, Error, or_damage},
+    format::{FileName, Kind},
+    transfer::{Phase, Progress},
+};
+
+/// The result of [`verify`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Verified {
+    /// The number of files that were read.
+    pub files: usize,
+    /// The bytes that were read, apart from manifests.
+    pub bytes: u64,
+    /// The files that are damaged or missing.
+    pub damage: Vec<Damage>,
+    /// The snapshots that can be restored.
+    pub intact: Vec<u64>,
+    /// The snapshots that need a damaged or missing file.
+    pub broken: Vec<u64>,
+}
+
+/// Checks every file of a backup against its checksum, and every snapshot for missing files.
+///
+/// # Errors
+/// The directory is no backup, cannot be read, or is being pruned. Damage is not an error, but part of the result.
+pub fn verify(dir: &Path, mut on_progress: impl FnMut(Progress)) -> Result<Verified, Error> {
+    let directory = Directory::for_reading(dir)?;
+    // A backup may be running. In this order, the list of files includes all files of the listed snapshots.
+    let (snapshots, files) = (directory.snapshots()?, directory.files()?);
+    let total = files.iter().filter_map(|name| directory.length(*name).ok()).sum();
+    let mut progress = Progress { phase: Phase::Verifying, done: 0, total, bytes: 0 };
+    let mut check =
+        Check { directory: &directory, verdicts: BTreeMap::new(), report: Verified::default() };
+    for name in &files {
+        let read = directory.check(*name, |bytes| {
+            progress.bytes += bytes;
+            progress.done = progress.bytes;
+            on_progress(progress);
+        });
+        check.file(*name, read)?;
+    }
+    let mut complete = BTreeSet::new();
+    for number in &snapshots {
+        let is_intact = check.snapshot(*number, &mut complete)?;
+        let Verified { intact, broken, .. } = &mut check.report;
+        if is_intact { intact } else { broken }.push(*number);
+    }
+    Ok(Verified { files: files.len() + snapshots.len(), bytes: progress.bytes, ..check.report })
+}
+
+struct Check<'a> {
+    directory: &'a Directory,
+    /// Whether each file is intact.
+    verdicts: BTreeMap<FileName, bool>,
+    report: Verified,
+}
+
+impl Check<'_> {
+    /// Returns the value of a result, or records its damage.
+    fn note<T>(&mut self, result: Result<T, Error>) -> Result<Option<T>, Error> {
+        Ok(or_damage(result)?.map_err(|damage| self.report.damage.push(damage)).ok())
+    }
+
+    fn file(&mut self, name: FileName, read: Result<(), Error>) -> Result<(), Error> {
+        // A running backup removes the indexes that it has superseded.
+        let is_index = matches!(name.kind, Kind::Index(_));
+        if !(read.is_err() && is_index && !self.directory.path(name).exists()) {
+            let is_intact = self.note(read)?.is_some();
+            self.verdicts.insert(name, is_intact);
+        }
+        Ok(())
+    }
+
+    /// Whether a file that a snapshot needs is intact.
+    fn needs(&mut self, name: FileName) -> bool {
+        *self.verdicts.entry(name).or_insert_with(|| {
+            let path = self.directory.path(name);
+            self.report.damage.push(Damage { path, problem: "is missing".to_owned() });
+            false
+        })
+    }
+
+    /// Whether a snapshot is intact. `complete` has the indexes whose files were all found intact.
+    fn snapshot(&mut self, number: u64, complete: &mut BTreeSet<FileName>) -> Result<bool, Error> {
+        let Some(manifest) = self.note(self.directory.manifest(number))? else { return Ok(false) };
+        let mut is_intact = true;
+        for name in manifest.shards.iter().map(|entry| entry.index()) {
+            if complete.contains(&name) || self.shard(name)? {
+                complete.insert(name);
+            } else {
+                is_intact = false;
+            }
+        }
+        Ok(is_intact)
+    }
+
+    fn shard(&mut self, name: FileName) -> Result<bool, Error> {
+        if !self.needs(name) {
+            return Ok(false);
+        }
+        let Some(index) = self.note(self.directory.index(name))? else { return Ok(false) };
+        let files = index.files(name.shard);
+        Ok(files.iter().filter(|(file, _)| !self.needs(*file)).count() == 0)
+    }
+}
