@@ -3,6 +3,7 @@
 //! Invariants: standard output has only results; logs and errors go to standard error. The exit code is 0 if
 //! everything was done, 1 if something was rejected, dropped or failed, and 2 for wrong usage.
 
+mod backup;
 mod bench;
 mod certs;
 mod children;
@@ -36,6 +37,7 @@ mod piece;
 mod ql;
 mod query;
 mod repair;
+mod restore;
 mod rp;
 mod schema;
 mod series;
@@ -118,6 +120,8 @@ enum Command {
     Ql(ql::Ql),
     Series(series::SeriesArgs),
     Export(export::Export),
+    Backup(backup::Backup),
+    Restore(restore::RestoreArgs),
     #[command(subcommand)]
     Import(import::Import),
     Delete(delete::Delete),
@@ -193,6 +197,8 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),
         Command::Deletions(command) => block_on(delete::list(command, env)),
         Command::Import(command) => block_on(import::run(command, env)),
+        Command::Backup(command) => block_on(backup::run(command, env)),
+        Command::Restore(command) => block_on(restore::run(command, env)),
         Command::Hints(command) => block_on(hints::run(command, env)),
         Command::NodeCtl(command) => block_on(node_ctl::run(command, env)),
         Command::Repair(command) => block_on(repair::run(command, env)),

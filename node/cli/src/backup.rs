@@ -1,0 +1,164 @@
+//! `quorate backup`: adds a snapshot to a directory. [`upkeep`] has the subcommands, which need no cluster.
+//!
+//! Invariant: the command fails unless the snapshot is complete and durable.
+
+pub(crate) mod progress;
+mod upkeep;
+
+use std::{num::NonZeroU64, path::PathBuf, time::Instant};
+
+use clap::Args;
+use quorate_backup::{BackupOptions, Error, Snapshot};
+use quorate_client::{Client, Env};
+use serde_json::{Value, json};
+
+use self::progress::Meter;
+use crate::{
+    connect::Connect,
+    fail::{Fail, with_advice},
+    output::Output,
+    table::{bytes, count, grouped},
+    time::format_time,
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate backup /backup/quorate
+  quorate backup /backup/quorate --database metrics --rate 50M
+  quorate backup ls /backup/quorate
+  quorate backup verify /backup/quorate
+  quorate backup prune /backup/quorate --keep 14
+
+'quorate restore' restores a snapshot.";
+
+/// Back up a running cluster into a directory; list, verify or prune backups
+///
+/// Each run adds a snapshot, which has every write that was acknowledged at quorum before the run began. It also has
+/// policies, field types, deletions, grants and the hashes of tokens. Only data that the directory does not have yet is
+/// copied, so an interrupted run continues when it is started again. It needs the role admin.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
+pub(crate) struct Backup {
+    #[command(subcommand)]
+    upkeep: Option<upkeep::Upkeep>,
+    /// The directory of the backup; it is created if it is missing
+    #[arg(value_name = "DIR", required = true)]
+    dir: Option<PathBuf>,
+    /// Back up only this database [default: all]
+    #[arg(long, value_name = "DB")]
+    database: Option<String>,
+    /// The most bytes per second, such as 500k, 50M or 1GiB [default: no limit]
+    #[arg(long, value_name = "R", value_parser = parse_byte_rate)]
+    rate: Option<NonZeroU64>,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
+    let dir = match (args.upkeep, args.dir) {
+        (Some(upkeep), _) => return upkeep::run(upkeep),
+        (None, dir) => dir.ok_or_else(|| Fail::usage("name the directory of the backup"))?,
+    };
+    let (meter, began) = (Meter::new(), Instant::now());
+    let options = BackupOptions { database: args.database, transfer: meter.transfer(args.rate) };
+    let backup = async |client: &Client| Ok(quorate_backup::backup(client, &dir, &options).await?);
+    let snapshot = args.connect.with(&env, backup).await;
+    meter.clear();
+    let (snapshot, seconds, mut out) = (snapshot?, began.elapsed().as_secs_f64(), Output::new());
+    if args.connect.json {
+        let mut document = document(&snapshot);
+        document["seconds"] = json!(seconds);
+        out.json(&document)?;
+    } else {
+        out.line(&format!(
+            "snapshot {} has {} values of {} in {}; copied {} in {seconds:.1} s",
+            snapshot.number,
+            grouped(snapshot.values),
+            count(snapshot.databases.len(), "database", "databases"),
+            bytes(snapshot.bytes),
+            bytes(snapshot.copied_bytes),
+        ))?;
+    }
+    out.flush()
+}
+
+/// When a snapshot began, to the second.
+pub(crate) fn began(snapshot: &Snapshot) -> String {
+    format_time((snapshot.began_ns - snapshot.began_ns % 1_000_000_000).cast_signed())
+}
+
+fn document(snapshot: &Snapshot) -> Value {
+    json!({
+        "snapshot": snapshot.number,
+        "began": format_time(snapshot.began_ns.cast_signed()),
+        "cluster": snapshot.cluster,
+        "whole_cluster": snapshot.is_whole_cluster,
+        "databases": snapshot.databases,
+        "shards": snapshot.shards,
+        "values": snapshot.values,
+        "bytes": snapshot.bytes,
+        "copied_bytes": snapshot.copied_bytes,
+    })
+}
+
+impl From<Error> for Fail {
+    fn from(error: Error) -> Self {
+        match error {
+            // The usual advice for a read names --consistency, which these commands do not have.
+            Error::Cluster(error) if error.retryable() => Self::Failed(with_advice(
+                &error.to_string(),
+                Some("see 'quorate status', and run the same command again to continue"),
+            )),
+            Error::Cluster(error @ quorate_client::Error::ReadLevel { .. }) => Self::failed(error),
+            Error::Cluster(error) => error.into(),
+            other => Self::failed(other),
+        }
+    }
+}
+
+/// Reads bytes per second, such as `500k`, `1.5MB/s` or `1GiB`.
+pub(crate) fn parse_byte_rate(text: &str) -> Result<NonZeroU64, String> {
+    let size = text.strip_suffix("/s").unwrap_or(text);
+    let (number, unit) = size.split_at(size.find(char::is_alphabetic).unwrap_or(size.len()));
+    let factor = match unit.strip_suffix('B').unwrap_or(unit) {
+        "" => Some(1_u32),
+        "k" | "K" => Some(1_000),
+        "M" => Some(1_000_000),
+        "G" => Some(1_000_000_000),
+        "Ki" => Some(1 << 10),
+        "Mi" => Some(1 << 20),
+        "Gi" => Some(1 << 30),
+        _ => None,
+    };
+    let rate = number
+        .trim_end()
+        .parse::<f64>()
+        .ok()
+        .zip(factor)
+        .map(|(number, factor)| number * f64::from(factor));
+    rate.and_then(|rate| NonZeroU64::new(rate as u64)).ok_or_else(|| {
+        format!("{text:?} is not a rate: use bytes per second, such as 500k, 50M or 1GiB")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rates_are_bytes_per_second() {
+        let good = [
+            ("700", 700),
+            ("500k", 500_000),
+            ("1.5MB/s", 1_500_000),
+            ("2 MiB", 2 << 20),
+            ("1Gi", 1 << 30),
+        ];
+        for (text, rate) in good {
+            assert_eq!(parse_byte_rate(text).map(NonZeroU64::get), Ok(rate));
+        }
+        for bad in ["", "0", "-5M", "0.1", "M", "10Mb", "inf", "NaN", "1e3", "5é"] {
+            assert!(parse_byte_rate(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,169 @@
+//! `quorate backup ls`, `verify` and `prune`, which need only the directory.
+//!
+//! Invariant: each of them fails if it meets a damaged file.
+
+use std::{
+    num::NonZeroUsize,
+    path::{Path, PathBuf},
+};
+
+use clap::{Args, Subcommand};
+use quorate_backup::{Damage, Error, Verified};
+use serde_json::{Value, json};
+
+use super::{began, document, progress::Meter};
+use crate::{
+    fail::Fail,
+    output::Output,
+    table::{Table, bytes, count, first_few, grouped},
+};
+
+#[derive(Debug, Subcommand)]
+pub(super) enum Upkeep {
+    /// List the snapshots of a backup
+    Ls(Location),
+    /// Check every file of a backup against its checksum
+    Verify(Location),
+    /// Remove old snapshots, and the files that only they use
+    Prune {
+        #[command(flatten)]
+        location: Location,
+        /// How many snapshots stay: so many of the whole cluster, and of each database that was backed up alone
+        #[arg(long, value_name = "N", value_parser = parse_keep)]
+        keep: NonZeroUsize,
+        /// Only show what would be removed
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+#[derive(Args, Debug)]
+pub(super) struct Location {
+    /// The directory of the backup
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// Print JSON for scripts
+    #[arg(long)]
+    json: bool,
+}
+
+fn parse_keep(text: &str) -> Result<NonZeroUsize, &'static str> {
+    text.parse()
+        .map_err(|_| "use a number from 1 up; to remove all snapshots, remove the directory")
+}
+
+pub(super) fn run(command: Upkeep) -> Result<(), Fail> {
+    let mut out = Output::new();
+    let done = match command {
+        Upkeep::Ls(Location { dir, json }) => list(&dir, json, &mut out),
+        Upkeep::Verify(Location { dir, json }) => verify(&dir, json, &mut out),
+        Upkeep::Prune { location, keep, dry_run } => prune(&location, keep, dry_run, &mut out),
+    };
+    // A closed standard output must not turn damage into success.
+    let flushed = out.flush();
+    done.and(flushed)
+}
+
+fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
+    let snapshots = quorate_backup::list(dir)?;
+    let mut table = Table::new(&[">snapshot", "began", ">values", ">size", ">copied", "databases"]);
+    for snapshot in snapshots.values().flatten() {
+        if json {
+            out.json(&document(snapshot))?;
+        }
+        let names = first_few(&snapshot.databases, 3);
+        table.row([
+            snapshot.number.to_string(),
+            began(snapshot),
+            grouped(snapshot.values),
+            bytes(snapshot.bytes),
+            bytes(snapshot.copied_bytes),
+            if snapshot.is_whole_cluster { names } else { format!("only {names}") },
+        ]);
+    }
+    if !json {
+        out.table(&table)?;
+    }
+    snapshots
+        .into_values()
+        .find_map(Result::err)
+        .map_or(Ok(()), |damage| Err(Error::from(damage).into()))
+}
+
+fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
+    let meter = Meter::new();
+    let verified = quorate_backup::verify(dir, |progress| meter.show(progress));
+    meter.clear();
+    let verified = verified?;
+    let printed = if json { out.json(&verdict(&verified)) } else { describe(&verified, out) };
+    if !verified.damage.is_empty() {
+        return Err(Fail::failed(
+            "the backup is damaged; fetch these files from another copy of it, or delete them and back up again, which \
+             copies what the cluster still has",
+        ));
+    }
+    if verified.intact.is_empty() {
+        return Err(Fail::failed(
+            "no backup into this directory has ended; run it again to continue",
+        ));
+    }
+    printed
+}
+
+fn verdict(verified: &Verified) -> Value {
+    let damage = |it: &Damage| json!({ "file": it.path.to_string_lossy(), "problem": it.problem });
+    json!({
+        "files": verified.files,
+        "bytes": verified.bytes,
+        "intact": verified.intact,
+        "broken": verified.broken,
+        "damage": Vec::from_iter(verified.damage.iter().map(damage)),
+    })
+}
+
+fn describe(verified: &Verified, out: &mut Output) -> Result<(), Fail> {
+    verified.damage.iter().try_for_each(|damage| out.line(&damage.to_string()))?;
+    let read =
+        format!("read {} with {}", count(verified.files, "file", "files"), bytes(verified.bytes));
+    if verified.broken.is_empty() {
+        return out.line(&format!(
+            "{read}; {} intact",
+            count(verified.intact.len(), "snapshot is", "snapshots are")
+        ));
+    }
+    let (intact, broken) = (numbers(&verified.intact), numbers(&verified.broken));
+    out.line(&format!("{read}; broken snapshots: {broken}; intact snapshots: {intact}"))
+}
+
+fn prune(
+    location: &Location,
+    keep: NonZeroUsize,
+    dry_run: bool,
+    out: &mut Output,
+) -> Result<(), Fail> {
+    let pruned = quorate_backup::prune(&location.dir, keep, dry_run).map_err(|error| match error {
+        Error::Damaged(damage) => Fail::failed(format!(
+            "{damage}, so nothing was removed; 'quorate backup verify' names the broken snapshots, and deleting their \
+             files in snapshots/ gives them up"
+        )),
+        other => other.into(),
+    })?;
+    if location.json {
+        let (kept, removed, freed) = (pruned.kept, pruned.removed, pruned.freed_bytes);
+        return out.json(
+            &json!({ "kept": kept, "removed": removed, "freed_bytes": freed, "dry_run": dry_run }),
+        );
+    }
+    out.line(&format!(
+        "{} {} and {} of files; {}",
+        if dry_run { "would remove" } else { "removed" },
+        count(pruned.removed.len(), "snapshot", "snapshots"),
+        bytes(pruned.freed_bytes),
+        count(pruned.kept.len(), "snapshot stays", "snapshots stay"),
+    ))
+}
+
+fn numbers(snapshots: &[u64]) -> String {
+    let words = Vec::from_iter(snapshots.iter().map(u64::to_string));
+    if words.is_empty() { "none".to_owned() } else { words.join(", ") }
+}

@@ -1,0 +1,166 @@
+//! `quorate restore`: restores the databases of a snapshot.
+//!
+//! Invariant: every warning about what the restore will do comes before anything is changed.
+
+use std::{io::IsTerminal, num::NonZeroU64, path::PathBuf, time::Instant};
+
+use clap::Args;
+use quorate_backup::{Expiring, Restore, RestoreOptions, Restored};
+use quorate_client::{Client, Env};
+use serde_json::json;
+
+use crate::{
+    backup::{began, parse_byte_rate, progress::Meter},
+    confirm::confirm,
+    connect::Connect,
+    fail::Fail,
+    output::Output,
+    table::{bytes, count, first_few, grouped},
+    tell,
+    time::{format_duration, format_time},
+};
+
+const EXAMPLES: &str = "\
+Examples:
+  quorate restore /backup/quorate
+  quorate restore /backup/quorate --snapshot 12 --database metrics --as metrics_before
+
+'quorate backup ls DIR' lists the snapshots.";
+
+/// Restore a backup into a new cluster, or one database into a running one
+///
+/// The cluster may have any number of nodes, and another certificate authority. No existing database is overwritten. The
+/// restored databases appear together at the end, after the digests of their replicas were compared with the snapshot. An
+/// interrupted restore continues when it is started again. A cluster that has never had a database also gets the tokens
+/// and grants of the snapshot. It needs the role admin.
+#[derive(Args, Debug)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct RestoreArgs {
+    /// The directory of the backup
+    #[arg(value_name = "DIR")]
+    dir: PathBuf,
+    /// The number of the snapshot [default: the newest of the whole cluster, or the newest that has --database]
+    #[arg(long, value_name = "S")]
+    snapshot: Option<u64>,
+    /// Restore only this database [default: all]
+    #[arg(long, value_name = "DB")]
+    database: Option<String>,
+    /// The name that the database gets
+    #[arg(long = "as", value_name = "NAME", requires = "database")]
+    rename: Option<String>,
+    /// Make the restored policies keep points for ever, so that old data does not expire
+    #[arg(long)]
+    keep_expired: bool,
+    /// Give existing tokens and clients the rights back that they had in the restored databases
+    #[arg(long)]
+    with_grants: bool,
+    /// The most bytes per second, such as 500k, 50M or 1GiB [default: no limit]
+    #[arg(long, value_name = "R", value_parser = parse_byte_rate)]
+    rate: Option<NonZeroU64>,
+    /// Do not ask on a terminal if restored data is already past its retention
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(crate) async fn run(args: RestoreArgs, env: Env) -> Result<(), Fail> {
+    args.connect.with(&env, async |client| restore(client, &args).await).await
+}
+
+async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
+    let meter = Meter::new();
+    let options = RestoreOptions {
+        snapshot: args.snapshot,
+        database: args.database.clone(),
+        rename: args.rename.clone(),
+        keep_expired: args.keep_expired,
+        with_grants: args.with_grants,
+        transfer: meter.transfer(args.rate),
+    };
+    let restore = Restore::prepare(client, &args.dir, options).await?;
+    announce(&restore, args.yes)?;
+    let (number, began) = (restore.snapshot().number, Instant::now());
+    let restored = restore.run().await;
+    meter.clear();
+    report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
+}
+
+fn announce(restore: &Restore, yes: bool) -> Result<(), Fail> {
+    let snapshot = restore.snapshot();
+    tell(&format!(
+        "restoring snapshot {} of cluster {:?}, from {}",
+        snapshot.number,
+        snapshot.cluster,
+        began(snapshot)
+    ));
+    if restore.omits_grants() {
+        tell(
+            "note: this cluster has had databases, so it gets no tokens or grants; --with-grants gives those that it has \
+             their rights in the restored databases",
+        );
+    }
+    let expiring = restore.expiring();
+    expiring.iter().for_each(|policy| tell(&warning(policy)));
+    let is_overdue = expiring.iter().any(|policy| policy.overdue_values > 0);
+    if is_overdue && !yes && std::io::stdin().is_terminal() { confirm("yes") } else { Ok(()) }
+}
+
+fn warning(expiring: &Expiring) -> String {
+    let when = match expiring.overdue_values {
+        0 => "within a day".to_owned(),
+        all if all == expiring.values => "as soon as the restore ends".to_owned(),
+        some => format!("within a day, {} of them as soon as the restore ends", grouped(some)),
+    };
+    format!(
+        "warning: the retention of {:?}.{:?} is {}, so {} restored values from before {} will expire {when}; \
+         --keep-expired keeps them",
+        expiring.database,
+        expiring.policy,
+        format_duration(expiring.duration),
+        grouped(expiring.values),
+        format_time(expiring.before),
+    )
+}
+
+fn report(restored: &Restored, snapshot: u64, seconds: f64, json: bool) -> Result<(), Fail> {
+    if restored.missing_replicas > 0 {
+        let missing = count(restored.missing_replicas, "replica", "replicas");
+        tell(&format!(
+            "warning: the policies want {missing} more than the nodes that are up can hold; see 'quorate status'"
+        ));
+    }
+    if restored.inexact_shards > 0 {
+        let shards = count(restored.inexact_shards, "shard", "shards");
+        tell(&format!(
+            "note: deletions changed {shards} during the backup; those replicas were compared with each other"
+        ));
+    }
+    let mut out = Output::new();
+    if json {
+        out.json(&json!({
+            "snapshot": snapshot,
+            "databases": restored.databases,
+            "shards": restored.shards,
+            "values": restored.values,
+            "sent_bytes": restored.sent_bytes,
+            "replicas": restored.replicas,
+            "missing_replicas": restored.missing_replicas,
+            "inexact_shards": restored.inexact_shards,
+            "seconds": seconds,
+        }))?;
+    } else {
+        let names = if restored.databases.is_empty() {
+            "no database".to_owned()
+        } else {
+            first_few(&restored.databases, 10)
+        };
+        out.line(&format!(
+            "restored {names} with {} values; sent {} in {seconds:.1} s; the digests of {} match",
+            grouped(restored.values),
+            bytes(restored.sent_bytes),
+            count(restored.replicas, "replica", "replicas"),
+        ))?;
+    }
+    out.flush()
+}
