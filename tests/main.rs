@@ -6,6 +6,7 @@ mod amid;
 mod anti_entropy;
 mod applications;
 mod backlog;
+mod backup;
 mod bench;
 mod budgets;
 mod bulk;
