@@ -71,16 +71,15 @@ pub async fn exchange_patiently<R: Request>(
     payload: Bytes,
     timeout: Duration,
 ) -> Result<Reply<R>, RequestError> {
-    let deadline = Instant::now() + timeout;
+    let (deadline, mut pause) = (Instant::now() + timeout, FIRST_PAUSE);
     loop {
-        let pause =
-            match connection.exchange(request, payload.clone(), deadline, MAX_PAYLOAD).await {
-                Err(RequestError::Failure(Failure {
-                    code: Code::Busy, retry_after_ms, ..
-                })) if Instant::now() < deadline => Duration::from_millis(retry_after_ms.into()),
-                answer => return answer,
-            };
-        sleep(pause.max(BUSY_PAUSE)).await;
+        match connection.exchange(request, payload.clone(), deadline, MAX_PAYLOAD).await {
+            Err(RequestError::Failure(Failure { code: Code::Busy, .. }))
+                if Instant::now() + pause < deadline => {}
+            answer => return answer,
+        }
+        sleep(pause).await;
+        pause = MAX_PAUSE.min(pause * 2);
     }
 }
 
