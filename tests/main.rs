@@ -77,6 +77,7 @@ mod pauses;
 mod peers;
 mod policies;
 mod proofs;
+mod purging;
 mod pushdown;
 mod ql;
 mod queries;
