@@ -2,7 +2,8 @@
 //!
 //! Invariants: nothing is deleted unless the whole condition is understood as one on tags and time. A missing tag has
 //! the empty value, so any other name that was taken for a tag could select every series. Deleting from a measurement
-//! that does not exist is no error. As in InfluxDB, a measurement that loses all its points forgets its fields.
+//! that does not exist is no error. A statement without a condition drops its measurements, because InfluxDB
+//! forgets a measurement with its last series.
 
 use std::ops::Range;
 
@@ -13,7 +14,7 @@ use quorate_protocol::{
 };
 
 use crate::{
-    ast::{Cast, Delete, DeleteKind, Expr},
+    ast::{Cast, Delete, DeleteKind, Expr, Operator},
     engine::Context,
     error::Error,
     plan::{self, is_time},
@@ -75,10 +76,6 @@ fn filter(
     };
     let is_measurement =
         |expr: &Expr| matches!(expr, Expr::Name { name, cast: None } if name == "_name");
-    let compares_names = |expr: &Expr| {
-        let is_name = |side: &&Expr| matches!(side, Expr::Name { .. });
-        matches!(expr, Expr::Binary { .. }) && expr.children().filter(is_name).count() == 2
-    };
     let refusal = if kind == DeleteKind::Series && condition.find(&is_time).is_some() {
         "DROP SERIES doesn't support time in WHERE clause; DELETE does".to_owned()
     } else if let Some(field) = condition.find(&is_field) {
@@ -88,13 +85,26 @@ fn filter(
     } else if condition.find(&is_measurement).is_some() {
         "_name is not supported in WHERE clause during deletion; name measurements behind FROM"
             .to_owned()
-    } else if let Some(comparison) = condition.find(&compares_names) {
-        format!("{comparison} compares two names; write a value in single quotes")
+    } else if let Some(comparison) = condition.find(&misuses_tag) {
+        format!(
+            "cannot delete by {comparison}; compare a tag with = or != to a text in single quotes, or with =~ or !~ to a /regex/"
+        )
     } else {
         let (times, tags) = plan::series_filter(Some(condition), now)?;
         return Ok((times, tags.unwrap_or_default()));
     };
     Err(Error::statement(refusal))
+}
+
+/// Whether an expression compares a tag with another name or a number, or by order. Its author has meant something else.
+fn misuses_tag(expr: &Expr) -> bool {
+    use Operator::{Equal, Matches, MatchesNot, NotEqual};
+    let Expr::Binary { op, left, right } = expr else { return false };
+    let is_tag = |side: &Expr| matches!(side, Expr::Name { .. }) && !is_time(side);
+    let is_text = |side: &Expr| matches!(side, Expr::Text(_) | Expr::Regex(_));
+    let is_sound =
+        matches!(op, Equal | NotEqual | Matches | MatchesNot) && (is_text(left) || is_text(right));
+    (is_tag(left) || is_tag(right)) && !is_sound
 }
 
 #[cfg(test)]
@@ -121,12 +131,14 @@ mod tests {
     }
 
     #[test]
-    fn a_condition_that_would_select_more_than_it_says_is_refused() {
+    fn a_condition_that_would_not_select_what_it_says_is_refused() {
         for (text, words) in [
             ("DELETE WHERE note != 'keep'", "fields not supported"),
             ("DELETE WHERE other::field != 'keep'", "fields not supported"),
             ("DELETE WHERE _name != 'cpu'", "behind FROM"),
             ("DELETE WHERE host = \"web1\"", "single quotes"),
+            ("DELETE WHERE rack = 5", "single quotes"),
+            ("DELETE WHERE host > 'a'", "single quotes"),
             ("DELETE WHERE time < 5 OR host = 'a'", "OR cannot join"),
             ("DELETE WHERE host", "invalid condition"),
             ("DROP SERIES WHERE time < 5", "doesn't support time"),
