@@ -37,5 +37,8 @@ struct ClientWriters;
 #[doc = include_str!("../docs/using/client-writing.md")]
 struct ClientWriting;
 
+#[doc = include_str!("../docs/operating/deleting.md")]
+struct Deleting;
+
 #[doc = include_str!("../docs/operating/usage.md")]
 struct Usage;
