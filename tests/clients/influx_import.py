@@ -1,0 +1,165 @@
+"""Imports from a real InfluxDB 1.x, and loads an export.
+
+Invariant: a copy counts as right only if its export has the same bytes as the lines that InfluxDB was given.
+"""
+
+import itertools
+import json
+import os
+import ssl
+import subprocess
+import tempfile
+import threading
+import time
+from pathlib import Path
+
+from influxd import ADMIN, PASSWORD, PATIENCE_S, Influxd, influxd, proxy
+
+SECOND = 1_000_000_000
+WEEK = 7 * 86_400 * SECOND
+EXACT = rb"""
+numbers big=9223372036854775807i,small=-9223372036854775808i,odd=9007199254740993i,whole=1,zero=-0 1
+numbers tiny=5e-324,huge=1.7976931348623157e308,third=0.30000000000000004,yes=true,no=false 2
+numbers whole=2 -9223372036854775806
+numbers whole=3 -1
+numbers whole=4 1000000000000000000
+same,name=tag name="field" 1
+same,other=x name="" 1
+same name="no tags" 1
+a\ "b"\,c\d,k\ \=\,"=v\ \=\,"\w f\ \=\,"\g=1,from=2i 1
+""" + 'größe,ort=東京 wert="a\\"b\\\\c\nd" 1\n'.encode() + b'bytes,t=\xfe s="\xff\x00\r" 1\n'
+
+
+def quorate(*args: str, code: int = 0, lines: bytes = b"", **env: str) -> subprocess.CompletedProcess[bytes]:
+    """Runs the command, which must end with this exit code and must not print the password."""
+    command = [os.environ["QUORATE"], *args]
+    done = subprocess.run(command, input=lines, capture_output=True, env=os.environ | env, timeout=90, check=False)
+    assert done.returncode == code and PASSWORD.encode() not in done.stdout + done.stderr, done
+    return done
+
+
+def imported(url: str, database: str, *flags: str, code: int = 0, **env: str) -> dict:
+    """The report of an import."""
+    return json.loads(quorate("import", "influx", url, "--database", database, "--json", *flags, code=code, **env).stdout)
+
+
+def assert_has(database: str, lines: bytes, policy: str = "autogen") -> None:
+    """Checks that a policy has exactly these points."""
+    expected = quorate("write", "any", "--dry-run", "--encoding", "bytes", lines=lines).stdout
+    found = quorate("export", database, "--rp", policy).stdout
+    assert sorted(found.split(b"\n")) == sorted(expected.split(b"\n")), (found[:2000], expected[:2000])
+
+
+def values_and_policies_are_exact(server: Influxd) -> None:
+    """Also shows that `max-row-limit` cuts nothing, and that `_internal` is left out."""
+    now = time.time_ns()
+    many = "".join(f"many,host=h{n % 2} n={n}i {now + n}\n" for n in range(2_500)).encode()
+    server.run("CREATE DATABASE _internal; CREATE DATABASE exact")
+    server.run("CREATE RETENTION POLICY month ON exact DURATION 30d REPLICATION 1 SHARD DURATION 2d DEFAULT")
+    server.write("exact", EXACT, "autogen")
+    server.write("exact", many + b"many n=0i %d" % (now - 3 * WEEK))
+    server.run("ALTER RETENTION POLICY month ON exact DURATION 14d")
+    report = json.loads(quorate("import", "influx", server.url, "--json").stdout)
+    assert (report["influxdb"], report["quorate"], report["missing"], report["expired"]) == (2520, 2520, 0, 1), report
+    assert_has("exact", EXACT)
+    assert_has("exact", many, "month")
+    policies = quorate("ql", "exact", "SHOW RETENTION POLICIES", "--format", "csv").stdout
+    assert b"month,336h0m0s,48h0m0s,3,true" in policies, policies
+    assert b"_internal" not in quorate("db", "ls").stdout
+
+
+def problems_come_first_and_have_a_way_out(server: Influxd) -> None:
+    """A field with three types, and a database, policy, measurement and tag value that Quorate does not allow."""
+    server.run('CREATE DATABASE "my db" WITH NAME "my policy"')
+    server.write("my db", b'm f=1.5 0\nm f="off" %d\nm f=2i %d\nn,t=a\\\nb v=1 0' % (WEEK, 2 * WEEK))
+    server.run('SELECT v INTO "#n" FROM n', "my db")
+    problems = imported(server.url, "my db", code=1)["problems"]
+    assert len(problems) == 5 and b"my" not in quorate("db", "ls").stdout, problems
+    others = b'm f_string="off" %d\n_n v=1 0\nn,t=a\\_b v=1 0\n' % WEEK
+    imported(server.url, "my db", "--fix-names", "--mixed-types", "float")
+    assert_has("my_db", others + b"m f=1.5 0\nm f=2 %d" % (2 * WEEK), "my_policy")
+    imported(server.url, "my db", "--as", "split", "--fix-names", "--mixed-types", "split")
+    assert_has("split", others + b"m f_float=1.5 0\nm f=2i %d" % (2 * WEEK), "my_policy")
+
+
+def it_continues_and_catches_up(server: Influxd) -> None:
+    """The import meets a broken answer and is killed. The cluster has as many points as InfluxDB, but other ones."""
+    lines, own = (b"".join(b"m,host=%s v=1 %d\n" % (host, n * WEEK) for n in range(4)) for host in (b"a", b"b"))
+    server.run("CREATE DATABASE both")
+    server.write("both", lines)
+    quorate("write", "both", "--create", lines=own)
+    answers, reached, killed = itertools.count(1), threading.Event(), threading.Event()
+
+    def breaks() -> bool:
+        number = next(answers)
+        if number == 4:
+            reached.set()
+            killed.wait(PATIENCE_S)
+        return number == 1
+
+    with proxy(server, breaks) as url:
+        command = [os.environ["QUORATE"], "import", "influx", url, "--database", "both", "--jobs", "1"]
+        with subprocess.Popen(command) as child:
+            was_reached = reached.wait(PATIENCE_S)
+            child.kill()
+        killed.set()
+        assert was_reached and imported(url, "both")["copied"] == 2
+        assert imported(url, "both")["copied"] == 0
+        changes = b"m,host=late v=1 5\nm,host=a v=7 %d\n" % WEEK
+        server.write("both", changes)
+        assert imported(url, "both")["copied"] == 3
+    assert_has("both", lines.replace(b"v=1 %d\n" % WEEK, b"v=7 %d\n" % WEEK) + own + b"m,host=late v=1 5")
+
+
+def a_lacking_value_is_a_failure(server: Influxd) -> None:
+    """InfluxDB has a point at the last of all times, which Quorate refuses."""
+    server.run("CREATE DATABASE future")
+    server.write("future", b"m v=1 1\nm v=2 9223372036854775806")
+    report = imported(server.url, "future", code=1)
+    assert (report["influxdb"], report["missing"]) == (2, 1) and "--to" in report["refusal"], report
+    assert imported(server.url, "future", "--to", "now")["missing"] == 0
+
+
+def access_is_checked(server: Influxd, pki: Path) -> None:
+    """A wrong password, a user who is not an admin, and HTTPS."""
+    assert b"INFLUX_PASSWORD" in quorate("import", "influx", server.url, code=1, INFLUX_USERNAME="nobody").stderr
+    server.run(f"CREATE USER reader WITH PASSWORD '{PASSWORD}'; GRANT READ ON exact TO reader")
+    quorate("certs", "ca", "--dir", str(pki))
+    quorate("certs", "node", "--dir", str(pki), "--name", "influx", "--san", "127.0.0.1")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(pki / "influx/tls.crt", pki / "influx/tls.key")
+    with proxy(server, tls=tls) as url:
+        assert b"--ca" in quorate("import", "influx", url, code=1).stderr
+        as_reader = url.replace("//", f"//reader:{PASSWORD}@")
+        assert imported(as_reader, "exact", "--dry-run", "--ca", str(pki / "ca.crt"))["influxdb"] == 2520
+        imported(url, "future", "--dry-run", "--ca", str(pki / "influx/tls.crt"))
+        imported(url, "future", "--dry-run", SSL_CERT_FILE=str(pki / "ca.crt"))
+
+
+def an_export_keeps_its_policies_apart() -> None:
+    """Both policies have the same series and time. Debian has no `influx_inspect`, so the export is written here."""
+    head, points = b"# DDL\n", b"# DML\n"
+    for policy, flow in ((b"year", 2), (b"autogen", 1)):
+        head += b"CREATE DATABASE plant WITH NAME %s\n" % policy
+        points += b"# CONTEXT-DATABASE:plant\n# CONTEXT-RETENTION-POLICY:%s\npump flow=%d 1\n" % (policy, flow)
+    quorate("write", "plant", "--create", lines=head + points)
+    assert_has("plant", b"pump flow=1 1")
+    assert_has("plant", b"pump flow=2 1", "year")
+    assert b"--create" in quorate("write", "plant", "--context", "plant", lines=head + points, code=1).stderr
+
+
+def main() -> None:
+    """Runs the scenarios on one server. The first one imports all databases that exist by then."""
+    with tempfile.TemporaryDirectory() as directory, influxd(Path(directory), auth=True) as server:
+        os.environ.update(XDG_STATE_HOME=directory, INFLUX_USERNAME=ADMIN, INFLUX_PASSWORD=PASSWORD)
+        values_and_policies_are_exact(server)
+        problems_come_first_and_have_a_way_out(server)
+        it_continues_and_catches_up(server)
+        a_lacking_value_is_a_failure(server)
+        access_is_checked(server, Path(directory) / "pki")
+    an_export_keeps_its_policies_apart()
+    print("imports are exact, continue, catch up and report what they lack")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,124 @@
+"""A real InfluxDB 1.x for one test, and a proxy that disturbs its answers.
+
+Invariant: both listen only on free ports of 127.0.0.1, and end with the `with` block that started them.
+"""
+
+import base64
+import contextlib
+import json
+import socket
+import ssl
+import subprocess
+import threading
+import time
+import urllib.parse
+import urllib.request
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+ADMIN, PASSWORD = "admin", "p@ss:w/rd"
+PATIENCE_S = 60.0
+CONFIG = """
+reporting-disabled = true
+bind-address = "127.0.0.1:0"
+[meta]
+dir = "{directory}/meta"
+[data]
+dir = "{directory}/data"
+wal-dir = "{directory}/wal"
+query-log-enabled = false
+[monitor]
+store-enabled = false
+[http]
+bind-address = "127.0.0.1:{port}"
+auth-enabled = {auth}
+log-enabled = false
+max-row-limit = 10
+"""
+
+
+@dataclass
+class Influxd:
+    """A running server."""
+
+    port: int
+    directory: Path
+
+    @property
+    def url(self) -> str:
+        """The address of its HTTP API."""
+        return f"http://127.0.0.1:{self.port}"
+
+    def post(self, path: str, body: bytes, **parameters: str) -> bytes:
+        """Sends a request as the admin. It must succeed."""
+        login = base64.b64encode(f"{ADMIN}:{PASSWORD}".encode()).decode()
+        url = f"{self.url}{path}?{urllib.parse.urlencode(parameters)}"
+        request = urllib.request.Request(url, body, {"Authorization": f"Basic {login}"})
+        with urllib.request.urlopen(request, timeout=PATIENCE_S) as answer:
+            return answer.read()
+
+    def run(self, statements: str, database: str = "") -> None:
+        """Runs statements, which must succeed."""
+        results = json.loads(self.post("/query", b"", q=statements, db=database))["results"]
+        assert not any("error" in result for result in results), results
+
+    def write(self, database: str, lines: bytes, policy: str = "") -> None:
+        """Writes line protocol."""
+        self.post("/write", lines, db=database, rp=policy)
+
+
+def is_listening(port: int) -> bool:
+    """Whether a port of this machine accepts connections."""
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+@contextlib.contextmanager
+def influxd(directory: Path, auth: bool) -> Iterator[Influxd]:
+    """Starts a server that keeps its files in `directory`."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        server = Influxd(free.getsockname()[1], directory)
+    config, log = directory / "influxd.conf", directory / "influxd.log"
+    config.write_text(CONFIG.format(directory=directory, port=server.port, auth=json.dumps(auth)))
+    with log.open("w") as out, subprocess.Popen(["influxd", "run", "-config", config], stdout=out, stderr=out) as child:
+        try:
+            deadline = time.monotonic() + PATIENCE_S
+            while not is_listening(server.port):
+                assert child.poll() is None and time.monotonic() < deadline, log.read_text()
+                time.sleep(0.05)
+            server.run(f"CREATE USER {ADMIN} WITH PASSWORD '{PASSWORD}' WITH ALL PRIVILEGES")
+            yield server
+        finally:
+            child.kill()
+
+
+def relay(client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl.SSLContext | None) -> None:
+    """Passes one connection on. Before each answer with points it asks `breaks` whether to cut that answer."""
+    with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)) as server:
+        with tls.wrap_socket(client, server_side=True) if tls else client as client:
+            while request := client.recv(1 << 16):
+                while b"chunk_size" not in request and (more := client.recv(1 << 16)):
+                    request += more
+                server.sendall(request)
+                answer = b""
+                while not answer.endswith(b"\r\n0\r\n\r\n") and (more := server.recv(1 << 16)):
+                    answer += more
+                if b"GROUP+BY+*" in request and breaks():
+                    return client.sendall(answer[:-20])
+                client.sendall(answer)
+
+
+@contextlib.contextmanager
+def proxy(server: Influxd, breaks: Callable[[], bool] = bool, tls: ssl.SSLContext | None = None) -> Iterator[str]:
+    """Starts a proxy for the queries of an import, and yields its URL."""
+
+    def accept() -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                arguments = (listener.accept()[0], server.port, breaks, tls)
+                threading.Thread(target=relay, args=arguments, daemon=True).start()
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=accept, daemon=True).start()
+        yield f"{'https' if tls else 'http'}://127.0.0.1:{listener.getsockname()[1]}"
