@@ -71,7 +71,8 @@ function show(status) {
     element("li", { className: severity }, element("b", {}, severity), text),
   );
   fill(byId("problems"), ...problems);
-  const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ">Shards", ">Journal", "Certificate ends"];
+  const sizes = [">Shard files", ">Journal"];
+  const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ...sizes, "Certificate ends"];
   section("nodes", nodes, status.nodes.map(nodeRow), "There are no nodes.");
   const policies = ["Database", "Policy", "Sound replicas", ">Shards", ">Behind", ">Without quorum"];
   section(

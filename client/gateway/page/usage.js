@@ -1,6 +1,6 @@
 // The view of what takes the space in a database, and of the points that each token has written.
 //
-// Invariant: the gateway decides what is estimated and what is suspicious, as `quorate usage` does. This file only shows it.
+// Invariant: the gateway decides what is estimated and what is suspicious, as `quorate usage` does.
 
 import { go } from "./address.js";
 import { RequestError, usage as fetchUsage } from "./api.js";
