@@ -8,10 +8,11 @@ use std::{collections::BTreeMap, time::Duration};
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     code::Code,
+    consistency::Level,
     deletion::Deletion,
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, NodeId, PolicyId, ShardId},
-    map::{Database, Policy, ShardPlace},
+    map::{Database, Policy, Shard, ShardPlace},
     restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
     token::Token,
 };
@@ -100,10 +101,12 @@ impl Admin<'_> {
         self.take_steps(shards.to_vec(), |shards| RestoreStep::Loaded { shards }).await
     }
 
-    /// Counts the shards of these restores that are not loaded, or that will get another copy on a node that is up.
+    /// Counts the shards of these restores that cannot be read at quorum yet, or will get another copy on a node that is
+    /// up.
     ///
     /// # Errors
-    /// [`Code::Unavailable`] if a shard has lost its only copy, so that the restore has to begin anew.
+    /// [`Code::Unavailable`] if all of these shards wait for owners that are down. [`Code::ShardGone`] if a shard has lost
+    /// its only copy, so that the restore has to begin anew.
     pub async fn unreplicated_shards(
         self,
         restores: &[Restore],
@@ -119,7 +122,7 @@ impl Admin<'_> {
         }
         let is_restored =
             |place: &ShardPlace<'_>| restores.iter().any(|it| it.database == place.database.id);
-        let mut count = 0;
+        let (mut count, mut waiting) = (0, Vec::new());
         for ShardPlace { database, policy, shard, .. } in map.shards().filter(is_restored) {
             let lacking = lacking.get(&shard.id).map_or(&[][..], |nodes| &nodes[..]);
             if shard.owners.iter().all(|owner| lacking.contains(owner)) {
@@ -127,15 +130,23 @@ impl Admin<'_> {
                     "shard {} has lost its only copy; run 'quorate db drop {}', and restore again",
                     shard.id, database.name
                 );
-                return Err(Error::refused(Code::Unavailable, detail));
+                return Err(Error::refused(Code::ShardGone, detail));
             }
-            // No copy is made while one of the present owners is down.
-            let can_grow = shard.owners.iter().all(|owner| up.contains(owner));
-            let has_room = policy.missing_copies(shard) > 0 && up.len() > shard.owners.len();
-            count +=
-                usize::from(!is_loaded(shard) || can_grow && (has_room || !lacking.is_empty()));
+            if !is_replicated(policy, shard, lacking, &up) {
+                let down = shard.owners.iter().find(|owner| !up.contains(owner));
+                count += 1;
+                waiting.extend(down.map(|node| (shard.id, *node)));
+            }
         }
-        Ok(count)
+        match waiting.first().filter(|_| waiting.len() == count) {
+            Some((shard, node)) => {
+                let node = map.name_of(*node);
+                let detail =
+                    format!("restored shard {shard} waits for node {node}; start that node");
+                Err(Error::refused(Code::Unavailable, detail))
+            }
+            None => Ok(count),
+        }
     }
 
     /// Gives restored databases their names and their retention, all at once.
@@ -220,6 +231,15 @@ fn changed() -> Error {
     Error::refused(Code::DatabaseNotFound, detail)
 }
 
+/// Whether a quorum of a shard's owners is up and has its rows, and no node that is `up` is still to get them.
+fn is_replicated(policy: &Policy, shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
+    let owners = &shard.owners;
+    let has_room = policy.missing_copies(shard) > 0;
+    let is_due = |node: &NodeId| lacking.contains(node) || has_room && !owners.contains(node);
+    let answering = owners.iter().filter(|owner| up.contains(owner)).count();
+    is_loaded(shard) && !up.iter().any(is_due) && answering >= Level::Quorum.required(owners.len())
+}
+
 fn spec_of(policy: &Policy) -> PolicySpec {
     let Policy { duration, group_duration, replication, .. } = *policy;
     PolicySpec { name: policy.name.clone(), duration, group_duration, replication }
@@ -295,6 +315,30 @@ fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_shard_is_replicated_when_it_can_be_read_and_nothing_is_left_to_copy() {
+        let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
+        let policy = Policy {
+            id: PolicyId(1),
+            name: String::new(),
+            duration: 0,
+            group_duration: 0,
+            replication: 3,
+            groups: Vec::new(),
+            deleted: Vec::new(),
+        };
+        let judge = |epoch: u32, owners: &[u64], lacking: &[u64], up: &[u64]| {
+            let shard = Shard { id: ShardId(1), epoch: epoch.into(), owners: ids(owners) };
+            is_replicated(&policy, &shard, &ids(lacking), &ids(up))
+        };
+        assert!(judge(2, &[1], &[], &[1]), "the cluster has one node");
+        assert!(judge(4, &[1, 2, 3], &[3], &[1, 2, 4]), "the last owner is filled when it returns");
+        assert!(!judge(1, &[1], &[], &[1]), "the shard is not loaded");
+        assert!(!judge(2, &[1], &[], &[1, 2]), "node 2 will become an owner");
+        assert!(!judge(3, &[1, 2], &[2], &[1]), "a read at quorum needs node 2");
+        assert!(!judge(4, &[1, 2, 3], &[3], &[1, 3]), "node 3 is not filled");
+    }
 
     #[test]
     fn a_long_list_is_split_by_size_and_keeps_its_order() {
