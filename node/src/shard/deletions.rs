@@ -92,9 +92,9 @@ impl HeldMark {
 
     fn purged(&mut self, deletions: &ShardDeletions) -> DeletionId {
         let Mark { id, at_ns } = self.mark;
-        self.is_confirmed =
-            self.is_confirmed || deletions.set.get(id).is_some_and(|it| it.at_ns == at_ns);
-        if self.is_confirmed { id } else { DeletionId(0) }
+        // A confirmed deletion may be forgotten later, but the newest one never is.
+        self.is_confirmed = deletions.set.get(id).map_or(self.is_confirmed, |it| it.at_ns == at_ns);
+        if self.is_confirmed && id <= deletions.set.newest() { id } else { DeletionId(0) }
     }
 }
 

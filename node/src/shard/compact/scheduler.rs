@@ -9,7 +9,7 @@
 //! Each tick finds the shards that need a purge. A purge takes the place of a dense pass, but goes before merges.
 //!
 //! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
-//! folds free memory for writes while merges only make reads cheaper. Overdue pruning ranks with folds.
+//! folds free memory for writes while merges only make reads cheaper. Purges and overdue pruning rank with folds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +42,8 @@ impl Job {
     /// Whether writes slow down until the job is done, so that it needs the higher priority.
     fn holds_writes_up(&self) -> bool {
         match self {
-            Self::Fold(_) => true,
+            // Folds wait for the last part of a purge.
+            Self::Fold(_) | Self::Purge(_) => true,
             Self::Merge(slot) => slot.is_overdue.load(Ordering::Relaxed),
             Self::Dense(_) => false,
         }
