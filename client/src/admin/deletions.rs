@@ -169,8 +169,9 @@ impl Admin<'_> {
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
         let answer = self.core.ask_until(Delete::MINOR, request, payload.into(), deadline).await;
-        let (_, (deleted, _)) = answer.map_err(explain)?;
-        self.core.observe(deleted.version, deleted.index);
+        let (connection, (deleted, _)) = answer.map_err(explain)?;
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        self.core.versions.move_past(deleted.version, &connection, timeout).await;
         // The deletion is in force even if the map arrives later.
         self.core.topology.reach(deleted.index, deadline).await;
         Ok(deleted)
@@ -181,7 +182,9 @@ impl Admin<'_> {
 fn explain(error: Error) -> Error {
     let advice = match error.code() {
         Code::Unsupported => "deleting needs all nodes upgraded",
-        _ if error.retryable() => "the deletion may or may not take effect, so repeat it",
+        _ if error.retryable() => {
+            "the deletion is certain only once it has succeeded, so try again"
+        }
         _ => return error,
     };
     let (code, detail) = error.into_reason();

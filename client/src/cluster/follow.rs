@@ -105,14 +105,15 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
     let deadline = Instant::now() + core.config.connect_timeout;
     let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await?;
     let most = core.config.transport.max_message as usize;
-    let mut update = BytesMut::new();
+    let (mut update, mut passed) = (BytesMut::new(), None);
     while !is_done()
         && let Some(((MetaChanged { left, .. }, piece), deleted)) =
             stream.next_with_more::<Version>().await?
     {
         // Otherwise a deletion could cover the next write of a client that has been idle.
-        if let Some(version) = deleted {
-            core.versions.observe(version);
+        if let Some(version) = deleted.filter(|_| deleted != passed) {
+            core.versions.move_past(version, connection, MAX_LAG).await;
+            passed = deleted;
         }
         if update.len() + piece.len() > most {
             return Err(WatchError::TooLarge(most));

@@ -23,7 +23,7 @@ pub(super) struct ClientGreeter {
 
 impl Greeter for ClientGreeter {
     fn greeted<'a>(&'a self, connection: &'a Connection, timeout: Duration) -> BoxFuture<'a, ()> {
-        Box::pin(self.versions.greeted(connection, timeout))
+        Box::pin(self.versions.move_past(connection.welcome().highest_version, connection, timeout))
     }
 
     fn check_successor(&self, successor: ClusterId) -> Result<(), String> {

@@ -120,9 +120,13 @@ impl Versions {
         self.issued().clock.observe(version, wall)
     }
 
-    async fn ask_whose_clock_is_wrong(&self, connection: &Connection, timeout: Duration) {
-        let welcome = connection.welcome();
-        if welcome.minor < ReadClock::MINOR {
+    async fn ask_whose_clock_is_wrong(
+        &self,
+        connection: &Connection,
+        accepted: Version,
+        timeout: Duration,
+    ) {
+        if connection.welcome().minor < ReadClock::MINOR {
             return;
         }
         let deadline = Instant::now() + timeout;
@@ -131,7 +135,7 @@ impl Versions {
         };
         let behind = read.median_ns.saturating_sub(self.wall.wall_ns());
         self.behind.store(behind, Ordering::Relaxed);
-        if self.observe(welcome.highest_version) {
+        if self.observe(accepted) {
             tracing::warn!(
                 behind = ?Duration::from_nanos(behind),
                 "this machine's clock is behind the cluster's; set it, for example with 'chronyc makestep'"
@@ -139,12 +143,16 @@ impl Versions {
         }
     }
 
-    /// Records the highest version that a node has accepted. If that is too far ahead, either a client with a wrong
-    /// clock has written there, or this machine's clock is behind. The cluster's clock decides which.
-    pub(super) async fn greeted(&self, connection: &Connection, timeout: Duration) {
-        let accepted = connection.welcome().highest_version;
+    /// Records the highest version that a node has accepted, or that of a deletion. If it is too far ahead, either a
+    /// client with a wrong clock has written there, or this machine's clock is behind. The cluster's clock decides which.
+    pub(crate) async fn move_past(
+        &self,
+        accepted: Version,
+        connection: &Connection,
+        timeout: Duration,
+    ) {
         if !self.observe(accepted) {
-            self.ask_whose_clock_is_wrong(connection, timeout).await;
+            self.ask_whose_clock_is_wrong(connection, accepted, timeout).await;
         }
         self.follow(accepted);
     }

@@ -130,7 +130,9 @@ impl Procedure {
             if !self.yes && std::io::stdin().is_terminal() {
                 ask(client, query, what).await?;
             }
-            self.show_done(&query.database, work(client).await?, what)
+            // The error has its own advice, and the usual advice about levels does not apply.
+            let deleted = work(client).await.map_err(Fail::failed)?;
+            self.show_done(&query.database, deleted, what)
         };
         self.connect.with(env, all).await
     }
