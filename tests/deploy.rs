@@ -1,4 +1,4 @@
-//! Follows `docs/operating/deploy.md` and `docs/operating/backups.md` with real processes, and checks the files of
+//! Follows `docs/operating/deploy.md` and `docs/operating/directory-copies.md` with real processes, and checks the files of
 //! `node/deploy`.
 //!
 //! Invariant: the backup and restore scripts are read from the page, so the test runs what operators run.
@@ -184,7 +184,7 @@ fn a_node_stops_within_ten_seconds_whatever_its_peers_do() {
     });
 }
 
-const BACKUPS: &str = include_str!("../docs/operating/backups.md");
+const BACKUPS: &str = include_str!("../docs/operating/directory-copies.md");
 
 /// Stands in for the hosts. `ssh` runs its command here, with the paths of that host's node, and `systemctl` freezes
 /// and thaws that node's process. The test stops and starts the nodes itself. `date` is `$NIGHT` days ahead.
