@@ -93,10 +93,6 @@ impl Directory {
         blocking(move || work(&directory)).await
     }
 
-    pub(crate) fn root(&self) -> &Path {
-        &self.root
-    }
-
     pub(crate) fn path(&self, name: FileName) -> PathBuf {
         self.root.join(DATA).join(name.to_string())
     }

@@ -5,7 +5,7 @@
 
 use std::{io::BufReader, sync::Arc};
 
-use quorate_client::admin::RestoredShard;
+use quorate_client::{admin::RestoredShard, error::Code};
 use quorate_protocol::id::ShardId;
 use xxhash_rust::xxh3::Xxh3;
 
@@ -59,7 +59,11 @@ async fn upload(
         (chunk, source) = directory.run(read).await?;
         if chunk.is_empty() {
             directory.confirm(name, source.1.digest128())?;
-            return Ok(upload.finish().await?);
+            return match upload.finish().await {
+                // The node has meanwhile installed the upload of a run that was killed.
+                Err(error) if error.code() == Code::AlreadyExists => Ok(()),
+                other => Ok(other?),
+            };
         }
         let bytes = chunk.len();
         upload.write(chunk.into()).await?;
