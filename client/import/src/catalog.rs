@@ -57,6 +57,9 @@ pub(crate) struct Tag {
 pub(crate) async fn read(sides: &Sides) -> Result<Vec<Database>, Error> {
     let Sides { influx, options, .. } = sides;
     let names = database_names(influx, options).await?;
+    if names.is_empty() {
+        options.emit(Event::Warning("InfluxDB shows this user no database to copy"));
+    }
     let groups = shard_groups(influx, options).await?;
     let mut databases = Vec::new();
     for name in names {
