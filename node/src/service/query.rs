@@ -21,6 +21,7 @@ mod verify;
 pub use self::verify::verified;
 use quorate_protocol::{
     code::Code,
+    deletion::Predicate,
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, TagMatch},
     pattern::{PatternError, compile},
@@ -29,6 +30,9 @@ use quorate_protocol::{
 
 use super::Core;
 use crate::shard::{TagFilter, TagTest};
+
+/// The unescaped measurement of a read, if it has one, its first time, and the end of its times.
+type Wanted<'a> = (Option<&'a [u8]>, i64, i64);
 
 impl Core {
     /// Refuses a read unless this node owns the shard, and its copy is not known to lack points.
@@ -62,26 +66,26 @@ impl Core {
         &self,
         shard: ShardId,
         index: MetaIndex,
-        times: (i64, i64),
+        wanted @ (_, from, to): Wanted<'_>,
         epoch: Option<Epoch>,
         minor: u16,
     ) -> Result<(), Failure> {
         self.readable(shard, index).await?;
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
         if epoch.is_some() || minor == 0 {
-            self.anti_entropy.counts_for_quorum(shard, times, minor).await?;
-            self.has_same_deletions(shard, index, times).await?;
+            self.anti_entropy.counts_for_quorum(shard, (from, to), minor).await?;
+            self.has_same_deletions(shard, index, wanted).await?;
         }
         self.in_epoch(shard, epoch)
     }
 
-    /// Refuses a reader whose map is older than a deletion of these times, because another owner may answer it without
+    /// Refuses a reader whose map is older than a deletion of what it wants, because another owner may answer it without
     /// knowing that deletion. With a newer map, every owner waits until it knows.
     async fn has_same_deletions(
         &self,
         shard: ShardId,
         index: MetaIndex,
-        (from, to): (i64, i64),
+        (measurement, from, to): Wanted<'_>,
     ) -> Result<(), Failure> {
         // A directory that was restored from a copy may have forgotten a deletion that counted on it.
         let newest = self.cx.snapshot_for(self.membership.forgotten_index()).await;
@@ -91,7 +95,12 @@ impl Core {
         let (from, to) = (from.max(place.start), to.min(place.end));
         let mut later =
             newest.map.deletions_in(place.database).rev().take_while(|it| it.index > index);
-        if later.any(|deletion| deletion.predicate().overlaps(place.policy, from, to)) {
+        let is_wanted = |predicate: &Predicate| {
+            let names = predicate.measurement.as_deref().zip(measurement);
+            predicate.overlaps(place.policy, from, to)
+                && names.is_none_or(|(one, other)| one == other)
+        };
+        if later.any(|deletion| is_wanted(deletion.predicate())) {
             let detail = format!(
                 "shard {shard}: values were deleted after this read got its map; read again"
             );

@@ -21,7 +21,7 @@ impl Core {
         let Digest { shard, meta_index, from, to, .. } = request;
         if epoch.is_some()
             && let Err(failure) =
-                self.readable_in(shard, meta_index, (from, to), epoch, minor).await
+                self.readable_in(shard, meta_index, (None, from, to), epoch, minor).await
         {
             return reply.fail(failure).await;
         }

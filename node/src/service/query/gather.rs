@@ -153,8 +153,8 @@ impl Core {
     ) -> Vec<Option<Option<Bytes>>> {
         let Asked { meta_index, minor, measurement, times, .. } = asked;
         let passes = |&(shard, epoch): &(ShardId, Option<Epoch>)| {
-            let checks =
-                self.readable_in(shard, *meta_index, (times.start, times.end), epoch, *minor);
+            let wanted = (measurement.as_deref(), times.start, times.end);
+            let checks = self.readable_in(shard, *meta_index, wanted, epoch, *minor);
             matches!(unconstrained(checks).now_or_never(), Some(Ok(()))).then_some(shard)
         };
         let readable = Vec::from_iter(shards.iter().map(passes));

@@ -67,7 +67,8 @@ impl Core {
         minor: u16,
     ) -> Result<Listing, Failure> {
         let List { shard, meta_index, measurement, condition, listed, after, limit } = request;
-        self.readable_in(shard, meta_index, (i64::MIN, i64::MAX), epoch, minor).await?;
+        let wanted = (measurement.as_deref(), i64::MIN, i64::MAX);
+        self.readable_in(shard, meta_index, wanted, epoch, minor).await?;
         let condition = Matcher::new(&condition);
         let condition = condition.map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))?;
         let (series, bytes) = ((measurement, condition), at_a_time(limit, 0));

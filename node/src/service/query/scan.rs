@@ -74,8 +74,8 @@ impl Core {
         epoch: Option<Epoch>,
         minor: u16,
     ) -> Result<shard::Scan, Failure> {
-        let times = (request.from, request.to);
-        self.readable_in(request.shard, request.meta_index, times, epoch, minor).await?;
+        let wanted = (request.measurement.as_deref(), request.from, request.to);
+        self.readable_in(request.shard, request.meta_index, wanted, epoch, minor).await?;
         let filter = ScanFilter {
             measurement: request.measurement,
             tags: self.tag_filters(request.tags)?,

@@ -71,7 +71,8 @@ impl Core {
         minor: u16,
     ) -> Result<Selecting, Failure> {
         let Select { shard, meta_index, selection, digest, after, limit } = request;
-        self.readable_in(shard, meta_index, (selection.from, selection.to), epoch, minor).await?;
+        let wanted = (selection.measurement.as_deref(), selection.from, selection.to);
+        self.readable_in(shard, meta_index, wanted, epoch, minor).await?;
         let evaluator = Evaluator::new(selection);
         let evaluator = evaluator.map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))?;
         let (evaluator, bytes) = (evaluator.with_digest(digest), at_a_time(limit, 0));
