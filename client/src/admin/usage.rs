@@ -20,7 +20,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{Admin, ClusterReport};
-use crate::{concurrent::Concurrent, error::Error};
+use crate::{concurrent::Concurrent, error::Error, lookup};
 
 /// How long a node may take to show that it is up.
 const ALIVE: Duration = Duration::from_secs(2);
@@ -109,9 +109,7 @@ impl Admin<'_> {
         mut progress: impl FnMut(usize, usize),
     ) -> Result<DatabaseUsage, Error> {
         let map = self.fresh_map().await?;
-        let found = map.database_named(database).ok_or_else(|| {
-            Error::refused(Code::DatabaseNotFound, format!("database {database:?} not found"))
-        })?;
+        let found = lookup::database(&map, database)?;
         let groups = found.policies.iter().flat_map(|policy| &policy.groups);
         let shards: Vec<&Shard> = groups.flat_map(|group| &group.shards).collect();
         let report = self.cluster_status(ALIVE).await?;

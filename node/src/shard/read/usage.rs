@@ -122,7 +122,17 @@ impl Measuring {
             && let Some(entry) = self.fresh.pop()
         {
             allowance = allowance.saturating_sub(entry.batch.bytes().len());
-            self.count_batch(&entry.batch);
+            if let Some(batch) = self.without_deleted(entry.batch.clone()) {
+                self.count_batch(&batch);
+            }
+        }
+    }
+
+    /// The part of a fresh batch that a fold will keep. No purge follows for the rest, so it must not count.
+    fn without_deleted(&self, batch: EncodedBatch) -> Option<EncodedBatch> {
+        match &self.access.deletions {
+            Some(deletions) => deletions.set.strip(batch).ok()?.kept,
+            None => Some(batch),
         }
     }
 
