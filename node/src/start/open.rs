@@ -194,13 +194,13 @@ fn deletions_of(cx: &Arc<Context>) -> DeletionSource {
     // A clone of the store must not keep the metadata of a stopped node open.
     let cx = Arc::downgrade(cx);
     Box::new(move |shard| {
-        let Some(snapshot) = cx.upgrade().map(|cx| cx.routing.current()) else { return Ok(None) };
+        let Some(cx) = cx.upgrade() else { return Ok(None) };
+        let snapshot = cx.routing.current();
         let Some(route) = snapshot.shard(shard) else {
-            return if shard.0 < snapshot.map.next.shard {
-                Err(ShardGone(shard))
-            } else {
-                Ok(None)
-            };
+            // The map never had the shards that only lost nodes knew. Their rows are read to be written again.
+            let was_listed = shard.0 < snapshot.map.next.shard
+                && !cx.meta.gaps().iter().any(|gap| gap.shards().contains(&shard.0));
+            return if was_listed { Err(ShardGone(shard)) } else { Ok(None) };
         };
         let set = snapshot.map.deletions_of(route.database).map(Arc::clone);
         Ok(set.map(|set| ShardDeletions {
