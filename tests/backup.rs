@@ -143,6 +143,10 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
         put(&client, EPOCH, 2_000..2_050, 0).await;
         put(&client, EPOCH, 700..702, 1).await;
         admin.revoke_token("revoked").await.unwrap();
+        admin
+            .create_token("new", &TokenRights::default().database(DATABASE, Access::WRITE))
+            .await
+            .unwrap();
         let third = back_up(&client, &dir).await;
         assert!((1..3_000).contains(&third.copied_bytes), "{third:?}");
         let after = files(dir.path());
@@ -173,7 +177,7 @@ fn later_snapshots_copy_only_changes_and_each_restores_its_own_state() {
         let id = client.map().database_named(DATABASE).unwrap().id;
         assert_eq!(
             Vec::from_iter(tokens.iter().map(|it| (&it.name[..], it.access(id)))),
-            [("kept", Access::READ)]
+            [("kept", Access::READ), ("new", Access::WRITE)]
         );
         new.finish().await;
     });

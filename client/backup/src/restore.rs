@@ -138,11 +138,11 @@ impl Restore {
         expiring
     }
 
-    /// Whether the snapshot has tokens or grants that this restore does not give back; see [`RestoreOptions::with_grants`].
+    /// Whether the snapshot has tokens or grants that are not created, because the cluster has had a database.
     #[must_use]
     pub fn omits_grants(&self) -> bool {
         let Metadata { grants, tokens, .. } = &self.chosen.metadata;
-        self.access().is_none() && !(grants.is_empty() && tokens.is_empty())
+        !self.is_new_cluster && !(grants.is_empty() && tokens.is_empty())
     }
 
     /// Restores the databases, or continues an interrupted restore of the same snapshot.

@@ -96,7 +96,7 @@ fn announce(restore: &Restore, yes: bool) -> Result<(), Fail> {
     ));
     if restore.omits_grants() {
         tell(
-            "note: this cluster has had databases, so it gets no tokens or grants; --with-grants gives those that it has \
+            "note: this cluster has had databases, so no tokens or grants are created; with --with-grants, existing ones get \
              their rights in the restored databases",
         );
     }

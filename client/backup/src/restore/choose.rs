@@ -2,13 +2,9 @@
 //!
 //! Invariant: an older snapshot never silently takes the place of a damaged one.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-    sync::Arc,
-};
+use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use quorate_protocol::{id::ShardId, map::Database, restore::Metadata};
+use quorate_protocol::{id::ShardId, map::Database, restore::Metadata, token::Token};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -23,7 +19,7 @@ use crate::{
 pub(super) struct Chosen {
     pub(super) directory: Arc<Directory>,
     pub(super) snapshot: Snapshot,
-    /// The metadata, without the databases that are not wanted and the tokens that were revoked since.
+    /// The metadata, without the databases that are not wanted, and with the tokens of the newest snapshot.
     pub(super) metadata: Metadata,
     /// Each shard of that metadata.
     pub(super) shards: BTreeMap<ShardId, Stored>,
@@ -64,11 +60,9 @@ pub(super) fn choose(
     let snapshot = Snapshot::of(found, &manifest);
     let Manifest { mut metadata, shards: entries, .. } = manifest;
     metadata.databases.retain(|it| database.is_none_or(|name| it.name == name));
-    // A token that the newest snapshot lacks was revoked after this one.
     for newer in numbers.iter().rev().take_while(|newer| **newer > found) {
         if let Ok(newest) = or_damage(directory.manifest(*newer))? {
-            let hashes = BTreeSet::from_iter(newest.metadata.tokens.iter().map(|token| token.hash));
-            metadata.tokens.retain(|token| hashes.contains(&token.hash));
+            metadata.tokens = current_tokens(&metadata.tokens, newest.metadata.tokens);
             break;
         }
     }
@@ -86,6 +80,16 @@ pub(super) fn choose(
     let shards =
         shards(&metadata, |_, _, _| true).into_iter().map(read).collect::<Result<_, Error>>()?;
     Ok(Chosen { directory, snapshot, metadata, shards })
+}
+
+/// The tokens of the newest snapshot, so that none returns which was revoked since. Those that the restored snapshot has too
+/// keep the rights that they had in it, because their databases may have been dropped since.
+fn current_tokens(restored: &[Arc<Token>], newest: Vec<Arc<Token>>) -> Vec<Arc<Token>> {
+    let earlier = BTreeMap::from_iter(restored.iter().map(|token| (token.hash, token)));
+    newest
+        .into_iter()
+        .map(|token| earlier.get(&token.hash).map_or(token, |it| Arc::clone(it)))
+        .collect()
 }
 
 /// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).
