@@ -34,8 +34,10 @@ async fn write(client: &Client, (measurement, tag): (&str, &str), numbers: Range
     client.write("m", &batch, &WriteOptions::at(Level::All)).await.unwrap();
 }
 
-/// The series and values of each measurement, and its first tag with the number of its values.
-fn counts(usage: &DatabaseUsage) -> Vec<(&[u8], Figure, u64, &[u8], u64)> {
+/// The name, series and values of a measurement, and its first tag with the number of its values.
+type Counts<'a> = (&'a [u8], Figure, u64, &'a [u8], u64);
+
+fn counts(usage: &DatabaseUsage) -> Vec<Counts<'_>> {
     let rows = usage.measurements.iter();
     rows.map(|it| (&*it.name, it.series, it.values.value, &*it.tags[0].0, it.tags[0].1.value))
         .collect()
