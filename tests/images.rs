@@ -152,15 +152,17 @@ fn a_database_appears_only_when_it_is_whole_and_later_writes_win() {
 fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
     simulated(async {
         let mut scene = Scene::start(2).await;
-        scene.cluster.stop(NodeId(3)).await;
+        let first = scene.begin().await.shards[0].owner;
+        scene.cluster.stop(first).await;
         tokio::time::sleep(Duration::from_secs(1)).await;
         let restore = scene.begin().await;
         let (finished, hot) = (restore.shards[0], restore.shards[1]);
+        assert_ne!(finished.owner, first);
         let (admin, rows) = (scene.client.admin(), scene.rows(hot).await);
 
         assert_eq!(scene.upload(hot, scene.file.clone()).await, Err(Code::OutOfGroup));
         assert_eq!(scene.upload(finished, scene.file.slice(1..)).await, Err(Code::Corrupt));
-        let elsewhere = RestoredShard { owner: hot.owner, ..finished };
+        let elsewhere = RestoredShard { owner: NodeId(6 - first.0 - finished.owner.0), ..finished };
         assert_eq!(scene.upload(elsewhere, scene.file.clone()).await, Err(Code::NotOwner));
         scene.cluster.disk(finished.owner).set_room(Some(10_000));
         assert_eq!(scene.upload(finished, scene.file.clone()).await, Err(Code::DiskFull));
@@ -181,9 +183,9 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         let (client, nodes) = (scene.client.clone(), scene.cluster.ids());
         let original = export(&client, "db", None).await.unwrap();
         assert_eq!(export(&client, "copy", None).await.unwrap(), original);
-        scene.cluster.restart(NodeId(3)).await;
+        scene.cluster.restart(first).await;
         wait_until("the third copy", async || {
-            export(&client, "copy", Some(NodeId(3))).await.is_ok_and(|copy| copy == original)
+            export(&client, "copy", Some(first)).await.is_ok_and(|copy| copy == original)
         })
         .await;
         wait_healthy(&client, &nodes).await;

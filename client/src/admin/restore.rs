@@ -51,7 +51,8 @@ pub struct RestoredShard {
 
 impl Admin<'_> {
     /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` stands for the
-    /// data, such as a snapshot: only a call with the same origin continues an unfinished restore.
+    /// data, such as a snapshot: only a call with the same origin continues an unfinished restore. Shards that
+    /// are not loaded then move away from nodes that are down.
     ///
     /// Send the rows of each shard to its owner with [`Self::upload_image`] or [`Self::ingest_rows`], and call
     /// [`Self::mark_loaded`]. The database appears under its name with [`Self::finish_restores`]. Until then it has a
@@ -77,16 +78,17 @@ impl Admin<'_> {
         let Outcome::Database(database) = self.take_step(step).await? else {
             return Err(Error::refused(Code::Malformed, "the restore has got no database"));
         };
-        let policies = self.policy_ids(source, database)?;
+        let map = self.core.topology.map();
+        let new = map.database(database).ok_or_else(changed)?;
         let mut fields = Vec::new();
         for measurement in &source.measurements {
             fields
                 .extend(measurement.fields.iter().map(|it| (measurement.name.clone(), it.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;
-        let groups = place(source, &policies, &self.first_owners().await?);
+        let groups = place(source, new, &self.first_owners().await?);
         self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
-        let deletions = deletions_of(metadata, source.id, database, &policies);
+        let deletions = deletions_of(metadata, source, new);
         self.take_steps(deletions, |deletions| RestoreStep::Deletions { database, deletions })
             .await?;
         let map = self.core.topology.map();
@@ -106,7 +108,7 @@ impl Admin<'_> {
     ///
     /// # Errors
     /// [`Code::Unavailable`] if all of these shards wait for owners that are down. [`Code::ShardGone`] if a shard has lost
-    /// its only copy, so that the restore has to begin anew.
+    /// its only copy, so that it has to be loaded again.
     pub async fn unreplicated_shards(
         self,
         restores: &[Restore],
@@ -126,10 +128,11 @@ impl Admin<'_> {
         for ShardPlace { database, policy, shard, .. } in map.shards().filter(is_restored) {
             let lacking = lacking.get(&shard.id).map_or(&[][..], |nodes| &nodes[..]);
             if shard.owners.iter().all(|owner| lacking.contains(owner)) {
-                let detail = format!(
-                    "shard {} has lost its only copy; run 'quorate db drop {}', and restore again",
-                    shard.id, database.name
-                );
+                let advice = match shard.owners.len() {
+                    1 => "run the restore again".to_owned(),
+                    _ => format!("run 'quorate db drop {}', and restore again", database.name),
+                };
+                let detail = format!("shard {} has lost its only copy; {advice}", shard.id);
                 return Err(Error::refused(Code::ShardGone, detail));
             }
             if !is_replicated(policy, shard, lacking, &up) {
@@ -199,17 +202,6 @@ impl Admin<'_> {
         Ok(())
     }
 
-    /// The ids of the new database's policies, by those of the source.
-    fn policy_ids(self, source: &Database, new: DatabaseId) -> Result<PolicyIds, Error> {
-        let map = self.core.topology.map();
-        let new = map.database(new).ok_or_else(changed)?;
-        let ids = source
-            .policies
-            .iter()
-            .map(|policy| new.policy_named(Some(&policy.name)).map(|found| (policy.id, found.id)));
-        ids.collect::<Option<_>>().ok_or_else(changed)
-    }
-
     /// The members that are up, ascending.
     fn members_up(self) -> Vec<NodeId> {
         let (map, live) = (self.core.topology.map(), self.core.live());
@@ -223,8 +215,6 @@ impl Admin<'_> {
         if up.is_empty() { Err(Error::refused(Code::Unavailable, "no node is up")) } else { Ok(up) }
     }
 }
-
-type PolicyIds = BTreeMap<PolicyId, PolicyId>;
 
 fn changed() -> Error {
     let detail = "the database was dropped or changed during its restore; see 'quorate db ls'";
@@ -245,35 +235,37 @@ fn spec_of(policy: &Policy) -> PolicySpec {
     PolicySpec { name: policy.name.clone(), duration, group_duration, replication }
 }
 
-/// The groups of a database, with their shards dealt out to the nodes in turn.
-fn place(source: &Database, policies: &PolicyIds, nodes: &[NodeId]) -> Vec<RestoredGroup> {
+/// The groups of a database, with their shards dealt out to the `nodes` in turn. A shard that the `new` database has
+/// already stays with its owner if that is among them.
+fn place(source: &Database, new: &Database, nodes: &[NodeId]) -> Vec<RestoredGroup> {
     let (mut turns, mut groups) = (nodes.iter().copied().cycle(), Vec::new());
     for old in &source.policies {
-        let Some(&policy) = policies.get(&old.id) else { continue };
+        let Some(policy) = new.policy_named(Some(&old.name)) else { continue };
         for group in &old.groups {
-            let owners = turns.by_ref().take(group.shards.len()).collect();
-            groups.push(RestoredGroup { policy, start: group.start, end: group.end, owners });
+            let mut owners: Vec<NodeId> = turns.by_ref().take(group.shards.len()).collect();
+            let known = policy.group_at(group.start).into_iter().flat_map(|it| &it.shards);
+            for (owner, shard) in owners.iter_mut().zip(known) {
+                *owner =
+                    shard.owners.iter().copied().find(|it| nodes.contains(it)).unwrap_or(*owner);
+            }
+            let (start, end) = (group.start, group.end);
+            groups.push(RestoredGroup { policy: policy.id, start, end, owners });
         }
     }
     groups
 }
 
 /// The deletions of a database, with the ids of the new one. Those of dropped policies cover nothing any more.
-fn deletions_of(
-    metadata: &Metadata,
-    source: DatabaseId,
-    database: DatabaseId,
-    policies: &PolicyIds,
-) -> Vec<Deletion> {
+fn deletions_of(metadata: &Metadata, source: &Database, new: &Database) -> Vec<Deletion> {
     let renumber = |old: &Deletion| {
-        let mut new = old.clone();
-        new.request.database = database;
-        if let Some(policy) = &mut new.request.predicate.policy {
-            *policy = *policies.get(policy)?;
+        let mut deletion = old.clone();
+        deletion.request.database = new.id;
+        if let Some(policy) = &mut deletion.request.predicate.policy {
+            *policy = new.policy_named(Some(&source.policy(*policy)?.name))?.id;
         }
-        Some(new)
+        Some(deletion)
     };
-    let of_source = metadata.deletions.iter().filter(|it| it.request.database == source);
+    let of_source = metadata.deletions.iter().filter(|it| it.request.database == source.id);
     of_source.filter_map(renumber).collect()
 }
 

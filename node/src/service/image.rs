@@ -30,6 +30,8 @@ use crate::{notice::notice, shard::Incoming};
 const MAX_UPLOADS: usize = 64;
 /// An upload that gets no piece for this long is deleted.
 const UPLOAD_IDLE: Duration = Duration::from_secs(300);
+/// How long a request for an image waits for the purge of its shard. Most purges only find that there is nothing to do.
+const PURGE_WAIT: Duration = Duration::from_secs(10);
 /// In bytes per second.
 const RATE_BESIDE_WRITES: f64 = 50e6;
 
@@ -93,6 +95,10 @@ impl Core {
 
     pub(super) async fn describe_image(&self, request: DescribeImage) -> Answer<ImageDescribed> {
         self.cx.owned(request.shard, request.meta_index).await?;
+        let until = Instant::now() + PURGE_WAIT;
+        while self.shards.unpurged(request.shard).is_some() && Instant::now() < until {
+            sleep(PURGE_WAIT / 100).await;
+        }
         let image = self.shards.describe_image(request.shard).await;
         let image = image.map_err(|error| self.replicas.scan_failure(&error))?;
         Ok((ImageDescribed { image }, Bytes::new()))

@@ -31,7 +31,7 @@ const DATA: &str = "data.mdb";
 
 impl ShardStore {
     /// Verifies and describes the file of a shard that has had its dense pass. Returns `None` if the shard has had none,
-    /// if the file lacks some of its rows, or if it changes meanwhile.
+    /// if the file lacks some of its rows or may have deleted ones, or if it changes meanwhile.
     ///
     /// # Errors
     /// The file is damaged, which also starts its repair.
@@ -43,7 +43,8 @@ impl ShardStore {
 
     fn describe_now(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
         let inner = &self.inner;
-        let Some(slot) = inner.slot(shard) else { return Ok(None) };
+        let slot = inner.slot(shard).filter(|_| self.unpurged(shard).is_none());
+        let Some(slot) = slot else { return Ok(None) };
         let Some((stamp, highest_version)) = inner.finished_file(&slot)? else { return Ok(None) };
         let sum = checksum(&inner.open.path(shard).join(DATA));
         let checked = sum.and_then(|sum| Ok((sum, inner.has_intact_blocks(&slot)?)));

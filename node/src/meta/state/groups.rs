@@ -23,7 +23,7 @@ use super::{Refusal, refuse, take_id};
 pub(super) const MAX_TOMBSTONES: usize = 200;
 
 /// Epoch of a shard whose owners have never changed.
-const FIRST_EPOCH: Epoch = Epoch(1);
+pub(super) const FIRST_EPOCH: Epoch = Epoch(1);
 
 pub(super) fn create(
     map: &mut ClusterMap,

@@ -161,15 +161,24 @@ fn add_group(
     wanted: &RestoredGroup,
 ) -> Result<(), Refusal> {
     let RestoredGroup { policy, start, end, ref owners } = *wanted;
-    let mut ids = map.next;
+    let (mut ids, lost) = (map.next, lost_shards(map, wanted));
+    lost.iter().for_each(|shard| whole::note(map, *shard, |known| known.lacking.clear()));
     let outsider = owners.iter().find(|id| !map.node(**id).is_some_and(|node| node.is_member()));
     if let Some(outsider) = outsider {
         return Err(nodes::not_found(*outsider));
     }
     let known = restoring(map, database)?.policy_mut(policy).ok_or_else(policies::no_policy)?;
     let at = known.groups.partition_point(|group| group.end <= start);
-    match known.groups.get(at).filter(|group| group.start < end) {
-        Some(it) if (it.start, it.end, it.shards.len()) == (start, end, owners.len()) => Ok(()),
+    match known.groups.get_mut(at).filter(|group| group.start < end) {
+        Some(it) if (it.start, it.end, it.shards.len()) == (start, end, owners.len()) => {
+            // The rows of a shard that is not loaded can be sent to any member, so no lost node stops a restore.
+            for (shard, owner) in Arc::make_mut(it).shards.iter_mut().zip(owners) {
+                if !is_loaded(shard) || lost.contains(&shard.id) {
+                    (shard.owners, shard.epoch) = (vec![*owner], groups::FIRST_EPOCH);
+                }
+            }
+            Ok(())
+        }
         None if start < end && !owners.is_empty() => {
             let placed: Vec<_> = owners.iter().map(|owner| vec![*owner]).collect();
             known.groups.insert(at, Arc::new(groups::group(&mut ids, start, end, &placed)?));
@@ -182,6 +191,15 @@ fn add_group(
             Err(refuse(Code::Invalid, detail))
         }
     }
+}
+
+/// The shards of a group whose only owner has lost its disk.
+fn lost_shards(map: &ClusterMap, wanted: &RestoredGroup) -> Vec<ShardId> {
+    let policy = map.policies().find(|policy| policy.id == wanted.policy);
+    let group = policy.and_then(|policy| policy.group_at(wanted.start));
+    let is_lost =
+        |shard: &&Shard| matches!(shard.owners[..], [only] if map.is_lacking(shard.id, only));
+    group.into_iter().flat_map(|group| &group.shards).filter(is_lost).map(|it| it.id).collect()
 }
 
 /// The leader adds owners only to shards whose first epoch is over; see [`ClusterMap::wants_owner`].

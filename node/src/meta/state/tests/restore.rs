@@ -4,7 +4,7 @@ use quorate_protocol::{
     grant::{Access, ClientGrants},
     id::{FieldId, ShardId},
     map::Field,
-    restore::{RestoreStep, RestoredGroup, is_new},
+    restore::{RestoreStep, RestoredGroup, is_loaded, is_new},
     token::Token,
 };
 
@@ -144,6 +144,26 @@ fn groups_neither_expire_nor_get_copies_before_their_time() {
     let policy = cluster.map.database_named("copy").unwrap().policy_named(None).unwrap();
     assert_eq!((policy.duration, policy.groups.len()), (DAY, 2_000));
     assert!(policy.groups.is_sorted_by_key(|group| group.start));
+}
+
+#[test]
+fn a_shard_without_its_rows_can_move_and_a_loaded_one_stays() {
+    let mut cluster = Cluster::new();
+    let ids = cluster.begin("copy");
+    let owners = |map: &ClusterMap| {
+        Vec::from_iter(map.shards().map(|it| (it.shard.owners[0].0, is_loaded(it.shard))))
+    };
+    cluster.twice(ids.groups(&[(0, 1)], 3));
+    cluster.twice(step(RestoreStep::Loaded { shards: vec![ShardId(1)] }));
+    cluster.twice(ids.groups(&[(0, 1)], 2));
+    assert_eq!(owners(&cluster.map)[..2], [(3, true), (2, false)]);
+    let (name, addr) = ("n3".to_owned(), "localhost:7".to_owned());
+    cluster.apply(Change::Replace { old: NodeId(3), name, addr, zone: None, instance: 9 });
+    cluster.twice(step(RestoreStep::Loaded { shards: (2..=5).map(ShardId).collect() }));
+    assert_eq!(cluster.refused(ids.finish()), Code::Invalid);
+    cluster.twice(ids.groups(&[(0, 1)], 1));
+    assert_eq!(owners(&cluster.map)[..2], [(1, false), (2, true)]);
+    assert!(cluster.map.not_whole.is_empty());
 }
 
 #[test]
