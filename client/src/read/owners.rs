@@ -4,7 +4,7 @@
 //!
 //! Invariants: the required number of owners has answered for every series, or the read fails. If an owner fails,
 //! another owner continues after the last delivered series. At quorum and all, the paired answers come from owners of the
-//! same epoch of the shard.
+//! same epoch of the shard, which know the same deletions.
 
 pub(super) mod budget;
 mod failure;
@@ -188,14 +188,14 @@ impl<R: Paged> Owners<R> {
         }
     }
 
-    /// Restarts after the last series with the shard's current owners, because answers from different epochs do not
-    /// form a quorum. Returns false if the epoch has not changed.
+    /// Restarts after the last series with a newer map, because answers from different epochs do not form a quorum, and
+    /// neither do answers from before and after a deletion. Returns false if there is no newer map.
     async fn renew(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
         let Some(map) = core.topology.reach(index, deadline).await else { return false };
         let Some(now) = map.shard(self.shard.id).map(|found| found.shard) else { return false };
-        if self.shard.epoch.is_none_or(|epoch| epoch == now.epoch) {
+        if self.shard.epoch.is_none() || map.index <= self.shard.index {
             return false;
         }
         let (index, owners, epoch) = (map.index, now.owners.clone(), Some(now.epoch));
