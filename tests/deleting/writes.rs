@@ -1,9 +1,9 @@
-//! Writes that meet a deletion: old versions, slow clocks, old maps and spools.
+//! Writes that meet a deletion: old versions, slow clocks, old maps and spools. A read that meets one goes on.
 
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{
-    Batch, Client, Code, Pushed, Spool, WriteOptions,
+    Batch, Client, ClientConfig, Code, Pushed, Query, Spool, WriteOptions,
     admin::DeleteQuery,
     error::{RowId, WriteErrorKind},
     line,
@@ -13,6 +13,7 @@ use quorate_node::{disk::MemoryDisk, executor::Executor};
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,
+    load::large,
     observe::{create_database, export, wait_until},
 };
 use tokio::time::sleep;
@@ -100,6 +101,30 @@ fn a_later_write_with_a_map_from_before_a_drop_registers_its_field_again() {
             sleep(Duration::from_secs(1)).await;
         }
         assert_eq!(export(&admin, "db", None).await.unwrap(), "m v=2 2\nn v=2i 2\n");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_read_goes_on_when_a_deletion_lands_between_its_pages() {
+    simulated(async {
+        let text = String::from_utf8(large(1, 2_000).to_line()).unwrap();
+        let lines: String =
+            (10..50).map(|n| text.replace("t=t", &format!("t={n}")) + "\n").collect();
+        let (mut cluster, admin, _) = start(3904, &lines, 0).await;
+        let reader = cluster
+            .client_with(ClientConfig { read_ahead_bytes: 1, ..ClientConfig::default() })
+            .await;
+        // With a limit, the first pages are small.
+        let query = Query::builder("db").limit(40).newest_first().build().unwrap();
+        let mut rows = reader.query(query).await.unwrap();
+        rows.next().await.unwrap().unwrap();
+        admin.admin().delete(&DeleteQuery::all("db").tag("t", "49")).await.unwrap();
+        let mut series = 1;
+        while rows.next().await.transpose().unwrap().is_some() {
+            series += 1;
+        }
+        assert_eq!(series, 39);
         cluster.finish().await;
     });
 }

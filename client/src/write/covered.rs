@@ -23,7 +23,10 @@ use quorate_protocol::{
 };
 
 use super::{Call, outcomes::Reached, route::Selection, rows::row_ids};
-use crate::error::{Certainty, FailedRows, RowId};
+use crate::{
+    error::{Certainty, FailedRows, RowId},
+    receipt::{CopyState, OwnerCopy, PartReceipt},
+};
 
 /// The reason of rows that fail with [`Code::Deleted`].
 pub(super) const REASON: &str = "the write is older than the deletion, so the values that it covers are not stored; \
@@ -92,7 +95,7 @@ impl Call<'_> {
                 detail: REASON.to_owned(),
             });
             self.outcomes.failed.extend(failed);
-            self.outcomes.parts.extend((receipt.rows > 0).then_some((receipt, None)));
+            self.outcomes.parts.extend(has_values(&receipt).then_some((receipt, None)));
             again.extend(retired);
         }
         // The other fields of these rows are stored.
@@ -122,6 +125,17 @@ impl Call<'_> {
         }
         Some(named)
     }
+}
+
+/// Whether any value of a part is stored. A node answers with sequence 0 if a deletion has left it nothing to store.
+fn has_values(part: &PartReceipt) -> bool {
+    let is_stored = |copy: &OwnerCopy| match copy.state {
+        CopyState::Stored { sequence }
+        | CopyState::Buffered { sequence }
+        | CopyState::Hinted { sequence, .. } => sequence.0 > 0,
+        _ => false,
+    };
+    part.rows > 0 || part.copies.iter().any(is_stored)
 }
 
 /// Whether a measurement of a part has a field id that this map no longer has.
