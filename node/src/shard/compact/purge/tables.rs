@@ -7,17 +7,19 @@ use std::ops::Bound;
 
 use heed::{MdbError, PutFlags, RoTxn};
 
-use crate::lmdb::Table;
-use crate::shard::{
-    build::work::Work,
-    error::ShardError,
-    fault::Step,
-    format::{
-        checksum::{Sum, TableId},
-        index::{self, set::IdSet},
-        series::{self, SeriesId},
+use crate::{
+    lmdb::Table,
+    shard::{
+        build::work::Work,
+        error::ShardError,
+        fault::Step,
+        format::{
+            checksum::{Sum, TableId},
+            index::{self, set::IdSet},
+            series::{self, SeriesId},
+        },
+        store::handle::OpenShard,
     },
-    store::handle::OpenShard,
 };
 
 /// The keys and values of some entries, ascending.
