@@ -110,21 +110,21 @@ fn a_read_goes_on_when_a_deletion_lands_between_its_pages() {
     simulated(async {
         let text = String::from_utf8(large(1, 2_000).to_line()).unwrap();
         let lines: String =
-            (10..50).map(|n| text.replace("t=t", &format!("t={n}")) + "\n").collect();
+            (100..300).map(|n| text.replace("t=t", &format!("t={n}")) + "\n").collect();
         let (mut cluster, admin, _) = start(3904, &lines, 0).await;
         let reader = cluster
             .client_with(ClientConfig { read_ahead_bytes: 1, ..ClientConfig::default() })
             .await;
         // With a limit, the first pages are small.
-        let query = Query::builder("db").limit(40).newest_first().build().unwrap();
+        let query = Query::builder("db").limit(200).newest_first().build().unwrap();
         let mut rows = reader.query(query).await.unwrap();
         rows.next().await.unwrap().unwrap();
-        admin.admin().delete(&DeleteQuery::all("db").tag("t", "49")).await.unwrap();
+        admin.admin().delete(&DeleteQuery::all("db").tag("t", "299")).await.unwrap();
         let mut series = 1;
         while rows.next().await.transpose().unwrap().is_some() {
             series += 1;
         }
-        assert_eq!(series, 39);
+        assert_eq!(series, 199);
         cluster.finish().await;
     });
 }
