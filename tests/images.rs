@@ -121,7 +121,7 @@ fn a_database_appears_only_when_it_is_whole_and_later_writes_win() {
         scene.cluster.kill(finished.owner);
         scene.cluster.restart(finished.owner).await;
         assert!(upload.finish().await.is_err());
-        scene.cluster.wait_up(&client, &[finished.owner]).await;
+        scene.cluster.wait_up(&client, &scene.cluster.ids()).await;
         assert_eq!(scene.begin().await, restore);
         assert_eq!(scene.upload(finished, scene.file.clone()).await, Ok(true));
         assert_eq!(scene.upload(finished, scene.file.clone()).await, Ok(false));
