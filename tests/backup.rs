@@ -53,11 +53,15 @@ async fn put(client: &Client, start: i64, times: Range<i64>, seed: i64) {
     write(client, DATABASE, &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
 }
 
-/// Waits until every shard that has ended can be copied as a file from each owner.
+/// Waits until every shard that has ended and has rows can be copied as a file from each owner.
 async fn wait_finished(client: &Client) {
     let map = client.map();
     for place in map.shards().filter(|place| place.group.end <= EPOCH) {
         for node in &place.shard.owners {
+            let span = client.admin().shard_span(place.shard.id, *node, TIME_LIMIT).await.unwrap();
+            if span.from >= span.to {
+                continue;
+            }
             let image = async || client.admin().download_image(place.shard.id, *node).await;
             wait_until("a finished shard", async || matches!(image().await, Ok(Some(_)))).await;
         }
@@ -275,6 +279,7 @@ fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() 
         assert_eq!(admin.deletions("copy").await.unwrap().len(), 2);
 
         // Deletions that never pause do not keep a backup from ending.
+        admin.drop_field(DATABASE, "m", "w").await.unwrap();
         put(&client, EPOCH, 0..2_000, 0).await;
         let deleting = async {
             for time in 0.. {
