@@ -81,25 +81,29 @@ fn total_bytes(runs: &[Run]) -> u64 {
 
 /// Whether an overwritten shard may have gained too many replaced rows since [`pick`] last found nothing.
 pub(super) fn is_overdue(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
-    slot.is_overwritten.load(Ordering::Relaxed) && overdue_suspect(config, slot, runs).is_some()
+    slot.is_overwritten.load(Ordering::Relaxed)
+        && has_outgrown(config, slot, runs)
+        && suspects(config, runs).next().is_some()
 }
 
-/// The largest run that is worth a sample, if the shard has grown much since [`pick`] last found nothing.
-fn overdue_suspect<'a>(config: &Config, slot: &Slot, runs: &'a [Run]) -> Option<&'a Run> {
+fn has_outgrown(config: &Config, slot: &Slot, runs: &[Run]) -> bool {
     let examined = slot.examined_bytes.load(Ordering::Relaxed);
-    let allowed = examined + examined.max(config.merge_limit_bytes) / OVERDUE;
-    (total_bytes(runs) > allowed).then(|| suspects(config, runs).max_by_key(|run| run.bytes))?
+    total_bytes(runs) > examined + examined.max(config.merge_limit_bytes) / OVERDUE
 }
 
 /// Finds out whether a shard is overwritten, if [`pick`] is late. Folds call this, because merges have the lowest
-/// priority and may get no processor time at all. One sample is enough, and delays the next fold only briefly.
+/// priority and may get no processor time at all. Each call samples one run at random, which delays folds only briefly.
 pub(crate) fn look_for_overwrites(store: &Inner, slot: &Slot) -> Result<(), ShardError> {
     if slot.is_overwritten.load(Ordering::Relaxed) {
         return Ok(());
     }
     let Some(shard) = store.open.pin(slot.id)? else { return Ok(()) };
     let runs = shard.state()?.runs;
-    if let Some(run) = overdue_suspect(&store.config, slot, &runs) {
+    if !has_outgrown(&store.config, slot, &runs) {
+        return Ok(());
+    }
+    let draw = |run: &&Run| xxh3_64_with_seed(&run.id.to_le_bytes(), total_bytes(&runs));
+    if let Some(run) = suspects(&store.config, &runs).min_by_key(draw) {
         let replaced = sample(Work::new(store, slot, &shard).urgently(), run)?;
         slot.is_overwritten.fetch_or(replaced * REPLACED >= SAMPLE, Ordering::Relaxed);
     }
