@@ -54,16 +54,16 @@ def values_and_policies_are_exact(server: Influxd) -> None:
     """Also shows that `max-row-limit` cuts nothing, and that `_internal` is left out."""
     now = time.time_ns()
     many = "".join(f"many,host=h{n % 2} n={n}i {now + n}\n" for n in range(2_500)).encode()
-    server.run("CREATE DATABASE _internal; CREATE DATABASE exact")
-    server.run("CREATE RETENTION POLICY month ON exact DURATION 30d REPLICATION 1 SHARD DURATION 2d DEFAULT")
-    server.write("exact", EXACT, "autogen")
-    server.write("exact", many + b"many n=0i %d" % (now - 3 * WEEK))
-    server.run("ALTER RETENTION POLICY month ON exact DURATION 14d")
+    server.run("CREATE DATABASE _internal; CREATE DATABASE precise")
+    server.run("CREATE RETENTION POLICY month ON precise DURATION 30d REPLICATION 1 SHARD DURATION 2d DEFAULT")
+    server.write("precise", EXACT, "autogen")
+    server.write("precise", many + b"many n=0i %d" % (now - 3 * WEEK))
+    server.run("ALTER RETENTION POLICY month ON precise DURATION 14d")
     report = json.loads(quorate("import", "influx", server.url, "--json").stdout)
     assert (report["influxdb"], report["quorate"], report["missing"], report["expired"]) == (2520, 2520, 0, 1), report
-    assert_has("exact", EXACT)
-    assert_has("exact", many, "month")
-    policies = quorate("ql", "exact", "SHOW RETENTION POLICIES", "--format", "csv").stdout
+    assert_has("precise", EXACT)
+    assert_has("precise", many, "month")
+    policies = quorate("ql", "precise", "SHOW RETENTION POLICIES", "--format", "csv").stdout
     assert b"month,336h0m0s,48h0m0s,3,true" in policies, policies
     assert b"_internal" not in quorate("db", "ls").stdout
 
@@ -123,7 +123,7 @@ def a_lacking_value_is_a_failure(server: Influxd) -> None:
 def access_is_checked(server: Influxd, pki: Path) -> None:
     """A wrong password, a user who is not an admin, and HTTPS."""
     assert b"INFLUX_PASSWORD" in quorate("import", "influx", server.url, code=1, INFLUX_USERNAME="nobody").stderr
-    server.run(f"CREATE USER reader WITH PASSWORD '{PASSWORD}'; GRANT READ ON exact TO reader")
+    server.run(f"CREATE USER reader WITH PASSWORD '{PASSWORD}'; GRANT READ ON precise TO reader")
     quorate("certs", "ca", "--dir", str(pki))
     quorate("certs", "node", "--dir", str(pki), "--name", "influx", "--san", "127.0.0.1")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -131,7 +131,7 @@ def access_is_checked(server: Influxd, pki: Path) -> None:
     with proxy(server, tls=tls) as url:
         assert b"--ca" in quorate("import", "influx", url, code=1).stderr
         as_reader = url.replace("//", f"//reader:{PASSWORD}@")
-        assert imported(as_reader, "exact", "--dry-run", "--ca", str(pki / "ca.crt"))["influxdb"] == 2520
+        assert imported(as_reader, "precise", "--dry-run", "--ca", str(pki / "ca.crt"))["influxdb"] == 2520
         imported(url, "future", "--dry-run", "--ca", str(pki / "influx/tls.crt"))
         imported(url, "future", "--dry-run", SSL_CERT_FILE=str(pki / "ca.crt"))
 

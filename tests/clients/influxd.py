@@ -6,6 +6,7 @@ Invariant: both listen only on free ports of 127.0.0.1, and end with the `with` 
 import base64
 import contextlib
 import json
+import re
 import socket
 import ssl
 import subprocess
@@ -93,6 +94,13 @@ def influxd(directory: Path, auth: bool) -> Iterator[Influxd]:
             child.kill()
 
 
+def is_whole(answer: bytes) -> bool:
+    """Whether this is a complete HTTP answer. Refusals have a length, and results are chunked."""
+    head, _, body = answer.partition(b"\r\n\r\n")
+    length = re.search(rb"Content-Length: (\d+)", head)
+    return len(body) == int(length[1]) if length else body.endswith(b"\r\n0\r\n\r\n")
+
+
 def relay(client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl.SSLContext | None) -> None:
     """Passes one connection on. Before each answer with points it asks `breaks` whether to cut that answer."""
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)) as server:
@@ -102,7 +110,7 @@ def relay(client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl
                     request += more
                 server.sendall(request)
                 answer = b""
-                while not answer.endswith(b"\r\n0\r\n\r\n") and (more := server.recv(1 << 16)):
+                while not is_whole(answer) and (more := server.recv(1 << 16)):
                     answer += more
                 if b"GROUP+BY+*" in request and breaks():
                     return client.sendall(answer[:-20])
