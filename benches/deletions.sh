@@ -3,12 +3,12 @@
 #
 #   deletions.sh WORKDIR
 #
-# SERIES (1000000), DELETIONS (10000), ROWS (400000) and ROUNDS (7) set the sizes. QUORATE_BIN names a directory that has
+# SERIES (1000000), DELETIONS (10000), ROWS (400000) and ROUNDS (5) set the sizes. QUORATE_BIN names a directory that has
 # quorate, fleet and http_load already. The node listens on the fixed ports of `servers.sh`.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 [ $# -eq 1 ] || { sed -n 2,7p "$0" >&2; exit 2; }
-work=$1 series=${SERIES:-1000000} deletions=${DELETIONS:-10000} rows=${ROWS:-400000} rounds=${ROUNDS:-7}
+work=$1 series=${SERIES:-1000000} deletions=${DELETIONS:-10000} rows=${ROWS:-400000} rounds=${ROUNDS:-5}
 mkdir -p "$work"
 . "$here/servers.sh"
 
@@ -38,8 +38,13 @@ start http
 quorate db create deleted --replication 1 > /dev/null
 "$bin/fleet" "$rows" --hosts 4000 --framed 5000 > "$work/rows.requests"
 for database in bench deleted; do load rows $database > /dev/null; done
-seq "$deletions" | sed "s/.*/DROP SERIES FROM cpu WHERE hostname = 'gone_&';/" > "$work/drops.requests"
-echo "$deletions deletions take $(took quorate ql deleted < "$work/drops.requests") ms"
+# One query may have 100 statements.
+drop_all() {
+  seq "$deletions" | xargs -n 100 | while read -ra hosts; do
+    quorate ql deleted "$(printf "DROP SERIES FROM cpu WHERE hostname = 'gone_%s';" "${hosts[@]}")"
+  done
+}
+echo "$deletions deletions take $(took drop_all) ms"
 [ "$(quorate deletions deleted --json | wc -l)" -eq "$deletions" ] || { echo "not all deletions are kept" >&2; exit 1; }
 rm -f "$work"/{bench,deleted}.{writes,reads}
 for _ in $(seq "$rounds"); do for database in bench deleted; do
