@@ -51,14 +51,14 @@ impl Drop for Progress {
 }
 
 fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
-    bar.reset();
-    bar.set_length(steps);
     bar.set_message("");
     bar.set_prefix(match phase {
         Phase::Counting => "counting",
         Phase::Copying => "copying",
         _ => "comparing",
     });
+    bar.reset();
+    bar.set_length(steps);
     animate(bar, "{prefix} {wide_bar} {percent}% {msg}{elapsed} left {eta}");
 }
 
