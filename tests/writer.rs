@@ -441,11 +441,11 @@ fn a_write_is_tried_for_as_long_as_it_is_given_and_stays_the_earlier_one() {
         cluster.wait_up(&other, &[NodeId(1)]).await;
         let retry_for = Duration::from_secs(30);
         let patient = WriteOptions { retry_for, ..WriteOptions::default() };
-        // A write that can never succeed fails at once.
+        // A type conflict fails without a retry, after the one round trip that shows that the field was not dropped.
         let begun = Instant::now();
         let wrong = Point::builder("m").field("v", "text").at(EPOCH).unwrap();
         write(&client, "db", &[wrong], &patient, &ledger).await.unwrap_err();
-        assert!(begun.elapsed() < Duration::from_millis(10), "{:?}", begun.elapsed());
+        assert!(begun.elapsed() < Duration::from_millis(20), "{:?}", begun.elapsed());
         let earlier = tokio::spawn({
             let (client, ledger, patient) = (client.clone(), Arc::clone(&ledger), patient.clone());
             let point = value(1);
