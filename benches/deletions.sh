@@ -34,6 +34,7 @@ left=$(ask bench "SELECT count(usage_user) FROM cpu WHERE hostname = 'host_5' OR
 echo "one series of $series is deleted in" $times "ms, with the start of the command"
 
 # Two databases get the same rows in turn, and one of them has the deletions.
+stop
 start http
 quorate db create deleted --replication 1 > /dev/null
 "$bin/fleet" "$rows" --hosts 4000 --framed 5000 > "$work/rows.requests"
