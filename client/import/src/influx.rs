@@ -201,6 +201,9 @@ fn check(response: &Response<Incoming>) -> Result<(), Error> {
             Error::Connection(said.unwrap_or_else(|| status.to_string()))
         }
         (_, Some(said)) => Error::Statement(said),
+        (StatusCode::BAD_REQUEST, None) => {
+            Error::Unexpected(format!("the server answers {status}, and may expect https://"))
+        }
         (_, None) => Error::Unexpected(match header(LOCATION.as_str()) {
             Some(location) => format!("the server redirects to {location}"),
             None => format!("the server answers {status}"),

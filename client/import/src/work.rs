@@ -5,10 +5,7 @@
 use std::time::Duration;
 
 use quorate_client::{Client, backoff::Backoff};
-use tokio::{
-    task::JoinSet,
-    time::{Instant, sleep},
-};
+use tokio::{task::JoinSet, time::sleep};
 
 use crate::{
     error::Error,
@@ -39,25 +36,28 @@ impl Sides {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let (mut backoff, mut since) = (Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), None);
+        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
+        // Only the pauses count, because an attempt may work for a long time before it fails.
+        let (mut for_outages, mut for_refusals) = (Duration::ZERO, Duration::ZERO);
         loop {
             let error = match attempt().await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let patience = match &error {
-                Error::Connection(_) => OUTAGE,
-                Error::Client(error) if error.retryable() => OUTAGE,
-                Error::Statement(_) => REFUSAL,
+            let (waited, patience) = match &error {
+                Error::Connection(_) => (&mut for_outages, OUTAGE),
+                Error::Client(error) if error.retryable() => (&mut for_outages, OUTAGE),
+                Error::Statement(_) => (&mut for_refusals, REFUSAL),
                 _ => return Err(error),
             };
-            if since.is_none() {
-                self.options.emit(Event::Retrying(&error));
-            }
-            if since.get_or_insert_with(Instant::now).elapsed() >= patience {
+            if *waited >= patience {
                 return Err(error);
             }
+            if waited.is_zero() {
+                self.options.emit(Event::Retrying(&error));
+            }
             let pause = backoff.failed(&*self.options.env.entropy);
+            *waited += pause;
             sleep(pause).await;
         }
     }
