@@ -12,7 +12,8 @@ work=$1 series=${SERIES:-1000000} deletions=${DELETIONS:-10000} rows=${ROWS:-400
 mkdir -p "$work"
 . "$here/servers.sh"
 
-quorate() { "$bin/quorate" "$@" --connect 127.0.0.1:18500 --certs "$work/http/pki/admin"; }
+cluster=(--connect 127.0.0.1:18500 --certs "$work/http/pki/admin")
+quorate() { "$bin/quorate" "$@" "${cluster[@]}"; }
 # The time of a command in milliseconds.
 took() { local began=$EPOCHREALTIME; "$@" > /dev/null; awk "BEGIN{printf \"%.1f\n\", ($EPOCHREALTIME - $began) * 1000}"; }
 median() { sort -n | awk '{all[NR] = $1} END {print all[int((NR + 1) / 2)]}'; }
@@ -39,11 +40,10 @@ start http
 quorate db create deleted --replication 1 > /dev/null
 "$bin/fleet" "$rows" --hosts 4000 --framed 5000 > "$work/rows.requests"
 for database in bench deleted; do load rows $database > /dev/null; done
-# One query may have 100 statements.
+# One query may have 100 statements, and eight queries run at once.
 drop_all() {
-  seq "$deletions" | xargs -n 100 | while read -ra hosts; do
-    quorate ql deleted "$(printf "DROP SERIES FROM cpu WHERE hostname = 'gone_%s';" "${hosts[@]}")"
-  done
+  seq "$deletions" | sed "s/.*/DROP SERIES FROM cpu WHERE hostname = 'gone_&';/" | xargs -d '\n' -n 100 |
+    xargs -d '\n' -n 1 -P 8 "$bin/quorate" ql "${cluster[@]}" deleted
 }
 echo "$deletions deletions take $(took drop_all) ms"
 [ "$(quorate deletions deleted --json | wc -l)" -eq "$deletions" ] || { echo "not all deletions are kept" >&2; exit 1; }
