@@ -106,10 +106,11 @@ impl Help {
                 }
             } else if let Some((_, rest)) = help.split_once("\nCommands:\n") {
                 let mut listed = rest.lines().take_while(|line| !line.is_empty());
-                if !listed.any(|line| line.split_whitespace().next() == Some(word)) {
+                if listed.any(|line| line.split_whitespace().next() == Some(word)) {
+                    subcommands.push(word.to_owned());
+                } else if !rest.contains("\nArguments:\n") {
                     return Some(word.to_owned());
                 }
-                subcommands.push(word.to_owned());
             }
         }
         None
