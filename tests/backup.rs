@@ -42,6 +42,12 @@ fn plan(nodes: u64) -> Plan {
     })
 }
 
+/// One node whose clock, like that of its clients, is so many ns ahead.
+fn ahead(ns: i64) -> Plan {
+    let ms = ns / 1_000_000;
+    Plan { skew_ms: [(NodeId(1), ms)].into(), client_skew_ms: ms, ..plan(1) }
+}
+
 /// Writes a row of the series `a` and `b` for each of these milliseconds after `start`.
 async fn put(client: &Client, start: i64, times: Range<i64>, seed: i64) {
     let point = |(time, host): (i64, &str)| {
@@ -368,9 +374,7 @@ fn a_restore_says_what_retention_will_delete_and_can_keep_it() {
         let all = lines(&client, DATABASE).await;
         old.finish().await;
 
-        let later = 15 * DAY / 1_000_000;
-        let plan = Plan { skew_ms: [(NodeId(1), later)].into(), client_skew_ms: later, ..plan(1) };
-        let mut new = Cluster::simulated_with(plan, 7).await;
+        let mut new = Cluster::simulated_with(ahead(15 * DAY), 7).await;
         let client = new.client().await;
         let plain = Restore::prepare(&client, dir.path(), named("plain")).await.unwrap();
         let [expiring] = &plain.expiring()[..] else { panic!("{:?}", plain.expiring()) };
@@ -388,5 +392,38 @@ fn a_restore_says_what_retention_will_delete_and_can_keep_it() {
         wait_until("expiry", async || matches!(left().await, Ok(10))).await;
         assert_eq!(lines(&client, "kept").await, all);
         new.finish().await;
+    });
+}
+
+/// The fixture has an image, a rows file of which a part was overwritten, deletions, a token and a grant.
+#[test]
+fn a_backup_of_the_first_format_restores() {
+    let root = crate::released::extract(
+        &Path::new(env!("CARGO_MANIFEST_DIR")).join("backup/format-1.tar.zst"),
+    );
+    let dir = root.path().join("backup");
+    assert_eq!(quorate_backup::verify(&dir, |_| {}).unwrap().intact, [1, 2]);
+    let began = quorate_backup::list(&dir).unwrap()[&2].as_ref().unwrap().began_ns.cast_signed();
+    simulated(async {
+        let mut cluster = Cluster::simulated_with(ahead(began + DAY - EPOCH), 8).await;
+        let client = cluster.client().await;
+        restore(&client, &dir, RestoreOptions::default()).await.unwrap();
+        for (policy, file) in [(None, "default.lp"), (Some("old"), "old.lp")] {
+            if let Some(policy) = policy {
+                client.admin().set_default_policy(DATABASE, policy).await.unwrap();
+            }
+            assert_eq!(
+                lines(&client, DATABASE).await,
+                fs::read_to_string(root.path().join(file)).unwrap()
+            );
+        }
+        let metadata = client.admin().export_metadata(TIME_LIMIT).await.unwrap();
+        let id = metadata.databases[0].id;
+        assert_eq!(
+            (metadata.tokens[0].access(id), metadata.grants[0].access(id)),
+            (Access::READ, Access::READ)
+        );
+        assert_eq!(metadata.deletions.len(), 2);
+        cluster.finish().await;
     });
 }

@@ -46,8 +46,8 @@ use crate::gateway::{
 /// The hints in an archive grow older every day, and must still be delivered.
 const CONFIG: &str = "[handoff]\nmax_age_seconds = 1000000000\n";
 
-/// Unpacks an archive into a directory of the test's own.
-fn unpack(archive: &Path) -> TempDir {
+/// Extracts a `.tar.zst` into a temporary directory.
+pub(crate) fn extract(archive: &Path) -> TempDir {
     let root = TempDir::with_prefix("quorate-test-").unwrap();
     let mut tar = Command::new("tar");
     tar.args(["--sparse", "-xf", "-", "-C"]).arg(root.path()).stdin(Stdio::piped());
@@ -55,6 +55,12 @@ fn unpack(archive: &Path) -> TempDir {
     let mut packed = zstd::stream::read::Decoder::new(File::open(archive).unwrap()).unwrap();
     copy(&mut packed, &mut tar.stdin.take().unwrap()).unwrap();
     assert!(tar.wait().unwrap().success(), "{}", archive.display());
+    root
+}
+
+/// Unpacks an archive into a directory of the test's own.
+fn unpack(archive: &Path) -> TempDir {
+    let root = extract(archive);
     for id in 1..=3 {
         let (from, to) = (format!("n{id}"), format!("data-n{id}"));
         std::fs::rename(root.path().join(from), root.path().join(to)).unwrap();
