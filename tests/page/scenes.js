@@ -255,7 +255,7 @@ module.exports = {
     );
   },
 
-  async "both views fit a phone, and follow dark mode"({ page }) {
+  async "all views fit a phone, and follow dark mode"({ page }) {
     await page.setViewportSize({ width: 360, height: 740 });
     await page.emulateMedia({ colorScheme: "dark" });
     for (const [view, place, expected] of [
