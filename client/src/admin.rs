@@ -27,6 +27,7 @@ mod grants;
 mod hints;
 mod image;
 mod local;
+mod moves;
 mod recovery;
 mod repair;
 mod restore;
@@ -44,8 +45,8 @@ pub use quorate_protocol::{
     deletion::Deletion,
     grant::{Access, ClientGrants, GrantScope},
     id::{DatabaseId, NodeId, ShardId},
-    map::{ClusterMap, Database, Policy},
-    message::{Deleted, Image, Spanned},
+    map::{ClusterMap, Database, Draining, MoveReason, MoveStep, Policy, Wish},
+    message::{Deleted, Image, MovePlan, NodeForecast, PlannedMove, Spanned},
     restore::Metadata,
     token::{Token, TokenHash},
 };

@@ -24,6 +24,7 @@ mod grants;
 mod hints;
 mod image;
 mod meta;
+mod moves;
 pub mod nature;
 mod raft;
 mod read;
@@ -57,6 +58,10 @@ pub use self::{
         ReadImage, UploadBegun, WriteImage,
     },
     meta::{Join, Joined, MetaChanged, MetaGet, MetaState, MetaWatch, Propose, Proposed},
+    moves::{
+        ListMoves, Load, LoadRead, MakeWish, MoveList, MovePlan, MoveProgress, NodeForecast,
+        PlannedMove, ReadLoad, WishMade,
+    },
     nature::{Answered, Class, Granted, Nature, Payload, Who},
     raft::{
         RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote,
@@ -188,6 +193,9 @@ ops! {
     0x0055 Survey => Surveyed: Control, Unused, Once, Users, None;
     0x0056 Recover => Recovery: Control, Unused, Once, Admins, None;
     0x0057 Measure => Measured: Repair, Unused, Queried, Readers, Shard;
+    0x0058 MakeWish => WishMade: Control, Unused, Once, Admins, None;
+    0x0059 ListMoves => MoveList: Control, Unused, Once, Users, None;
+    0x005a ReadLoad => LoadRead: Control, Unused, Once, Nodes, None;
     0x0060 Contact => Contacted: Control, Unused, Once, Nodes, None;
     0x0070 Gather => Gathered: Read, Unused, Queried, Readers, Shard;
     0x0071 DescribeImage => ImageDescribed: Repair, Unused, Queried, Admins, None;

@@ -1,0 +1,77 @@
+//! Drains nodes, rebalances the cluster, changes the copies of existing data, and lists the moves of shards.
+//!
+//! Invariant: a call only records a wish. The nodes fulfil it, whether or not this client keeps running.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    map::Wish,
+    message::{ListMoves, MakeWish, MovePlan},
+};
+use tokio::time::Instant;
+
+use super::Admin;
+use crate::error::Error;
+
+impl Admin<'_> {
+    /// Asks the cluster to move shards, and returns all that is to be moved. The call does not wait for the moves:
+    /// [`Self::moves`] shows their progress.
+    ///
+    /// ```no_run
+    /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use std::time::Duration;
+    ///
+    /// use quorate_client::admin::Wish;
+    ///
+    /// let mut plan = client.admin().wish(Wish::Rebalance).await?;
+    /// while !plan.is_settled() {
+    ///     println!("{} moves and {} bytes are left", plan.count, plan.bytes);
+    ///     tokio::time::sleep(Duration::from_secs(5)).await;
+    ///     plan = client.admin().moves(Duration::from_secs(5)).await?;
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Code::Invalid`](crate::Code::Invalid) with the reason if the wish can never be fulfilled, because the other
+    /// nodes are too few or too full. [`Code::Unsupported`](crate::Code::Unsupported) while a member runs an earlier
+    /// version. After a [retryable](Error::retryable) error, repeat the call.
+    pub async fn wish(self, wish: Wish) -> Result<MovePlan, Error> {
+        self.send_wish(wish, false).await
+    }
+
+    /// The dry run of [`Self::wish`]: it returns the same plan or refusal, and changes nothing.
+    ///
+    /// # Errors
+    /// As [`Self::wish`].
+    pub async fn preview_wish(self, wish: Wish) -> Result<MovePlan, Error> {
+        self.send_wish(wish, true).await
+    }
+
+    /// Lists the moves that are under way or still to come, and what they wait for.
+    ///
+    /// # Errors
+    /// [`Code::Unsupported`](crate::Code::Unsupported) if all nodes run an earlier version, and the code of the last
+    /// failure if no node has answered within `timeout`.
+    pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
+        let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+        let request = |meta_index| ListMoves { meta_index, deadline_ms };
+        let (_, plan) = self.core.ask_any(MakeWish::MINOR, request, timeout).await?;
+        postcard::from_bytes(&plan).map_err(|why| {
+            Error::refused(crate::Code::Malformed, format!("the moves cannot be read: {why}"))
+        })
+    }
+
+    async fn send_wish(self, wish: Wish, dry_run: bool) -> Result<MovePlan, Error> {
+        let deadline = Instant::now() + self.core.config.meta_timeout;
+        self.core.reached(deadline).await?;
+        let request = |meta_index, deadline_ms| MakeWish { meta_index, deadline_ms, wish, dry_run };
+        let (connection, (made, plan)) =
+            self.core.ask_until(MakeWish::MINOR, request, Bytes::new(), deadline).await?;
+        // The wish is in force even if the map arrives later.
+        self.core.topology.reach(made.index, deadline).await;
+        self.decode(connection.node(), &plan)
+    }
+}

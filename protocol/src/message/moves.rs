@@ -1,0 +1,154 @@
+//! Asks for moves of shards, and reports how far they are. All ops came with minor 3.
+//!
+//! Invariant: any node answers. It asks the members for their loads, and runs the same planner as the leader does.
+
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    id::{MetaIndex, NodeId, ShardId},
+    map::{Draining, MoveReason, MoveStep, Wish},
+};
+
+/// Asks for a wish to be recorded, unless it can never be fulfilled. Op `0x0058`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MakeWish {
+    /// The index of the map that the wish's ids come from.
+    pub meta_index: MetaIndex,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+    /// The wish.
+    pub wish: Wish,
+    /// Whether the node only plans, and records nothing.
+    pub dry_run: bool,
+}
+
+impl MakeWish {
+    /// The minor version that the ops of moves came with.
+    pub const MINOR: u16 = 3;
+}
+
+/// The payload is the postcard of the [`MovePlan`] with this wish in force.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WishMade {
+    /// The index of a map that has the wish, unless this was a dry run.
+    pub index: MetaIndex,
+}
+
+/// Asks for the moves that are under way or still to come. Op `0x0059`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ListMoves {
+    /// The answer is of a map at or beyond this index.
+    pub meta_index: MetaIndex,
+    /// Time left for the answer, in milliseconds.
+    pub deadline_ms: u32,
+}
+
+/// The payload is the postcard of a [`MovePlan`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveList {
+    /// The index of the map.
+    pub index: MetaIndex,
+}
+
+/// Asks a member what the planner must know about it. Op `0x005a`, on its own stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReadLoad {}
+
+/// The payload is the postcard of a [`Load`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadRead {}
+
+/// What a member stores, and how far its moves are.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Load {
+    /// The free bytes of its disk; `None` if the system does not say.
+    pub free_bytes: Option<u64>,
+    /// The free bytes that moves must leave, so that the node is not nearly full afterwards.
+    pub reserved_bytes: u64,
+    /// The bytes of each shard that it has, folded or not.
+    pub shards: Vec<(ShardId, u64)>,
+    /// The moves that it drives.
+    pub moves: Vec<MoveProgress>,
+}
+
+/// How far a move is, according to the node that drives it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MoveProgress {
+    /// The shard.
+    pub shard: ShardId,
+    /// The bytes that the new owner has received.
+    pub copied_bytes: u64,
+    /// The rate of the copy so far; 0 if it is not known.
+    pub bytes_per_second: u64,
+    /// What holds the move up, in words that follow "waits:", such as "node n2 does not answer".
+    pub waits_for: Option<String>,
+}
+
+/// All that remains to be moved.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovePlan {
+    /// The nodes that are being drained or stay empty.
+    pub draining: Vec<Draining>,
+    /// Whether a rebalance is under way.
+    pub rebalance: bool,
+    /// The moves that have begun, and then the others in their order; at most [`Self::MAX_LISTED`].
+    pub moves: Vec<PlannedMove>,
+    /// The number of moves, listed or not.
+    pub count: u64,
+    /// The bytes that are still to be copied.
+    pub bytes: u64,
+    /// An estimate of the time that this takes.
+    pub seconds: u64,
+    /// Each member, ascending.
+    pub nodes: Vec<NodeForecast>,
+    /// What cannot be planned at present, each in one line for people that says what to do.
+    pub obstacles: Vec<String>,
+}
+
+impl MovePlan {
+    /// The most moves that a plan lists.
+    pub const MAX_LISTED: usize = 1_000;
+
+    /// Whether all wishes are fulfilled, and every shard has its copies as far as there are nodes for them.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        let is_leaving = self.draining.iter().any(|node| node.leave);
+        self.count == 0 && self.obstacles.is_empty() && !self.rebalance && !is_leaving
+    }
+}
+
+/// A move that is under way or still to come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PlannedMove {
+    /// The shard.
+    pub shard: ShardId,
+    /// The owner that gives the shard up; `None` if the shard gets an additional copy.
+    pub from: Option<NodeId>,
+    /// The new owner; `None` if the shard loses a copy that it no longer wants.
+    pub to: Option<NodeId>,
+    /// Why the shard moves.
+    pub reason: MoveReason,
+    /// The step that the move is in; `None` if it has not begun.
+    pub step: Option<MoveStep>,
+    /// The size of the shard.
+    pub bytes: u64,
+    /// The bytes that the new owner has received.
+    pub copied_bytes: u64,
+    /// What holds the move up, as in [`MoveProgress`].
+    pub waits_for: Option<String>,
+}
+
+/// A member now and after all moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeForecast {
+    /// The member.
+    pub node: NodeId,
+    /// The bytes of the shards that it owns.
+    pub bytes: u64,
+    /// The same after all moves.
+    pub bytes_after: u64,
+    /// The free bytes of its disk; `None` if it has not said.
+    pub free_bytes: Option<u64>,
+    /// The same after all moves.
+    pub free_bytes_after: Option<u64>,
+}
