@@ -12,6 +12,7 @@ use crate::{
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
+    map::NewMove,
     restore::RestoreStep,
     schema::FieldType,
     token::TokenHash,
@@ -275,7 +276,8 @@ pub enum Change {
     Whole {
         /// The shards, with the epoch in which all of this was done.
         shards: Vec<(ShardId, Epoch)>,
-        /// The nodes that have agreed, ascending. For each shard, only its owners count.
+        /// The nodes that have agreed, ascending. For each shard, only its owners count, and a former owner that
+        /// a move is releasing.
         agreed: Vec<NodeId>,
         /// Whether an operator has confirmed that what the lost disks alone had is lost: a majority of a shard's
         /// owners is enough then.
@@ -324,12 +326,11 @@ pub enum Change {
         /// Names of databases, with what it may do in each besides; not nothing.
         databases: Vec<(String, Access)>,
     },
-    /// Gives shards that have fewer owners than their policy wants one more owner each. The new owner takes writes
-    /// at once, and lacks the shard until the others have agreed with it. The leader proposes this after a member has
-    /// left, once the remaining owners have answered a fence.
-    AddOwners {
-        /// Each shard, the epoch in which its owners answered, and its new owner.
-        shards: Vec<(ShardId, Epoch, NodeId)>,
+    /// Begins moves. The leader proposes this. A move is skipped if its shard has another epoch or another move, or if it
+    /// would change the owners at once and the shard does not allow that yet.
+    BeginMoves {
+        /// The moves.
+        moves: Vec<NewMove>,
     },
     /// Begins to truncate one group, as [`Self::TruncateGroups`] does for a whole policy. An owner asks for this when
     /// a shard has grown large. The leader proposes it only if every member answers.
@@ -351,6 +352,18 @@ pub enum Change {
     Restore {
         /// The step.
         step: RestoreStep,
+    },
+    /// Makes owners of nodes that have filled up. A shard is skipped if it has another epoch, or an owner lacks it. When
+    /// the shard is whole again, [`Self::Whole`] takes the next step of the move.
+    CountMoves {
+        /// Each shard, the epoch in which enough of its owners have answered a fence, and its new owner.
+        shards: Vec<(ShardId, Epoch, NodeId)>,
+    },
+    /// Cancels moves. A new owner that counts already is released, if the shard can spare it. A move whose former owner is
+    /// being released goes on.
+    CancelMoves {
+        /// The shards.
+        shards: Vec<ShardId>,
     },
 }
 
@@ -388,7 +401,9 @@ impl Change {
             Self::Replace { .. } | Self::Whole { .. } | Self::Leave { .. } => 1,
             Self::CreateToken { .. } | Self::RevokeToken { .. } | Self::Lose { .. } => 2,
             Self::GrantToken { .. }
-            | Self::AddOwners { .. }
+            | Self::BeginMoves { .. }
+            | Self::CountMoves { .. }
+            | Self::CancelMoves { .. }
             | Self::EndGroup { .. }
             | Self::Delete { .. }
             | Self::Restore { .. } => 3,

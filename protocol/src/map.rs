@@ -8,7 +8,10 @@
 
 mod deletions;
 mod delta;
+mod differences;
+mod moves;
 mod whole;
+mod wishes;
 
 use std::sync::Arc;
 
@@ -24,8 +27,11 @@ use crate::{
     token::Token,
 };
 
-pub use delta::{GroupDifferences, MapChange, MapDelta, MapUpdate, UpdateError, apply_updates};
+pub use delta::{MapChange, MapDelta, MapUpdate, UpdateError, apply_updates};
+pub use differences::GroupDifferences;
+pub use moves::{Move, MoveReason, MoveStep, NewMove};
 pub use whole::{NotWhole, may_lack};
+pub use wishes::{Draining, GroupCopies, Wish, Wishes};
 
 /// Everything metadata knows, at one index.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +62,12 @@ pub struct ClusterMap {
     /// The deletions of each database that has any, ascending by database. Known to nodes alone, as grants are.
     #[serde(skip)]
     pub deletions: Vec<Arc<Deletions>>,
+    /// The moves that are under way, ascending by shard. Known to nodes alone.
+    #[serde(skip)]
+    pub moves: Vec<Arc<Move>>,
+    /// What moves are to reach. Known to nodes alone.
+    #[serde(skip)]
+    pub wishes: Arc<Wishes>,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".

@@ -13,8 +13,9 @@ use openraft::{
 use quorate_protocol::{
     change::Outcome,
     deletion::Deletion,
-    map::{ClusterMap, MapDelta},
+    map::{ClusterMap, MapDelta, Wishes},
 };
+use serde::de::DeserializeOwned;
 
 use super::{
     command::{Applied, Entry, LogId, Membership, SnapshotMeta, StorageError, Types},
@@ -84,68 +85,63 @@ impl View {
     }
 }
 
-/// Encodes a snapshot: a crc32 and the map in postcard. Optional parts follow in this order: the grants, which the
-/// map's encoding omits, the highest minor version of any command, the gaps, the shards that are not whole, the
-/// tokens, and the deletions.
+/// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
+/// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
+/// the moves, and the wishes. Empty parts at the end are left out, so that earlier versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
     gaps: &[Gap],
 ) -> Result<Vec<u8>, StoreError> {
-    if !map.deletions.is_empty() {
-        let deletions: Vec<&Deletion> = map.deletions.iter().flat_map(|set| set.iter()).collect();
-        let parts = (map, &map.grants, level, gaps, &map.not_whole, &map.tokens, deletions);
-        return seal("snapshot", &parts);
+    let deletions: Vec<&Deletion> = map.deletions.iter().flat_map(|set| set.iter()).collect();
+    let ClusterMap { grants, not_whole, tokens, moves, wishes, .. } = map;
+    let what = "snapshot";
+    if !moves.is_empty() || **wishes != Wishes::default() {
+        return seal(
+            what,
+            &(map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes),
+        );
     }
-    if !map.tokens.is_empty() {
-        let parts = (map, &map.grants, level, gaps, &map.not_whole, &map.tokens);
-        return seal("snapshot", &parts);
+    if !deletions.is_empty() {
+        return seal(what, &(map, grants, level, gaps, not_whole, tokens, deletions));
     }
-    if !map.not_whole.is_empty() {
-        return seal("snapshot", &(map, &map.grants, level, gaps, &map.not_whole));
+    if !tokens.is_empty() {
+        return seal(what, &(map, grants, level, gaps, not_whole, tokens));
     }
-    match (map.grants.is_empty(), level, gaps.is_empty()) {
-        (true, 0, true) => seal("snapshot", map),
-        (false, 0, true) => seal("snapshot", &(map, &map.grants)),
-        (_, _, true) => seal("snapshot", &(map, &map.grants, level)),
-        _ => seal("snapshot", &(map, &map.grants, level, gaps)),
+    if !not_whole.is_empty() {
+        return seal(what, &(map, grants, level, gaps, not_whole));
+    }
+    match (grants.is_empty(), level, gaps.is_empty()) {
+        (true, 0, true) => seal(what, map),
+        (false, 0, true) => seal(what, &(map, grants)),
+        (_, _, true) => seal(what, &(map, grants, level)),
+        _ => seal(what, &(map, grants, level, gaps)),
     }
 }
 
 /// Reads the content of a snapshot: the map, the highest minor version of any command, and the gaps.
 pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>), StoreError> {
-    let what = "snapshot";
-    let broken = |source| StoreError::Codec { what, source };
-    let (mut map, rest) = unseal_part::<ClusterMap>(what, data)?;
-    if rest.is_empty() {
-        return Ok((map, 0, Vec::new()));
+    let (mut map, mut rest) = unseal_part::<ClusterMap>("snapshot", data)?;
+    let rest = &mut rest;
+    map.grants = next_part(rest)?;
+    let (level, gaps) = (next_part(rest)?, next_part(rest)?);
+    (map.not_whole, map.tokens) = (next_part(rest)?, next_part(rest)?);
+    for deletion in next_part::<Vec<Deletion>>(rest)? {
+        map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what: "snapshot" })?;
     }
-    let (grants, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
-    map.grants = grants;
-    if rest.is_empty() {
-        return Ok((map, 0, Vec::new()));
-    }
-    let (level, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
-    if rest.is_empty() {
-        return Ok((map, level, Vec::new()));
-    }
-    let (gaps, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
-    if rest.is_empty() {
-        return Ok((map, level, gaps));
-    }
-    let (not_whole, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
-    map.not_whole = not_whole;
-    if rest.is_empty() {
-        return Ok((map, level, gaps));
-    }
-    let (tokens, rest) = postcard::take_from_bytes(rest).map_err(broken)?;
-    map.tokens = tokens;
-    if !rest.is_empty() {
-        for deletion in postcard::from_bytes::<Vec<Deletion>>(rest).map_err(broken)? {
-            map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what })?;
-        }
-    }
+    (map.moves, map.wishes) = (next_part(rest)?, next_part(rest)?);
     Ok((map, level, gaps))
+}
+
+/// Takes the next part of a snapshot, which is empty if the snapshot has ended.
+fn next_part<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, StoreError> {
+    if rest.is_empty() {
+        return Ok(T::default());
+    }
+    let taken = postcard::take_from_bytes(rest);
+    let (part, behind) = taken.map_err(|source| StoreError::Codec { what: "snapshot", source })?;
+    *rest = behind;
+    Ok(part)
 }
 
 impl Machine {

@@ -16,12 +16,14 @@
 //! 09 | shard u64 BE                             a shard that is not whole
 //! 0a | name                                     a token
 //! 0b | database u32 BE | deletion u64 BE        a deletion
+//! 0c | shard u64 BE                             a move
+//! 0d                                            the wishes
 //! ```
 
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
     id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
-    map::{ClusterMap, MapChange, MapDelta, NextIds},
+    map::{ClusterMap, MapChange, MapDelta, NextIds, Wishes},
 };
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +43,8 @@ const GRANTS: u8 = 8;
 const NOT_WHOLE: u8 = 9;
 const TOKEN: u8 = 10;
 const DELETION: u8 = 11;
+const MOVE: u8 = 12;
+const WISHES: u8 = 13;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -113,7 +117,9 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         }
         MapChange::Fields { database, fields, .. } => of_field(*database, fields.first()?.id),
         MapChange::Grants(grants) => [&[GRANTS], grants.client.as_bytes()].concat(),
-        MapChange::NotWhole(known) => of_shard(known.shard),
+        MapChange::NotWhole(known) => of_shard(NOT_WHOLE, known.shard),
+        MapChange::Move(known) => of_shard(MOVE, known.shard),
+        MapChange::Wishes(_) => vec![WISHES],
         MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
         MapChange::Deletion(deletion) => of_deletion(deletion.request.database, deletion.id),
         _ => return None,
@@ -155,7 +161,10 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
             store.map.delete(txn, &[&[GRANTS], client.as_bytes()].concat())?;
         }
         MapChange::WholeAgain(shard) => {
-            store.map.delete(txn, &of_shard(*shard))?;
+            store.map.delete(txn, &of_shard(NOT_WHOLE, *shard))?;
+        }
+        MapChange::MoveGone(shard) => {
+            store.map.delete(txn, &of_shard(MOVE, *shard))?;
         }
         MapChange::TokenGone(name) => {
             store.map.delete(txn, &[&[TOKEN], name.as_bytes()].concat())?;
@@ -169,6 +178,9 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
             for deletion in deletions {
                 store.map.delete(txn, &of_deletion(*database, *deletion))?;
             }
+        }
+        MapChange::Wishes(wishes) if *wishes == Wishes::default() => {
+            store.map.delete(txn, &[WISHES])?;
         }
         row => put(store, txn, row)?,
     }
@@ -198,8 +210,8 @@ fn of_deletion(database: DatabaseId, deletion: DeletionId) -> Vec<u8> {
     [&of_database(DELETION, database)[..], &deletion.0.to_be_bytes()].concat()
 }
 
-fn of_shard(shard: ShardId) -> Vec<u8> {
-    [&[NOT_WHOLE], &shard.0.to_be_bytes()[..]].concat()
+fn of_shard(kind: u8, shard: ShardId) -> Vec<u8> {
+    [&[kind], &shard.0.to_be_bytes()[..]].concat()
 }
 
 fn of_policy(kind: u8, database: DatabaseId, policy: PolicyId) -> Vec<u8> {

@@ -5,7 +5,6 @@
 //! it; nothing else changes a map. The limits here are part of the state machine, not settings: all
 //! nodes must agree on them.
 
-mod add_owners;
 mod databases;
 mod deletions;
 mod fields;
@@ -13,6 +12,7 @@ mod grants;
 mod groups;
 mod leave;
 mod lose;
+mod moves;
 mod nodes;
 mod policies;
 mod replace;
@@ -39,6 +39,7 @@ use super::command::Command;
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     whole::forget_gone(map);
+    moves::forget_impossible(map);
     map.index = MetaIndex(index);
     outcome
 }
@@ -97,7 +98,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
             replace::replace(map, *old, &new)
         }
         Change::Whole { shards, agreed, confirmed } => {
-            whole::whole(map, shards, agreed, *confirmed)
+            whole::whole(map, *at_ns, shards, agreed, *confirmed)
         }
         Change::Leave { node } => leave::leave(map, *node),
         Change::CreateToken { name, hash, admin, all, databases } => {
@@ -107,7 +108,9 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::GrantToken { name, all, databases } => tokens::grant(map, name, *all, databases),
         Change::RevokeToken { name } => tokens::revoke(map, name),
         Change::Lose { node, shards } => lose::lose(map, *node, shards),
-        Change::AddOwners { shards } => Ok(add_owners::add_owners(map, shards)),
+        Change::BeginMoves { moves } => Ok(moves::begin(map, *at_ns, moves)),
+        Change::CountMoves { shards } => Ok(moves::count(map, *at_ns, shards)),
+        Change::CancelMoves { shards } => Ok(moves::cancel(map, *at_ns, shards)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {

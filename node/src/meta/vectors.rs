@@ -211,8 +211,8 @@ fn changes() -> Vec<(&'static str, Change)> {
             },
         ),
         (
-            "change-add-owners",
-            Change::AddOwners { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
+            "change-count-moves",
+            Change::CountMoves { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
         ),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),

@@ -135,11 +135,13 @@ pub const CHANGES: &[Rule] = &[
     change(29, "RevokeToken", ADMIN, Grant::None),
     change(30, "Lose", Who::Nodes, Grant::None),
     change(31, "GrantToken", ADMIN, Grant::None),
-    change(32, "AddOwners", Who::Nodes, Grant::None),
+    change(32, "BeginMoves", Who::Nodes, Grant::None),
     change(33, "EndGroup", Who::Nodes, Grant::None),
     // Admins ask for a deletion with the op `Delete`, which chooses its version.
     change(34, "Delete", Who::Nodes, Grant::None),
     change(35, "Restore", ADMIN, Grant::None),
+    change(36, "CountMoves", Who::Nodes, Grant::None),
+    change(37, "CancelMoves", ADMIN, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -4,12 +4,15 @@
 //! the difference, whatever the size of the map, because parts that both maps share are skipped. Nodes make
 //! deltas of their commands, for watchers and for their disks. Clients and nodes apply them.
 
-use std::{cmp::Ordering, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterMap, Database, Field, Group, Measurement, NextIds, Node, NotWhole, Policy};
+use super::{
+    ClusterMap, Database, Field, Group, Measurement, Move, NextIds, Node, NotWhole, Policy, Wishes,
+    differences::{Differences, groups},
+};
 use crate::deletion::{Deletion, Deletions};
 use crate::grant::ClientGrants;
 use crate::id::{
@@ -126,6 +129,12 @@ pub enum MapChange {
         /// The deletions.
         deletions: Vec<DeletionId>,
     },
+    /// A move is new or different. Never sent to clients.
+    Move(Move),
+    /// The move of this shard has ended. Never sent to clients.
+    MoveGone(ShardId),
+    /// The wishes are different. Never sent to clients.
+    Wishes(Wishes),
 }
 
 /// How a map, or news of it, travels.
@@ -220,6 +229,12 @@ impl MapDelta {
         for (old, new) in sets.changed {
             deletions(old, new, &mut changes);
         }
+        let moves = Differences::of(&old.moves, &new.moves, |known| known.shard);
+        changes.extend(moves.gone.iter().map(|gone| MapChange::MoveGone(gone.shard)));
+        changes.extend(moves.changed.into_iter().map(|(_, new)| MapChange::Move(**new)));
+        if old.wishes != new.wishes {
+            changes.push(MapChange::Wishes(new.wishes.as_ref().clone()));
+        }
         Self { from: old.index, index: new.index, next: new.next, changes }
     }
 
@@ -261,7 +276,10 @@ impl MapChange {
             | Self::NotWhole(_)
             | Self::WholeAgain(_)
             | Self::Token(_)
-            | Self::TokenGone(_) => None,
+            | Self::TokenGone(_)
+            | Self::Move(_)
+            | Self::MoveGone(_)
+            | Self::Wishes(_) => None,
         }
     }
 
@@ -278,6 +296,9 @@ impl MapChange {
                 | Self::TokenGone(_)
                 | Self::Deletion(_)
                 | Self::DeletionsGone { .. }
+                | Self::Move(_)
+                | Self::MoveGone(_)
+                | Self::Wishes(_)
         )
     }
 
@@ -365,6 +386,9 @@ impl MapChange {
                 put(&mut map.tokens, Arc::new(token.clone()), |known| known.name.clone());
             }
             Self::TokenGone(name) => map.tokens.retain(|known| known.name != *name),
+            Self::Move(known) => put(&mut map.moves, Arc::new(*known), |known| known.shard),
+            Self::MoveGone(shard) => map.moves.retain(|known| known.shard != *shard),
+            Self::Wishes(wishes) => map.wishes = Arc::new(wishes.clone()),
             Self::FieldsGone { database, measurement, fields } => {
                 database_of(map, *database)?.remove_fields(measurement, fields);
             }
@@ -377,39 +401,6 @@ impl MapChange {
             }
         }
         Ok(())
-    }
-}
-
-/// The groups that are different in two maps, with where they belong.
-#[derive(Debug, Default)]
-pub struct GroupDifferences<'a> {
-    /// Groups that only the older map has.
-    pub gone: Vec<&'a Group>,
-    /// Groups that are new or different in the newer map.
-    pub changed: Vec<(DatabaseId, PolicyId, &'a Group)>,
-}
-
-impl<'a> GroupDifferences<'a> {
-    /// Compares two maps.
-    #[must_use]
-    pub fn between(old: &'a ClusterMap, new: &'a ClusterMap) -> Self {
-        let mut all = Self::default();
-        let databases = Differences::of(&old.databases, &new.databases, |database| database.id);
-        let policies = databases.gone.into_iter().flat_map(|gone| &gone.policies);
-        all.gone.extend(policies.flat_map(|policy| &policy.groups).map(AsRef::as_ref));
-        for (old, new) in databases.changed {
-            let known = old.map_or(&[][..], |old| &old.policies[..]);
-            let policies = Differences::of(known, &new.policies, |policy| policy.id);
-            let gone = policies.gone.into_iter().flat_map(|policy| &policy.groups);
-            all.gone.extend(gone.map(AsRef::as_ref));
-            for (old, policy) in policies.changed {
-                let groups = groups(old, policy);
-                all.gone.extend(groups.gone.into_iter().map(AsRef::as_ref));
-                let changed = groups.changed.into_iter();
-                all.changed.extend(changed.map(|(_, group)| (new.id, policy.id, group.as_ref())));
-            }
-        }
-        all
     }
 }
 
@@ -483,48 +474,6 @@ fn policy(
     }
     let changed = groups.changed.into_iter().map(|(_, group)| Arc::clone(group));
     changes.extend(changed.map(|group| MapChange::Group { database, policy, group }));
-}
-
-fn groups<'a>(old: Option<&'a Arc<Policy>>, new: &'a Policy) -> Differences<'a, Group> {
-    let known = old.map_or(&[][..], |old| &old.groups[..]);
-    // Another group may start where one that is gone did.
-    Differences::of(known, &new.groups, |group| (group.start, group.id))
-}
-
-/// What two lists in ascending order of a key do not share.
-struct Differences<'a, T> {
-    gone: Vec<&'a Arc<T>>,
-    /// The older one, if there was one, and the newer.
-    changed: Vec<(Option<&'a Arc<T>>, &'a Arc<T>)>,
-}
-
-impl<'a, T: PartialEq> Differences<'a, T> {
-    fn of<K: Ord>(old: &'a [Arc<T>], new: &'a [Arc<T>], key: impl Fn(&T) -> K) -> Self {
-        let mut found = Self { gone: Vec::new(), changed: Vec::new() };
-        let (mut old, mut new) = (old.iter().peekable(), new.iter().peekable());
-        loop {
-            let order = match (old.peek(), new.peek()) {
-                // Shared ones are the rule.
-                (Some(a), Some(b)) if Arc::ptr_eq(a, b) => {
-                    old.next();
-                    new.next();
-                    continue;
-                }
-                (Some(a), Some(b)) => key(a).cmp(&key(b)),
-                (Some(_), None) => Ordering::Less,
-                (None, Some(_)) => Ordering::Greater,
-                (None, None) => return found,
-            };
-            match order {
-                Ordering::Less => found.gone.extend(old.next()),
-                Ordering::Greater => found.changed.extend(new.next().map(|new| (None, new))),
-                Ordering::Equal => {
-                    let both = old.next().zip(new.next()).filter(|(a, b)| a != b);
-                    found.changed.extend(both.map(|(a, b)| (Some(a), b)));
-                }
-            }
-        }
-    }
 }
 
 fn database_of(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, UpdateError> {

@@ -6,7 +6,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterMap, Shard, ShardPlace};
+use super::{ClusterMap, MoveStep, Shard, ShardPlace};
 use crate::{
     consistency::Level,
     id::{Epoch, NodeId, ShardId},
@@ -62,6 +62,11 @@ impl ClusterMap {
     /// trusted, and in every quorum of those that stay.
     #[must_use]
     pub fn can_spare(&self, shard: &Shard, node: NodeId) -> bool {
+        // A second change before the shard is whole could let the quorums before and after both miss each other.
+        let added = self.not_whole_of(shard.id).and(self.move_at(shard.id, MoveStep::Counting));
+        if added.is_some_and(|added| added.to != Some(node)) {
+            return false;
+        }
         let gone = self.not_whole_of(shard.id).map_or(0, |known| known.gone);
         let staying = shard.owners.iter().filter(|owner| **owner != node).count();
         let trusted = self.trusted(shard).filter(|owner| *owner != node).count();

@@ -16,7 +16,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal,
+    Refusal, moves,
     nodes::{active, keep_a_voter, not_found},
     refuse, truncate, whole,
 };
@@ -70,10 +70,8 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, Refusal
         }
     }
     for shard in left {
-        whole::note(map, shard, |known| {
-            known.lacking.retain(|node| *node != id);
-            known.gone = known.gone.saturating_add(1);
-        });
+        whole::note_gone(map, shard, id);
+        moves::distrust(map, shard);
     }
     truncate::gone(map, id);
     Ok(Outcome::Done)

@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use quorate_protocol::{
     change::Outcome,
     id::{NodeId, ShardId},
-    map::{ClusterMap, Shard},
+    map::{ClusterMap, MoveStep, Shard},
 };
 
-use super::{Refusal, nodes::active, whole};
+use super::{Refusal, moves, nodes::active, whole};
 
 pub(super) fn lose(
     map: &mut ClusterMap,
@@ -30,6 +30,12 @@ pub(super) fn lose(
                 known.lacking.insert(at, node);
             }
         });
+    }
+    for shard in lost {
+        let counting = map.move_at(shard, MoveStep::Counting).and_then(|known| known.to);
+        if counting.or(map.releasing(shard)) == Some(node) {
+            moves::distrust(map, shard);
+        }
     }
     Ok(Outcome::Done)
 }

@@ -13,7 +13,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal, check_name,
+    Refusal, check_name, moves,
     nodes::{active, check_place, not_found, place},
     refuse, take_id, truncate, whole,
 };
@@ -103,6 +103,7 @@ fn hand_over(map: &mut ClusterMap, old: NodeId, new: NodeId) -> Result<(), Refus
             known.lacking.sort_unstable();
         });
     }
+    moves::hand_over(map, old, new);
     truncate::gone(map, old);
     Ok(())
 }

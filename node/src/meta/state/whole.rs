@@ -18,7 +18,7 @@ use quorate_protocol::{
     map::{ClusterMap, Group, NotWhole, Policy, Shard, ShardPlace},
 };
 
-use super::{Refusal, refuse};
+use super::{Refusal, moves, refuse};
 
 /// The place of a shard, for people.
 pub(super) fn name(place: &ShardPlace<'_>) -> String {
@@ -71,6 +71,14 @@ pub(super) fn note(map: &mut ClusterMap, shard: ShardId, change: impl FnOnce(&mu
     }
 }
 
+/// Counts an owner that has gone from a shard.
+pub(super) fn note_gone(map: &mut ClusterMap, shard: ShardId, node: NodeId) {
+    note(map, shard, |known| {
+        known.lacking.retain(|lacking| *lacking != node);
+        known.gone = known.gone.saturating_add(1);
+    });
+}
+
 /// Forgets shards that are gone.
 pub(super) fn forget_gone(map: &mut ClusterMap) {
     if map.not_whole.is_empty() {
@@ -85,6 +93,7 @@ pub(super) fn forget_gone(map: &mut ClusterMap) {
 
 pub(super) fn whole(
     map: &mut ClusterMap,
+    at_ns: u64,
     shards: &[(ShardId, Epoch)],
     agreed: &[NodeId],
     confirmed: bool,
@@ -94,7 +103,7 @@ pub(super) fn whole(
     for place in map.shards() {
         // Whoever asks again finds it whole, or gone.
         let Some(epoch) = asked.get(&place.shard.id) else { continue };
-        if map.not_whole_of(place.shard.id).is_none() {
+        if map.not_whole_of(place.shard.id).is_none() && map.releasing(place.shard.id).is_none() {
             continue;
         }
         match refusal(map, &place, *epoch, agreed, confirmed) {
@@ -108,6 +117,7 @@ pub(super) fn whole(
             known.gone = 0;
         });
     }
+    moves::advance(map, at_ns, &enough, agreed);
     let more = refusals.len().saturating_sub(1);
     let Some(Refusal { code, mut detail }) = refusals.into_iter().next() else {
         return Ok(Outcome::Done);
@@ -139,7 +149,7 @@ fn refusal(
     }
     let trusted = map.trusted(shard).filter(|owner| agreed.contains(owner)).count();
     let needed = map.may_lack(shard) + 1;
-    if trusted >= needed {
+    if map.is_enough(shard, agreed) {
         return None;
     }
     let present = shard.owners.iter().filter(|owner| agreed.contains(owner)).count();

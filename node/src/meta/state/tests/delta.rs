@@ -144,6 +144,8 @@ proptest! {
         other.grants = last.grants.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
         other.not_whole = last.not_whole.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
         other.tokens = last.tokens.iter().map(|it| Arc::new(it.as_ref().clone())).collect();
+        other.moves = last.moves.iter().map(|it| Arc::new(**it)).collect();
+        other.wishes = Arc::new(last.wishes.as_ref().clone());
         for deletion in last.deletions.iter().flat_map(|set| set.iter()) {
             other.insert_deletion(deletion.clone()).unwrap();
         }

@@ -17,6 +17,8 @@ fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {
         not_whole: Vec::new(),
         tokens: Vec::new(),
         deletions: Vec::new(),
+        moves: Vec::new(),
+        wishes: Arc::default(),
         ..map.clone()
     };
     if !who.permits(Role::Admin)

@@ -1,0 +1,155 @@
+//! Shards whose owners are changing by plan.
+//!
+//! A move adds one owner, removes one, or does the first and then the second. Invariants: a shard has at most one move, and
+//! its owners change by one node at a time, so the quorums of consecutive epochs meet. A former owner keeps its copy until
+//! the owners have pulled from it. Only nodes know the moves.
+
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterMap, Shard, find, may_lack};
+use crate::id::{Epoch, NodeId, ShardId};
+
+/// How far a move has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum MoveStep {
+    /// The node `to` copies the shard. It is no owner yet, and clients do not know of it.
+    Filling,
+    /// The node `to` is an owner, and lacks the shard until the owners have agreed.
+    Counting,
+    /// The node `from` is no owner any more, and keeps its copy until the owners have pulled from it.
+    Releasing,
+}
+
+impl MoveStep {
+    /// Its name in reports.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Filling => "filling",
+            Self::Counting => "counting",
+            Self::Releasing => "releasing",
+        }
+    }
+}
+
+/// Why a shard moves, the most urgent reason first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum MoveReason {
+    /// The shard has fewer copies than its group wants.
+    LostCopy,
+    /// An owner is being drained.
+    Drain,
+    /// An owner's disk is nearly full.
+    Room,
+    /// The shard has more copies than its group wants.
+    Surplus,
+    /// A rebalance evens out zones or bytes.
+    Balance,
+    /// A move was cancelled after its new owner had begun to count, so that owner is released again.
+    Cancelled,
+}
+
+impl MoveReason {
+    /// Its name in reports.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::LostCopy => "missing copy",
+            Self::Drain => "drain",
+            Self::Room => "room",
+            Self::Surplus => "surplus copy",
+            Self::Balance => "balance",
+            Self::Cancelled => "cancelled",
+        }
+    }
+}
+
+/// A move that the leader wants to begin.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NewMove {
+    /// The shard.
+    pub shard: ShardId,
+    /// The shard's epoch in the map of the plan.
+    pub epoch: Epoch,
+    /// The owner that gives its copy up, or `None` to add a copy.
+    pub from: Option<NodeId>,
+    /// The new owner, or `None` to remove a copy.
+    pub to: Option<NodeId>,
+    /// Why the shard moves.
+    pub reason: MoveReason,
+    /// Whether the new owner counts at once, without filling up first. More owners than [`ClusterMap::may_lack`] must
+    /// then have answered a fence in `epoch`.
+    pub counts_at_once: bool,
+}
+
+/// A move that is under way.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Move {
+    /// The shard.
+    pub shard: ShardId,
+    /// The node that gives its copy up, if any.
+    pub from: Option<NodeId>,
+    /// The node that gets a copy, if any.
+    pub to: Option<NodeId>,
+    /// Why the shard moves.
+    pub reason: MoveReason,
+    /// How far it has come.
+    pub step: MoveStep,
+    /// When this step began, in ns since the Unix epoch by the cluster's clock.
+    pub since_ns: u64,
+    /// Whether the node that has just come or gone is the only change since the shard was whole, and still has all that
+    /// it acknowledged. It then takes part in quorums, see [`ClusterMap::answers_quorums`] and [`ClusterMap::is_enough`].
+    pub vouches: bool,
+}
+
+impl ClusterMap {
+    /// The move of a shard, if it has one.
+    #[must_use]
+    pub fn move_of(&self, shard: ShardId) -> Option<&Move> {
+        find(&self.moves, |known| known.shard, shard).map(AsRef::as_ref)
+    }
+
+    /// The move of a shard, if it is at this step.
+    #[must_use]
+    pub fn move_at(&self, shard: ShardId, step: MoveStep) -> Option<&Move> {
+        self.move_of(shard).filter(|known| known.step == step)
+    }
+
+    /// The node that copies a shard without owning it yet.
+    #[must_use]
+    pub fn filling(&self, shard: ShardId) -> Option<NodeId> {
+        self.move_at(shard, MoveStep::Filling)?.to
+    }
+
+    /// The former owner that keeps its copy of a shard until the owners have pulled from it.
+    #[must_use]
+    pub fn releasing(&self, shard: ShardId) -> Option<NodeId> {
+        self.move_at(shard, MoveStep::Releasing)?.from
+    }
+
+    /// Whether a node needs its copy of a shard: it is an owner, or fills up, or is being released.
+    #[must_use]
+    pub fn holds(&self, shard: &Shard, node: NodeId) -> bool {
+        shard.owners.contains(&node)
+            || [self.filling(shard.id), self.releasing(shard.id)].contains(&Some(node))
+    }
+
+    /// Whether an owner answers reads at quorum. One that was added to a whole shard does, even while it is empty,
+    /// because the other owners in a quorum then still meet every earlier quorum.
+    #[must_use]
+    pub fn answers_quorums(&self, shard: ShardId, node: NodeId) -> bool {
+        let added = self.move_at(shard, MoveStep::Counting).filter(|known| known.vouches);
+        !self.is_lacking(shard, node) || added.is_some_and(|known| known.to == Some(node))
+    }
+
+    /// Whether these nodes together have every write to a shard that was acknowledged at quorum, once they have answered a
+    /// fence. A former owner stands in for the writes from before its release.
+    #[must_use]
+    pub fn is_enough(&self, shard: &Shard, nodes: &[NodeId]) -> bool {
+        let trusted = self.trusted(shard).filter(|owner| nodes.contains(owner)).count();
+        let former = self.move_at(shard.id, MoveStep::Releasing).filter(|known| known.vouches);
+        let stands_in = former.and_then(|known| known.from).is_some_and(|it| nodes.contains(&it));
+        trusted > may_lack(shard.owners.len(), 0)
+            && trusted + usize::from(stands_in) > self.may_lack(shard)
+    }
+}
