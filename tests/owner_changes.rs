@@ -1,4 +1,4 @@
-//! Owners of a shard that are replaced or leave, in every order of everything that may happen meanwhile.
+//! Owners of a shard that are replaced, added or leave, as in moves, in every order of everything that may happen meanwhile.
 //!
 //! Invariants that are searched for violations: a write that was acknowledged at quorum is in every quorum read that
 //! begins later, whatever nodes, writers and readers know of the map; as long as a shard has not lost more copies than
@@ -47,6 +47,12 @@ fn it_is_read_while_owners_are_added() {
     hold(Scope::adding, &[2, 2, 2, 1, 1], &[3, 3, 3, 2, 2]);
 }
 
+/// A move is an owner that is added, and then one that leaves. If that is the new one, the move was cancelled.
+#[test]
+fn it_is_read_while_shards_move() {
+    hold(Scope::moving, &[3, 3, 2, 1, 1], &[4, 4, 3, 3, 2]);
+}
+
 #[test]
 fn late_copies_and_hints_do_no_harm() {
     hold(Scope::late, &[2, 2, 1], &[3, 3, 2, 2]);
@@ -86,6 +92,11 @@ const NEEDED: &[(&[Rule], Scope, Violation)] = &[
     (&[Rule::RenewAfterLeave], Scope::new(5, 2), Unseen),
     (&[Rule::NewId], Scope::new(3, 1), Unseen),
     (&[Rule::AddAlone], Scope::adding(3, 2), Unseen),
+    (&[Rule::AddIsFenced], Scope::moving(3, 2), Unseen),
+    (&[Rule::VouchesIfWhole], Scope::moving(3, 2), Unseen),
+    (&[Rule::StandsInOnce], Scope::moving(1, 2), Lacking),
+    (&[Rule::StandInLeavesMajority], Scope::moving(3, 2), Unseen),
+    (&[Rule::StandsInAlone], Scope::moving(4, 3), Unseen),
     (&[Rule::LeaveKeepsQuorum], Scope::new(5, 2), Unseen),
     (&[Rule::LeaveKeepsCopy], Scope::new(3, 2), Lost),
     (&[Rule::ReplacedIsSilent], Scope::new(3, 1), Unseen),

@@ -41,6 +41,8 @@ struct Node {
     silent: bool,
     /// Its directory was put back from an old copy.
     old: bool,
+    /// A move has added it to a whole shard, or released it from one.
+    vouches: bool,
 }
 
 impl Node {
@@ -62,7 +64,8 @@ impl Node {
     fn key(&self) -> u32 {
         let flags = [self.lacks, self.has, self.answered, self.checked];
         let more = [self.gathers, self.pulled, self.silent, self.old];
-        u32::from_le_bytes([self.owns, self.denied, self.knows << 4 | bits(flags), bits(more)])
+        let more = u8::from(self.vouches) << 4 | bits(more);
+        u32::from_le_bytes([self.owns, self.denied, self.knows << 4 | bits(flags), more])
     }
 }
 
@@ -311,7 +314,7 @@ impl State {
 
     /// Whether a node may still answer a reader of this map.
     fn answers(&self, scope: &Scope, node: &Node, map: u8) -> bool {
-        let lacks = node.lacks && scope.keeps(Rule::LackingIsSilent);
+        let lacks = node.lacks && !node.vouches && scope.keeps(Rule::LackingIsSilent);
         let is_old = node.old && scope.keeps(Rule::OldIsSilent);
         let by = node.knows.max(map);
         !(node.silent || lacks || is_old)
@@ -347,7 +350,8 @@ impl State {
         let Some((first, _)) = self.owners().find(|(_, node)| node.gathers) else {
             return self.gather(scope, to);
         };
-        for (at, node) in self.owners().filter(|(_, node)| !node.gathers && !node.pulled) {
+        let is_source = |node: &Node| (node.owns(self.map) || node.vouches) && !node.gathers;
+        for (at, node) in self.nodes().filter(|(_, node)| is_source(node) && !node.pulled) {
             let mut next = *self;
             if next.fence(scope, at) {
                 next.nodes[at].pulled = true;
@@ -359,7 +363,8 @@ impl State {
         let any = !scope.keeps(Rule::LackingIsNoSource);
         let sources =
             self.count(|node| agreed(node) && (self.trusted(node) || (any && node.pulled)));
-        if sources >= self.may_lack() + u8::from(scope.keeps(Rule::EnoughAgree)) {
+        let needed = self.may_lack() + u8::from(scope.keeps(Rule::EnoughAgree));
+        if sources >= needed || self.has_stand_in(scope, sources) {
             to.push((Step::Whole, self.whole(scope, first)));
         } else if !self.early {
             let present = self.count(|node| agreed(node) && !node.old);
@@ -368,6 +373,17 @@ impl State {
                 to.push((Step::Confirm, self.whole(scope, first)));
             }
         }
+    }
+
+    /// Whether so many trusted owners are enough together with a node that vouches and has agreed.
+    fn has_stand_in(&self, scope: &Scope, trusted: u8) -> bool {
+        let smaller = self.count(|node| node.owns(self.map) && !node.vouches);
+        let owners = self.count(|node| node.owns(self.map));
+        let agreed = self.count(|node| node.owns(self.map) && (node.gathers || node.pulled));
+        self.count(|node| node.vouches && (node.gathers || node.pulled)) > 0
+            && (agreed >= majority(owners) || !scope.keeps(Rule::StandInLeavesMajority))
+            && trusted >= self.may_lack()
+            && (trusted > (smaller - 1) / 2 || !scope.keeps(Rule::StandsInOnce))
     }
 
     /// A lacking owner gathers; if there is none, since one has left, any owner does.
@@ -395,15 +411,18 @@ impl State {
         let mut next = Self { gone: 0, grown: false, stale: false, excused: false, ..*self };
         let has = self.nodes[first].has;
         for node in &mut next.nodes[..usize::from(self.met)] {
-            if node.gathers || (node.pulled && scope.keeps(Rule::BothWays)) {
+            let is_given = node.pulled && node.owns(self.map) && scope.keeps(Rule::BothWays);
+            if node.gathers || is_given {
                 node.has |= has;
                 node.lacks = false;
             }
+            node.vouches &= node.lacks && node.owns(self.map);
             (node.gathers, node.pulled) = (false, false);
             if node.owns(self.map) {
                 continue;
             }
-            if !node.silent && scope.keeps(Rule::LeaverIsSilent) {
+            // A node that a move has released is still a member.
+            if !node.silent && !scope.moves && scope.keeps(Rule::LeaverIsSilent) {
                 node.end();
             } else if node.silent && !scope.keeps(Rule::ReplacedStaysSilent) {
                 (node.silent, node.knows) = (false, node.first());
@@ -437,7 +456,13 @@ impl State {
         let owners = self.count(|node| node.owns(self.map));
         let alone = scope.keeps(Rule::AddAlone);
         if scope.adds && usize::from(self.met) < NODES && (self.is_whole() || !alone) {
-            to.push((Step::Add, self.replace(scope, None)));
+            let mut next = self.replace(scope, None);
+            next.nodes[usize::from(self.met)].vouches = scope.moves;
+            to.push((Step::Add, next));
+        }
+        let is_lacking = self.count(|node| node.owns(self.map) && node.lacks) > 0;
+        if scope.moves && usize::from(self.met) < NODES && self.gone > 0 && !self.stale && !is_lacking {
+            self.make_up(scope, to);
         }
         for (at, node) in self.owners() {
             if usize::from(self.met) < NODES {
@@ -452,10 +477,30 @@ impl State {
         }
     }
 
+    /// A new node takes the place of one that has left, after each choice of enough owners has been fenced.
+    fn make_up(&self, scope: &Scope, to: &mut Vec<(Step, Self)>) {
+        let needed = if scope.keeps(Rule::AddIsFenced) { self.may_lack() + 1 } else { 0 };
+        let owners = self.owners().fold(0_u16, |owners, (at, _)| owners | 1 << at);
+        let is_choice = |fenced: &u16| fenced & !owners == 0 && fenced.count_ones() == needed.into();
+        for fenced in (0..=owners).filter(is_choice) {
+            let mut next = Self { gone: self.gone - 1, ..*self };
+            if (0..NODES).all(|at| fenced >> at & 1 == 0 || next.fence(scope, at)) {
+                next.nodes.iter_mut().for_each(|node| node.vouches = false);
+                next = next.replace(scope, None);
+                next.nodes[usize::from(self.met)].vouches = !scope.keeps(Rule::VouchesIfWhole);
+                to.push((Step::MakeUp(fenced), next));
+            }
+        }
+    }
+
     fn leave(&self, scope: &Scope, at: usize) -> Option<Self> {
         let mut next = self.with_map(scope);
         next.nodes[at].owns &= !(1 << next.map);
         (next.gone, next.stale, next.changes) = (self.gone + 1, true, self.changes + 1);
+        for node in &mut next.nodes {
+            node.vouches &= !scope.keeps(Rule::StandsInAlone);
+        }
+        next.nodes[at].vouches = scope.moves && (self.is_whole() || self.nodes[at].vouches);
         let owners = next.count(|node| node.owns(next.map));
         let trusted = next.count(|node| next.trusted(node));
         let is_seen = majority(owners) > next.may_lack() || !scope.keeps(Rule::LeaveKeepsQuorum);

@@ -51,6 +51,17 @@ pub(super) enum Rule {
     /// Nobody leaves if all of those who stay, but for the lacking ones, may lack a write.
     LeaveKeepsCopy,
 
+    /// A new owner takes the place of one that has left only after enough owners have been fenced.
+    AddIsFenced,
+    /// A new owner answers reads before it has everything only if the shard was whole when it came.
+    VouchesIfWhole,
+    /// A node that has just come or gone stands in for one owner only in the larger of the two sets of owners.
+    StandsInOnce,
+    /// It stands in only if a majority of the owners agree, so that they have every write afterwards.
+    StandInLeavesMajority,
+    /// A former owner stands in for nobody once another owner has left too.
+    StandsInAlone,
+
     /// A node that is replaced serves nobody any more.
     ReplacedIsSilent,
     /// Nor does an old copy of its directory that is started when the shard is whole again.
@@ -72,6 +83,8 @@ pub(super) struct Scope {
     pub(super) changes: u8,
     /// Whether any may be added.
     pub(super) adds: bool,
+    /// Whether owners come and go as in moves: the one that has just come or gone takes part in quorums.
+    pub(super) moves: bool,
     /// Whether a directory may be put back from an old copy, once.
     pub(super) old: bool,
     /// Whether hints arrive, copies arrive after the acknowledgement, and a copy may be between check and disk.
@@ -81,11 +94,15 @@ pub(super) struct Scope {
 
 impl Scope {
     pub(super) const fn new(owners: u8, changes: u8) -> Self {
-        Self { owners, changes, adds: false, old: false, late: false, without: &[] }
+        Self { owners, changes, adds: false, moves: false, old: false, late: false, without: &[] }
     }
 
     pub(super) const fn adding(owners: u8, changes: u8) -> Self {
         Self { adds: true, ..Self::new(owners, changes) }
+    }
+
+    pub(super) const fn moving(owners: u8, changes: u8) -> Self {
+        Self { moves: true, ..Self::adding(owners, changes) }
     }
 
     pub(super) const fn putting_back(owners: u8, changes: u8) -> Self {
@@ -127,7 +144,9 @@ pub(super) enum Step {
     Replace(u8),
     /// Command: a new node becomes one more owner, a lacking one.
     Add,
-    /// Command: a node leaves.
+    /// Command: a new node takes the place of one that has left, after these owners were fenced, a bit each.
+    MakeUp(u16),
+    /// Command: a node leaves, or a move releases it.
     Leave(u8),
     /// Command: the epoch moves, nothing else.
     Renew,
