@@ -28,6 +28,7 @@ use quorate_certs::Credentials;
 use quorate_protocol::{
     hello::{Introduction, MINOR},
     id::NodeId,
+    map::ClusterMap,
 };
 use quorate_transport::{
     connection::{Dialer, Local},
@@ -337,6 +338,13 @@ impl Node {
     #[must_use]
     pub fn leads(&self) -> Option<u64> {
         self.core.cx.meta.leads()
+    }
+
+    /// The node's map, with the parts that clients do not get; for tests of moves.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn map(&self) -> Arc<ClusterMap> {
+        self.core.cx.meta.map()
     }
 
     /// Members that this node has dialled, and the minor version agreed on with each; for tests of versions
