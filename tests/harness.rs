@@ -15,6 +15,7 @@ pub mod hosts;
 pub mod limit;
 pub mod load;
 pub mod loaded;
+pub mod moves;
 pub mod net;
 pub mod observe;
 pub mod process;

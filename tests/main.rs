@@ -106,6 +106,7 @@ mod sync;
 mod tokens;
 mod torn;
 mod transport;
+mod trials;
 mod truncate;
 mod typed_reads;
 mod typed_writes;
