@@ -1,12 +1,13 @@
 //! Seeded faults on real processes: nodes and a gateway are killed, stopped and frozen, and data directories are cut,
 //! flipped, restored and erased, while registers are overwritten through the client library and through the gateway.
-//! A [`Deleter`] deletes points and drops fields in the same shards.
+//! A [`Deleter`] deletes points and drops fields in the same shards, and on five nodes each round asks for moves.
 //!
 //! Invariants: every read at quorum agrees with the model of its load, or fails. After the last fault the cluster
 //! becomes healthy and all replicas become equal, without a command. A node that has lost data counts as lost until it
 //! has been compared, and no other node fails while it runs. A seed decides the faults, but not the timing of the
 //! processes. Odd seeds have three nodes and even seeds five. `tests/README.md` says how to run many seeds.
 
+mod growing;
 mod registers;
 
 use std::{
@@ -20,12 +21,13 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_protocol::id::NodeId;
+use quorate_protocol::{id::NodeId, map::Node};
 use quorate_tests::harness::{
     damage::{Harm, copy},
     dice::{Dice, Story},
     disk::MemoryDisk,
     limit::real_within,
+    moves::{settled_or_stopped, wish_anything},
     observe::{CONVERGENCE, compared, equal, wait_for},
     process::Processes,
 };
@@ -86,6 +88,8 @@ struct Scene {
     cluster: Processes,
     client: Client,
     dice: Dice,
+    /// Wishes have their own dice, so that they do not change the faults of a seed.
+    wishes: Dice,
     down: BTreeSet<NodeId>,
     frozen: BTreeSet<NodeId>,
     story: Story,
@@ -107,11 +111,17 @@ impl Scene {
         let deleter =
             Deleter::start([cluster.client().await, client.clone()], DATABASE, seed, true);
         let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
-        Self { load, deleter, gateway, cluster, client, dice, down, frozen, story }
+        let wishes = Dice::new(seed.rotate_left(16));
+        Self { load, deleter, gateway, cluster, client, dice, wishes, down, frozen, story }
     }
 
     fn tell(&mut self, event: &str) {
         self.story.tell(format!("{} {event}", time_of_day()));
+    }
+
+    /// The data directory of a member, whose id may have changed since its first start.
+    fn data_of(&self, node: &Node) -> PathBuf {
+        self.cluster.data(NodeId(node.name.trim_start_matches('n').parse().unwrap()))
     }
 
     fn backup(&self, node: NodeId, round: u64) -> PathBuf {
@@ -124,6 +134,11 @@ impl Scene {
         self.load.progress().await;
         let nodes = self.cluster.ids();
         nodes.iter().for_each(|node| self.cluster.back_up(*node, &self.backup(*node, round)));
+        if nodes.len() > 3 {
+            let wished = wish_anything(&self.client, &self.wishes).await;
+            self.tell(&wished);
+            sleep(Duration::from_millis(self.wishes.below(2_000))).await;
+        }
         for _ in 0..=self.dice.below(3) {
             let Some(outage) = self.draw_outage() else { break };
             self.tell(&format!("{outage:?}"));
@@ -226,9 +241,13 @@ impl Scene {
         self.load.progress().await;
         self.tell("the writers stop");
         self.load.stop().await;
+        wait_for("a settled cluster", CONVERGENCE, async || {
+            settled_or_stopped(&self.client, |node| self.data_of(node)).await
+        })
+        .await;
         let deleter = self.deleter.stop(&self.client).await;
         wait_for("equal replicas", CONVERGENCE, async || equal(&self.client).await).await;
-        let members = self.cluster.ids().len().to_string();
+        let members = self.client.map().active_nodes().count().to_string();
         let wait = ["status", "--wait", "healthy", "--timeout", "30s", "--members", &members];
         let status = self.cluster.quorate(&wait).await;
         assert_eq!(status.code, Some(0), "{}{}", status.stdout, status.stderr);

@@ -6,7 +6,8 @@
 //!
 //! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
 //! member follows one leader, votes and can do its work, or `status` names a command that gets there. Within
-//! [`CONVERGENCE`] all replicas are equal. A read at quorum returns every acknowledged write.
+//! [`CONVERGENCE`] no move is left, no disk holds a surplus, and all replicas are equal.
+//! A read at quorum returns every acknowledged write.
 
 mod damage;
 mod draw;
@@ -29,6 +30,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{simulated, soak_or},
     load::{Writer, sample, write},
+    moves::settled_or_stopped,
     observe::{CONVERGENCE, TIME_LIMIT, create_database, equal, export, wait_for},
 };
 use tokio::time::{Instant, sleep, timeout};
@@ -349,6 +351,7 @@ impl World {
                 None if part >= DAMAGE => self.draw_damage(at).await,
                 None => self.draw(),
             };
+            self.send_operator(at);
             self.happen(event).await;
             // An old directory may run here while another owner is away. No read can make up for both.
             if !(self.wiped && self.copy.is_some()) && (part >= DAMAGE || at % 2 == 1) {
@@ -392,6 +395,7 @@ async fn sequence(seed: u64) {
     // An old directory may run while another owner is away, so only the end state is checked beside one.
     let deleter = Deleter::start(clients, "db", seed, world.copy.is_none());
     world.suffer(seed / 1_000_000).await;
+    world.hear_operators().await;
     let client = world.mend().await;
     world.wait_verified().await;
     let end = Instant::now() + CONVERGENCE;
@@ -401,6 +405,10 @@ async fn sequence(seed: u64) {
     let deleter = deleter.stop(&client).await;
     assert!(world.client.settle(TIME_LIMIT).await, "writes do not end");
     world.check_readers().await;
+    wait_for("the end of all moves", end - Instant::now(), async || {
+        settled_or_stopped(&client, |node| world.cluster.data(node.id).to_owned()).await
+    })
+    .await;
     wait_for("equal replicas", end - Instant::now(), async || equal(&client).await).await;
     deleter.check_end(&client).await;
     let read = wait_for("everything read at quorum", TIME_LIMIT, async || {

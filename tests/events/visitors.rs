@@ -1,4 +1,4 @@
-//! Clients that come for one read or one write during a sequence.
+//! Clients that come for one read, one write or one wish during a sequence.
 //!
 //! Invariants: each visitor is a new client with a host of its own, which reaches also the nodes that are cut off from
 //! the others. A read at quorum that succeeds has everything that was acknowledged before it began, and nothing that was
@@ -13,6 +13,7 @@ use quorate_tests::harness::{
     dice::Dice,
     history::Ledger,
     load::{EPOCH, sample, write},
+    moves::wish_anything,
     observe::export,
 };
 use tokio::{task::JoinHandle, time::sleep};
@@ -31,11 +32,13 @@ pub(super) struct Visitors {
     count: u8,
     /// Each reader, with the words that name it in a failure.
     readers: Vec<(String, JoinHandle<Option<Read>>)>,
+    /// Each operator, which says what it has asked for.
+    operators: Vec<JoinHandle<String>>,
 }
 
 impl Visitors {
     pub(super) fn new(seed: u64) -> Self {
-        Self { dice: Dice::new(!seed), count: 0, readers: Vec::new() }
+        Self { dice: Dice::new(!seed), count: 0, readers: Vec::new(), operators: Vec::new() }
     }
 }
 
@@ -64,6 +67,27 @@ impl World {
             Some((acknowledged, deleter::others(&read.ok()?)))
         });
         self.visitors.readers.push((name, reader));
+    }
+
+    /// Before every other event, asks for moves or cancels them, at once or within two seconds.
+    pub(super) fn send_operator(&mut self, before: u64) {
+        let (client, dice) = (self.client.clone(), Dice::new(self.visitors.dice.below(u64::MAX)));
+        if self.members().len() > 3 && dice.below(2) == 0 {
+            self.visitors.operators.push(tokio::spawn(async move {
+                let delay = Duration::from_millis(dice.below(2) * dice.below(2_000));
+                sleep(delay).await;
+                format!(
+                    "{delay:?} after event {before} began: {}",
+                    wish_anything(&client, &dice).await
+                )
+            }));
+        }
+    }
+
+    pub(super) async fn hear_operators(&mut self) {
+        for operator in std::mem::take(&mut self.visitors.operators) {
+            self.story.tell(operator.await.unwrap());
+        }
     }
 
     /// Checks all reads. The ledger must know the outcome of every write by now.
