@@ -4,7 +4,7 @@
 //!
 //! - [`start`] starts a node. [`server`] and [`session`] accept requests, and `service` answers them.
 //! - `anti_entropy` finds out where copies differ, and `repair` makes them equal. `drain` delivers hints, and `members`
-//!   keeps the cluster together.
+//!   keeps the cluster together. `planner` decides which shards move.
 //! - `replica` is the way of all data into the shards, and `context` is the node's view of its cluster.
 //! - [`meta`], [`shard`], [`journal`] and [`handoff`] store the data, on top of [`segment`] and [`disk`].
 
@@ -29,6 +29,7 @@ mod members;
 pub mod meta;
 mod notice;
 mod peer;
+mod planner;
 pub mod poison;
 mod repair;
 mod replica;

@@ -83,6 +83,7 @@ pub use feed::News;
 pub(crate) use inspect::{Intact, Stored, inspect};
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub use stall::Trouble;
+pub(crate) use state::with_wish;
 pub(crate) use succeed::{Gap, former_map};
 
 /// Tells the wall clock's time in ns since the Unix epoch.

@@ -11,11 +11,10 @@
 //! - [`narrow`] finds where two copies differ, [`agree`] asks for the digests, and [`fetch`] pulls the rows.
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
-//! - [`add_owners`] replaces owners that have left, and [`whole`] refills shards, beginning with [`bulk`].
+//! - [`whole`] refills shards, beginning with [`bulk`].
 //! - [`spread`] copies the rows of a node before it leaves.
 //! - [`ingest`] takes in the rows of a restore, and [`image`] copies restored shards as files.
 
-pub(crate) mod add_owners;
 mod agree;
 mod bulk;
 pub(crate) mod compressed;

@@ -13,7 +13,7 @@ use std::{
 const ORDER: &[&str] = &[
     "testing", "tools", "start",
     "service", "server", "session", "endpoint",
-    "tasks", "leaving", "anti_entropy", "repair", "drain", "members",
+    "tasks", "planner", "leaving", "anti_entropy", "repair", "drain", "members",
     "sink", "replica", "feed", "arrivals",
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data",
     "meta", "shard", "journal", "handoff", "marks",

@@ -11,6 +11,7 @@ pub(crate) mod grants;
 pub(crate) mod health;
 pub(crate) mod hints;
 pub(crate) mod image;
+pub(crate) mod moves;
 pub(crate) mod query;
 mod repair;
 mod status;
@@ -33,12 +34,12 @@ use quorate_protocol::{
         Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Delete, Deliver,
         DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints,
         HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, ListDeletions,
-        ListDrops, Mark, MarkList, Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync,
-        MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled,
-        RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting,
-        ReadClock, ReadImage, ReadVersion, Recheck, Rechecked, Recover, Repair, Request, Scan,
-        Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead,
-        Write, WriteImage,
+        ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList, Marks, Measure, MetaExport,
+        MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended,
+        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
+        RaftVoting, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked, Recover,
+        Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens,
+        Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -315,6 +316,11 @@ async fn dispatch(
         ReadVersion::OP => answer!(ReadVersion, |_body| async move {
             Ok((VersionRead { highest: work.replicas.highest_version() }, Bytes::new()))
         }),
+        MakeWish::OP => answer!(MakeWish, |body| work.make_wish(body)),
+        ListMoves::OP => answer!(ListMoves, |body| work.move_list(body)),
+        ReadLoad::OP => answer!(ReadLoad, |_body| async move {
+            Ok((LoadRead {}, work.encoded(&work.load().await)?))
+        }),
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
         Join::OP => {
@@ -334,7 +340,7 @@ async fn dispatch(
                 if stranger && body.forwarded_for.is_some() {
                     return Err(work.cx.failure(Code::Unauthorised, "only members pass joins on"));
                 }
-                Ok((work.join(name, body).await?, Bytes::new()))
+                Ok((work.join(name, minor, body).await?, Bytes::new()))
             })
         }
         Verify::OP => {

@@ -1,5 +1,5 @@
 //! What the command `quorate` uses of a node besides running it: the data directory of a stopped node, the form
-//! of reports, and the text of the settings.
+//! of reports, and the text of the settings. A benchmark uses the planner.
 //!
 //! Not for applications: it can change with any version.
 
@@ -7,6 +7,7 @@ pub use crate::{
     config::{SETTINGS, TABLES},
     data::{DataDir, DataError},
     members::cluster_file::NAME as CLUSTER_FILE,
+    planner::{Loads, Plan},
     service::{
         health::{Health, View},
         hints::info_of,

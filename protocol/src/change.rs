@@ -12,7 +12,7 @@ use crate::{
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
-    map::NewMove,
+    map::{NewMove, Wish},
     restore::RestoreStep,
     schema::FieldType,
     token::TokenHash,
@@ -365,6 +365,12 @@ pub enum Change {
         /// The shards.
         shards: Vec<ShardId>,
     },
+    /// Records what the leader is to reach by moving shards. The node that answers
+    /// [`MakeWish`](crate::message::MakeWish) proposes this, once it has found a plan.
+    Wish {
+        /// The wish.
+        wish: Wish,
+    },
 }
 
 impl Change {
@@ -404,6 +410,7 @@ impl Change {
             | Self::BeginMoves { .. }
             | Self::CountMoves { .. }
             | Self::CancelMoves { .. }
+            | Self::Wish { .. }
             | Self::EndGroup { .. }
             | Self::Delete { .. }
             | Self::Restore { .. } => 3,

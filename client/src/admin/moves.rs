@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_protocol::{
+    code::Code,
     map::Wish,
     message::{ListMoves, MakeWish, MovePlan},
 };
@@ -35,8 +36,8 @@ impl Admin<'_> {
     /// ```
     ///
     /// # Errors
-    /// [`Code::Invalid`](crate::Code::Invalid) with the reason if the wish can never be fulfilled, because the other
-    /// nodes are too few or too full. [`Code::Unsupported`](crate::Code::Unsupported) while a member runs an earlier
+    /// [`Code::Invalid`] with the reason if the wish can never be fulfilled, because the other
+    /// nodes are too few or too full. [`Code::Unsupported`] while a member runs an earlier
     /// version. After a [retryable](Error::retryable) error, repeat the call.
     pub async fn wish(self, wish: Wish) -> Result<MovePlan, Error> {
         self.send_wish(wish, false).await
@@ -53,14 +54,14 @@ impl Admin<'_> {
     /// Lists the moves that are under way or still to come, and what they wait for.
     ///
     /// # Errors
-    /// [`Code::Unsupported`](crate::Code::Unsupported) if all nodes run an earlier version, and the code of the last
+    /// [`Code::Unsupported`] if all nodes run an earlier version, and the code of the last
     /// failure if no node has answered within `timeout`.
     pub async fn moves(self, timeout: Duration) -> Result<MovePlan, Error> {
         let deadline_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
         let request = |meta_index| ListMoves { meta_index, deadline_ms };
         let (_, plan) = self.core.ask_any(MakeWish::MINOR, request, timeout).await?;
         postcard::from_bytes(&plan).map_err(|why| {
-            Error::refused(crate::Code::Malformed, format!("the moves cannot be read: {why}"))
+            Error::refused(Code::Malformed, format!("the moves cannot be read: {why}"))
         })
     }
 

@@ -20,6 +20,7 @@ mod restore;
 mod tokens;
 mod truncate;
 mod whole;
+mod wishes;
 
 #[cfg(test)]
 mod tests;
@@ -28,7 +29,7 @@ use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
     id::{ClusterId, MetaIndex},
-    map::ClusterMap,
+    map::{ClusterMap, Wish},
 };
 
 use self::{replace::Newcomer, tokens::Wanted};
@@ -40,8 +41,16 @@ pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outc
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
     whole::forget_gone(map);
     moves::forget_impossible(map);
+    wishes::forget_impossible(map);
     map.index = MetaIndex(index);
     outcome
+}
+
+/// The map as it would be with a wish, for dry runs.
+pub(crate) fn with_wish(map: &ClusterMap, wish: Wish) -> Result<ClusterMap, (Code, String)> {
+    let mut map = map.clone();
+    wishes::wish(&mut map, wish).map_err(|Refusal { code, detail }| (code, detail))?;
+    Ok(map)
 }
 
 fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome, Refusal> {
@@ -111,6 +120,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::BeginMoves { moves } => Ok(moves::begin(map, *at_ns, moves)),
         Change::CountMoves { shards } => Ok(moves::count(map, *at_ns, shards)),
         Change::CancelMoves { shards } => Ok(moves::cancel(map, *at_ns, shards)),
+        Change::Wish { wish } => wishes::wish(map, *wish),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {

@@ -12,7 +12,7 @@ use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
     id::NodeId,
-    message::{Failure, Join, Joined, Propose, Proposed, Repair},
+    message::{Failure, Join, Joined, MakeWish, Propose, Proposed, Repair},
     point::key::check_new_field,
     restore::RestoreStep,
 };
@@ -55,6 +55,9 @@ impl Core {
             let outcome = Outcome::Refused { code, detail };
             return Ok((Proposed { index: news.index, outcome }, news.joined()));
         }
+        if !request.forwarded {
+            self.keep_copies_before(&change).await?;
+        }
         let (mut proposed, forwarded) = self.cx.submit(request, change, deadline).await?;
         let is_limited =
             !asker.identity.permits(Role::Admin) && !self.cx.meta.map().grants.is_empty();
@@ -91,7 +94,12 @@ impl Core {
     }
 
     /// Adds the node with this name to the map; the leader makes it a member afterwards.
-    pub(crate) async fn join(&self, name: String, request: Join) -> Result<Joined, Failure> {
+    pub(crate) async fn join(
+        &self,
+        name: String,
+        minor: u16,
+        request: Join,
+    ) -> Result<Joined, Failure> {
         let deadline = deadline(request.deadline_ms);
         self.membership.joiners.asks(request.forwarded_for.as_ref().unwrap_or(&name));
         let asker = request.forwarded_for.clone().unwrap_or(name.clone());
@@ -111,6 +119,10 @@ impl Core {
             }
             None => Change::AddNode { name: asker, addr, zone, instance },
         };
+        // A node of an earlier version could not apply the record.
+        if request.forwarded_for.is_none() && minor >= MakeWish::MINOR {
+            self.keep_copies_before(&change).await?;
+        }
         match self.cx.meta.propose(change, deadline).await {
             Ok(Proposed { index, outcome: Outcome::Node(node) }) => {
                 Ok(Joined { cluster: self.cx.cluster, node, index })

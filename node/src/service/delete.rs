@@ -72,7 +72,7 @@ impl Core {
         request: &DeletionRequest,
         deadline: Instant,
     ) -> Result<Version, Failure> {
-        self.check_all_can_delete(map)?;
+        self.check_all_speak(map, Delete::MINOR)?;
         // A spool may hold batches of any version up to now, which no node has seen.
         let now = Version(self.cx.clocks.now());
         let deadline = deadline.min(Instant::now() + ANSWER);
@@ -86,9 +86,10 @@ impl Core {
         Ok(answers.into_iter().map(|(Ok(version) | Err(version))| version).fold(now, Version::max))
     }
 
-    fn check_all_can_delete(&self, map: &ClusterMap) -> Result<(), Failure> {
+    /// Refuses a request while a member that is up runs a version that does not know it.
+    pub(super) fn check_all_speak(&self, map: &ClusterMap, minor: u16) -> Result<(), Failure> {
         let is_earlier =
-            |node| self.cx.connection(node).is_some_and(|it| it.welcome().minor < Delete::MINOR);
+            |node| self.cx.connection(node).is_some_and(|it| it.welcome().minor < minor);
         let earlier = map.active_nodes().filter(|node| is_earlier(node.id));
         let nodes = earlier.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
         if nodes.is_empty() {
@@ -185,12 +186,12 @@ impl Core {
         Ok((DropList {}, self.encoded(&names.collect::<Vec<_>>())?))
     }
 
-    async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
+    pub(super) async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
         let snapshot = self.cx.snapshot_for(index).await;
         Ok(Arc::clone(&snapshot.map_err(|code| self.cx.failure(code, ""))?.map))
     }
 
-    fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
+    pub(super) fn encoded(&self, list: &impl Serialize) -> Result<Bytes, Failure> {
         let list = postcard::to_allocvec(list).map(Bytes::from);
         list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))
     }

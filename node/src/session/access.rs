@@ -142,6 +142,8 @@ pub const CHANGES: &[Rule] = &[
     change(35, "Restore", ADMIN, Grant::None),
     change(36, "CountMoves", Who::Nodes, Grant::None),
     change(37, "CancelMoves", ADMIN, Grant::None),
+    // Admins ask with the op `MakeWish`, which refuses what can never be fulfilled.
+    change(38, "Wish", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -8,7 +8,7 @@ use crate::{
     anti_entropy, drain, leaving,
     members::{adopt, catch_up, cluster_file, contact, disowned, duplicates, new_id, succession},
     repair,
-    service::{Core, health::notices},
+    service::{Core, health::notices, moves},
     tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
 };
 
@@ -42,7 +42,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(truncate::answer(Arc::clone(cx), Arc::clone(replicas), Arc::clone(handoff)));
     cx.spawn(truncate::reopen(Arc::clone(cx)));
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
-    cx.spawn(repair::add_owners::run(Arc::clone(repairs)));
+    cx.spawn(moves::lead::run(Arc::clone(core)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
     shards.start();
 }

@@ -14,7 +14,7 @@ use quorate_protocol::{
     placement,
 };
 
-use super::{Refusal, check_name, refuse, take_id};
+use super::{Refusal, check_name, refuse, take_id, wishes};
 
 /// Name of a policy whose spec has none.
 const DEFAULT_POLICY: &str = "default";
@@ -75,9 +75,8 @@ pub(super) fn alter(
     name: &str,
     change: &PolicyChange,
 ) -> Result<Outcome, Refusal> {
-    let database = find(map, database)?;
-    let id = policy(database, name)?.id;
-    let policy = database.policy_mut(id).ok_or_else(no_policy)?;
+    let policy = policy(find(map, database)?, name)?;
+    let (id, replication) = (policy.id, policy.replication);
     let duration = change.duration.unwrap_or(policy.duration);
     let fits = duration == 0 || policy.group_duration <= duration;
     let kept = if fits { policy.group_duration } else { 0 };
@@ -87,6 +86,10 @@ pub(super) fn alter(
         group_duration: change.group_duration.unwrap_or(kept),
         replication: change.replication.unwrap_or(policy.replication),
     })?;
+    if spec.replication != replication {
+        wishes::pin_copies(map, id);
+    }
+    let policy = map.policy_mut(id).ok_or_else(no_policy)?;
     policy.duration = spec.duration;
     policy.group_duration = spec.group_duration;
     policy.replication = spec.replication;

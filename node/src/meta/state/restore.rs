@@ -18,7 +18,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    Refusal, check_name, deletions, fields, groups, nodes, policies, refuse, take_id, whole,
+    Refusal, check_name, deletions, fields, groups, nodes, policies, refuse, take_id, whole, wishes,
 };
 
 /// A restore leaves at least half of all field ids to the cluster.
@@ -100,6 +100,8 @@ fn begin(
     if next_field.0 > MAX_NEXT_FIELD {
         return Err(refuse(Code::LimitExceeded, "the ids of the fields are too high"));
     }
+    // From now on the leader gives shards the copies that they lack, as the restored ones will.
+    wishes::keep_copies(map);
     map.next.field = map.next.field.max(next_field.0);
     let id = DatabaseId(take_id!(map.next.database)?);
     map.databases.push(Arc::new(Database {
@@ -202,7 +204,7 @@ fn lost_shards(map: &ClusterMap, wanted: &RestoredGroup) -> Vec<ShardId> {
     group.into_iter().flat_map(|group| &group.shards).filter(is_lost).map(|it| it.id).collect()
 }
 
-/// The leader adds owners only to shards whose first epoch is over; see [`ClusterMap::wants_owner`].
+/// The leader moves a shard of a restore only after its first epoch is over.
 fn mark_loaded(map: &mut ClusterMap, shards: &[ShardId]) {
     let asked: BTreeSet<ShardId> = shards.iter().copied().collect();
     let is_due = |place: &ShardPlace<'_>| {

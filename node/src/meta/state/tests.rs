@@ -10,6 +10,7 @@ mod restore;
 mod seen;
 mod tokens;
 mod truncate;
+mod wishes;
 
 use std::sync::Arc;
 

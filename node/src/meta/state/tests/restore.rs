@@ -9,6 +9,7 @@ use quorate_protocol::{
 };
 
 use super::*;
+use crate::planner::{Loads, Plan};
 
 const WORKING: &str = "copy@restoring-0000000000000009";
 
@@ -132,7 +133,7 @@ fn groups_neither_expire_nor_get_copies_before_their_time() {
     assert_eq!(cluster.refused(more), Code::NotReady);
     cluster.at_ns = 9 * DAY;
     cluster.apply(Change::ExpireGroups { grace_ns: 0 });
-    let wanting = |map: &ClusterMap| map.shards().filter(|place| map.wants_owner(place)).count();
+    let wanting = |map: &ClusterMap| Plan::new(map, &Loads::new()).report().count;
     let mut shards: Vec<ShardId> = cluster.map.shards().map(|place| place.shard.id).collect();
     assert_eq!((shards.len(), wanting(&cluster.map)), (10_000, 0));
     let last = shards.split_off(9_999);

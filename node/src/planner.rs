@@ -1,0 +1,115 @@
+//! Decides which shards move where: lost copies first, then drains, then surplus copies, then balance.
+//!
+//! Invariants: a plan is a pure function of the map and of what the members have reported. No plan is stored. The leader
+//! plans again whenever a move ends, and begins only the first few moves ([`admit`]), so a new leader needs no handover.
+//! Dry runs and reports show the same plan ([`report`]).
+
+pub(crate) mod admit;
+mod balance;
+mod copies;
+mod layout;
+mod report;
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    map::{ClusterMap, MoveReason, ShardPlace},
+    message::{Load, NodeForecast},
+    restore::{Unfinished, is_loaded},
+};
+
+use self::layout::{Host, Layout};
+
+/// The reports of the members that have answered.
+pub type Loads = BTreeMap<NodeId, Load>;
+
+/// A move of a plan.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Planned<'m> {
+    place: ShardPlace<'m>,
+    from: Option<NodeId>,
+    to: Option<NodeId>,
+    reason: MoveReason,
+    bytes: u64,
+    /// The part of `bytes` that the new owner has already.
+    copied_bytes: u64,
+}
+
+/// Why a shard cannot get the owners that it should have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    /// Every other node that takes shards has a copy of a shard of this drained node.
+    TooFewNodes(NodeId),
+    /// No node has room for a shard of this drained node, at least not in a zone that keeps the copies apart.
+    NoRoomForDrain(NodeId),
+    /// No node has room for a missing copy.
+    NoRoomForCopy,
+}
+
+/// All moves that it takes to fulfil the wishes of a map.
+#[derive(Debug)]
+pub struct Plan<'m> {
+    map: &'m ClusterMap,
+    loads: &'m Loads,
+    running: Vec<Planned<'m>>,
+    /// The moves that have not begun, the most urgent first. A shard may have several, which run in this order.
+    planned: Vec<Planned<'m>>,
+    /// The shards that each obstacle holds up.
+    obstacles: BTreeMap<Obstacle, Vec<ShardId>>,
+    nodes: Vec<NodeForecast>,
+}
+
+impl<'m> Plan<'m> {
+    /// Plans all moves. The time is about linear in the number of shards times the number of nodes.
+    #[must_use]
+    pub fn new(map: &'m ClusterMap, loads: &'m Loads) -> Self {
+        let mut layout = Layout::new(map, loads);
+        let obstacles = copies::plan(map, &mut layout);
+        // A silent member may have the only copy whose size matters, and its free space is unknown.
+        if map.wishes.rebalance && layout.hosts.iter().all(|host| !host.is_silent) {
+            balance::rebalance(&mut layout);
+        }
+        let nodes = layout.hosts.iter().map(Host::forecast).collect();
+        Self { map, loads, running: layout.running, planned: layout.planned, obstacles, nodes }
+    }
+
+    /// Whether a rebalance was asked for and has nothing more to do.
+    pub(crate) fn has_balanced(&self) -> bool {
+        let is_idle = self.running.is_empty() && self.planned.is_empty();
+        self.map.wishes.rebalance && is_idle && self.silent_members().next().is_none()
+    }
+
+    fn silent_members(&self) -> impl Iterator<Item = NodeId> {
+        self.map.active_nodes().map(|node| node.id).filter(|node| !self.loads.contains_key(node))
+    }
+}
+
+/// Whether the leader has anything to plan or to watch. Unlike a plan, this needs no reports.
+pub(crate) fn is_due(map: &ClusterMap) -> bool {
+    let wishes = &map.wishes;
+    let takers = map.active_nodes().filter(|node| !map.is_draining(node.id)).count();
+    let is_unsettled = |place: ShardPlace<'_>| {
+        let owners = &place.shard.owners;
+        let is_wrong = |wanted: usize| !(wanted.min(takers)..=wanted).contains(&owners.len());
+        wanted(map, &place).is_some_and(is_wrong) || owners.iter().any(|it| map.is_draining(*it))
+    };
+    wishes.rebalance
+        || !map.moves.is_empty()
+        || wishes.draining.iter().any(|draining| draining.leave)
+        || (wishes.copies.is_some() && map.shards().any(is_unsettled))
+}
+
+/// The number of owners that a shard should have. Returns `None` if its owners must stay as they are: before the first
+/// wish, and while a restore uploads the shard.
+fn wanted(map: &ClusterMap, place: &ShardPlace<'_>) -> Option<usize> {
+    let copies = map.copies_wanted(place.policy, place.group.id)?;
+    (!is_uploading(place)).then_some(copies as usize)
+}
+
+fn is_uploading(place: &ShardPlace<'_>) -> bool {
+    !is_loaded(place.shard) && Unfinished::of(place.database).is_some()
+}

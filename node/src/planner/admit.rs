@@ -1,0 +1,143 @@
+//! Chooses the moves of a plan that begin now, and those that are cancelled.
+//!
+//! Invariants: a node takes part in only a few moves at a time. Less urgent moves never use up the turns of more urgent
+//! ones, and neither do moves that wait for something. A move begins only if the nodes that it needs have answered.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    map::{ClusterMap, Move, MoveReason, MoveStep, NewMove},
+    message::MoveProgress,
+    restore::Unfinished,
+};
+
+use super::{Plan, Planned};
+
+/// The moves that a node takes part in at a time.
+const MOVES: u64 = 2;
+/// A shard of this size or more takes a full turn. Smaller ones take a share, so that they do not wait for the leader.
+const FULL_TURN_BYTES: u64 = 64 << 20;
+/// The least share of a turn, as a size.
+const LEAST_TURN_BYTES: u64 = FULL_TURN_BYTES / 4;
+
+/// The turns that each node has given out, as sizes by reason.
+#[derive(Default)]
+struct Turns(BTreeMap<(NodeId, MoveReason), u64>);
+
+impl Turns {
+    fn take(&mut self, planned: &Planned<'_>) {
+        for node in planned.from.into_iter().chain(planned.to) {
+            *self.0.entry((node, planned.reason)).or_default() +=
+                planned.bytes.clamp(LEAST_TURN_BYTES, FULL_TURN_BYTES);
+        }
+    }
+
+    fn is_free(&self, planned: &Planned<'_>) -> bool {
+        planned.from.into_iter().chain(planned.to).all(|node| {
+            let as_urgent = self.0.range((node, MoveReason::LostCopy)..=(node, planned.reason));
+            as_urgent.map(|(_, bytes)| bytes).sum::<u64>() < MOVES * FULL_TURN_BYTES
+        })
+    }
+}
+
+impl Plan<'_> {
+    /// The moves that may begin now. The caller must fence the owners of those that count at once.
+    pub(crate) fn next_moves(&self) -> Vec<NewMove> {
+        let (mut turns, progress) = (Turns::default(), self.progress());
+        let advancing = self.running.iter().filter(|it| self.hold_up(it, &progress).is_none());
+        advancing.for_each(|running| turns.take(running));
+        let mut moving: BTreeSet<ShardId> = self.map.moves.iter().map(|it| it.shard).collect();
+        let mut next = Vec::new();
+        for planned in &self.planned {
+            let Planned { place, from, to, reason, .. } = *planned;
+            let counts_at_once = self.counts_at_once(planned);
+            if moving.insert(place.shard.id)
+                && (counts_at_once || turns.is_free(planned))
+                && self.delay(planned).is_none()
+            {
+                turns.take(planned);
+                let (shard, epoch) = (place.shard.id, place.shard.epoch);
+                next.push(NewMove { shard, epoch, from, to, reason, counts_at_once });
+            }
+        }
+        next
+    }
+
+    /// A shard that has just lost an owner gets the next one at once, so that new writes have all their copies. So does a
+    /// shard that is being restored, which nobody reads yet.
+    fn counts_at_once(&self, planned: &Planned<'_>) -> bool {
+        let place = planned.place;
+        let has_lost = self.map.not_whole_of(place.shard.id).is_some_and(|known| known.gone > 0);
+        planned.reason == MoveReason::LostCopy
+            && (has_lost || Unfinished::of(place.database).is_some())
+    }
+
+    /// What keeps a move from beginning, apart from its turn.
+    pub(super) fn delay(&self, planned: &Planned<'_>) -> Option<String> {
+        let known = self.map.not_whole_of(planned.place.shard.id);
+        let is_lost = planned.reason == MoveReason::LostCopy;
+        let must_heal = known.is_some_and(|known| !is_lost || !known.lacking.is_empty());
+        let healing =
+            must_heal.then(|| "the owners of the shard are still being compared".to_owned());
+        self.absentee(planned).or(healing)
+    }
+
+    /// What keeps a move that has begun from advancing.
+    pub(super) fn hold_up(&self, running: &Planned<'_>, progress: &Progress<'_>) -> Option<String> {
+        let reported = || progress.get(&running.place.shard.id)?.waits_for.clone();
+        self.absentee(running).or_else(reported)
+    }
+
+    /// Names a silent node that a move needs. Only a missing copy is made while an owner is silent, because a further
+    /// owner raises the quorum, and the shard could then take no writes.
+    fn absentee(&self, planned: &Planned<'_>) -> Option<String> {
+        let (shard, is_silent) =
+            (planned.place.shard, |node: &NodeId| !self.loads.contains_key(node));
+        let heard: Vec<NodeId> = shard.owners.iter().copied().filter(|it| !is_silent(it)).collect();
+        let are_enough =
+            planned.reason == MoveReason::LostCopy && self.map.is_enough(shard, &heard);
+        let owners = shard.owners.iter().copied().filter(|_| !are_enough);
+        let silent = planned.to.into_iter().chain(planned.from).chain(owners).find(is_silent)?;
+        Some(format!("node {} does not answer", self.map.name_of(silent)))
+    }
+
+    pub(super) fn progress(&self) -> Progress<'_> {
+        self.loads.values().flat_map(|load| &load.moves).map(|it| (it.shard, it)).collect()
+    }
+
+    /// The moves whose new owner counts, but which cannot advance. Meanwhile their writes need one more owner than
+    /// usual. A missing copy is among them only if its new owner is silent, since another node could do better.
+    pub(crate) fn stuck_moves(&self) -> Vec<ShardId> {
+        let progress = self.progress();
+        let is_stuck = |running: &&Planned<'_>| match running.reason {
+            MoveReason::LostCopy => running.to.is_some_and(|to| !self.loads.contains_key(&to)),
+            _ => self.hold_up(running, &progress).is_some(),
+        };
+        let stuck = self.running.iter().filter(is_stuck).map(|running| running.place.shard.id);
+        stuck.filter(|shard| self.map.move_at(*shard, MoveStep::Counting).is_some()).collect()
+    }
+}
+
+/// The progress of each move that a member has reported.
+pub(super) type Progress<'l> = BTreeMap<ShardId, &'l MoveProgress>;
+
+/// The moves that no wish asks for any more. Those whose new owner counts already have done the copying, so they go on.
+pub(crate) fn unwanted_moves(map: &ClusterMap) -> Vec<ShardId> {
+    let is_unwanted = |running: &Move| {
+        let is_withdrawn = match running.reason {
+            MoveReason::Drain => running.from.is_none_or(|from| !map.is_draining(from)),
+            MoveReason::Balance | MoveReason::Room => !map.wishes.rebalance,
+            MoveReason::LostCopy | MoveReason::Surplus | MoveReason::Cancelled => false,
+        };
+        is_withdrawn || running.to.is_some_and(|to| map.is_draining(to))
+    };
+    let filling = map.moves.iter().filter(|running| running.step == MoveStep::Filling);
+    filling.filter(|running| is_unwanted(running)).map(|running| running.shard).collect()
+}
+
+/// The drained nodes that are to leave, and that no shard needs any more.
+pub(crate) fn emptied_nodes(map: &ClusterMap) -> impl Iterator<Item = NodeId> {
+    let leaving = map.wishes.draining.iter().filter(|it| it.leave).map(|it| it.node);
+    leaving.filter(|node| !map.shards().any(|place| map.holds(place.shard, *node)))
+}

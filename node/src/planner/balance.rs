@@ -1,0 +1,133 @@
+//! Plans a rebalance: first over the zones, then by bytes, and last away from disks that are nearly full.
+//!
+//! Invariants: no move puts more copies of a shard into one zone. A move for bytes goes from a fuller node to an emptier
+//! one and narrows the gap between them, so a rebalance ends. The work is linear in the shards for each pair of nodes.
+
+use std::cmp::Reverse;
+
+use quorate_protocol::map::MoveReason;
+
+use super::layout::Layout;
+
+/// Two nodes count as even if they differ by at most the mean divided by this. That is half of the promised 10 %, since
+/// the copies of a shard differ in size.
+const TOLERANCE: u64 = 20;
+
+pub(super) fn rebalance(layout: &mut Layout<'_>) {
+    spread_over_zones(layout);
+    let mut balance = Balance::new(layout);
+    // Moves that cross the mean are partly wasted, so they come only after all others.
+    balance.pass(Balance::up_to_mean);
+    balance.pass(Balance::narrowing);
+    balance.pass(Balance::for_room);
+}
+
+fn spread_over_zones(layout: &mut Layout<'_>) {
+    for piece in 0..layout.pieces.len() {
+        while let Some((from, to)) = better_zone(layout, piece) {
+            layout.plan(piece, Some(from), Some(to), MoveReason::Balance);
+        }
+    }
+}
+
+/// An owner that shares its zone with other owners, and a node in a zone that has fewer.
+fn better_zone(layout: &Layout<'_>, piece: usize) -> Option<(usize, usize)> {
+    let crowding = |owner: &usize| layout.in_zone(piece, *owner, Some(*owner));
+    let crowded = layout.pieces[piece].owners.iter().copied().filter(|owner| crowding(owner) > 0);
+    let from = crowded.max_by_key(|owner| (crowding(owner), layout.hosts[*owner].bytes))?;
+    let (limit, in_zone) =
+        (crowding(&from), |host: &usize| layout.in_zone(piece, *host, Some(from)));
+    let better = layout.candidates(piece).filter(|to| in_zone(to) < limit);
+    let roomy = better.filter(|to| layout.has_room(*to, piece));
+    Some((from, roomy.min_by_key(|to| (in_zone(to), layout.hosts[*to].bytes))?))
+}
+
+/// The size of the largest shard that may move from one node to another, and why it would move.
+type Limit = (u64, MoveReason);
+
+struct Balance<'l, 'm> {
+    layout: &'l mut Layout<'m>,
+    /// The nodes that are not being drained.
+    hosts: Vec<usize>,
+    /// For each node, the shards that it owned at the start with their sizes, largest first.
+    owned: Vec<Vec<(u64, usize)>>,
+    mean: u64,
+}
+
+impl<'l, 'm> Balance<'l, 'm> {
+    fn new(layout: &'l mut Layout<'m>) -> Self {
+        let all = 0..layout.hosts.len();
+        let hosts: Vec<usize> = all.filter(|host| !layout.hosts[*host].is_draining).collect();
+        let mut owned = vec![Vec::new(); layout.hosts.len()];
+        for (at, piece) in layout.pieces.iter().enumerate().filter(|(_, piece)| piece.bytes > 0) {
+            piece.owners.iter().for_each(|owner| owned[*owner].push((piece.bytes, at)));
+        }
+        owned.iter_mut().for_each(|list| list.sort_unstable_by_key(|entry| Reverse(*entry)));
+        let total: u64 = hosts.iter().map(|host| layout.hosts[*host].bytes).sum();
+        let mean = total.checked_div(hosts.len() as u64).unwrap_or(0);
+        Self { layout, hosts, owned, mean }
+    }
+
+    /// Visits all pairs of nodes, the fullest and the emptiest first, and moves the shards that `limit` allows.
+    fn pass(&mut self, limit: fn(&Self, usize, usize) -> Limit) {
+        let mut order = self.hosts.clone();
+        order.sort_by_key(|host| self.layout.hosts[*host].bytes);
+        for &from in order.iter().rev() {
+            for &to in order.iter().filter(|to| **to != from) {
+                self.give(from, to, limit);
+            }
+        }
+    }
+
+    fn give(&mut self, from: usize, to: usize, limit: fn(&Self, usize, usize) -> Limit) {
+        let mut next = 0;
+        loop {
+            let (most, reason) = limit(self, from, to);
+            let rest = &self.owned[from][next..];
+            let too_large = rest.partition_point(|(bytes, _)| *bytes > most);
+            let may_move = |(_, piece): &(u64, usize)| self.may_move(*piece, from, to);
+            let Some(skipped) = rest[too_large..].iter().position(may_move) else { return };
+            let (_, piece) = rest[too_large + skipped];
+            next += too_large + skipped + 1;
+            self.layout.plan(piece, Some(from), Some(to), reason);
+        }
+    }
+
+    fn may_move(&self, piece: usize, from: usize, to: usize) -> bool {
+        let owners = &self.layout.pieces[piece].owners;
+        let in_zone = |host| self.layout.in_zone(piece, host, Some(from));
+        owners.contains(&from) && !owners.contains(&to) && in_zone(to) <= in_zone(from)
+    }
+
+    /// By how much `from` is fuller than `to`, or 0 if they count as even.
+    fn gap(&self, from: usize, to: usize) -> u64 {
+        let gap = self.layout.hosts[from].bytes.saturating_sub(self.layout.hosts[to].bytes);
+        if gap > self.mean / TOLERANCE { gap } else { 0 }
+    }
+
+    /// What a node may take for balance. It keeps twice its reserve, or it would soon give the shards away again.
+    fn spare(&self, host: usize) -> u64 {
+        let host = &self.layout.hosts[host];
+        host.room.saturating_sub(host.reserved_bytes).saturating_sub(1)
+    }
+
+    fn up_to_mean(&self, from: usize, to: usize) -> Limit {
+        let above = self.layout.hosts[from].bytes.saturating_sub(self.mean);
+        let below = self.mean.saturating_sub(self.layout.hosts[to].bytes);
+        (above.min(below).min(self.gap(from, to)).min(self.spare(to)), MoveReason::Balance)
+    }
+
+    /// Once the nodes differ by no more than one shard, a move must not reverse their order.
+    fn narrowing(&self, from: usize, to: usize) -> Limit {
+        let largest = self.owned[from].first().map_or(0, |(bytes, _)| *bytes);
+        let gap = self.gap(from, to);
+        let most = if gap > largest { largest } else { gap / 2 };
+        (most.min(self.spare(to)), MoveReason::Balance)
+    }
+
+    fn for_room(&self, from: usize, to: usize) -> Limit {
+        let host = &self.layout.hosts[from];
+        let is_full = host.free_bytes_after().is_some_and(|free| free < host.reserved_bytes);
+        (if is_full { self.spare(to) } else { 0 }, MoveReason::Room)
+    }
+}

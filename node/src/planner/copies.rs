@@ -1,0 +1,91 @@
+//! Plans the moves that give each shard its number of copies, on nodes that are not being drained.
+//!
+//! Invariants: a drain never lowers the number of a shard's copies below what its group wants, and never chooses a worse
+//! zone for lack of room. A missing copy goes to any node with room, because a copy in the wrong zone is better than none.
+
+use std::{cmp::Reverse, collections::BTreeMap};
+
+use quorate_protocol::{
+    id::ShardId,
+    map::{ClusterMap, MoveReason},
+};
+
+use super::{Obstacle, layout::Layout, wanted};
+
+/// Returns the shards that each obstacle holds up.
+pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstacle, Vec<ShardId>> {
+    let mut due: Vec<(usize, usize)> = Vec::new();
+    for (at, piece) in layout.pieces.iter().enumerate() {
+        let is_drained = piece.owners.iter().any(|owner| layout.hosts[*owner].is_draining);
+        let wanted = wanted(map, &piece.place);
+        due.extend(wanted.filter(|it| is_drained || *it != piece.owners.len()).map(|it| (at, it)));
+    }
+    // The shards with the fewest copies are in most danger, and the newest are written and read most.
+    due.sort_by_key(|(at, _)| {
+        let piece = &layout.pieces[*at];
+        (piece.owners.len(), Reverse(piece.place.group.start))
+    });
+    let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
+    for step in [make_up, drain, trim] {
+        for &(piece, wanted) in &due {
+            if let Err(obstacle) = step(layout, piece, wanted) {
+                obstacles.entry(obstacle).or_default().push(layout.pieces[piece].place.shard.id);
+            }
+        }
+    }
+    obstacles
+}
+
+/// Adds copies, as far as there are nodes for them.
+fn make_up(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
+    while layout.pieces[piece].owners.len() < wanted && layout.candidates(piece).next().is_some() {
+        let in_group = layout.in_group(piece);
+        let rank = |to: &usize| {
+            let host = &layout.hosts[*to];
+            (host.is_silent, layout.in_zone(piece, *to, None), in_group[*to], host.bytes)
+        };
+        let roomy = layout.candidates(piece).filter(|to| layout.has_room(*to, piece));
+        let to = roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForCopy)?;
+        layout.plan(piece, None, Some(to), MoveReason::LostCopy);
+    }
+    Ok(())
+}
+
+/// Replaces the owners that are being drained.
+fn drain(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
+    let drained = |layout: &Layout<'_>| {
+        layout.pieces[piece].owners.iter().copied().find(|owner| layout.hosts[*owner].is_draining)
+    };
+    while let Some(from) = drained(layout) {
+        let is_needed = layout.pieces[piece].owners.len() <= wanted;
+        let to = is_needed.then(|| successor(layout, piece, from)).transpose()?;
+        layout.plan(piece, Some(from), to, MoveReason::Drain);
+    }
+    Ok(())
+}
+
+/// The node that takes the place of a drained owner.
+fn successor(layout: &Layout<'_>, piece: usize, from: usize) -> Result<usize, Obstacle> {
+    let node = layout.hosts[from].node.id;
+    let in_zone = |host: usize| layout.in_zone(piece, host, Some(from));
+    let best = layout.candidates(piece).map(in_zone).min().ok_or(Obstacle::TooFewNodes(node))?;
+    let (worst, in_group) = (best.max(in_zone(from)), layout.in_group(piece));
+    let rank = |to: &usize| {
+        let host = &layout.hosts[*to];
+        (in_zone(*to), host.is_silent, in_group[*to], host.bytes)
+    };
+    let fit = layout.candidates(piece).filter(|to| in_zone(*to) <= worst);
+    let roomy = fit.filter(|to| layout.has_room(*to, piece));
+    roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForDrain(node))
+}
+
+/// Removes the copies that an operator no longer wants: first in crowded zones, then on the fullest nodes.
+#[allow(clippy::unnecessary_wraps, reason = "all steps have one type")]
+fn trim(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
+    for _ in wanted..layout.pieces[piece].owners.len() {
+        let rank = |from: &usize| (layout.in_zone(piece, *from, None), layout.hosts[*from].bytes);
+        let from = layout.pieces[piece].owners.iter().copied().max_by_key(rank);
+        layout.plan(piece, from, None, MoveReason::Surplus);
+    }
+    Ok(())
+}

@@ -1,0 +1,123 @@
+//! The leader's part in moves: it begins them, cancels them, and ends the wishes that are fulfilled.
+//!
+//! Invariants: the leader remembers only since when a move is stuck, so a new leader continues from the map. A new owner
+//! counts at once only after so many of the present owners have answered a fence that no majority of an earlier epoch is
+//! left. Otherwise a node that has left and an owner with an old map could answer a read at quorum, and miss a write that
+//! only the other owner and the new one have.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_protocol::{
+    change::Change,
+    id::{NodeId, ShardId},
+    map::{ClusterMap, NewMove, Wish},
+    message::{Failure, RaftRole},
+};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::ANSWER;
+use crate::{
+    planner::{self, Plan, admit},
+    repair::whole::{fence, propose},
+    service::Core,
+};
+
+/// How long the leader waits for a move to advance before it plans again anyway.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// The pause after a plan for each shard of the map, so that planning takes a small share of the leader's time.
+const PAUSE_PER_SHARD: Duration = Duration::from_micros(30);
+/// How long a move may be stuck while its new owner counts.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The number of moves in one command.
+const MOVES: usize = 1_000;
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(core: Arc<Core>) {
+    let mut maps = core.cx.routing.changes();
+    let mut stuck_since = BTreeMap::new();
+    loop {
+        maps.borrow_and_update();
+        let map = Arc::clone(&core.cx.routing.current().map);
+        let is_due = planner::is_due(&map);
+        if !is_due || core.cx.meta.role() != RaftRole::Leader {
+            stuck_since.clear();
+        } else if let Err(failure) = lead(&core, &map, &mut stuck_since).await {
+            tracing::debug!(why = failure.detail, "the moves were not brought up to date");
+        }
+        if is_due {
+            sleep(PAUSE_PER_SHARD * u32::try_from(map.shards().count()).unwrap_or(u32::MAX)).await;
+            // A command without effect changes the index too, so not every new map is a reason to plan again.
+            let has_news = |_: &_| differs(&map, &core.cx.routing.current().map);
+            let _ = timeout(RETRY_PAUSE, maps.wait_for(has_news)).await;
+        } else if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
+    (&a.wishes, &a.nodes, &a.moves, &a.not_whole) != (&b.wishes, &b.nodes, &b.moves, &b.not_whole)
+}
+
+async fn lead(
+    core: &Core,
+    map: &Arc<ClusterMap>,
+    stuck_since: &mut BTreeMap<ShardId, Instant>,
+) -> Result<(), Failure> {
+    let loads = core.loads(map, Instant::now() + ANSWER).await;
+    let decide = |plan: &Plan<'_>| (plan.next_moves(), plan.stuck_moves(), plan.has_balanced());
+    let (next, stuck, has_balanced) = core.with_plan(Arc::clone(map), loads, decide).await?;
+
+    let since = |shard| (shard, stuck_since.get(&shard).copied().unwrap_or_else(Instant::now));
+    *stuck_since = stuck.into_iter().map(since).collect();
+    let mut cancelled = admit::unwanted_moves(map);
+    stuck_since.retain(|shard, since| {
+        let is_overdue = since.elapsed() >= PATIENCE;
+        cancelled.extend(is_overdue.then_some(*shard));
+        !is_overdue
+    });
+    for shards in cancelled.chunks(MOVES) {
+        propose(&core.cx, Change::CancelMoves { shards: shards.to_vec() }).await?;
+        tracing::info!(
+            moves = shards.len(),
+            "moves that are stuck or no longer wanted are cancelled"
+        );
+    }
+    for moves in after_fence(core, map, next).await.chunks(MOVES) {
+        propose(&core.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
+        tracing::debug!(moves = moves.len(), "shards begin to move");
+    }
+    if has_balanced {
+        propose(&core.cx, Change::Wish { wish: Wish::StopRebalance }).await?;
+        tracing::info!("the rebalance is complete");
+    }
+    let emptied = admit::emptied_nodes(map).next();
+    if let Some(node) = emptied {
+        propose(&core.cx, Change::Leave { node }).await?;
+        tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");
+    }
+    Ok(())
+}
+
+/// Leaves out the moves that would count at once although too few owners have answered a fence.
+async fn after_fence(core: &Core, map: &ClusterMap, mut moves: Vec<NewMove>) -> Vec<NewMove> {
+    if !moves.iter().any(|new| new.counts_at_once) {
+        return moves;
+    }
+    let answers = map.active_nodes().map(|node| async move {
+        let answer = timeout(ANSWER, fence(&core.repairs, node.id, map.index)).await;
+        matches!(answer, Ok(Ok(()))).then_some(node.id)
+    });
+    let fenced: BTreeSet<NodeId> = join_all(answers).await.into_iter().flatten().collect();
+    let safe = map.shards().map(|place| place.shard).filter(|shard| {
+        shard.owners.iter().filter(|owner| fenced.contains(owner)).count() > map.may_lack(shard)
+    });
+    let safe: BTreeSet<ShardId> = safe.map(|shard| shard.id).collect();
+    moves.retain(|new| !new.counts_at_once || safe.contains(&new.shard));
+    moves
+}
