@@ -68,6 +68,7 @@ mod manual;
 mod membership;
 mod meta;
 mod missing;
+mod move_readers;
 mod moving;
 mod mute;
 mod newcomer;

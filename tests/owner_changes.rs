@@ -50,7 +50,7 @@ fn it_is_read_while_owners_are_added() {
 /// A move is an owner that is added, and then one that leaves. If that is the new one, the move was cancelled.
 #[test]
 fn it_is_read_while_shards_move() {
-    hold(Scope::moving, &[3, 3, 2, 1, 1], &[4, 4, 3, 3, 2]);
+    hold(Scope::moving, &[2, 2, 2, 1, 1], &[4, 3, 3, 2, 2]);
 }
 
 #[test]
@@ -94,9 +94,9 @@ const NEEDED: &[(&[Rule], Scope, Violation)] = &[
     (&[Rule::AddAlone], Scope::adding(3, 2), Unseen),
     (&[Rule::AddIsFenced], Scope::moving(3, 2), Unseen),
     (&[Rule::VouchesIfWhole], Scope::moving(3, 2), Unseen),
-    (&[Rule::StandsInOnce], Scope::moving(1, 2), Lacking),
+    (&[Rule::StandsInOnce], Scope::moving(1, 2), Unseen),
     (&[Rule::StandInLeavesMajority], Scope::moving(3, 2), Unseen),
-    (&[Rule::StandsInAlone], Scope::moving(4, 3), Unseen),
+    (&[Rule::StandsInAlone], Scope::moving(3, 3), Unseen),
     (&[Rule::LeaveKeepsQuorum], Scope::new(5, 2), Unseen),
     (&[Rule::LeaveKeepsCopy], Scope::new(3, 2), Lost),
     (&[Rule::ReplacedIsSilent], Scope::new(3, 1), Unseen),

@@ -28,6 +28,8 @@ pub(crate) struct ShardRoute {
     /// While the group is being truncated, times from this one on are refused.
     pub(crate) closing: Option<i64>,
     pub(crate) epoch: Epoch,
+    /// A map of this index or a later one has the present epoch. After a start, that is known only of the first map.
+    pub(crate) epoch_since: MetaIndex,
     pub(crate) owners: Vec<NodeId>,
     /// The number of shards in the group, and this shard's position among them.
     pub(crate) shards: usize,
@@ -57,6 +59,8 @@ impl Snapshot {
             let own = group.shards.iter().filter(|shard| shard.owners.contains(&node));
             let beside: Arc<[ShardId]> = own.map(|shard| shard.id).collect();
             shards.extend(group.shards.iter().enumerate().map(|(index, shard)| {
+                let known = self.shard(shard.id).filter(|known| known.epoch == shard.epoch);
+                let first = if shard.epoch == Epoch(1) { MetaIndex(0) } else { map.index };
                 let place = ShardRoute {
                     database,
                     policy,
@@ -64,6 +68,7 @@ impl Snapshot {
                     end: group.end,
                     closing: group.closing().map(|it| it.at),
                     epoch: shard.epoch,
+                    epoch_since: known.map_or(first, |known| known.epoch_since),
                     owners: shard.owners.clone(),
                     shards: group.shards.len(),
                     index,

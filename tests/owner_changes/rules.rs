@@ -59,7 +59,7 @@ pub(super) enum Rule {
     StandsInOnce,
     /// It stands in only if a majority of the owners agree, so that they have every write afterwards.
     StandInLeavesMajority,
-    /// A former owner stands in for nobody once another owner has left too.
+    /// A node vouches no more once another owner has left.
     StandsInAlone,
 
     /// A node that is replaced serves nobody any more.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
+    map::ClusterMap,
     rows::BlockError,
 };
 use tokio::time::Instant;
@@ -79,7 +80,7 @@ impl<R: Paged> Owners<R> {
         let mut last = OwnerFailure::no_owner();
         loop {
             // The rare steps are boxed, because this future is made for every series.
-            if !self.choose() && !Box::pin(self.recruit()).await {
+            if !self.choose() && !self.follow_move() && !Box::pin(self.recruit()).await {
                 return Err(Error::ReadLevel {
                     shard: self.shard.id,
                     answered: self.sources.len(),
@@ -95,7 +96,9 @@ impl<R: Paged> Owners<R> {
                 }
                 Err(failed) => failed,
             };
-            if why.code != Code::StaleEpoch || !Box::pin(self.renew(why.index)).await {
+            let is_outdated =
+                matches!(why.code, Code::StaleEpoch | Code::NotOwner | Code::ShardGone);
+            if !is_outdated || !Box::pin(self.renew(why.index)).await {
                 self.dismiss(source, &why);
                 last = why.after(&last);
             }
@@ -193,14 +196,27 @@ impl<R: Paged> Owners<R> {
     async fn renew(&mut self, index: MetaIndex) -> bool {
         let core = &self.shard.core;
         let deadline = Instant::now() + core.config.connect_timeout;
-        let Some(map) = core.topology.reach(index, deadline).await else { return false };
+        let map = core.topology.reach(index, deadline).await;
+        map.is_some_and(|map| self.restart(&map))
+    }
+
+    /// Restarts if the shard has an owner that this read does not know. The nodes that it knows may all be gone.
+    fn follow_move(&mut self) -> bool {
+        let map = self.shard.core.topology.map();
+        let mut owners = map.shard(self.shard.id).into_iter().flat_map(|now| &now.shard.owners);
+        owners.any(|owner| !self.shard.owners.contains(owner)) && self.restart(&map)
+    }
+
+    fn restart(&mut self, map: &ClusterMap) -> bool {
         let Some(now) = map.shard(self.shard.id).map(|found| found.shard) else { return false };
-        if self.shard.epoch.is_none() || map.index <= self.shard.index {
+        if self.shard.is_pinned || map.index <= self.shard.index {
             return false;
         }
-        let (index, owners, epoch) = (map.index, now.owners.clone(), Some(now.epoch));
+        let (index, owners) = (map.index, now.owners.clone());
+        let epoch = self.shard.epoch.map(|_| now.epoch);
         let shard = Shard { index, owners, epoch, has_equal_copies: false, ..self.shard.clone() };
         *self = Self::new(shard, self.request.clone(), self.last_key.take());
+        self.choose();
         true
     }
 }

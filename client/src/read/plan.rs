@@ -25,6 +25,8 @@ pub(super) struct Shard {
     pub(super) index: MetaIndex,
     /// The owners, in the order in which they are asked.
     pub(super) owners: Vec<NodeId>,
+    /// Whether the query names the only node that may answer.
+    pub(super) is_pinned: bool,
     pub(super) level: Level,
     /// The epoch in which every answering node must be an owner; `None` accepts any epoch.
     pub(super) epoch: Option<Epoch>,
@@ -62,6 +64,7 @@ pub(super) fn plan(
         id: shard.id,
         index: map.index,
         owners: query.node.map_or_else(|| shard.owners.clone(), |node| vec![node]),
+        is_pinned: query.node.is_some(),
         level,
         // A read from a single owner needs no common epoch.
         epoch: matches!(level, Level::Quorum | Level::All).then_some(shard.epoch),

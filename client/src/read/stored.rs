@@ -43,6 +43,7 @@ impl StoredRows {
             epoch: Some(place.shard.epoch),
             has_ended: false,
             floor: Bytes::new(),
+            is_pinned: false,
             has_equal_copies: false,
         };
         let query = Query { from: times.start, to: times.end, ..Query::all(&*place.database.name) };

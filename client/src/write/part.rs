@@ -480,7 +480,7 @@ impl Collector {
 
 /// Whether a refusal means that the part was routed by an outdated map.
 const fn moves(code: Code) -> bool {
-    matches!(code, Code::OutOfGroup | Code::ShardGone | Code::StaleEpoch)
+    matches!(code, Code::OutOfGroup | Code::ShardGone | Code::StaleEpoch | Code::NotOwner)
 }
 
 /// Whether a refusal is about the request itself, so that no node will ever take it.

@@ -13,8 +13,9 @@ use quorate_protocol::{
         ShardId, Version,
     },
     map::{
-        ClusterMap, Database, DeleteReason, Field, Group, Measurement, NextIds, Node, NodeState,
-        NotWhole, Policy, Shard, Tombstone, Truncation, TruncationState,
+        ClusterMap, Database, DeleteReason, Field, Group, Measurement, Move, MoveReason, MoveStep,
+        NewMove, NextIds, Node, NodeState, NotWhole, Policy, Shard, Tombstone, Truncation,
+        TruncationState,
     },
     restore::RestoreStep,
     schema::FieldType,
@@ -214,6 +215,20 @@ fn changes() -> Vec<(&'static str, Change)> {
             "change-count-moves",
             Change::CountMoves { shards: vec![(ShardId(7), Epoch(2), NodeId(300))] },
         ),
+        (
+            "change-begin-moves",
+            Change::BeginMoves {
+                moves: vec![NewMove {
+                    shard: ShardId(7),
+                    epoch: Epoch(2),
+                    from: Some(NodeId(1)),
+                    to: Some(NodeId(300)),
+                    reason: MoveReason::Drain,
+                    counts_at_once: false,
+                }],
+            },
+        ),
+        ("change-cancel-moves", Change::CancelMoves { shards: vec![ShardId(7), ShardId(300)] }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (
@@ -368,4 +383,14 @@ fn commands_and_snapshots_are_encoded_as_specified() {
 #[test]
 fn a_change_of_a_later_version_is_an_error_not_something_else() {
     assert!(postcard::from_bytes::<Change>(&vector("change", "change-unknown").bytes).is_err());
+}
+
+#[test]
+fn a_snapshot_keeps_the_moves() {
+    let (from, to, reason, step) =
+        (Some(NodeId(1)), None, MoveReason::Surplus, MoveStep::Releasing);
+    let known = Move { shard: ShardId(2), from, to, reason, step, since_ns: 300, vouches: true };
+    let moving = ClusterMap { moves: vec![known.into()], ..map() };
+    let bytes = encode_snapshot(&moving, 3, &[]).unwrap();
+    assert_eq!(decode_snapshot(&bytes).unwrap(), (moving, 3, vec![]));
 }

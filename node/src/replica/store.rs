@@ -60,11 +60,15 @@ impl Replicas {
     ) -> Result<Appended, Refusal> {
         let header = batch.header();
         let part = header.part;
-        let place = self.own(snapshot, header)?;
-        if let Origin::Live { refused, epoch } = origin {
-            if place.epoch != epoch {
-                return Err(Code::StaleEpoch.into());
-            }
+        // The epoch comes first, because released clients turn to the present owners only when they hear of another one.
+        if let Origin::Live { epoch, .. } = origin
+            && snapshot.shard(part.shard).is_some_and(|place| place.epoch != epoch)
+            && !self.cx.has_left(self.cx.node)
+        {
+            return Err(Code::StaleEpoch.into());
+        }
+        self.own(snapshot, header)?;
+        if let Origin::Live { refused, .. } = origin {
             self.in_time(header)?;
             if let Some(code) = refused {
                 return Err(code.into());
@@ -86,9 +90,8 @@ impl Replicas {
             _ => Code::Poisoned.into(),
         })?;
         // This comes after all other checks, because a noted time counts as accepted.
-        self.accepted.accept(part.shard, header.max_time, || {
-            self.own(&self.cx.routing.current(), header).map(drop)
-        })?;
+        self.accepted
+            .accept(part.shard, header.max_time, || self.own(&self.cx.routing.current(), header))?;
         // The version is raised before the record can be folded and released, because it must outlive the record.
         self.saw_version(part.version);
         let appended = match origin {
@@ -139,12 +142,8 @@ impl Replicas {
         Ok(())
     }
 
-    /// Checks that this node owns the batch's shard, and that the batch belongs there. Returns the shard's route.
-    fn own<'s>(
-        &self,
-        snapshot: &'s Snapshot,
-        header: &BatchHeader,
-    ) -> Result<&'s ShardRoute, Refusal> {
+    /// Checks that this node owns the batch's shard, and that the batch belongs there.
+    fn own(&self, snapshot: &Snapshot, header: &BatchHeader) -> Result<(), Refusal> {
         let part = header.part;
         let place = snapshot.shard(part.shard).ok_or_else(|| absent(snapshot, part.meta_index))?;
         if !place.owners.contains(&self.cx.node) {
@@ -153,8 +152,7 @@ impl Replicas {
         if place.database != part.database || place.policy != part.policy {
             return Err(Code::Corrupt.into());
         }
-        fits(place, (header.min_time, header.max_time))?;
-        Ok(place)
+        fits(place, (header.min_time, header.max_time))
     }
 }
 

@@ -37,15 +37,30 @@ type Wanted<'a> = (Option<&'a [u8]>, i64, i64);
 impl Core {
     /// Refuses a read unless this node owns the shard, and its copy is not known to lack points.
     async fn readable(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
+        self.readable_at(shard, index, None).await
+    }
+
+    /// As [`Self::readable`]. A reader at quorum or all names the epoch, and a new owner may answer it before it has everything.
+    async fn readable_at(
+        &self,
+        shard: ShardId,
+        index: MetaIndex,
+        epoch: Option<Epoch>,
+    ) -> Result<(), Failure> {
         if let Some(why) = self.membership.replaced() {
             return Err(self.cx.failure(Code::Io, why));
         }
-        self.cx.owned(shard, index).await?;
+        if let Err(failure) = self.cx.owned(shard, index).await {
+            // Released readers turn to the present owners only when they hear of another epoch.
+            self.in_epoch(shard, epoch.filter(|_| failure.code == Code::NotOwner))?;
+            return Err(failure);
+        }
         self.membership.await_freshness().await;
         let newest = self.cx.routing.current();
-        if newest.map.is_lacking(shard, self.cx.node) {
+        let is_quorum = epoch.is_some() && newest.map.answers_quorums(shard, self.cx.node);
+        if newest.map.is_lacking(shard, self.cx.node) && !is_quorum {
             let detail = format!(
-                "shard {shard}: this node took the place of a lost disk, or lost its files, and does not have everything yet"
+                "shard {shard}: this node is a new owner, took the place of a lost disk, or lost its files, and does not have everything yet"
             );
             return Err(self.cx.failure(Code::Io, detail));
         }
@@ -70,13 +85,25 @@ impl Core {
         epoch: Option<Epoch>,
         minor: u16,
     ) -> Result<(), Failure> {
-        self.readable(shard, index).await?;
+        self.readable_at(shard, index, epoch).await?;
         // A reader at quorum or all names the epoch. Readers of protocol 1.0 name none at any level.
         if epoch.is_some() || minor == 0 {
             self.anti_entropy.counts_for_quorum(shard, (from, to), minor).await?;
             self.has_same_deletions(shard, index, wanted).await?;
         }
+        if minor == 0 {
+            self.has_same_owners(shard, index)?;
+        }
         self.in_epoch(shard, epoch)
+    }
+
+    /// Refuses a reader that names no epoch, if its map may have other owners of the shard.
+    fn has_same_owners(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
+        if self.cx.routing.current().shard(shard).is_some_and(|place| index < place.epoch_since) {
+            let detail = format!("shard {shard} has other owners now; read again");
+            return Err(self.cx.failure(Code::StaleMeta, detail));
+        }
+        Ok(())
     }
 
     /// Refuses a reader whose map is older than a deletion of what it wants, because another owner may answer it without

@@ -7,7 +7,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::{ClusterMap, Shard, find, may_lack};
-use crate::id::{Epoch, NodeId, ShardId};
+use crate::{
+    consistency::Level,
+    id::{Epoch, NodeId, ShardId},
+};
 
 /// How far a move has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -102,6 +105,15 @@ pub struct Move {
     pub vouches: bool,
 }
 
+impl Move {
+    /// The node that has just come or gone, if it vouches.
+    #[must_use]
+    pub fn voucher(&self) -> Option<NodeId> {
+        let node = if self.step == MoveStep::Releasing { self.from } else { self.to };
+        node.filter(|_| self.vouches)
+    }
+}
+
 impl ClusterMap {
     /// The move of a shard, if it has one.
     #[must_use]
@@ -138,18 +150,23 @@ impl ClusterMap {
     /// because the other owners in a quorum then still meet every earlier quorum.
     #[must_use]
     pub fn answers_quorums(&self, shard: ShardId, node: NodeId) -> bool {
-        let added = self.move_at(shard, MoveStep::Counting).filter(|known| known.vouches);
-        !self.is_lacking(shard, node) || added.is_some_and(|known| known.to == Some(node))
+        !self.is_lacking(shard, node) || self.move_of(shard).and_then(Move::voucher) == Some(node)
     }
 
     /// Whether these nodes together have every write to a shard that was acknowledged at quorum, once they have answered a
-    /// fence. A former owner stands in for the writes from before its release.
+    /// fence. A node that vouches stands in for one trusted owner, but only for the epoch in which it is an owner.
     #[must_use]
     pub fn is_enough(&self, shard: &Shard, nodes: &[NodeId]) -> bool {
         let trusted = self.trusted(shard).filter(|owner| nodes.contains(owner)).count();
-        let former = self.move_at(shard.id, MoveStep::Releasing).filter(|known| known.vouches);
-        let stands_in = former.and_then(|known| known.from).is_some_and(|it| nodes.contains(&it));
-        trusted > may_lack(shard.owners.len(), 0)
-            && trusted + usize::from(stands_in) > self.may_lack(shard)
+        let present = shard.owners.iter().filter(|owner| nodes.contains(owner)).count();
+        let stands_in = |node: NodeId| {
+            let others = shard.owners.iter().filter(|owner| **owner != node).count();
+            nodes.contains(&node)
+                && self.trusted(shard).all(|owner| owner != node)
+                && trusted > may_lack(others, 0)
+                && present >= Level::Quorum.required(shard.owners.len())
+        };
+        let voucher = self.move_of(shard.id).and_then(Move::voucher);
+        trusted + usize::from(voucher.is_some_and(stands_in)) > self.may_lack(shard)
     }
 }

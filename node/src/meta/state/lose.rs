@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use quorate_protocol::{
     change::Outcome,
     id::{NodeId, ShardId},
-    map::{ClusterMap, MoveStep, Shard},
+    map::{ClusterMap, Move, Shard},
 };
 
 use super::{Refusal, moves, nodes::active, whole};
@@ -32,8 +32,7 @@ pub(super) fn lose(
         });
     }
     for shard in lost {
-        let counting = map.move_at(shard, MoveStep::Counting).and_then(|known| known.to);
-        if counting.or(map.releasing(shard)) == Some(node) {
+        if map.move_of(shard).and_then(Move::voucher) == Some(node) {
             moves::distrust(map, shard);
         }
     }

@@ -5,6 +5,7 @@ mod deletions;
 mod delta;
 mod grants;
 mod grid;
+mod moves;
 mod replace;
 mod restore;
 mod seen;

@@ -4,8 +4,8 @@ use quorate_protocol::{
     change::Consent,
     deletion::{DeletionRequest, Predicate},
     grant::{Access, GrantScope},
-    id::{GroupId, Version},
-    map::{GroupDifferences, MapDelta, MapUpdate, apply_updates},
+    id::{Epoch, GroupId, ShardId, Version},
+    map::{GroupDifferences, MapDelta, MapUpdate, MoveReason, NewMove, apply_updates},
 };
 
 use super::{
@@ -74,6 +74,14 @@ pub(super) fn commands() -> impl Strategy<Value = Vec<Change>> {
             let request = DeletionRequest { nonce: nonce.into(), database: DatabaseId(database), predicate, drops };
             Change::Delete { request, version: Version(nonce) }
         }),
+        4 => (1..9u64, 1..3u32, prop::option::of(1..5u64), prop::option::of(1..5u64), any::<bool>()).prop_map(
+            |(shard, epoch, from, to, counts_at_once)| {
+                let (shard, epoch, reason) = (ShardId(shard), Epoch(epoch), MoveReason::Balance);
+                let (from, to) = (from.map(NodeId), to.map(NodeId));
+                Change::BeginMoves { moves: vec![NewMove { shard, epoch, from, to, reason, counts_at_once }] }
+            }
+        ),
+        1 => (1..9u64).prop_map(|shard| Change::CancelMoves { shards: vec![ShardId(shard)] }),
         1 => Just(Change::ExpireGroups { grace_ns: 0 }),
         2 => (name(), rule(), -40 * DAY as i64..40 * DAY as i64)
             .prop_map(|(database, name, at)| Change::TruncateGroups { database, name, at }),

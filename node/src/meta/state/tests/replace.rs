@@ -30,12 +30,12 @@ pub(super) fn lose(node: u64, shards: &[u64]) -> Change {
     Change::Lose { node: NodeId(node), shards: shards.iter().copied().map(ShardId).collect() }
 }
 
-fn leave(node: u64) -> Change {
+pub(super) fn leave(node: u64) -> Change {
     Change::Leave { node: NodeId(node) }
 }
 
 /// One shard, which so many nodes own.
-fn owned_by(owners: u64) -> Cluster {
+pub(super) fn owned_by(owners: u64) -> Cluster {
     let mut cluster = Cluster { map: ClusterMap::default(), index: 0, at_ns: 0 };
     cluster.apply(Change::Bootstrap { cluster: ClusterId(7), name: "test".to_owned() });
     for id in 1..=owners {
@@ -49,23 +49,23 @@ fn owned_by(owners: u64) -> Cluster {
 }
 
 impl Cluster {
-    fn shard(&self) -> Shard {
+    pub(super) fn shard(&self) -> Shard {
         self.map.shards().next().unwrap().shard.clone()
     }
 
-    fn owners(&self) -> Vec<u64> {
+    pub(super) fn owners(&self) -> Vec<u64> {
         let mut owners: Vec<u64> = self.shard().owners.iter().map(|owner| owner.0).collect();
         owners.sort_unstable();
         owners
     }
 
-    fn lacking(&self) -> Vec<u64> {
+    pub(super) fn lacking(&self) -> Vec<u64> {
         let known = self.map.not_whole_of(self.shard().id);
         known.map(|it| it.lacking.iter().map(|node| node.0).collect()).unwrap_or_default()
     }
 
     /// Of the one shard, in its present epoch.
-    fn agree(&mut self, agreed: &[u64], confirmed: bool) -> Outcome {
+    pub(super) fn agree(&mut self, agreed: &[u64], confirmed: bool) -> Outcome {
         let shard = self.shard();
         self.apply(whole(&[(shard.id.0, shard.epoch.0)], agreed, confirmed))
     }

@@ -1,0 +1,106 @@
+//! What the former and the new owner of a shard answer to clients whose maps are from before a move.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_client::{
+    Query, WriteOptions,
+    connection::{Connection, RequestError},
+};
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    consistency::Level,
+    id::{Epoch, MetaIndex, NodeId, ShardId, Version},
+    map::{MoveReason, NewMove},
+    message::{Propose, Scan},
+};
+use quorate_tests::harness::{
+    cluster::Cluster,
+    history::Ledger,
+    limit::simulated,
+    load::{sample, write},
+    observe::{TIME_LIMIT, create_database, wait_until},
+    raw::{Raw, encode, send},
+};
+use tokio::time::Instant;
+
+/// Scans a shard as a released client does, which names the epoch only at quorum, and never with minor version 0.
+async fn scan(
+    connection: &Arc<Connection>,
+    shard: ShardId,
+    meta_index: MetaIndex,
+    epoch: Option<Epoch>,
+) -> Result<(), Code> {
+    let (from, to, tags, fields) = (i64::MIN, i64::MAX, Vec::new(), Vec::new());
+    let request = Scan {
+        shard,
+        meta_index,
+        measurement: None,
+        tags,
+        fields,
+        from,
+        to,
+        after: None,
+        limit: 0,
+        rows: 0,
+    };
+    let (deadline, code) = (Instant::now() + TIME_LIMIT, |error: RequestError| error.code());
+    let stream = match epoch {
+        Some(epoch) => connection.open_stream_with(&request, &epoch, deadline).await,
+        None => connection.open_stream(&request, Bytes::new(), deadline).await,
+    };
+    stream.map_err(code)?.next().await.map(drop).map_err(code)
+}
+
+#[test]
+fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(2, 4001).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let (ledger, options) = (Ledger::new(), WriteOptions::default());
+        let point = [sample(1, 0)];
+        write(&client, "db", &point, &options, &ledger).await.unwrap();
+        let old = client.map();
+        let (request, part) = encode(&old, "db", &point, Version(1));
+        let (shard, epoch) = (request.shard, request.epoch);
+        let from = old.shard(shard).unwrap().shard.owners[0];
+        let to = NodeId(3 - from.0);
+
+        // These reads are planned before the move, and consumed after it.
+        let mut reads = Vec::new();
+        for level in [Level::One, Level::Quorum] {
+            reads.push(client.query(Query { level, ..Query::all("db") }).await.unwrap());
+        }
+        let (env, credentials) = (cluster.client_env(), cluster.node_credentials("n9"));
+        let (leader, reason) = (Raw::new(env, credentials), MoveReason::Balance);
+        let new =
+            NewMove { shard, epoch, from: Some(from), to: Some(to), reason, counts_at_once: false };
+        let change = Change::BeginMoves { moves: vec![new] }.encode().unwrap();
+        let propose = Propose { deadline_ms: 5_000, forwarded: false, after: MetaIndex(u64::MAX) };
+        let connection = leader.connect(&old, from).await;
+        connection.request(&propose, change, Instant::now() + TIME_LIMIT).await.unwrap();
+        wait_until("the move", async || client.map().shard(shard).unwrap().shard.owners == [to])
+            .await;
+        let now = leader.same_map(&old, &[from, to], client.map().index).await.index;
+
+        for mut read in reads {
+            assert_eq!(read.next().await.unwrap().unwrap().0, point[0].key());
+        }
+        let (env, credentials) = (cluster.client_env(), cluster.client_credentials("released"));
+        let released = Raw::new(env, credentials);
+        released.set_minor(2);
+        let former = released.connect(&old, from).await;
+        assert_eq!(
+            send(&former, &request, &part).await.copy.unwrap().error,
+            Some(Code::StaleEpoch)
+        );
+        assert_eq!(scan(&former, shard, old.index, Some(epoch)).await, Err(Code::StaleEpoch));
+        released.set_minor(0);
+        let owner = released.connect(&old, to).await;
+        assert_eq!(scan(&owner, shard, old.index, None).await, Err(Code::StaleMeta));
+        assert_eq!(scan(&owner, shard, now, None).await, Ok(()));
+        cluster.finish().await;
+    });
+}
