@@ -27,7 +27,7 @@ fn cluster(owners: u64) -> Cluster {
 }
 
 impl Cluster {
-    fn begin(&mut self, from: Option<u64>, to: Option<u64>, counts_at_once: bool) {
+    fn begin_move(&mut self, from: Option<u64>, to: Option<u64>, counts_at_once: bool) {
         let (shard, epoch, reason) = (self.shard().id, self.shard().epoch, MoveReason::Drain);
         let (from, to) = (from.map(NodeId), to.map(NodeId));
         let new = NewMove { shard, epoch, from, to, reason, counts_at_once };
@@ -43,11 +43,11 @@ impl Cluster {
         self.apply(Change::CancelMoves { shards: vec![self.shard().id] });
     }
 
-    fn step(&self) -> Option<MoveStep> {
+    fn move_step(&self) -> Option<MoveStep> {
         self.map.moves.first().map(|known| known.step)
     }
 
-    fn answers(&self, node: u64) -> bool {
+    fn answers_quorums(&self, node: u64) -> bool {
         self.map.answers_quorums(self.shard().id, NodeId(node))
     }
 
@@ -61,31 +61,31 @@ fn a_move_changes_one_owner_in_each_epoch_and_ends_when_the_former_owner_was_hea
     for copies in 1..=5 {
         let mut cluster = cluster(copies);
         let before = cluster.owners();
-        cluster.begin(Some(1), Some(NEW), false);
+        cluster.begin_move(Some(1), Some(NEW), false);
         cluster.count(Epoch(7), NEW);
         cluster.count(Epoch(1), NEW - 1);
-        assert_eq!((cluster.step(), cluster.owners()), (Some(Filling), before.clone()));
+        assert_eq!((cluster.move_step(), cluster.owners()), (Some(Filling), before.clone()));
 
         cluster.count(Epoch(1), NEW);
         let all = cluster.owners();
         assert_eq!(
-            (cluster.step(), all.len(), cluster.lacking()),
+            (cluster.move_step(), all.len(), cluster.lacking()),
             (Some(Counting), before.len() + 1, vec![NEW])
         );
-        assert!(cluster.answers(NEW));
+        assert!(cluster.answers_quorums(NEW));
         assert_eq!(cluster.refused(leave(1)), Code::Invalid, "{copies} copies");
         cluster.agree(&before, false);
-        assert_eq!(cluster.step(), Some(Counting), "the new owner has not agreed");
+        assert_eq!(cluster.move_step(), Some(Counting), "the new owner has not agreed");
 
         cluster.agree(&all, false);
         let after = cluster.owners();
-        assert_eq!((cluster.step(), cluster.shard().epoch), (Some(Releasing), Epoch(3)));
+        assert_eq!((cluster.move_step(), cluster.shard().epoch), (Some(Releasing), Epoch(3)));
         assert!(after.contains(&NEW) && !after.contains(&1) && after.len() == before.len());
         cluster.cancel();
         assert_eq!(cluster.agree(&after, false), Outcome::Done);
         assert!(cluster.map.not_whole.is_empty() && cluster.map.holds(&cluster.shard(), NodeId(1)));
         assert_eq!(cluster.agree(&all, false), Outcome::Done);
-        assert_eq!((cluster.step(), cluster.owners()), (None, after));
+        assert_eq!((cluster.move_step(), cluster.owners()), (None, after));
     }
 }
 
@@ -93,40 +93,40 @@ fn a_move_changes_one_owner_in_each_epoch_and_ends_when_the_former_owner_was_hea
 fn a_cancelled_move_releases_its_new_owner_and_a_surplus_copy_needs_none() {
     let mut cluster = cluster(3);
     let before = cluster.owners();
-    cluster.begin(Some(1), Some(NEW), false);
+    cluster.begin_move(Some(1), Some(NEW), false);
     cluster.cancel();
-    assert_eq!((cluster.step(), cluster.shard().epoch), (None, Epoch(1)));
-    cluster.begin(Some(1), Some(NEW), true);
+    assert_eq!((cluster.move_step(), cluster.shard().epoch), (None, Epoch(1)));
+    cluster.begin_move(Some(1), Some(NEW), true);
     cluster.cancel();
     assert_eq!(cluster.owners(), before);
     assert_eq!(cluster.map.releasing(cluster.shard().id), Some(NodeId(NEW)));
     // It may have writes of level one alone, so only its leave gives it up.
     cluster.agree(&before, false);
-    assert_eq!(cluster.step(), Some(Releasing));
+    assert_eq!(cluster.move_step(), Some(Releasing));
     assert_eq!(cluster.apply(leave(NEW)), Outcome::Done);
-    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.move_step(), None);
 
-    cluster.begin(Some(2), None, false);
-    assert_eq!((cluster.step(), cluster.owners().len()), (Some(Releasing), 2));
+    cluster.begin_move(Some(2), None, false);
+    assert_eq!((cluster.move_step(), cluster.owners().len()), (Some(Releasing), 2));
     let group = cluster.policy().groups[0].id;
     cluster.apply(Change::DeleteGroup { group });
-    assert_eq!(cluster.step(), None);
+    assert_eq!(cluster.move_step(), None);
 }
 
 #[test]
 fn an_owner_that_makes_up_for_a_lost_one_answers_nothing_and_vouches_for_nothing() {
     let mut cluster = cluster(3);
-    cluster.begin(Some(3), Some(NEW), false);
+    cluster.begin_move(Some(3), Some(NEW), false);
     assert_eq!(cluster.apply(leave(3)), Outcome::Done);
     assert_eq!(
         (cluster.map.moves[0].from, cluster.map.moves[0].reason),
         (None, MoveReason::LostCopy)
     );
     cluster.count(Epoch(2), NEW);
-    assert!(cluster.step() == Some(Counting) && !cluster.answers(NEW));
+    assert!(cluster.move_step() == Some(Counting) && !cluster.answers_quorums(NEW));
     assert!(cluster.is_refused(&[1, NEW]));
     assert_eq!(cluster.agree(&[1, 2, NEW], false), Outcome::Done);
-    assert_eq!((cluster.step(), cluster.map.not_whole.len()), (None, 0));
+    assert_eq!((cluster.move_step(), cluster.map.not_whole.len()), (None, 0));
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn with_two_copies_the_node_that_comes_or_goes_stands_in_for_a_lost_disk() {
         [(false, false), (true, false), (false, true), (true, true)]
     {
         let mut cluster = cluster(2);
-        cluster.begin(Some(1), Some(NEW), true);
+        cluster.begin_move(Some(1), Some(NEW), true);
         if is_released {
             cluster.agree(&[1, 2, NEW], false);
         }
