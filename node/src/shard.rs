@@ -76,6 +76,7 @@ use self::{
     compact::scheduler,
     counters::Counters,
     fault::Probe,
+    read::repair_worker::Share,
     store::{pool::OpenShards, slot::Slot},
     write::{fold, fresh::Budget, stall::Stalls},
 };
@@ -127,6 +128,8 @@ struct Inner {
     /// The memory for the indexes of fresh batches.
     indexed: Arc<Budget>,
     stalls: Stalls,
+    /// The processor time that repairs are owed.
+    share: Share,
     counters: Counters,
     deletion_source: OnceLock<DeletionSource>,
     /// Data that could not be read or was put into quarantine, until it has a repair mark.
@@ -343,7 +346,8 @@ impl ShardStore {
     /// The shards that have data here, ascending.
     #[must_use]
     pub fn shards(&self) -> Vec<ShardId> {
-        self.inner.slots_snapshot().iter().map(|slot| slot.id).collect()
+        let slots = self.inner.slots_snapshot();
+        slots.iter().filter(|slot| !slot.is_vacant()).map(|slot| slot.id).collect()
     }
 
     /// The shards whose files are damaged or unreadable. This node neither reads nor writes them.
@@ -368,7 +372,7 @@ impl ShardStore {
                 poisoned: slot.poisoned().is_some(),
             }
         };
-        slots.iter().map(size).collect()
+        slots.iter().filter(|slot| !slot.is_vacant()).map(size).collect()
     }
 
     /// Returns a sequence, and all batches of the shard after that sequence in order. These are its fresh batches.

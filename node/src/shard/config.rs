@@ -92,7 +92,8 @@ pub struct Config {
     /// acknowledgements wait for folds once the memory for fresh data is full.
     pub merge_nice: u8,
     /// As `fold_nice`, for repairs: comparing copies, reading rows for another owner and taking them in; default
-    /// 10. On a busy processor, a smaller number refills a lost disk sooner and slows live writes more.
+    /// 10. On a busy processor, a smaller number refills a lost disk sooner and slows live writes more. While
+    /// copies are missing, repairs get normal priority if they wait for a processor longer than they run.
     pub repair_nice: u8,
     /// How long a background merge pauses after each transaction, in percent of the time that the transaction
     /// took; default 100. Without a pause, merges keep the disk from acknowledgements; with a longer one,

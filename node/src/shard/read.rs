@@ -26,6 +26,7 @@ pub(super) mod fresh_rows;
 pub(super) mod list;
 pub(super) mod paged;
 pub(super) mod repair_scan;
+pub(super) mod repair_worker;
 pub(super) mod scan;
 pub(super) mod scanner;
 pub(super) mod scope;

@@ -9,6 +9,7 @@ mod damage;
 mod dense;
 mod drops;
 mod faults;
+mod forget;
 mod idle;
 mod images;
 mod ingest;

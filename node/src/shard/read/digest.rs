@@ -21,13 +21,10 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{filter::ScanFilter, scan::Scan};
-use crate::{
-    executor::Worker,
-    shard::{
-        ShardStore,
-        error::{ScanError, ShardError},
-    },
+use super::{filter::ScanFilter, repair_worker::RepairWorker, scan::Scan};
+use crate::shard::{
+    ShardStore,
+    error::{ScanError, ShardError},
 };
 
 /// Selects the values of a digest, and its buckets.
@@ -95,7 +92,7 @@ pub struct Digesting {
     /// The series of the last rows.
     series: Series,
     /// The thread that reads the pages. It is kept here between two pages.
-    worker: Option<Worker>,
+    worker: Option<RepairWorker>,
     /// The sums so far, by part and start time.
     buckets: BTreeMap<(u32, i64), Sum>,
 }

@@ -11,13 +11,10 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::sleep;
 
-use super::{scanner::Start, scope::Scope};
-use crate::{
-    executor::Worker,
-    shard::{
-        Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
-        write::fresh::Entry,
-    },
+use super::{repair_worker::RepairWorker, scanner::Start, scope::Scope};
+use crate::shard::{
+    Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
+    write::fresh::Entry,
 };
 
 /// Fresh batches are worth a fold if they exceed `fold_bytes` divided by this. Folding less would make runs too small.
@@ -33,7 +30,7 @@ impl ShardStore {
         &self,
         shard: ShardId,
         scope: Scope,
-        worker: &mut Worker,
+        worker: &mut RepairWorker,
     ) -> Result<Start, ShardError> {
         let start = Start::new(&self.inner, shard, scope)?;
         let (times, last) = (&start.scope.times, start.last);

@@ -5,23 +5,16 @@
 
 use quorate_protocol::id::ShardId;
 
-use crate::{
-    executor::Worker,
-    shard::{Scan, ScanFilter, ScanItem, ShardError, ShardStore},
-};
+use super::repair_worker::RepairWorker;
+use crate::shard::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
 
 /// A scan on a thread of low priority.
 pub(crate) struct RepairScan {
     scan: Scan,
-    worker: Worker,
+    worker: RepairWorker,
 }
 
 impl ShardStore {
-    /// Starts a thread for the work of a repair.
-    pub(crate) fn repair_worker(&self) -> Worker {
-        self.inner.executor.worker("repair", self.inner.config.repair_nice)
-    }
-
     /// Like [`Self::scan_begin`], for a repair.
     pub(crate) async fn repair_scan(
         &self,

@@ -244,14 +244,27 @@ impl OpenShards {
 
     /// Closes a shard as soon as it is not pinned, and removes its directory.
     pub(crate) fn remove(&self, id: ShardId) -> Result<(), ShardError> {
+        self.remove_if(id, || true).map(drop)
+    }
+
+    /// Like [`Self::remove`], if `may` agrees once no thread can open the shard. Returns whether it did.
+    pub(crate) fn remove_if(
+        &self,
+        id: ShardId,
+        may: impl FnOnce() -> bool,
+    ) -> Result<bool, ShardError> {
         let claim = self.evict(id, Duration::MAX);
+        if !may() {
+            return Ok(false);
+        }
         self.lock().checked.remove(&id);
         markers::forget(&self.marker(id))?;
         let renamed = directory::rename_dropped(&self.root, &self.path(id))?;
+        self.lock().forgive(id);
         // The directory is renamed, so the slow deletion does not need the claim.
         drop(claim);
-        renamed.map_or(Ok(()), |path| {
-            directory::delete_gradually(&path, &self.config, std::thread::sleep)
+        renamed.map_or(Ok(true), |path| {
+            directory::delete_gradually(&path, &self.config, std::thread::sleep).map(|()| true)
         })
     }
 

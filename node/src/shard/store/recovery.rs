@@ -50,6 +50,7 @@ use crate::{
             state,
             summary::{self, Summary},
         },
+        read::repair_worker::Share,
         write::{fresh::Budget, stall::Stalls},
     },
 };
@@ -183,6 +184,7 @@ impl ShardStore {
             indexed: Budget::new(config.fresh_bytes / 2),
             budget,
             stalls: Stalls::default(),
+            share: Share::default(),
             counters: Counters::default(),
             deletion_source: OnceLock::new(),
             losses,

@@ -63,6 +63,8 @@ pub(crate) struct Slot {
     lacking: AtomicBool,
     /// The shard's files could not be opened since the start; see [`super::recovery`].
     unread: AtomicBool,
+    /// The shard's copy was deleted since the start; see [`super::forget`].
+    forgotten: AtomicBool,
     /// Whether a compaction is running.
     merging: Mutex<bool>,
     /// Signals the end of a compaction.
@@ -130,6 +132,7 @@ impl Slot {
             losses: AtomicU64::new(0),
             lacking: AtomicBool::new(false),
             unread: AtomicBool::new(false),
+            forgotten: AtomicBool::new(false),
             merging: Mutex::default(),
             merged: Condvar::new(),
             over: AtomicBool::new(false),
@@ -278,6 +281,22 @@ impl Slot {
         let mut poison = self.lock_poison();
         *poison = None;
         self.is_poisoned.store(false, Ordering::Release);
+    }
+
+    /// Records that the shard's copy is being deleted. It is empty and intact afterwards.
+    pub(crate) fn set_forgotten(&self) {
+        self.reset();
+        self.set_read();
+        self.set_lacking(false);
+        self.losses.fetch_add(1, Ordering::AcqRel);
+        self.forgotten.store(true, Ordering::Release);
+    }
+
+    /// Whether the shard's copy was deleted, and the shard has got nothing since.
+    pub(crate) fn is_vacant(&self) -> bool {
+        self.forgotten.load(Ordering::Acquire)
+            && self.fresh().first().is_none()
+            && self.stored().runs == 0
     }
 
     pub(crate) fn set_damaged_blocks(&self, found: bool) {

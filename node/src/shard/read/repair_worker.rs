@@ -1,0 +1,110 @@
+//! The threads of repairs, and the share of the processor that they are guaranteed while copies are missing.
+//!
+//! A low priority keeps repairs out of the way of acknowledgements, but a flood of writes would starve them. Invariant:
+//! while the node heals, a job gets normal priority if earlier jobs have waited for a processor longer than they have run.
+//! A node with processor time to spare never reaches that point.
+
+use std::{
+    fs,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicI64, Ordering},
+    },
+};
+
+use crate::{
+    executor::{Executor, Stopped, Worker},
+    shard::{Inner, ShardStore},
+};
+
+/// How much waiting or running is remembered, in ns, so that the priority follows a change of the load within a second.
+const MEMORY_NS: i64 = 500_000_000;
+
+/// How repairs have fared lately.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct Share {
+    is_healing: AtomicBool,
+    /// By how much they have waited longer than they have run, in ns.
+    owed_ns: AtomicI64,
+}
+
+impl Share {
+    fn is_owed(&self) -> bool {
+        self.is_healing.load(Ordering::Relaxed) && self.owed_ns.load(Ordering::Relaxed) > 0
+    }
+
+    fn add(&self, ns: i64) {
+        let add = |owed: i64| Some(owed.saturating_add(ns).clamp(-MEMORY_NS, MEMORY_NS));
+        // The update cannot fail, because `add` always has a result.
+        let _ = self.owed_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+    }
+}
+
+/// By how much this thread has waited for a processor longer than it has run, in ns, if the system says.
+fn time_owed() -> Option<i64> {
+    let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+    let mut numbers = text.split_whitespace().map(str::parse::<i64>);
+    let (ran, waited) = (numbers.next()?.ok()?, numbers.next()?.ok()?);
+    waited.checked_sub(ran)
+}
+
+/// Does one job of a repair at a time.
+pub(crate) struct RepairWorker {
+    store: Arc<Inner>,
+    /// A thread cannot raise its priority, so another priority takes another thread.
+    thread: Option<(u8, Worker)>,
+}
+
+impl ShardStore {
+    pub(crate) fn repair_worker(&self) -> RepairWorker {
+        RepairWorker { store: Arc::clone(&self.inner), thread: None }
+    }
+
+    /// Says whether this node takes part in making up for lost copies.
+    pub(crate) fn set_healing(&self, is_healing: bool) {
+        self.inner.share.is_healing.store(is_healing, Ordering::Relaxed);
+    }
+}
+
+impl RepairWorker {
+    /// Runs blocking work. Once started, it runs to its end even if the caller goes away.
+    pub(crate) async fn run<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        let store = Arc::clone(&self.store);
+        let nice = if store.share.is_owed() { 0 } else { store.config.repair_nice };
+        let kept = self.thread.take().filter(|(known, _)| *known == nice);
+        let thread = kept.unwrap_or_else(|| (nice, store.executor.worker("repair", nice)));
+        let is_measured =
+            store.executor == Executor::Thread && store.share.is_healing.load(Ordering::Relaxed);
+        let measured = move || {
+            let before = is_measured.then(time_owed).flatten();
+            let done = work();
+            if let Some(owed) = before.and_then(|before| time_owed()?.checked_sub(before)) {
+                store.share.add(owed);
+            }
+            done
+        };
+        self.thread.insert(thread).1.run(measured).await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_healing_is_owed_its_share_and_old_debts_fade() {
+        let share = Share::default();
+        share.add(100 * MEMORY_NS);
+        assert!(!share.is_owed());
+        share.is_healing.store(true, Ordering::Relaxed);
+        assert!(share.is_owed());
+        share.add(-MEMORY_NS);
+        assert!(!share.is_owed());
+        share.add(i64::MIN);
+        share.add(MEMORY_NS + 1);
+        assert!(share.is_owed());
+    }
+}

@@ -1,0 +1,43 @@
+//! A forgotten shard leaves nothing behind, ends no read short, and can come back.
+
+use quorate_protocol::id::Sequence;
+
+use super::support::*;
+use crate::shard::{ScanFilter, ShardStore};
+
+fn write(store: &ShardStore, journal: &mut Journal, time: i64) {
+    let cells: Vec<Cell> = (0..20).map(|series| cell(series, time, 0, time)).collect();
+    journal.append(store, SHARD, batch(SHARD, 1, &cells));
+}
+
+#[test]
+fn a_forgotten_shard_is_gone_from_the_disk_and_takes_rows_again() {
+    let (dir, mut journal) = (scratch(), Journal::default());
+    let store = open(tiny(), dir.path());
+    write(&store, &mut journal, 0);
+    fold(&store, SHARD).unwrap();
+    let early = store.last_record(SHARD);
+    write(&store, &mut journal, 1);
+    let last = store.last_record(SHARD);
+    assert!(!now(store.forget(SHARD, early, || true)).unwrap(), "a batch has come since");
+    assert!(!now(store.forget(SHARD, last, || false)).unwrap(), "the node holds it again");
+    assert_content(&scan(&store, SHARD), &journal.content(SHARD));
+
+    let mut reading = store.scan(SHARD, ScanFilter::default()).unwrap();
+    reading.next().unwrap().unwrap();
+    assert!(now(store.forget(SHARD, last, || true)).unwrap());
+    assert!(reading.any(|item| item.is_err()), "the read has ended short");
+    drop(reading);
+    assert!(store.shards().is_empty() && store.sizes().is_empty());
+    assert_eq!((store.applied_through(), store.stats().fresh_bytes), (Sequence(2), 0));
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+
+    write(&store, &mut journal, 2);
+    assert_eq!(store.shards(), [SHARD]);
+    fold(&store, SHARD).unwrap();
+    drop(store);
+    let store = open(tiny(), dir.path());
+    assert!(!store.lacks(SHARD));
+    assert_eq!(scan(&store, SHARD).len(), 20);
+    assert_whole(&store);
+}
