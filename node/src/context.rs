@@ -95,6 +95,15 @@ impl Context {
         Ok(())
     }
 
+    /// Like [`Self::owned`], but a node that fills up or is being released passes too.
+    pub(crate) async fn held(&self, shard: ShardId, index: MetaIndex) -> Result<(), Failure> {
+        match self.snapshot_for(index).await {
+            Ok(snapshot) if snapshot.holds(shard, self.node) => Ok(()),
+            Ok(_) => self.owned(shard, index).await,
+            Err(code) => Err(self.failure(code, "")),
+        }
+    }
+
     /// Installs a map, unless a peer has supplied a newer one. Returns whether connections to former members remain,
     /// which Raft's group needs until it has agreed to continue without them.
     pub(crate) fn install(&self, map: Arc<ClusterMap>) -> bool {

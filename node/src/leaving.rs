@@ -1,4 +1,4 @@
-//! Takes a removed node out of service: it gives its hints and marks to other nodes, and then stays down.
+//! Takes a removed node out of service: it gives its hints, marks and rows to other nodes, and then stays down.
 //!
 //! A node whose directory was restored from an old copy continues under a new id instead ([`crate::members::new_id`]).
 //!
@@ -34,7 +34,7 @@ use crate::{
     members::{Membership, new_id},
     meta::raft::HANDOVER,
     notice::notice,
-    repair::{Repairs, marks},
+    repair::{Repairs, marks, offer},
 };
 
 /// How often a removed node checks whether its vote still counts, and retries handing its hints on.
@@ -108,6 +108,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
         );
         sleep(POLL_INTERVAL).await;
     }
+    offer::before_leaving(&departure.repairs).await;
     match departure.data.save_left() {
         Ok(()) => tracing::warn!("this node has left the cluster; it will not start again"),
         // After a restart, the node would learn of its removal again.

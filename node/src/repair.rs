@@ -13,7 +13,9 @@
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`whole`] refills shards, beginning with [`bulk`].
 //! - [`spread`] copies the rows of a node before it leaves.
-//! - [`ingest`] takes in the rows of a restore, and [`image`] copies restored shards as files.
+//! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
+//! - [`surplus`] deletes copies that have moved, after [`offer`] has sent the owners whatever only they have.
+//! - [`ingest`] takes in those rows, and the rows of a restore.
 
 mod agree;
 mod bulk;
@@ -25,10 +27,14 @@ pub(crate) mod include;
 mod ingest;
 pub(crate) mod lost;
 pub(crate) mod marks;
+pub(crate) mod moves;
 mod narrow;
+pub(crate) mod offer;
+mod pause;
 mod refill;
 pub(crate) mod reset;
 mod spread;
+pub(crate) mod surplus;
 pub(crate) mod whole;
 
 use std::{
@@ -49,7 +55,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::{narrow::Region, refill::Refill, spread::Spreads};
+use self::{moves::Fills, narrow::Region, refill::Refill, spread::Spreads};
 use crate::{
     context::Context,
     marks::{Mark, MarkReason, Marks},
@@ -93,6 +99,7 @@ pub(crate) struct Repairs {
     /// Limits the repairs that run at once.
     turns: Semaphore,
     refill: Refill,
+    fills: Fills,
     spreads: Spreads,
     /// The number of losses of shard files that the cluster knows, or need not know. Those found at the start count as one.
     reported_losses: AtomicU64,
@@ -147,6 +154,7 @@ impl Repairs {
             membership,
             turns: Semaphore::new(AT_ONCE),
             refill: Refill::default(),
+            fills: Fills::default(),
             spreads: Spreads::default(),
             reported_losses: AtomicU64::new(0),
         }
@@ -201,7 +209,9 @@ impl Repairs {
             return Ok(unheard);
         }
         let region = Region { from, to, slice: Slice::ALL };
-        let others = place.owners.iter().copied().filter(|owner| *owner != self.cx.node);
+        // A former owner is asked only by name.
+        let former = task.with.filter(|with| snapshot.map.releasing(task.shard) == Some(*with));
+        let others = place.owners.iter().copied().chain(former).filter(|it| *it != self.cx.node);
         for owner in others.filter(|owner| task.with.is_none_or(|with| with == *owner)) {
             if let Err(why) = agree::agree(self, owner, task, region, progress).await {
                 unheard.push((owner, why.to_string()));

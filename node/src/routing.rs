@@ -83,6 +83,12 @@ impl Snapshot {
     pub(crate) fn shard(&self, id: ShardId) -> Option<&ShardRoute> {
         self.shards.get(&id).map(AsRef::as_ref)
     }
+
+    /// As [`ClusterMap::holds`], for a live shard.
+    pub(crate) fn holds(&self, id: ShardId, node: NodeId) -> bool {
+        self.shard(id).is_some_and(|place| place.owners.contains(&node))
+            || [self.map.filling(id), self.map.releasing(id)].contains(&Some(node))
+    }
 }
 
 /// Holds the newest snapshot.

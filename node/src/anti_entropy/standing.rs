@@ -73,7 +73,8 @@ impl AntiEntropy {
     }
 
     fn is_uncompared(&self, shard: ShardId, times: Times) -> bool {
-        if !is_on(&self.cx) {
+        // A new owner is not compared before it is whole, and no quorum relies on its older rows until then.
+        if !is_on(&self.cx) || self.cx.routing.current().map.is_lacking(shard, self.cx.node) {
             return false;
         }
         let mut owners = self.co_owners(shard);

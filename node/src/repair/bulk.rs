@@ -38,7 +38,7 @@ pub(super) async fn fetch(
     let _turn = repairs.take_turn().await;
     let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
     let sources = try_join_all(sources).await?;
-    if image::fill(&sources).await {
+    if image::fill(&sources).await? {
         return Ok(Vec::new());
     }
     let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;

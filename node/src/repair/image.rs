@@ -1,11 +1,11 @@
-//! Fills an empty copy of a restored shard with the file of another owner, which is much faster than pulling its rows.
+//! Fills an empty copy of a finished shard with the file of another owner, which is much faster than pulling its rows.
 //!
-//! Invariant: this is only a head start for [`super::bulk`]. If there is no file, or anything fails, the shard is
+//! Invariant: this is only a head start for [`super::bulk`]. If there is no file, or its transfer fails, the shard is
 //! unchanged and its rows are pulled.
 
 use std::sync::Arc;
 
-use quorate_protocol::{hash::Slice, id::Version, restore::is_restoring};
+use quorate_protocol::{code::Code, hash::Slice, id::Version};
 use quorate_transport::image::Download;
 
 use super::{
@@ -14,21 +14,27 @@ use super::{
     narrow::Region,
 };
 
-/// Copies the file of the first source that has one. Returns whether this node and all sources now have equal copies.
-pub(super) async fn fill(sources: &[Source<'_>]) -> bool {
-    let Some(Source { repairs, shard, .. }) = sources.first() else { return false };
-    let snapshot = repairs.cx.routing.current();
-    if !snapshot.shard(*shard).is_some_and(|place| is_restoring(&snapshot.map, place.database)) {
-        return false;
+/// Copies the file of the first source that has one, unless this node has stored rows. Returns whether the shard is finished
+/// here, and all sources have the same values.
+pub(super) async fn fill(sources: &[Source<'_>]) -> Result<bool, AgreeError> {
+    let Some(first @ Source { repairs, shard, .. }) = sources.first() else { return Ok(false) };
+    let now = repairs.cx.clocks.now().cast_signed();
+    if repairs.cx.routing.current().shard(*shard).is_none_or(|place| place.end > now) {
+        return Ok(false);
     }
     for source in sources {
         match copy(source).await {
-            Ok(true) => return are_equal(source, sources).await.unwrap_or(false),
+            Ok(true) => return are_equal(first, sources).await,
             Ok(false) => {}
+            // Rows would take even more room.
+            Err(AgreeError::Here(full)) if full.code == Code::DiskFull => {
+                return Err(AgreeError::Here(full));
+            }
             Err(why) => tracing::info!(%shard, %why, "the file of a shard could not be copied"),
         }
     }
-    false
+    let stored = repairs.shards.stored_digests(vec![*shard]).await.unwrap_or_default();
+    Ok(matches!(stored[..], [Some(_)]) && are_equal(first, sources).await?)
 }
 
 /// Returns false if the source has no file, or this node has stored rows.

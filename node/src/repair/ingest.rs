@@ -1,4 +1,4 @@
-//! Takes in rows that a restore sends, as a repair takes in those that it pulls.
+//! Takes in rows that a restore or a former owner sends, as a repair takes in those that it pulls.
 //!
 //! Invariant: the rows wait for a turn among the repairs, so all of them together hold a bounded number of decoded runs.
 

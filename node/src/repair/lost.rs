@@ -77,11 +77,15 @@ async fn report_once(repairs: &Arc<Repairs>, losses: u64) {
     }
 }
 
-/// The shards that have lost data on this node and have other owners.
+/// The shards that have lost data on this node and have other owners. A former owner reports too, until it is released.
 fn lost(repairs: &Repairs, snapshot: &Snapshot) -> Vec<ShardId> {
     let mut lost = repairs.shards.lacking();
     lost.retain(|shard| match snapshot.shard(*shard) {
-        Some(place) => place.owners.len() > 1 && place.owners.contains(&repairs.cx.node),
+        Some(place) => {
+            let node = repairs.cx.node;
+            place.owners.len() > 1 && place.owners.contains(&node)
+                || snapshot.map.releasing(*shard) == Some(node)
+        }
         None => shard.0 >= snapshot.map.next.shard,
     });
     lost

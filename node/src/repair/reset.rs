@@ -87,9 +87,7 @@ async fn move_files(repairs: &Repairs) {
 /// Whether a shard has other owners, all of them confirm that, and one of them can read its copy.
 async fn have_others(cx: &Context, shard: ShardId) -> bool {
     let snapshot = cx.routing.current();
-    let Some(place) = snapshot.shard(shard).filter(|place| place.owners.contains(&cx.node)) else {
-        return false;
-    };
+    let Some(place) = snapshot.shard(shard) else { return false };
     // The range is as short as possible, because only the kind of answer matters.
     let request = Digest {
         shard,

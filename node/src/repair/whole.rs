@@ -1,4 +1,4 @@
-//! Makes shards whole again after a disk was replaced, or an owner has left.
+//! Makes shards whole again after a disk was replaced, or an owner has come or gone. This also advances moves.
 //!
 //! For each shard that the map lists as not whole, one owner gathers the rows of the others, and the others then pull
 //! from it. One command records that all participants agree. The map and the connections decide which owner gathers. No
@@ -20,7 +20,7 @@ use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
-    map::{ClusterMap, NotWhole, ShardPlace},
+    map::{ClusterMap, NotWhole, Shard, ShardPlace},
     message::{Failure, Fence, Repaired},
 };
 use tokio::{
@@ -54,8 +54,10 @@ struct Work {
     epoch: Epoch,
     /// All owners but this one.
     others: Vec<NodeId>,
-    /// The number of participants that must not be lacking by the map.
-    needed: usize,
+    /// The node that a move is releasing, if it is up. The owners pull from it, and it takes nothing.
+    former: Option<NodeId>,
+    /// The shard as the map of the round has it.
+    place: Shard,
 }
 
 impl Work {
@@ -69,9 +71,14 @@ impl Work {
             shard: place.shard.id,
             epoch: place.shard.epoch,
             others: others.collect(),
-            needed: map.may_lack(place.shard) + 1,
+            former: former(repairs, map, place.shard.id),
+            place: place.shard.clone(),
         }
     }
+}
+
+fn former(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId> {
+    map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
 
 /// The pause before the next attempt for one shard.
@@ -125,7 +132,12 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             }
             let (repairs, map, work, progress) = (&repairs, &map, &one, repairs.refill.progress());
             let round = Round { repairs, map, work, progress, accepts: false, why: None };
-            match round.run().await {
+            let result = round.run().await;
+            if let Err(why @ (Unready::TooFew { why: Some(_), .. } | Unready::Failed(_))) = &result
+            {
+                repairs.fills.note_wait(map, one.shard, why.to_string());
+            }
+            match result {
                 Ok(()) => {
                     left -= 1;
                     repairs.refill.done();
@@ -155,7 +167,8 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
         }
         repairs.refill.left(left);
         repairs.refill.stuck(stuck);
-        let waits = !repairs.cx.routing.current().map.not_whole.is_empty();
+        let map = Arc::clone(&repairs.cx.routing.current().map);
+        let waits = !map.not_whole.is_empty() || !map.moves.is_empty();
         tokio::select! {
             changed = maps.changed() => if changed.is_err() { return },
             () = sleep(RETRY_PAUSE), if waits => {}
@@ -192,7 +205,7 @@ pub(crate) async fn accept(
 
 /// The shards that this node shall gather, oldest first.
 fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
-    if map.not_whole.is_empty() || repairs.membership.freshness.is_old() {
+    if map.not_whole.is_empty() && map.moves.is_empty() || repairs.membership.freshness.is_old() {
         return Vec::new();
     }
     let mut all: Vec<(i64, Work)> = Vec::new();
@@ -200,7 +213,10 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
     let is_worth_it = |known: &NotWhole| {
         known.gone > 0 || known.lacking.iter().any(|owner| repairs.cx.is_up(*owner))
     };
-    let wanted = |place: &ShardPlace<'_>| map.not_whole_of(place.shard.id).is_some_and(is_worth_it);
+    let wanted = |place: &ShardPlace<'_>| {
+        let shard = place.shard.id;
+        map.not_whole_of(shard).is_some_and(is_worth_it) || former(repairs, map, shard).is_some()
+    };
     for place in map.shards().filter(wanted) {
         let owners: Vec<NodeId> =
             place.shard.owners.iter().copied().filter(|owner| repairs.cx.is_up(*owner)).collect();
@@ -208,7 +224,10 @@ fn work(repairs: &Repairs, map: &ClusterMap) -> Vec<Work> {
             all.push((place.group.start, Work::of(repairs, map, &place)));
         }
     }
-    all.sort_by_key(|(start, work)| (*start, work.shard));
+    // A shard in the middle of a move goes first, because its round is short and its writes need an additional owner.
+    all.sort_by_key(|(start, work)| {
+        (map.move_of(work.shard).is_none_or(|it| !it.vouches), *start, work.shard)
+    });
     all.into_iter().map(|(_, work)| work).collect()
 }
 
@@ -238,8 +257,8 @@ impl Round<'_> {
         if epoch != Some(work.epoch) {
             return Err(Unready::Changed);
         }
-        let all = std::iter::once(repairs.cx.node).chain(work.others.iter().copied()).collect();
-        let mut agreed = self.fence(all).await?;
+        let owners = std::iter::once(repairs.cx.node).chain(work.others.iter().copied());
+        let mut agreed = self.fence(owners.chain(work.former).collect()).await?;
         for times in self.fetch_bulk(&agreed).await {
             let gathered = self.gather(agreed, &times).await?;
             agreed = self.give(gathered, &times).await?;
@@ -247,6 +266,15 @@ impl Round<'_> {
         // That may have taken hours, and an owner that has restarted meanwhile may have lost data.
         let mut agreed = self.fence(agreed).await?;
         agreed.sort_unstable();
+        if let Some(former) = work.former.filter(|former| !agreed.contains(former))
+            && self.map.not_whole_of(work.shard).is_none()
+        {
+            // The shard is whole already, so the command would change nothing.
+            let (node, why) = (self.map.name_of(former), self.why.unwrap_or_default());
+            return Err(Unready::Failed(format!(
+                "the copy of node {node} cannot be compared{why}"
+            )));
+        }
         self.mark_others(&agreed).await?;
         let shards = vec![(work.shard, work.epoch)];
         let change = Change::Whole { shards, agreed, confirmed: self.accepts };
@@ -305,8 +333,10 @@ impl Round<'_> {
         owners: Vec<NodeId>,
         times: &Range<i64>,
     ) -> Result<Vec<NodeId>, Unready> {
-        let mut agreed = vec![self.repairs.cx.node];
-        for other in owners.into_iter().filter(|owner| *owner != self.repairs.cx.node) {
+        let (node, former) = (self.repairs.cx.node, self.work.former);
+        let (mut agreed, takers): (Vec<NodeId>, Vec<NodeId>) =
+            owners.into_iter().partition(|owner| *owner == node || Some(*owner) == former);
+        for other in takers {
             let asked =
                 ask_for_repair(&self.repairs.cx, other, self.task(self.repairs.cx.node, times))
                     .await;
@@ -346,11 +376,12 @@ impl Round<'_> {
 
     /// Returns these owners if enough of them are not lacking by the map.
     fn if_enough(&self, owners: Vec<NodeId>) -> Result<Vec<NodeId>, Unready> {
-        let is_sound = |owner: &&NodeId| !self.map.is_lacking(self.work.shard, **owner);
-        let (there, needed) = (owners.iter().filter(is_sound).count(), self.work.needed);
-        if there >= needed || self.accepts {
+        let shard = &self.work.place;
+        if self.map.is_enough(shard, &owners) || self.accepts {
             return Ok(owners);
         }
+        let there = self.map.trusted(shard).filter(|owner| owners.contains(owner)).count();
+        let needed = self.map.may_lack(shard) + 1;
         Err(Unready::TooFew { there, needed, why: self.why.clone() })
     }
 

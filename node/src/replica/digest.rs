@@ -18,17 +18,25 @@ impl Replicas {
     /// The range of times in which a shard has rows. If the shard cannot be read, this is all times, and the comparison
     /// reports the error.
     pub(crate) async fn span(&self, request: Span) -> Result<Spanned, Failure> {
-        self.cx.owned(request.shard, request.meta_index).await?;
+        self.cx.held(request.shard, request.meta_index).await?;
         Ok(self.shards.span(request.shard).await.unwrap_or(Spanned::UNKNOWN))
     }
 
     /// The digests of the cells of a `Compare`, ascending by part and start.
     pub(crate) async fn compare_of(&self, request: Compare) -> Result<Vec<BucketDigest>, Failure> {
-        let Compare { shard, slice, parts, .. } = request;
-        if parts == 0 || slice.is_empty() {
+        if request.parts == 0 || request.slice.is_empty() {
             return Err(self.cx.failure(Code::Invalid, "a comparison of no series"));
         }
-        self.cx.owned(shard, request.meta_index).await?;
+        self.cx.held(request.shard, request.meta_index).await?;
+        self.compare_copy(request).await
+    }
+
+    /// Like [`Self::compare_of`], for whatever this node has of a shard, even if it does not hold it.
+    pub(crate) async fn compare_copy(
+        &self,
+        request: Compare,
+    ) -> Result<Vec<BucketDigest>, Failure> {
+        let Compare { shard, slice, parts, .. } = request;
         let filter = DigestFilter {
             from: request.from,
             to: request.to,
@@ -57,7 +65,7 @@ impl Replicas {
         self.digests(request.shard, filter).await
     }
 
-    /// Computes digests. The caller has checked that this node owns the shard.
+    /// Computes digests.
     async fn digests(
         &self,
         shard: ShardId,

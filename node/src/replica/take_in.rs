@@ -73,6 +73,10 @@ impl Replicas {
             return Ok(Taken::default());
         };
         let taken = Taken::of(&rows);
+        // Nothing depends on a copy that does not count yet, so it must not take the last room from live writes.
+        if snapshot.map.filling(shard) == Some(self.cx.node) {
+            self.check_room(shard, taken.bytes)?;
+        }
         self.enter(shard, times, highest, self.shards.ingest(shard, rows)).await.map(|()| taken)
     }
 
@@ -137,13 +141,14 @@ fn in_time(highest: Version, credible: Version) -> Result<(), Refusal> {
     if highest > credible { Err(Code::ClockSkew.into()) } else { Ok(()) }
 }
 
-/// The route of a live shard that this node owns.
+/// The route of a live shard that this node owns, or is filling up with.
 fn owned(snapshot: &Snapshot, node: NodeId, shard: ShardId) -> Result<&ShardRoute, Refusal> {
     let place = snapshot.shard(shard).ok_or_else(|| match shard.0 >= snapshot.map.next.shard {
         true => Code::StaleMeta,
         false => Code::ShardGone,
     })?;
-    if place.owners.contains(&node) { Ok(place) } else { Err(Code::NotOwner.into()) }
+    let takes = place.owners.contains(&node) || snapshot.map.filling(shard) == Some(node);
+    if takes { Ok(place) } else { Err(Code::NotOwner.into()) }
 }
 
 #[cfg(test)]

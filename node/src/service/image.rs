@@ -94,7 +94,7 @@ impl Core {
     }
 
     pub(super) async fn describe_image(&self, request: DescribeImage) -> Answer<ImageDescribed> {
-        self.cx.owned(request.shard, request.meta_index).await?;
+        self.cx.held(request.shard, request.meta_index).await?;
         let until = Instant::now() + PURGE_WAIT;
         while self.shards.unpurged(request.shard).is_some() && Instant::now() < until {
             sleep(PURGE_WAIT / 100).await;

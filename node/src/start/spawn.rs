@@ -24,6 +24,8 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(repair::reset::run(Arc::clone(repairs)));
     cx.spawn(repair::lost::report(Arc::clone(repairs)));
     cx.spawn(repair::whole::restore(Arc::clone(repairs)));
+    cx.spawn(repair::moves::run(Arc::clone(repairs)));
+    cx.spawn(repair::surplus::run(Arc::clone(repairs)));
     cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });

@@ -74,7 +74,7 @@ impl Core {
 
     async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {
         let Pull { shard, meta_index, from, to, slice, after, .. } = request;
-        self.cx.owned(shard, meta_index).await?;
+        self.cx.held(shard, meta_index).await?;
         let filter = ScanFilter { from, to, slice, after, ..ScanFilter::default() };
         let scan = self.shards.repair_scan(shard, filter).await;
         scan.map_err(|error| self.replicas.shard_failure(&error))

@@ -128,6 +128,22 @@ pub(super) const METRICS: &[Metric] = &[
         "Bytes of the cluster map and its changes sent to clients and nodes that follow it.",
     ),
     ("quorate_meta_watchers", Gauge, "Clients that follow the cluster map on this node."),
+    ("quorate_moves", Gauge, "Moves of shards in the cluster, by step."),
+    (
+        "quorate_moves_copied_bytes_total",
+        Counter,
+        "Bytes that this node has fetched before it became an owner.",
+    ),
+    (
+        "quorate_moves_offered_bytes_total",
+        Counter,
+        "Bytes of rows that owners lacked of copies which this node gave up.",
+    ),
+    (
+        "quorate_moves_surplus_shards",
+        Gauge,
+        "Copies on this node that wait to be deleted after a move.",
+    ),
     ("quorate_node_healthy", Gauge, "1 if /health would answer 200, else 0."),
     ("quorate_notice", Gauge, "1 while something on this node needs attention, by kind."),
     ("quorate_session_answer_bytes", Gauge, "Bytes of answers to clients that are not sent yet."),

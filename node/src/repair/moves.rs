@@ -1,0 +1,281 @@
+//! The first two steps of a move, on its new owner: it fills up, and then asks to count. [`super::whole`] does the rest.
+//!
+//! Invariants: the node fills one shard at a time, so a move takes the memory of one repair. The map and the stored rows
+//! are all the state of a move: after a restart the node compares its copy and fetches what is missing. The node asks to
+//! count only after so many owners have answered a fence that no majority of an earlier epoch is left.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::join_all;
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    id::{NodeId, ShardId},
+    map::{ClusterMap, Move, MoveReason, MoveStep},
+    message::{MoveProgress, Repaired},
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+use super::{
+    Repairs,
+    agree::AgreeError,
+    bulk,
+    pause::Pause,
+    whole::{fence, propose},
+};
+
+/// How often a move that waits looks again.
+const POLL: Duration = Duration::from_secs(1);
+/// A copy is close enough to count once it lacks only the writes of this time.
+const CLOSE_ENOUGH: Duration = Duration::from_secs(10);
+/// The most passes over a shard that is being written. The owners bring the rest after the node has begun to count.
+const PASSES: u32 = 4;
+
+/// What this node knows about the moves that it drives.
+#[derive(Debug, Default)]
+pub(super) struct Fills(Mutex<BTreeMap<ShardId, Fill>>);
+
+#[derive(Debug, Default)]
+struct Fill {
+    /// Tells this move from an earlier one of the same shard.
+    since_ns: u64,
+    progress: watch::Sender<Repaired>,
+    /// The time spent on copying: in passes that have ended, and since the present one began.
+    copied_for: Duration,
+    copying_since: Option<Instant>,
+    /// When the last complete copy ended.
+    filled: Option<Instant>,
+    pause: Pause,
+    waits_for: Option<String>,
+}
+
+impl Fills {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Fill>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Calls `change` with the state of a move, which begins anew with each step.
+    fn with<T>(&self, known: &Move, change: impl FnOnce(&mut Fill) -> T) -> T {
+        let mut fills = self.lock();
+        let fill = fills.entry(known.shard).or_default();
+        if fill.since_ns != known.since_ns {
+            *fill = Fill { since_ns: known.since_ns, ..Fill::default() };
+        }
+        change(fill)
+    }
+
+    /// Records what holds up the move of a shard, if it has one.
+    pub(super) fn note_wait(&self, map: &ClusterMap, shard: ShardId, why: String) {
+        if let Some(known) = map.move_of(shard) {
+            self.with(known, |fill| fill.waits_for = Some(why));
+        }
+    }
+}
+
+impl Repairs {
+    /// How far the moves are that this node drives.
+    pub(crate) fn move_progress(&self) -> Vec<MoveProgress> {
+        let (snapshot, fills) = (self.cx.routing.current(), self.fills.lock());
+        let report = |(shard, fill): (&ShardId, &Fill)| {
+            snapshot.map.move_of(*shard).filter(|known| known.since_ns == fill.since_ns)?;
+            let copied_bytes = fill.progress.borrow().bytes;
+            let took =
+                fill.copied_for + fill.copying_since.map_or(Duration::ZERO, |it| it.elapsed());
+            let bytes_per_second = (copied_bytes as f64 / took.as_secs_f64().max(1.0)) as u64;
+            let waits_for = fill.waits_for.clone();
+            Some(MoveProgress { shard: *shard, copied_bytes, bytes_per_second, waits_for })
+        };
+        fills.iter().filter_map(report).collect()
+    }
+}
+
+/// Drives the moves to this node for as long as it runs.
+pub(crate) async fn run(repairs: Arc<Repairs>) {
+    tokio::join!(biased; observe(&repairs), fill_all(&repairs));
+}
+
+/// Keeps the gauges, the list of moves and the priority of repairs in step with the map.
+async fn observe(repairs: &Repairs) {
+    let mut maps = repairs.cx.routing.changes();
+    loop {
+        let (snapshot, node) = (repairs.cx.routing.current(), repairs.cx.node);
+        let map = &snapshot.map;
+        repairs.fills.lock().retain(|shard, _| map.move_of(*shard).is_some());
+        for step in [MoveStep::Filling, MoveStep::Counting, MoveStep::Releasing] {
+            let count = map.moves.iter().filter(|known| known.step == step).count();
+            metrics::gauge!("quorate_moves", "step" => step.name()).set(count as f64);
+        }
+        let heals = |shard: ShardId| {
+            snapshot.holds(shard, node)
+                && map.move_of(shard).is_none_or(|known| known.reason == MoveReason::LostCopy)
+        };
+        let not_whole = map.not_whole.iter().map(|known| known.shard);
+        repairs.shards.set_healing(not_whole.chain(map.moves.iter().map(|it| it.shard)).any(heals));
+        if maps.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+async fn fill_all(repairs: &Arc<Repairs>) {
+    let mut maps = repairs.cx.routing.changes();
+    loop {
+        maps.borrow_and_update();
+        let map = Arc::clone(&repairs.cx.routing.current().map);
+        let is_own = |known: &Move| map.filling(known.shard) == Some(repairs.cx.node);
+        let mut due: Vec<Move> = map.moves.iter().map(|known| **known).filter(is_own).collect();
+        due.sort_by_key(|known| (known.reason, known.since_ns));
+        for known in &due {
+            if repairs.fills.with(known, |fill| fill.pause.is_over()) {
+                tokio::select! {
+                    biased;
+                    () = ended(repairs, known) => {}
+                    result = advance(repairs, known) => {
+                        repairs.fills.with(known, |fill| fill.waits_for = result.err());
+                    }
+                }
+            }
+        }
+        tokio::select! {
+            biased;
+            changed = maps.changed() => if changed.is_err() { return },
+            () = sleep(POLL), if !due.is_empty() => {}
+        }
+    }
+}
+
+/// Returns when a move is past its first step, or was cancelled.
+async fn ended(repairs: &Repairs, known: &Move) {
+    let goes_on = || {
+        let snapshot = repairs.cx.routing.current();
+        let now = snapshot.map.move_at(known.shard, MoveStep::Filling);
+        now.is_some_and(|now| (now.to, now.since_ns) == (known.to, known.since_ns))
+    };
+    let mut maps = repairs.cx.routing.changes();
+    while goes_on() && maps.changed().await.is_ok() {}
+}
+
+/// Fills the shard and asks to count. An error says what the move waits for.
+async fn advance(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+    if repairs.membership.freshness.is_old() {
+        return Err("the data directory of its new owner is an old copy".to_owned());
+    }
+    if repairs.shards.lacks(known.shard) {
+        // The owners have everything, so a copy that has lost data simply begins again.
+        let cx = Arc::clone(&repairs.cx);
+        let (shard, last) = (known.shard, repairs.shards.last_record(known.shard));
+        let is_filling = move || cx.routing.current().map.filling(shard) == Some(cx.node);
+        repairs.shards.forget(shard, last, is_filling).await.map_err(|error| error.to_string())?;
+        repairs.fills.with(known, |fill| fill.filled = None);
+    }
+    let filled = repairs.fills.with(known, |fill| fill.filled);
+    if filled.is_some() {
+        check_owners(repairs, known, |owner| repairs.cx.is_up(owner))?;
+    }
+    if filled.is_none_or(|at| at.elapsed() > CLOSE_ENOUGH) {
+        repairs.fills.with(known, |fill| fill.waits_for = None);
+        copy(repairs, known).await?;
+    }
+    count(repairs, known)
+        .await
+        .inspect_err(|_| repairs.fills.with(known, |fill| fill.pause.begin()))
+}
+
+/// Copies the shard from the first owner that can supply it.
+async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+    let snapshot = repairs.cx.routing.current();
+    let mut sources = snapshot.shard(known.shard).map_or(Vec::new(), |place| place.owners.clone());
+    sources.retain(|it| repairs.cx.is_up(*it) && !snapshot.map.is_lacking(known.shard, *it));
+    // The owner that is replaced goes first, because its share of the reads is going to fall.
+    sources.sort_by_key(|owner| Some(*owner) != known.from);
+    let mut why = "no owner that has the shard is up".to_owned();
+    for source in &sources {
+        match copy_from(repairs, known, *source).await {
+            Ok(()) => return Ok(()),
+            Err(AgreeError::Here(failure)) => {
+                let node = snapshot.map.name_of(repairs.cx.node);
+                why = match failure.code {
+                    Code::DiskFull => format!("the disk of node {node} is full"),
+                    _ => format!("node {node} cannot store it: {}", failure.detail),
+                };
+                break;
+            }
+            Err(error) => why = format!("node {}: {error}", snapshot.map.name_of(*source)),
+        }
+    }
+    if !sources.is_empty() {
+        tracing::info!(shard = %known.shard, why, "a shard could not be copied yet");
+        repairs.fills.with(known, |fill| fill.pause.begin());
+    }
+    Err(why)
+}
+
+/// Repeats the copy until a pass is so short that few writes have come meanwhile.
+async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Result<(), AgreeError> {
+    for _ in 0..PASSES {
+        let began = Instant::now();
+        let progress = repairs.fills.with(known, |fill| {
+            fill.copying_since = Some(began);
+            fill.progress.clone()
+        });
+        let before = progress.borrow().bytes;
+        let differing = bulk::fetch(repairs, known.shard, &[source], &progress).await;
+        let bytes = progress.borrow().bytes - before;
+        metrics::counter!("quorate_moves_copied_bytes_total").increment(bytes);
+        repairs.fills.with(known, |fill| {
+            (fill.copied_for, fill.copying_since) = (fill.copied_for + began.elapsed(), None);
+        });
+        if differing?.is_empty() || began.elapsed() <= CLOSE_ENOUGH {
+            break;
+        }
+    }
+    repairs
+        .fills
+        .with(known, |fill| (fill.filled, fill.pause) = (Some(Instant::now()), Pause::default()));
+    Ok(())
+}
+
+/// Fences the owners, and asks the cluster to make this node one of them.
+async fn count(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
+    let snapshot = repairs.cx.routing.current();
+    let Some(place) = snapshot.shard(known.shard) else { return Ok(()) };
+    let index = snapshot.map.index;
+    let fences = place
+        .owners
+        .iter()
+        .map(|&owner| async move { fence(repairs, owner, index).await.ok().map(|()| owner) });
+    let fences = Vec::from_iter(fences);
+    let fenced: Vec<NodeId> = join_all(fences).await.into_iter().flatten().collect();
+    // If the owners have changed meanwhile, the epoch makes the command do nothing.
+    check_owners(repairs, known, |owner| fenced.contains(&owner))?;
+    let shards = vec![(known.shard, place.epoch, repairs.cx.node)];
+    let proposed = propose(&repairs.cx, Change::CountMoves { shards }).await;
+    proposed.map(drop).map_err(|failure| format!("{}: {}", failure.code, failure.detail))
+}
+
+/// Checks that enough owners answer. A further owner makes the quorum larger, so only a missing copy goes on without some.
+fn check_owners(
+    repairs: &Repairs,
+    known: &Move,
+    answers: impl Fn(NodeId) -> bool,
+) -> Result<(), String> {
+    let map = Arc::clone(&repairs.cx.routing.current().map);
+    let Some(shard) = map.shard(known.shard).map(|place| place.shard) else { return Ok(()) };
+    if let Some(owner) = shard.owners.iter().find(|owner| map.is_lacking(shard.id, **owner)) {
+        return Err(format!("node {} is being refilled", map.name_of(*owner)));
+    }
+    let (there, silent): (Vec<NodeId>, Vec<NodeId>) =
+        shard.owners.iter().partition(|owner| answers(**owner));
+    let are_enough = known.reason == MoveReason::LostCopy && there.len() > map.may_lack(shard);
+    match silent.first().filter(|_| !are_enough) {
+        Some(owner) => Err(format!("node {} does not answer", map.name_of(*owner))),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,141 @@
+//! Sends an owner the rows that it lacks of a copy which this node is about to give up.
+//!
+//! This is the only repair in which the node that has the rows acts, because owners neither ask nor dial a node that is no
+//! owner or no member. Invariants: after a success, the owner has every value of this copy, or one that has replaced it.
+//! The owner applies its own deletions to the rows, so an old copy revives nothing.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_protocol::{
+    frame::MAX_PAYLOAD,
+    hash::Slice,
+    id::{NodeId, ShardId},
+    message::{DescribeImage, Ingest, Repaired, Spanned},
+};
+use quorate_transport::image::exchange_patiently;
+use tokio::{sync::watch, time::sleep};
+
+use super::{
+    Repairs,
+    agree::{AgreeError, ask, digests},
+    fetch::Source,
+    narrow::{Grid, Region},
+};
+use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
+
+/// How long an owner may take for a frame of rows, including its wait for a turn.
+const INGEST_TIMEOUT: Duration = Duration::from_secs(300);
+/// How often a removed node offers its shards, and the pause in between. It must stop even if their owners are down.
+const TRIES: u32 = 3;
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
+
+/// Offers all live shards of a node that was removed, until one owner of each has taken them.
+pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
+    let mut left = repairs.shards.shards();
+    for attempt in 0..TRIES {
+        if attempt > 0 && !left.is_empty() {
+            sleep(RETRY_PAUSE).await;
+        }
+        for shard in std::mem::take(&mut left) {
+            let snapshot = repairs.cx.routing.current();
+            let Some(place) = snapshot.shard(shard) else { continue };
+            let mut is_taken = false;
+            for owner in place.owners.iter().filter(|it| !snapshot.map.is_lacking(shard, **it)) {
+                // An owner of an earlier version never takes rows in this way, so it is not asked again.
+                is_taken |=
+                    matches!(offer(repairs, shard, *owner).await, Ok(()) | Err(AgreeError::Old));
+            }
+            left.extend((!is_taken).then_some(shard));
+        }
+    }
+    if let Some(shard) = left.first() {
+        tracing::warn!(
+            shards = left.len(),
+            first = %shard,
+            "no owner has taken the copies of some shards; points that only this node has stay in its data directory"
+        );
+    }
+}
+
+/// Makes the copy of `owner` include this node's.
+pub(super) async fn offer(
+    repairs: &Arc<Repairs>,
+    shard: ShardId,
+    owner: NodeId,
+) -> Result<(), AgreeError> {
+    let Some((from, to)) = repairs.cx.routing.current().shard(shard).map(|it| (it.start, it.end))
+    else {
+        return Ok(());
+    };
+    let span = repairs.shards.span(shard).await.unwrap_or(Spanned::UNKNOWN);
+    let Some(region) = (Region { from, to, slice: Slice::ALL }).within(span) else { return Ok(()) };
+    let progress = watch::Sender::new(Repaired::default());
+    let target = Source::reach(repairs, owner, shard, &progress).await?;
+    if target.connection.welcome().minor < DescribeImage::MINOR {
+        return Err(AgreeError::Old);
+    }
+    // The owner's later writes are left out, because they cannot be in this copy.
+    let (up_to, target) = (repairs.shards.highest_version(), &target);
+    let both = |region, cells| async move {
+        let request = digests(target, region, cells, up_to);
+        let here = async { repairs.replicas.compare_copy(request).await.map_err(AgreeError::Here) };
+        tokio::try_join!(here, ask(target, request))
+    };
+    // Finished shards have stored the digest of everything.
+    let (here, there) = both(Region { from, to, ..region }, (0, 1)).await?;
+    let mut open = if here == there { Vec::new() } else { vec![region] };
+    while let Some(region) = open.pop() {
+        let grid = Grid::over(region);
+        let (here, there) = both(region, (grid.bucket, grid.parts)).await?;
+        let found = grid.compare(&there, &here);
+        open.extend(found.divide);
+        for (region, _) in found.fetch {
+            send(target, region).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Sends all rows of a region, frame by frame.
+async fn send(target: &Source<'_>, Region { from, to, slice }: Region) -> Result<(), AgreeError> {
+    let Source { repairs, shard, .. } = *target;
+    let failed = |error: ScanError| AgreeError::Here(repairs.replicas.scan_failure(&error));
+    let filter = ScanFilter { from, to, slice, ..ScanFilter::default() };
+    let scan = repairs.shards.repair_scan(shard, filter).await;
+    let (mut scan, mut frame) = (scan.map_err(|error| failed(error.into()))?, BytesMut::new());
+    loop {
+        let entries;
+        (scan, entries) = scan.page(encode).await.map_err(|error| failed(error.into()))?;
+        if entries.is_empty() {
+            return ingest(target, frame.freeze()).await;
+        }
+        for entry in entries {
+            let entry = entry.map_err(failed)?;
+            if frame.len() + entry.len() > MAX_PAYLOAD {
+                ingest(target, frame.split().freeze()).await?;
+            }
+            frame.put_slice(&entry);
+        }
+    }
+}
+
+async fn ingest(target: &Source<'_>, rows: Bytes) -> Result<(), AgreeError> {
+    let request = Ingest { shard: target.shard, meta_index: target.repairs.cx.routing.index() };
+    let bytes = rows.len() as u64;
+    exchange_patiently(&target.connection, &request, rows, INGEST_TIMEOUT).await?;
+    metrics::counter!("quorate_moves_offered_bytes_total").increment(bytes);
+    Ok(())
+}
+
+/// An entry of the payload of [`Ingest`].
+fn encode(item: ScanItem) -> Result<Vec<u8>, ScanError> {
+    let SeriesRows { key, rows } = item?;
+    let (mut block, mut entry) = (Vec::new(), Vec::new());
+    rows.encode(&mut block);
+    for piece in [&key[..], &block] {
+        entry.put_u32_le(piece.len() as u32);
+        entry.put_slice(piece);
+    }
+    Ok(entry)
+}

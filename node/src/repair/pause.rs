@@ -1,0 +1,28 @@
+//! The pause after a failed attempt that may have read a whole shard.
+//!
+//! Invariant: each pause is twice as long as the one before, up to [`LONGEST`].
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+const SHORTEST: Duration = Duration::from_secs(1);
+const LONGEST: Duration = Duration::from_secs(15);
+
+/// The default is over, and has no failure before it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Pause {
+    until: Option<Instant>,
+    length: Duration,
+}
+
+impl Pause {
+    pub(super) fn begin(&mut self) {
+        self.length = (self.length * 2).clamp(SHORTEST, LONGEST);
+        self.until = Some(Instant::now() + self.length);
+    }
+
+    pub(super) fn is_over(&self) -> bool {
+        self.until.is_none_or(|until| until <= Instant::now())
+    }
+}
