@@ -6,7 +6,7 @@
 //! Three nodes, each a process of its own, get a load into one shard, and the third one loses its disk:
 //! while nobody writes (part `idle`), beside a `steady` load, and while tasks write as fast as they can (`flood`). In the
 //! first part it misses two batches before that, one of them with a mark. The parts `restart` and `cost` measure what
-//! it costs that replicas compare themselves.
+//! it costs that replicas compare themselves, and `plan` how long it takes to plan a large rebalance.
 //! Prints `RES` lines of every run, medians (`MED`), and a table of them beside their goals. `--full` runs three times,
 //! `idle` with 1 GB on each node. Without it everything is a tenth of that, once; with `--quick` it shows no more than
 //! that the benchmark works.
@@ -15,6 +15,8 @@
 mod compare;
 #[path = "repair/live.rs"]
 mod live;
+#[path = "repair/planning.rs"]
+mod planning;
 #[path = "repair/world.rs"]
 mod world;
 
@@ -41,9 +43,9 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
-const PARTS: [&str; 5] = ["idle", "steady", "flood", "restart", "cost"];
+const PARTS: [&str; 6] = ["idle", "steady", "flood", "restart", "cost", "plan"];
 const DATABASE: &str = "bench";
-const USAGE: &str = "usage: repair [idle] [steady] [flood] [restart] [cost] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML] [--program PATH]";
+const USAGE: &str = "usage: repair [idle] [steady] [flood] [restart] [cost] [plan] [--full | --quick] [--values integer|decimal|full] [--runs N] [--dir DIR] [--settings TOML] [--program PATH]";
 /// What a lost batch may cost beyond three times its bytes.
 const ALLOWANCE: u64 = 64 << 10;
 /// A steady load, as a share of the most that the nodes take.
@@ -214,6 +216,9 @@ fn goals(summary: &Summary, plan: &Plan, part: &str) -> String {
         ("writes meanwhile: batches that failed", "failed_batches", Goal::AtMost(0.0)),
         ("a restart: seconds until all is compared", "healthy_s", Goal::AtMost(15.0)),
         ("comparisons: percent more processor time", "writing_percent_more", Goal::AtMost(2.0)),
+        ("a rebalance: seconds to plan it", "plan_s", Goal::AtMost(1.0)),
+        ("a rebalance: bytes over the least possible", "moved_over_least", Goal::AtMost(1.2)),
+        ("a rebalance: fullest node over emptiest", "fullest_over_emptiest", Goal::AtMost(1.1)),
     ];
     let rows = goals.map(|(what, figure, goal)| (what, summary.median(&case, figure), goal));
     table(&rows.into_iter().filter(|(_, median, _)| median.is_some()).collect::<Vec<_>>())
@@ -236,6 +241,7 @@ fn main() -> Outcome<ExitCode> {
             let line = match part {
                 "idle" => runtime.block_on(idle(&plan.without_comparisons())),
                 "restart" => runtime.block_on(compare::restart(&plan)),
+                "plan" => Ok(planning::rebalance(plan.line(part), plan.scale)),
                 "cost" => runtime.block_on(compare::cost(&plan)),
                 _ => runtime.block_on(beside(&plan, part, (part == "steady").then_some(STEADY))),
             }?;
