@@ -58,7 +58,14 @@ impl Core {
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
         }
+        let is_leave = matches!(change, Change::LeaveNode { .. } | Change::Leave { .. });
+        let leave = (is_leave && !request.forwarded).then(|| change.clone());
         let (mut proposed, forwarded) = self.cx.submit(request, change, deadline).await?;
+        if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
+            // The node that has left may have been the last one that could not apply the record.
+            let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
+            let _ = self.keep_copies_before(&leave).await;
+        }
         let is_limited =
             !asker.identity.permits(Role::Admin) && !self.cx.meta.map().grants.is_empty();
         let updates = match forwarded {
