@@ -49,6 +49,7 @@ messages! {
     Recheck Rechecked
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
+    MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
@@ -71,6 +72,8 @@ fn types() -> Types {
     types.add::<Comparisons>();
     types.add::<Standing>();
     types.add::<Measures>();
+    types.add::<MovePlan>();
+    types.add::<Load>();
     types.add::<ClientGrants>();
     types.add::<MapUpdate>();
     types.add::<Metadata>();

@@ -15,7 +15,7 @@ use quorate_protocol::{
     map::{
         ClusterMap, Database, DeleteReason, Field, Group, Measurement, Move, MoveReason, MoveStep,
         NewMove, NextIds, Node, NodeState, NotWhole, Policy, Shard, Tombstone, Truncation,
-        TruncationState,
+        TruncationState, Wish,
     },
     restore::RestoreStep,
     schema::FieldType,
@@ -229,6 +229,7 @@ fn changes() -> Vec<(&'static str, Change)> {
             },
         ),
         ("change-cancel-moves", Change::CancelMoves { shards: vec![ShardId(7), ShardId(300)] }),
+        ("change-wish", Change::Wish { wish: Wish::Drain { node: NodeId(3), leave: true } }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (

@@ -1,6 +1,7 @@
 //! The messages that the frame vectors of `SPEC.md` must hold, at least one for each op.
 
 mod image;
+mod moves;
 mod payloads;
 mod select;
 
@@ -538,6 +539,7 @@ pub(crate) fn cases() -> Vec<Case> {
     ]
     .into_iter()
     .chain(image::cases())
+    .chain(moves::cases())
     .chain(select::cases())
     .collect()
 }

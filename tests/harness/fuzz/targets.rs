@@ -122,6 +122,7 @@ messages! {
     Recheck Rechecked
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
+    MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
     Measure Measured
     Cancel Failure
 }
