@@ -69,6 +69,7 @@ mod membership;
 mod meta;
 mod missing;
 mod move_readers;
+mod mover;
 mod moving;
 mod mute;
 mod newcomer;

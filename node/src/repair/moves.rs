@@ -236,9 +236,11 @@ async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Resu
             break;
         }
     }
-    repairs
-        .fills
-        .with(known, |fill| (fill.filled, fill.pause) = (Some(Instant::now()), Pause::default()));
+    let (bytes, ms) = repairs.fills.with(known, |fill| {
+        (fill.filled, fill.pause) = (Some(Instant::now()), Pause::default());
+        (fill.progress.borrow().bytes, fill.copied_for.as_millis() as u64)
+    });
+    tracing::info!(shard = %known.shard, %source, bytes, ms, "the new copy of a shard has filled up");
     Ok(())
 }
 
