@@ -60,8 +60,8 @@ continues with the same data. To start afresh, delete the directory.
 While 'quorate dev' runs in its default directory, other commands use its cluster
 unless --connect, --certs, QUORATE_CONNECT or QUORATE_CERTS names another one.
 
-After --nodes has added nodes, existing shards keep the copies that they have, and
-'quorate status' warns about that. 'quorate rp truncate DB' starts new shards early.
+After --nodes has added nodes, the cluster copies existing shards to them until each
+has the copies that its policy wants. 'quorate node-ctl moves' shows the progress.
 
 The directory contains:
   pki/          the CA and the certificates, which are renewed automatically

@@ -1,10 +1,12 @@
-//! `quorate node-ctl`: manages the members of the cluster, their votes and their zones.
+//! `quorate node-ctl`: manages the members of the cluster, their votes and zones, and the moves of their shards.
 //!
 //! Invariant: each command makes its change with a single metadata command, and everything before that can be
 //! repeated.
 
 mod leave;
 mod ls;
+mod moves;
+mod plan;
 mod recover;
 mod remove;
 mod replace;
@@ -14,12 +16,16 @@ mod zone;
 use clap::Subcommand;
 use quorate_client::Env;
 
+pub(crate) use self::moves::ask;
 use super::{connect::Connect, fail::Fail};
 
 const EXAMPLES: &str = "\
 Examples:
   quorate node-ctl ls
-  quorate node-ctl leave n3              n3 runs: it hands its hints on and leaves for good
+  quorate node-ctl rebalance             spread the shards evenly, after nodes were added
+  quorate node-ctl drain n3 --leave      move the shards of n3 to other nodes; then it leaves
+  quorate node-ctl moves --watch         follow the moves until none is left
+  quorate node-ctl leave n3              n3 runs: drain it if possible, and wait until it has left
   quorate node-ctl remove n3 --yes       n3 is dead and does not come back
   quorate node-ctl replace n3 --with n7  n3 is dead, and the new node n7 takes its place
   quorate node-ctl recover               most nodes are lost: continue with the others
@@ -30,12 +36,15 @@ A node that lost its disk needs none of these. Start it with its usual command l
 directory: it takes its old place. A node that has left keeps its name and id. To use its machine again,
 start with an empty --data directory, a certificate with a new name, and --join.";
 
-/// Manage the nodes of the cluster: list, remove, replace, recover, votes, zones
+/// Manage the nodes of the cluster: list, drain, rebalance, remove, replace, recover, votes, zones
 #[derive(Debug, Subcommand)]
 #[command(after_help = EXAMPLES)]
 pub(crate) enum NodeCtl {
     /// List the nodes of the cluster, and former ones
     Ls(Connect),
+    Drain(moves::Drain),
+    Rebalance(moves::Rebalance),
+    Moves(moves::Moves),
     Leave(leave::Leave),
     Remove(remove::Remove),
     Replace(replace::Replace),
@@ -50,6 +59,9 @@ pub(crate) enum NodeCtl {
 pub(crate) async fn run(command: NodeCtl, env: Env) -> Result<(), Fail> {
     match command {
         NodeCtl::Ls(connect) => ls::run(connect, env).await,
+        NodeCtl::Drain(args) => moves::drain(args, env).await,
+        NodeCtl::Rebalance(args) => moves::rebalance(args, env).await,
+        NodeCtl::Moves(args) => moves::moves(args, env).await,
         NodeCtl::Leave(args) => leave::run(args, env).await,
         NodeCtl::Remove(args) => remove::run(args, env).await,
         NodeCtl::Replace(args) => replace::run(args, env).await,

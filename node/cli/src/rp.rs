@@ -27,12 +27,13 @@ Examples:
   quorate rp create metrics raw --retention 2d --replication 2
   quorate rp alter metrics raw --retention 30d --shard-duration 7d
   quorate rp alter metrics raw --default       make it the policy of writes that name none
+  quorate rp alter metrics raw --replication 3 --existing      also copy the existing data
   quorate rp truncate metrics --rp raw         apply new settings a minute from now
   quorate rp groups metrics --rp raw
   quorate rp drop metrics raw --yes
   echo 'cpu usage=1' | quorate write metrics --rp raw
 
-Existing shard groups keep their time range and their copies. Altered settings apply to new groups;
+Existing shard groups keep their time range, and without --existing their copies. Settings apply to new groups;
 'rp truncate' ends the present groups early. A shorter retention applies to new writes at once, and to
 stored points some minutes later. 'alter' says how much data that deletes, and on a terminal it asks first.
 In a duration, m is minutes and y is 365 days.";

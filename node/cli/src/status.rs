@@ -19,6 +19,7 @@ use clap::Args;
 use quorate_client::Env;
 use quorate_status::{Snapshot, describe};
 
+pub(crate) use self::watch::redraw;
 use self::{
     overview::{Size, overview},
     wait::Wait,

@@ -1,16 +1,17 @@
 //! `quorate node-ctl leave`: removes a running node for good.
 //!
-//! The node hands its hints to others while it is still a member. Then one change of the metadata removes it from the
-//! owners and the members. The cluster refuses that change until other owners have the points that only this node has,
-//! so the command asks again and shows the progress. Before the node stops, it hands on the hints that arrived meanwhile.
+//! The node is drained first, if other nodes can take its shards. It hands its hints to others while it is still a member.
+//! Then one change of the metadata removes it from the members, and from the shards that it still owns. The cluster refuses
+//! that change until other owners have the points that only this node has, so the command asks again and shows the
+//! progress. Before the node stops, it hands on the hints that arrived meanwhile.
 
 mod released;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
 use indicatif::ProgressBar;
-use quorate_client::{Client, Env};
+use quorate_client::{Client, Env, admin::Wish};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -20,7 +21,11 @@ use quorate_status::STATUS_TIMEOUT;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, table::grouped};
+use super::{
+    moves::{PLAN_TIMEOUT, POLL},
+    plan,
+};
+use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, table::grouped, tell};
 
 /// The pause before the command asks again while the cluster copies the node's points.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
@@ -28,33 +33,33 @@ const RETRY_PAUSE: Duration = Duration::from_millis(200);
 const NEW_OWNERS: Duration = Duration::from_secs(5);
 
 const ABOUT: &str = "\
-The other owners of its shards compare their copies with the node's, and fetch what only it has. The
-node gives the hints that it keeps to other nodes. Then its shards continue with their other owners,
-and the node stops for good:
+The cluster first moves the node's shards to other nodes, so that they keep all their copies. The node
+gives the hints that it keeps to other nodes, and stops for good:
   quorate node-ctl leave n3
 
-Each of its shards gets a new owner, if another member is up. The new owner takes writes at once, and
-copies the existing data in the background, so the other nodes need the room for it.
+If the other nodes cannot take the shards, or not within --timeout, the remaining owners fetch what only
+this node has. The shards then continue with one copy fewer, until the cluster has made up for it.
+'quorate node-ctl drain n3 --leave' has no time limit, and never leaves a shard with fewer copies.
 
 The command is refused:
-- if the node is the only owner of a shard;
+- if the node is the only owner of a shard that could not be moved;
 - if a shard has no other owner that can do this now. --yes leaves the comparison out;
 - while another node that has left still needs this one, for a moment. Ask again;
 - while so many nodes are down that the rest could not agree on metadata. Remove those first.
 
 If the node is dead, use 'quorate node-ctl remove'. Needs a certificate with role admin.";
 
-/// Remove a running node for good, after it has handed its hints on
+/// Remove a running node for good, after it has handed on its shards and hints
 #[derive(Args, Debug)]
 #[command(after_help = ABOUT)]
 pub(crate) struct Leave {
     /// The node that leaves: its name or id
     #[arg(value_name = "NODE")]
     node: String,
-    /// Leave without a comparison, even if only this node has some points
+    /// Leave without a drain and without a comparison, even if only this node has some points
     #[arg(long)]
     yes: bool,
-    /// How long handing the hints on may take: 5m, 90s; a plain number is seconds
+    /// How long the drain may take, and then handing the hints on: 5m, 90s; a plain number is seconds
     #[arg(long, value_name = "D", default_value = "5m", value_parser = crate::time::parse_seconds)]
     timeout: Duration,
     #[command(flatten)]
@@ -74,23 +79,27 @@ pub(super) async fn run(args: Leave, env: Env) -> Result<(), Fail> {
 }
 
 async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
-    let map = client.map();
-    let node = node_id(&map, &args.node)?;
-    // The metadata decides this too, but only after the hints have moved.
-    let only = map.sole_shards(node).count();
-    if only > 0 {
-        return Err(Fail::failed(format!(
-            "node {} is the only owner of {only} shards; 'quorate shard ls' lists them. Export what \
-             you need of them, and drop their database or policy first",
-            args.node
-        )));
-    }
+    let node = node_id(&client.map(), &args.node)?;
     let down = |error: quorate_client::Error| {
         Fail::failed(format!(
             "{error}; a node must be up to leave. Remove a dead one with 'quorate node-ctl remove'"
         ))
     };
     client.admin().node_status(node, STATUS_TIMEOUT).await.map_err(down)?;
+    if !args.yes
+        && let Err(why) = drain(client, node, args.timeout).await
+    {
+        tell(&format!("warning: node {} is not drained: {why}", args.node));
+    }
+    // The metadata decides this too, but only after the hints have moved.
+    let only = client.map().sole_shards(node).count();
+    if only > 0 {
+        return Err(Fail::failed(format!(
+            "node {0} is the only owner of {only} shards; 'quorate node-ctl drain {0} --leave' moves \
+             them, and 'quorate rp alter DB POLICY --replication 2 --existing' copies them",
+            args.node
+        )));
+    }
     let compare = !args.yes && !spread_on_released_nodes(client, node, &args.node).await?;
     let handed = client.admin().transfer_hints(node, args.timeout).await.map_err(down)?;
     if handed.pending > 0 {
@@ -102,6 +111,41 @@ async fn leave(client: &Client, args: &Leave) -> Result<(NodeId, u64), Fail> {
     }
     take_out(client, node, compare).await?;
     Ok((node, handed.moved))
+}
+
+/// Moves the shards of a node to other nodes, unless every member has all of them already. The error says why some are left.
+async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), String> {
+    let (map, begun) = (client.map(), Instant::now());
+    let members = map.active_nodes().count();
+    if !map.shards().any(|it| it.shard.owners.contains(&node) && it.shard.owners.len() < members) {
+        return Ok(());
+    }
+    let wish = Wish::Drain { node, leave: false };
+    let mut plan = client.admin().wish(wish).await.map_err(|error| error.to_string())?;
+    let bar = ProgressBar::new_spinner();
+    let left = loop {
+        let owns = client.map().shards().any(|place| place.shard.owners.contains(&node));
+        let is_moving = plan.moves.iter().any(|planned| planned.from == Some(node));
+        if !owns && !is_moving {
+            break None;
+        }
+        if let (0, Some(obstacle)) = (plan.count, plan.obstacles.first()) {
+            break Some(obstacle.clone());
+        }
+        if begun.elapsed() >= timeout {
+            break Some(format!(
+                "--timeout has passed, and there are still {}",
+                plan::summary(&plan)
+            ));
+        }
+        bar.set_message(format!("draining: {}", plan::summary(&plan)));
+        sleep(POLL).await;
+        // A node that fails to answer does not stop the moves.
+        plan = client.admin().moves(PLAN_TIMEOUT).await.unwrap_or(plan);
+    };
+    bar.finish_and_clear();
+    let stop = format!("'quorate node-ctl drain {} --stop'", map.name_of(node));
+    left.map_or(Ok(()), |why| Err(format!("{why}; if it stays, its drain goes on until {stop}")))
 }
 
 /// Does the copying from here if a member may be too old to do it. Returns whether it did.
@@ -155,7 +199,8 @@ async fn leave_at_once(client: &Client, node: NodeId) -> Result<(), Fail> {
 pub(super) async fn take_out(client: &Client, node: NodeId, compare: bool) -> Result<(), Fail> {
     let map = client.map();
     let owned = map.shards().filter(|place| place.shard.owners.contains(&node));
-    let owned: BTreeSet<ShardId> = owned.map(|place| place.shard.id).collect();
+    let copies: BTreeMap<ShardId, usize> =
+        owned.map(|place| (place.shard.id, place.shard.owners.len())).collect();
     if compare {
         leave_after_copying(client, node).await?;
     } else {
@@ -165,8 +210,8 @@ pub(super) async fn take_out(client: &Client, node: NodeId, compare: bool) -> Re
     while Instant::now() < deadline {
         let map = client.map();
         let members = map.active_nodes().count();
-        let mut shards = map.shards().filter(|place| owned.contains(&place.shard.id));
-        if !shards.any(|place| place.shard.owners.len() < members && map.wants_owner(&place)) {
+        let wanted = |id| copies.get(&id).map_or(0, |before| members.min(*before));
+        if map.shards().all(|place| place.shard.owners.len() >= wanted(place.shard.id)) {
             break;
         }
         sleep(Duration::from_millis(20)).await;

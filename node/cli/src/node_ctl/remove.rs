@@ -16,7 +16,7 @@ get the hints that other nodes keep for it. Each shard gets a new owner, if anot
   quorate node-ctl remove n3 --yes
 
 What only this node had is lost: writes that it alone acknowledged (level 'one'), and the hints on its
-disk. If it is ever started again, it hands those hints on and stops.
+disk. If it is ever started again, it offers those points and hints to the others, and stops.
 
 If only its disk is lost, or another machine takes its place, do not remove it: start it with an empty
 --data directory, and it gets back what the others have.

@@ -9,7 +9,7 @@ use crate::{connect::Connect, export::node_id, fail::Fail, output::Output};
 
 const ABOUT: &str = "\
 The replicas of a shard are placed in different zones where possible. A change applies to new shard
-groups; existing ones stay where they are.
+groups; 'quorate node-ctl rebalance' applies it to the existing ones.
   quorate node-ctl zone n2 rack-b
   quorate node-ctl zone n2               n2 is a zone of its own
 

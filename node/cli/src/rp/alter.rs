@@ -6,7 +6,7 @@ use clap::Args;
 use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::{Change, PolicyChange},
-    map::Policy,
+    map::{Policy, Wish},
 };
 
 use super::{make, policy, report};
@@ -14,10 +14,11 @@ use crate::{
     connect::{Connect, map_with},
     deletion::{Sizes, delete},
     fail::Fail,
+    node_ctl,
     time::{format_duration, parse_positive, parse_retention},
 };
 
-/// Change settings of a policy; existing shard groups keep theirs
+/// Change settings of a policy; existing shard groups keep theirs, unless --existing says otherwise
 #[derive(Args, Debug)]
 pub(crate) struct Alter {
     /// The database
@@ -28,6 +29,12 @@ pub(crate) struct Alter {
     /// Copies of each shard, for new groups
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     replication: Option<u32>,
+    /// Apply --replication to the existing groups too, by copying shards or removing copies
+    #[arg(long, requires = "replication", conflicts_with_all = ["retention", "shard_duration", "default"])]
+    existing: bool,
+    /// With --existing, only show the moves, their bytes and time, and the free disk afterwards
+    #[arg(long, requires = "existing", conflicts_with_all = ["retention", "shard_duration", "default"])]
+    dry_run: bool,
     /// How long points are kept: 1y, 30d, 12h; 0 keeps them forever
     #[arg(long, alias = "duration", value_name = "D", value_parser = parse_retention)]
     retention: Option<u64>,
@@ -46,6 +53,9 @@ pub(crate) struct Alter {
 }
 
 pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
+    if let Some(copies) = args.replication.filter(|_| args.existing) {
+        return args.connect.with(&env, async |client| recopy(client, &args, copies).await).await;
+    }
     let alter = PolicyChange {
         duration: args.retention,
         group_duration: args.shard_duration,
@@ -68,6 +78,15 @@ pub(super) async fn run(args: Alter, env: Env) -> Result<(), Fail> {
     let now_ns = env.clock.wall_ns();
     args.connect.with(&env, async |client| apply(client, &args, changes, now_ns).await).await?;
     report(&args.connect, &args.database, ("altered", &args.name))
+}
+
+/// Sets the number of copies of new and existing groups.
+async fn recopy(client: &Client, args: &Alter, copies: u32) -> Result<(), Fail> {
+    let Alter { database, name, .. } = args;
+    let map = map_with(client, database).await?;
+    let wish = Wish::Copies { policy: policy(&map, database, Some(name))?.id, copies };
+    let done = format!("policy '{name}' of '{database}' is altered");
+    node_ctl::ask(client, wish, args.dry_run, args.connect.json, &done).await
 }
 
 async fn apply(

@@ -47,7 +47,7 @@ pub(super) async fn run(client: &Client, args: &Status) -> Result<(), Fail> {
 }
 
 /// Adds the escape sequences that draw the text over an older one. Clearing the whole screen first would flicker.
-fn redraw(text: &str) -> String {
+pub(crate) fn redraw(text: &str) -> String {
     // Each line is cleared first: after a line of full width, clearing would erase its last character.
     let lines: String = text.lines().map(|line| format!("{CLEAR_LINE}{line}\r\n")).collect();
     format!("{HOME}{lines}{CLEAR_BELOW}")

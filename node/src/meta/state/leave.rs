@@ -113,7 +113,7 @@ fn sole_owner(name: &str, only: &[String]) -> String {
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {} shards: {}{more}; move or drop them first",
+        "node {name} is the only owner of {} shards: {}{more}; 'quorate node-ctl drain {name}' moves them",
         only.len(),
         named.join(", ")
     )

@@ -89,7 +89,10 @@ pub(super) fn remove(map: &mut ClusterMap, id: NodeId) -> Result<Outcome, Refusa
     if map.shards().any(|place| place.shard.owners.contains(&id)) {
         return Err(refuse(
             Code::Invalid,
-            format!("node {} owns shards: move or drop them first", map.name_of(id)),
+            format!(
+                "node {0} owns shards: 'quorate node-ctl drain {0}' moves them",
+                map.name_of(id)
+            ),
         ));
     }
     if map.active_nodes().count() == 1 {

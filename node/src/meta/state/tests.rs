@@ -169,7 +169,7 @@ fn who_leaves_is_taken_out_of_the_owners_of_every_shard_at_once() {
     match cluster.apply(leave(3)) {
         Outcome::Refused { code: Code::Invalid, detail } => {
             assert!(detail.contains("db.default shard "), "{detail}");
-            assert!(detail.ends_with("move or drop them first"), "{detail}");
+            assert!(detail.contains("'quorate node-ctl drain "), "{detail}");
         }
         other => panic!("{other:?}"),
     }

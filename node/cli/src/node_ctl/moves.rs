@@ -1,0 +1,199 @@
+//! `quorate node-ctl drain`, `rebalance` and `moves`: ask the cluster to move shards, and follow the moves.
+//!
+//! Invariant: these commands only record a wish or read the plan. The nodes move the shards, so a command can end or be
+//! interrupted at any time.
+
+use std::{
+    io::{IsTerminal, stdout},
+    time::Duration,
+};
+
+use clap::Args;
+use quorate_client::{
+    Client, Env,
+    admin::{MovePlan, Wish},
+};
+use tokio::time::sleep;
+
+use super::plan::{self, Shown};
+use crate::{connect::Connect, export::node_id, fail::Fail, output::Output, status::redraw, tell};
+
+/// How long the nodes may take to report the plan.
+pub(super) const PLAN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two looks at the plan.
+pub(super) const POLL: Duration = Duration::from_millis(500);
+
+const DRAIN: &str = "\
+The cluster copies each shard of the node to another node, a few at a time, and only then removes it
+from this one. Writes and reads go on, and every shard keeps all its copies meanwhile.
+  quorate node-ctl drain n3 --dry-run    shows the moves, their time and the free disk afterwards
+  quorate node-ctl drain n3 --leave      n3 leaves the cluster once it is empty
+  quorate node-ctl drain n3              n3 stays a member, and gets no shards until --stop
+
+The command returns at once; 'quorate node-ctl moves --watch' waits for the end. It is refused if the
+other nodes are too few or too full for the copies. Needs a certificate with role admin.";
+
+const REBALANCE: &str = "\
+The cluster spreads the copies of each shard over the zones, and the bytes evenly over the nodes. Use
+this after you have added nodes or changed zones. The rebalance ends by itself.
+  quorate node-ctl rebalance --dry-run   shows the moves, their time and the free disk afterwards
+  quorate node-ctl rebalance
+
+The command returns at once; 'quorate node-ctl moves --watch' waits for the end. Needs a certificate
+with role admin.";
+
+const MOVES: &str = "\
+A move has up to three steps:
+  filling     the new owner copies the shard, and does not count yet
+  counting    the new owner takes writes, and fetches what it still lacks
+  releasing   the old owner keeps its copy until the others are proved to have everything in it
+
+Missing copies come first, then drains, then balance. --cancel loses no data: finished moves stay, and
+the others end or are taken back. The cluster still makes up for missing copies.";
+
+/// Move all shards off a node
+#[derive(Args, Debug)]
+#[command(after_help = DRAIN)]
+pub(crate) struct Drain {
+    /// The node: its name or id
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// Let the node leave the cluster for good once it is empty
+    #[arg(long)]
+    leave: bool,
+    /// End the drain, and let the node own shards again
+    #[arg(long, conflicts_with = "leave")]
+    stop: bool,
+    #[command(flatten)]
+    request: Request,
+}
+
+/// Spread shards evenly over the nodes and zones
+#[derive(Args, Debug)]
+#[command(after_help = REBALANCE)]
+pub(crate) struct Rebalance {
+    /// End the rebalance; shards that have moved stay where they are
+    #[arg(long)]
+    stop: bool,
+    #[command(flatten)]
+    request: Request,
+}
+
+/// Show the moves of shards, and what they wait for
+#[derive(Args, Debug)]
+#[command(after_help = MOVES)]
+pub(crate) struct Moves {
+    /// Keep showing the moves, and exit when none is left
+    #[arg(long, conflicts_with = "dry_run")]
+    watch: bool,
+    /// End all drains and the rebalance, and cancel their moves
+    #[arg(long)]
+    cancel: bool,
+    #[command(flatten)]
+    request: Request,
+}
+
+#[derive(Args, Debug)]
+struct Request {
+    /// Only show the moves, their bytes and time, and the free disk afterwards
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    connect: Connect,
+}
+
+pub(super) async fn drain(args: Drain, env: Env) -> Result<(), Fail> {
+    let Drain { node: name, leave, stop, request: Request { dry_run, connect } } = &args;
+    let done = match (stop, leave) {
+        (true, _) => format!("node {name} may own shards again"),
+        (_, true) => format!("node {name} is being drained, and leaves once it is empty"),
+        _ => format!("node {name} is being drained, and gets no shards until 'drain --stop'"),
+    };
+    let drain = async |client: &Client| {
+        let node = node_id(&client.map(), name)?;
+        let wish =
+            if *stop { Wish::StopDrain { node } } else { Wish::Drain { node, leave: *leave } };
+        ask(client, wish, *dry_run, connect.json, &done).await
+    };
+    connect.with(&env, drain).await
+}
+
+pub(super) async fn rebalance(args: Rebalance, env: Env) -> Result<(), Fail> {
+    let Request { dry_run, connect } = &args.request;
+    let (wish, done) = if args.stop {
+        (Wish::StopRebalance, "the rebalance is stopped")
+    } else {
+        (Wish::Rebalance, "the rebalance has begun")
+    };
+    connect.with(&env, async |client| ask(client, wish, *dry_run, connect.json, done).await).await
+}
+
+pub(super) async fn moves(args: Moves, env: Env) -> Result<(), Fail> {
+    let Request { dry_run, connect } = &args.request;
+    let moves = async |client: &Client| {
+        if args.cancel {
+            let done = "all drains and the rebalance are stopped";
+            ask(client, Wish::StopAll, *dry_run, connect.json, done).await?;
+        }
+        if args.watch {
+            watch(client, connect.json).await
+        } else if args.cancel {
+            Ok(())
+        } else {
+            let plan = client.admin().moves(PLAN_TIMEOUT).await?;
+            plan::print(&plan, &client.map(), Shown::State, connect.json)
+        }
+    };
+    connect.with(&env, moves).await
+}
+
+/// Records a wish, or only plans it, and prints the plan. `done` says what the wish has changed.
+pub(crate) async fn ask(
+    client: &Client,
+    wish: Wish,
+    dry_run: bool,
+    json: bool,
+    done: &str,
+) -> Result<(), Fail> {
+    let (plan, shown) = if dry_run {
+        (client.admin().preview_wish(wish).await?, Shown::DryRun)
+    } else {
+        (client.admin().wish(wish).await?, Shown::Wish(done))
+    };
+    plan::print(&plan, &client.map(), shown, json)
+}
+
+/// The plan by a map that is current, so that it has a wish which another command has just made.
+async fn current_plan(client: &Client) -> Result<MovePlan, quorate_client::Error> {
+    client.current_map(PLAN_TIMEOUT).await?;
+    client.admin().moves(PLAN_TIMEOUT).await
+}
+
+/// Shows the plan until it is carried out. A terminal is redrawn in place, and a log gets a block for each change.
+async fn watch(client: &Client, json: bool) -> Result<(), Fail> {
+    let (in_place, mut out, mut last) = (stdout().is_terminal() && !json, Output::new(), None);
+    loop {
+        let plan = match current_plan(client).await {
+            Ok(plan) => plan,
+            Err(error) if error.retryable() => {
+                tell(&format!("warning: {error}; trying again"));
+                sleep(PLAN_TIMEOUT / 5).await;
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
+        let map = client.map();
+        let state = Some((plan.count, plan::waits(&plan)));
+        if in_place {
+            out.bytes(redraw(&plan::text(&plan, &map, Shown::State)).as_bytes())?;
+            out.flush()?;
+        } else if json || state != last || plan.is_settled() {
+            plan::print(&plan, &map, Shown::Progress, json)?;
+        }
+        if plan.is_settled() {
+            return Ok(());
+        }
+        last = state;
+        sleep(POLL).await;
+    }
+}

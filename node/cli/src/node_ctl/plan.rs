@@ -1,0 +1,203 @@
+//! Shows a plan of moves, as text or as JSON.
+//!
+//! Invariant: the text fits on one screen in a small cluster. It lists only the first moves, but its sums count them all.
+
+use quorate_client::admin::{MovePlan, NodeForecast, PlannedMove};
+use quorate_protocol::{
+    id::NodeId,
+    map::{ClusterMap, MoveStep},
+};
+use serde_json::{Value, json};
+
+use crate::{
+    fail::Fail,
+    output::Output,
+    table::{Table, bytes, count, grouped, printable_lines},
+    time::format_duration,
+};
+
+/// Maximum number of moves in the text.
+const LISTED: usize = 12;
+
+/// The occasion on which a plan is shown.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Shown<'a> {
+    /// A wish was recorded, and this sentence says which.
+    Wish(&'a str),
+    DryRun,
+    State,
+    /// One of many reports in a log, which leaves the tables out.
+    Progress,
+}
+
+pub(super) fn print(
+    plan: &MovePlan,
+    map: &ClusterMap,
+    shown: Shown<'_>,
+    json: bool,
+) -> Result<(), Fail> {
+    let mut out = Output::new();
+    if json {
+        out.json(&describe(plan, map, matches!(shown, Shown::DryRun)))?;
+    } else {
+        out.bytes(text(plan, map, shown).as_bytes())?;
+    }
+    out.flush()
+}
+
+/// The plan in lines, with control characters shown as text.
+pub(super) fn text(plan: &MovePlan, map: &ClusterMap, shown: Shown<'_>) -> String {
+    let mut lines = Vec::new();
+    if plan.count > 0 && !matches!(shown, Shown::Progress) {
+        lines.extend([moves_table(plan, map), nodes_table(plan, map)]);
+    }
+    if matches!(shown, Shown::State) {
+        lines.extend(wishes(plan, map));
+    }
+    lines.extend(waits(plan));
+    match shown {
+        Shown::DryRun => lines.push(format!("dry run: {}", summary(plan))),
+        Shown::Wish(done) => lines.push(format!("{done}; {}", summary(plan))),
+        Shown::State | Shown::Progress => lines.push(summary(plan)),
+    }
+    if matches!(shown, Shown::Wish(_)) && plan.count > 0 {
+        lines.push("'quorate node-ctl moves --watch' shows the progress".to_owned());
+    }
+    printable_lines(&(lines.join("\n") + "\n")).into_owned()
+}
+
+/// What is left to do, in a few words.
+pub(super) fn summary(plan: &MovePlan) -> String {
+    if plan.count == 0 {
+        return "no shard is to move".to_owned();
+    }
+    let moves = count(usize::try_from(plan.count).unwrap_or(usize::MAX), "move", "moves");
+    let time = format_duration(plan.seconds.max(1).saturating_mul(1_000_000_000));
+    format!("{moves} with {} to copy, in about {time}", bytes(plan.bytes))
+}
+
+/// What holds moves up, or keeps them from being planned.
+pub(super) fn waits(plan: &MovePlan) -> Vec<String> {
+    let waiting = plan.moves.iter().filter_map(|planned| {
+        Some(format!("shard {} waits: {}", planned.shard, planned.waits_for.as_ref()?))
+    });
+    waiting.take(LISTED).chain(plan.obstacles.iter().cloned()).collect()
+}
+
+fn wishes(plan: &MovePlan, map: &ClusterMap) -> Vec<String> {
+    let draining = plan.draining.iter().map(|draining| {
+        let name = map.name_of(draining.node);
+        if draining.leave {
+            format!("node {name} leaves once it is empty")
+        } else {
+            format!("node {name} gets no shards until 'quorate node-ctl drain {name} --stop'")
+        }
+    });
+    draining.chain(plan.rebalance.then(|| "a rebalance is under way".to_owned())).collect()
+}
+
+fn moves_table(plan: &MovePlan, map: &ClusterMap) -> String {
+    let name = |node: Option<NodeId>| node.map_or("-".to_owned(), |node| map.name_of(node));
+    let mut table = Table::new(&[">shard", "database", "from", "to", "reason", ">size", "step"]);
+    for planned in plan.moves.iter().take(LISTED) {
+        let database = map.shard(planned.shard).map(|place| place.database.name.clone());
+        table.row([
+            planned.shard.to_string(),
+            database.unwrap_or_default(),
+            name(planned.from),
+            name(planned.to),
+            planned.reason.name().to_owned(),
+            bytes(planned.bytes),
+            step(planned),
+        ]);
+    }
+    match plan.count.saturating_sub(LISTED as u64) {
+        0 => table.render(),
+        more => format!("{}and {} more\n", table.render(), grouped(more)),
+    }
+}
+
+fn step(planned: &PlannedMove) -> String {
+    match planned.step {
+        None => "planned".to_owned(),
+        Some(MoveStep::Filling) => {
+            let percent = planned.copied_bytes.saturating_mul(100) / planned.bytes.max(1);
+            format!("filling {}%", percent.min(99))
+        }
+        Some(step) => step.name().to_owned(),
+    }
+}
+
+fn nodes_table(plan: &MovePlan, map: &ClusterMap) -> String {
+    let free = |free: Option<u64>| free.map_or("unknown".to_owned(), bytes);
+    let mut table = Table::new(&["node", ">data", ">afterwards", ">free disk", ">afterwards"]);
+    for node in &plan.nodes {
+        table.row([
+            map.name_of(node.node),
+            bytes(node.bytes),
+            bytes(node.bytes_after),
+            free(node.free_bytes),
+            free(node.free_bytes_after),
+        ]);
+    }
+    table.render()
+}
+
+fn describe(plan: &MovePlan, map: &ClusterMap, dry_run: bool) -> Value {
+    let name = |node: Option<NodeId>| node.map(|node| map.name_of(node));
+    let describe_move = |it: &PlannedMove| {
+        json!({
+            "shard": it.shard, "from": name(it.from), "to": name(it.to), "reason": it.reason.name(),
+            "step": it.step.map(MoveStep::name), "bytes": it.bytes, "copied_bytes": it.copied_bytes,
+            "waits_for": it.waits_for,
+        })
+    };
+    let describe_node = |it: &NodeForecast| {
+        let draining = plan.draining.iter().find(|draining| draining.node == it.node);
+        json!({
+            "id": it.node, "name": map.name_of(it.node), "bytes": it.bytes,
+            "bytes_after": it.bytes_after, "free_bytes": it.free_bytes,
+            "free_bytes_after": it.free_bytes_after, "draining": draining.is_some(),
+            "leaves": draining.is_some_and(|draining| draining.leave),
+        })
+    };
+    let moves: Vec<Value> = plan.moves.iter().map(describe_move).collect();
+    let nodes: Vec<Value> = plan.nodes.iter().map(describe_node).collect();
+    json!({
+        "dry_run": dry_run, "settled": plan.is_settled(), "rebalance": plan.rebalance,
+        "count": plan.count, "bytes": plan.bytes, "seconds": plan.seconds,
+        "moves": moves, "nodes": nodes, "obstacles": plan.obstacles,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{id::ShardId, map::MoveReason};
+
+    use super::*;
+
+    #[test]
+    fn a_long_plan_shows_its_first_moves_and_all_its_sums() {
+        let planned = |shard| PlannedMove {
+            shard: ShardId(shard),
+            from: None,
+            to: Some(NodeId(2)),
+            reason: MoveReason::LostCopy,
+            step: (shard == 1).then_some(MoveStep::Filling),
+            bytes: 2_048,
+            copied_bytes: 512,
+            waits_for: (shard == 1).then(|| "node \x1b is down".to_owned()),
+        };
+        let moves = (1..=20).map(planned).collect();
+        let plan =
+            MovePlan { moves, count: 2_000, bytes: 3 << 30, seconds: 90, ..MovePlan::default() };
+        let text = text(&plan, &ClusterMap::default(), Shown::DryRun);
+        for part in ["filling 25%", "and 1,988 more", r"shard 1 waits: node \u{1b} is down"] {
+            assert!(text.contains(part), "{text}");
+        }
+        assert!(
+            text.ends_with("dry run: 2,000 moves with 3.0 GiB to copy, in about 1m30s\n"),
+            "{text}"
+        );
+    }
+}
