@@ -230,6 +230,45 @@ fn a_cluster_grows_and_survives_taken_ports_and_lost_nodes() {
     });
 }
 
+/// Follows the manual's page "From one node to three hosts", with free ports of this machine as the hosts.
+#[test]
+fn one_node_grows_into_three_hosts_with_its_data() {
+    real(async {
+        let user = User::new();
+        let dev = user.dev("").await;
+        user.run("echo 'room temperature=21.5' | quorate write metrics", 0).await;
+        dev.interrupt().await;
+        user.run("mv ~/.local/share/quorate/dev ~/cluster", 0).await;
+        let (mut nodes, mut first) = (Vec::new(), None::<String>);
+        for name in ["n1", "n2", "n3"] {
+            let join = first.as_ref().map(|first| format!("--join {first}")).unwrap_or_default();
+            if first.is_some() {
+                user.run(&format!("quorate certs node --dir cluster/pki --name {name}"), 0).await;
+            }
+            let line = format!(
+                "exec quorate node --data cluster/{name} --certs cluster/pki/{name} \
+                 --listen 127.0.0.1:0 {join} 2>>dev.err"
+            );
+            let mut node = user.shell(&line).stdout(Stdio::piped()).spawn().unwrap();
+            let ready = BufReader::new(node.stdout.take().unwrap()).lines().next_line().await;
+            let ready = ready.unwrap().unwrap_or_else(|| panic!("{}", user.dev_errors()));
+            let ready: Value = serde_json::from_str(&ready).unwrap();
+            first.get_or_insert_with(|| ready["addr"].as_str().unwrap().to_owned());
+            nodes.push(node);
+        }
+        let flags = format!("--connect {} --certs cluster/pki/admin", first.unwrap());
+        user.run(&format!("quorate status --wait healthy --members 3 {flags}"), 0).await;
+        user.run(&format!("quorate node-ctl moves --watch {flags}"), 0).await;
+        for name in ["n1", "n2", "n3"] {
+            let own = user.run(&format!("quorate export metrics --node {name} {flags}"), 0).await;
+            assert!(own.stdout.contains("21.5"), "{name}: {own:?}");
+        }
+        for mut node in nodes {
+            node.kill().await.unwrap();
+        }
+    });
+}
+
 #[test]
 fn a_first_start_that_was_killed_continues() {
     if lacks_curl() {

@@ -77,6 +77,7 @@ mod operators;
 mod owner_changes;
 mod pauses;
 mod peers;
+mod playbook;
 mod policies;
 mod proofs;
 mod purging;
