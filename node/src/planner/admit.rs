@@ -1,7 +1,7 @@
 //! Chooses the moves of a plan that begin now, and those that are cancelled.
 //!
 //! Invariants: a node takes part in only a few moves at a time. Less urgent moves never use up the turns of more urgent
-//! ones, and neither do moves that wait for something. A move begins only if the nodes that it needs have answered.
+//! ones, and neither do moves that wait for a silent node. A move begins only if the nodes that it needs have answered.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +44,8 @@ impl Turns {
 impl Plan<'_> {
     /// The moves that may begin now. The caller must fence the owners of those that count at once.
     pub(crate) fn next_moves(&self) -> Vec<NewMove> {
-        let (mut turns, progress) = (Turns::default(), self.progress());
-        let advancing = self.running.iter().filter(|it| self.hold_up(it, &progress).is_none());
+        let mut turns = Turns::default();
+        let advancing = self.running.iter().filter(|it| self.absentee(it).is_none());
         advancing.for_each(|running| turns.take(running));
         let mut moving: BTreeSet<ShardId> = self.map.moves.iter().map(|it| it.shard).collect();
         let mut next = Vec::new();
@@ -106,16 +106,24 @@ impl Plan<'_> {
         self.loads.values().flat_map(|load| &load.moves).map(|it| (it.shard, it)).collect()
     }
 
-    /// The moves whose new owner counts, but which cannot advance. Meanwhile their writes need one more owner than
-    /// usual. A missing copy is among them only if its new owner is silent, since another node could do better.
+    /// The moves that are better cancelled if they stay as they are. Another node may do better than a new owner that is
+    /// silent or full. And while a new owner counts, writes need one more owner than usual.
     pub(crate) fn stuck_moves(&self) -> Vec<ShardId> {
         let progress = self.progress();
-        let is_stuck = |running: &&Planned<'_>| match running.reason {
-            MoveReason::LostCopy => running.to.is_some_and(|to| !self.loads.contains_key(&to)),
-            _ => self.hold_up(running, &progress).is_some(),
+        let is_stuck = |running: &&Planned<'_>| {
+            let load = running.to.and_then(|to| self.loads.get(&to));
+            match self.map.move_of(running.place.shard.id).map(|known| known.step) {
+                Some(MoveStep::Filling) => load.is_none_or(|load| {
+                    load.free_bytes.is_some_and(|free| free < load.reserved_bytes)
+                }),
+                Some(MoveStep::Counting) if running.reason == MoveReason::LostCopy => {
+                    load.is_none()
+                }
+                Some(MoveStep::Counting) => self.hold_up(running, &progress).is_some(),
+                Some(MoveStep::Releasing) | None => false,
+            }
         };
-        let stuck = self.running.iter().filter(is_stuck).map(|running| running.place.shard.id);
-        stuck.filter(|shard| self.map.move_at(*shard, MoveStep::Counting).is_some()).collect()
+        self.running.iter().filter(is_stuck).map(|running| running.place.shard.id).collect()
     }
 }
 

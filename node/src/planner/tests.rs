@@ -225,6 +225,11 @@ fn a_few_moves_begin_at_a_time_and_lost_copies_do_not_wait_for_others() {
     }
     world.map.moves.sort_by_key(|running| running.shard);
     assert_eq!(world.next_moves(), []);
+    let stuck = |world: &World| Plan::new(&world.map, &world.loads()).stuck_moves().len();
+    assert_eq!(stuck(&world), 0);
+    world.disks.insert(NodeId(5), 0);
+    assert_eq!(stuck(&world), 2);
+    world.disks.clear();
 
     let mut idle = world.map.shards().map(|place| place.shard.id);
     let lost = idle.find(|shard| world.map.move_of(*shard).is_none()).unwrap();

@@ -31,7 +31,7 @@ use crate::{
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a plan for each shard of the map, so that planning takes a small share of the leader's time.
 const PAUSE_PER_SHARD: Duration = Duration::from_micros(30);
-/// How long a move may be stuck while its new owner counts.
+/// How long a move may be stuck before it is cancelled.
 const PATIENCE: Duration = Duration::from_secs(60);
 /// The number of moves in one command.
 const MOVES: usize = 1_000;
