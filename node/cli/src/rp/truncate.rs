@@ -28,9 +28,9 @@ Examples:
   quorate rp alter metrics raw --shard-duration 1d --replication 3
   quorate rp truncate metrics --rp raw
 
-Existing shard groups keep their time range and their nodes. Only new groups follow an altered policy
-or use a new node. This command ends the present groups early, by default 60 s from now. The next write
-after that time creates a new group.
+Existing shard groups keep their time range and their number of shards. Only new groups follow an altered
+shard duration, or have a shard for a new node. This command ends the present groups early, by default 60 s
+from now. The next write after that time creates a new group.
 
 Stored points stay in their group, so a group ends after the last of them at the earliest. A group with
 points up to its end does not change, and an empty group is deleted.

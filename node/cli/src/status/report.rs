@@ -59,9 +59,12 @@ fn missing_copies(status: &Snapshot) -> String {
     }
     let lines = counts.into_iter().map(|((database, policy, wanted, copies), shards)| {
         let remedy = if map.active_nodes().count() < wanted as usize {
-            format!("new groups have {wanted} once there are so many nodes ('quorate node --join')")
+            format!("add nodes until there are {wanted} ('quorate node --join')")
         } else {
-            format!("new groups have {wanted}")
+            format!(
+                "if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
+                 {policy} --replication {wanted} --existing'"
+            )
         };
         let shards = count(shards, "shard", "shards");
         paragraph(&format!(

@@ -25,16 +25,18 @@ impl Core {
         let first = thin.next().filter(|_| map.nodes.len() > 1)?;
         let (shards, policy) = (1 + thin.count(), first.policy);
         let wanted = policy.replication;
-        let new_groups = if map.active_nodes().count() < wanted as usize {
-            format!(
-                "new groups have all copies once there are {wanted} nodes ('quorate node --join')"
-            )
+        let remedy = if map.active_nodes().count() < wanted as usize {
+            format!("and add nodes until there are {wanted} ('quorate node --join')")
         } else {
-            "new groups have all copies".to_owned()
+            let (database, policy) = (&first.database.name, &policy.name);
+            format!(
+                "and if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
+                 {policy} --replication {wanted} --existing'"
+            )
         };
         let detail = format!(
             "shards of this node with fewer copies than their policy wants: {shards}, such as shard {} with {} of \
-             {wanted}; keep their other owners ('quorate shard ls'), {new_groups}",
+             {wanted}; keep their other owners ('quorate shard ls'), {remedy}",
             first.shard.id,
             first.shard.owners.len(),
         );
