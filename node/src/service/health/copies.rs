@@ -26,7 +26,9 @@ impl Core {
         let (shards, policy) = (1 + thin.count(), first.policy);
         let wanted = policy.replication;
         let remedy = if map.active_nodes().count() < wanted as usize {
-            format!("and add nodes until there are {wanted} ('quorate node --join')")
+            format!(
+                "and the cluster adds copies once there are {wanted} nodes ('quorate node --join')"
+            )
         } else {
             let (database, policy) = (&first.database.name, &policy.name);
             format!(
