@@ -63,11 +63,14 @@ impl Distinct {
         self.sample.sort();
         self.sample.dedup();
         let new = (self.sample.len() as u64).saturating_sub(ours);
-        // A small set has too few hashes in the sample, so each of them stands for as many members as one of ours.
-        let is_represented = scale(ours, other.count, self.count) >= REPRESENTATIVE;
-        let (count, hashes) =
-            if is_represented { (other.count, theirs) } else { (self.count, ours) };
-        self.count = self.count.saturating_add(scale(count, new, hashes));
+        let added = if scale(ours, other.count, self.count) >= REPRESENTATIVE {
+            scale(other.count, new, theirs)
+        } else {
+            // A small set has too few hashes in the sample, so each counts by the inverse of its chance to be there. The
+            // result is rounded to the nearest number, because thousands of small errors must not add up.
+            scale(2 * new, u64::MAX, ceiling).div_ceil(2)
+        };
+        self.count = self.count.saturating_add(added);
         self.keep(Self::SAMPLE);
     }
 
