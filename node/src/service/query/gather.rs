@@ -128,8 +128,10 @@ impl Core {
             }
             Form::Outlines { digest: false } => {}
         }
-        let mut out = BytesMut::new();
-        for first in firsts {
+        // A shard may have moved away while its read waited for a thread, and would then look empty.
+        let (mut out, newest) = (BytesMut::new(), self.cx.routing.current());
+        for ((shard, _), first) in shards.iter().zip(firsts) {
+            let is_owned = newest.shard(*shard).is_some_and(|it| it.owners.contains(&self.cx.node));
             let whole = |entries| FirstPage { entries, is_complete: true };
             let page = first.and_then(|first| match (first, &asked.form) {
                 (None, _) => Some(whole(Vec::new())),
@@ -140,7 +142,7 @@ impl Core {
                     Some(whole([key].into_iter().chain(digest).collect()))
                 }
             });
-            put_section(&mut out, page.as_ref());
+            put_section(&mut out, page.as_ref().filter(|_| is_owned));
         }
         out.freeze()
     }
