@@ -209,13 +209,18 @@ fn a_cluster_that_has_enough_nodes_is_not_told_to_add_some() {
         for is_too_small in [true, false] {
             cluster.join().await;
             wait_healthy(&client, &cluster.ids()).await;
-            let told = wait_for("the notice", TIME_LIMIT, async || {
+            wait_for("the notice, and then its end", TIME_LIMIT, async || {
                 let report = client.survey(TIME_LIMIT).await.map_err(|error| error.to_string())?;
                 let all = report.members.into_iter().filter_map(|(_, said)| said.ok()?.notices);
-                all.flatten().find(|it| it.kind == "copies").ok_or_else(|| "none".to_owned())
-            });
-            let told = told.await.detail;
-            assert_eq!(told.contains("once there are 3 nodes"), is_too_small, "{told}");
+                match all.flatten().find(|it| it.kind == "copies") {
+                    Some(told) if is_too_small && told.detail.contains("there are 3 nodes") => {
+                        Ok(())
+                    }
+                    None if !is_too_small => Ok(()),
+                    told => Err(format!("{told:?}")),
+                }
+            })
+            .await;
         }
         cluster.finish().await;
     });

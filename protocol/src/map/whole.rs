@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::{ClusterMap, MoveStep, Shard, ShardPlace};
 use crate::{
     consistency::Level,
-    id::{Epoch, NodeId, ShardId},
+    id::{NodeId, ShardId},
 };
 
 /// A shard that is not whole, and why.
@@ -72,15 +72,6 @@ impl ClusterMap {
         let trusted = self.trusted(shard).filter(|owner| *owner != node).count();
         let may_lack = may_lack(staying, gone.saturating_add(1));
         trusted > may_lack && Level::Quorum.required(staying) > may_lack
-    }
-
-    /// Whether a shard may get another owner now: it has fewer than its policy wants, and none of them is lacking.
-    /// A shard whose owners have never changed keeps the number that its group was made with.
-    #[must_use]
-    pub fn wants_owner(&self, place: &ShardPlace<'_>) -> bool {
-        place.policy.missing_copies(place.shard) > 0
-            && place.shard.epoch > Epoch(1)
-            && self.not_whole_of(place.shard.id).is_none_or(|known| known.lacking.is_empty())
     }
 
     /// The live shards that would be lost with this node: it is their only owner, or all others lack them yet.

@@ -25,7 +25,8 @@ impl Core {
         let first = thin.next().filter(|_| map.nodes.len() > 1)?;
         let (shards, policy) = (1 + thin.count(), first.policy);
         let wanted = policy.replication;
-        let remedy = if map.active_nodes().count() < wanted as usize {
+        let grows = map.copies_wanted(policy, first.group.id).is_none_or(|copies| copies >= wanted);
+        let remedy = if grows && map.active_nodes().count() < wanted as usize {
             format!(
                 "and the cluster adds copies once there are {wanted} nodes ('quorate node --join')"
             )
