@@ -78,6 +78,7 @@ mod owner_changes;
 mod pauses;
 mod peers;
 mod playbook;
+mod placement;
 mod policies;
 mod proofs;
 mod purging;

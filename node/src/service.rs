@@ -77,6 +77,7 @@ pub(crate) struct Core {
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) departure: Arc<Departure>,
     pub(crate) transfers: image::Transfers,
+    pub(crate) growth: health::growth::Growth,
     pub(crate) measuring: query::usage::Turns,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
     pub(crate) data: Arc<DataDir>,

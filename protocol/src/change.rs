@@ -371,6 +371,13 @@ pub enum Change {
         /// The wish.
         wish: Wish,
     },
+    /// A member reports that its disk is nearly full, or has room again. New groups avoid members without room.
+    SetRoom {
+        /// The member.
+        node: NodeId,
+        /// Whether it has room.
+        has_room: bool,
+    },
 }
 
 impl Change {
@@ -411,6 +418,7 @@ impl Change {
             | Self::CountMoves { .. }
             | Self::CancelMoves { .. }
             | Self::Wish { .. }
+            | Self::SetRoom { .. }
             | Self::EndGroup { .. }
             | Self::Delete { .. }
             | Self::Restore { .. } => 3,

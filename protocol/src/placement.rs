@@ -90,6 +90,26 @@ pub fn owners(nodes: &[(NodeId, Option<&str>)], replication: u32, offset: u64) -
         .collect()
 }
 
+/// Like [`owners`], for members of which only some have room. If those are too few, each shard gets all of them, and full
+/// members in turn for its other copies: from other zones, if there are enough.
+#[must_use]
+pub fn owners_with_room(
+    roomy: &[(NodeId, Option<&str>)],
+    full: &[(NodeId, Option<&str>)],
+    replication: u32,
+    offset: u64,
+) -> Vec<Vec<NodeId>> {
+    let missing = replicas(replication, roomy.len() + full.len()).saturating_sub(roomy.len());
+    if missing == 0 {
+        return owners(roomy, replication, offset);
+    }
+    let mut apart = full.to_vec();
+    apart.retain(|(_, zone)| !roomy.iter().any(|(_, taken)| same_zone(*zone, *taken)));
+    let others = if apart.len() >= missing { &apart[..] } else { full };
+    let shards = owners(others, u32::try_from(missing).unwrap_or(u32::MAX), offset).into_iter();
+    shards.map(|rest| roomy.iter().map(|(node, _)| *node).chain(rest).collect()).collect()
+}
+
 /// A node without a zone is a failure domain of its own.
 fn same_zone(a: Option<&str>, b: Option<&str>) -> bool {
     matches!((a, b), (Some(a), Some(b)) if a == b)
@@ -100,6 +120,20 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn every_shard_gets_all_of_too_few_nodes_with_room() {
+        let nodes = [(1, "a"), (2, "b"), (3, "c"), (4, "c"), (5, "a")];
+        let nodes = nodes.map(|(id, zone)| (NodeId(id), Some(zone)));
+        let placed = |roomy: usize, copies| -> Vec<Vec<u64>> {
+            let shards = owners_with_room(&nodes[..roomy], &nodes[roomy..], copies, 0);
+            shards.iter().map(|owners| owners.iter().map(|node| node.0).collect()).collect()
+        };
+        assert_eq!(placed(2, 1), [[1], [2]]);
+        assert_eq!(placed(2, 3), [[1, 2, 3], [1, 2, 4]]);
+        assert_eq!(placed(4, 9), [[1, 2, 3, 4, 5]]);
+        assert_eq!(owners_with_room(&[], &nodes, 3, 7), owners(&nodes, 3, 7));
+    }
 
     proptest! {
         #[test]

@@ -121,6 +121,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::CountMoves { shards } => Ok(moves::count(map, *at_ns, shards)),
         Change::CancelMoves { shards } => Ok(moves::cancel(map, *at_ns, shards)),
         Change::Wish { wish } => wishes::wish(map, *wish),
+        Change::SetRoom { node, has_room } => Ok(wishes::set_room(map, *node, *has_room)),
         Change::EndGroup { group, at } => Ok(truncate::begin_one(map, index, *at_ns, *group, *at)),
         Change::Restore { step } => restore::apply(map, (index, *at_ns), step),
         Change::Delete { request, version } => {

@@ -230,6 +230,7 @@ fn changes() -> Vec<(&'static str, Change)> {
         ),
         ("change-cancel-moves", Change::CancelMoves { shards: vec![ShardId(7), ShardId(300)] }),
         ("change-wish", Change::Wish { wish: Wish::Drain { node: NodeId(3), leave: true } }),
+        ("change-set-room", Change::SetRoom { node: NodeId(300), has_room: true }),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (

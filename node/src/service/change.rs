@@ -39,7 +39,10 @@ impl Core {
         request: Propose,
         mut change: Change,
     ) -> Result<(Proposed, Bytes), Failure> {
-        if let Change::UpdateNode { node, .. } | Change::Lose { node, .. } = &change {
+        if let Change::UpdateNode { node, .. }
+        | Change::Lose { node, .. }
+        | Change::SetRoom { node, .. } = &change
+        {
             self.check_own(asker, &request, *node)?;
         }
         if let Change::Replace { old, name, instance, .. } = &change {

@@ -7,6 +7,7 @@
 mod certificate;
 mod copies;
 mod folds;
+pub(crate) mod growth;
 pub(crate) mod notices;
 mod space;
 

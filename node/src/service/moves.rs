@@ -5,6 +5,7 @@
 //! upgrade alone, because a cluster cannot go back to a released version afterwards. [`lead`] carries the plans out.
 
 pub(crate) mod lead;
+pub(crate) mod room;
 
 use std::{sync::Arc, time::Duration};
 

@@ -144,6 +144,7 @@ pub const CHANGES: &[Rule] = &[
     change(37, "CancelMoves", ADMIN, Grant::None),
     // Admins ask with the op `MakeWish`, which refuses what can never be fulfilled.
     change(38, "Wish", Who::Nodes, Grant::None),
+    change(39, "SetRoom", Who::Nodes, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

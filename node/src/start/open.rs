@@ -249,6 +249,7 @@ fn assemble(
         repairs,
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),
+        growth: Default::default(),
         measuring: Default::default(),
         transfers: Transfers::default(),
         data,

@@ -114,19 +114,23 @@ fn margin(earlier: Latest, latest: Latest, period: Duration) -> i64 {
 
 /// The end to ask for. There is none if the group ends soon anyway, or if its last truncation speaks against another.
 fn wanted_end(group: &Group, latest: i64, margin: i64, now_ns: u64) -> Option<i64> {
-    let may_begin = group.truncation.as_ref().is_none_or(|last| match last.state {
-        // A group that was kept has points up to its end, in another shard or in hints.
-        TruncationState::Closing | TruncationState::Kept => false,
-        TruncationState::Reopened => last.since_ns.saturating_add(RETRY_NS) <= now_ns,
-    });
     // Live senders may be writing to other shards of the present group.
     let now = i64::try_from(now_ns).ok().filter(|now| (group.start..group.end).contains(now));
     let at = latest.max(now.unwrap_or(latest)).checked_add(margin)?;
-    (may_begin && at.checked_add(margin)? < group.end).then_some(at)
+    (may_end(group, now_ns) && at.checked_add(margin)? < group.end).then_some(at)
+}
+
+/// Whether the last truncation of a group allows another one.
+pub(crate) fn may_end(group: &Group, now_ns: u64) -> bool {
+    group.truncation.as_ref().is_none_or(|last| match last.state {
+        // A group that was kept has points up to its end, in another shard or in hints.
+        TruncationState::Closing | TruncationState::Kept => false,
+        TruncationState::Reopened => last.since_ns.saturating_add(RETRY_NS) <= now_ns,
+    })
 }
 
 /// Asks for the end and waits for the outcome. Returns the group's new end, if it has one.
-async fn end(cx: &Context, group: &Group, at: i64) -> Result<Option<i64>, Failure> {
+pub(crate) async fn end(cx: &Context, group: &Group, at: i64) -> Result<Option<i64>, Failure> {
     let proposed = cx.propose(Change::EndGroup { group: group.id, at }, TIMEOUT_MS).await?;
     let is_decided = |map: &Arc<ClusterMap>| {
         map.index >= proposed.index

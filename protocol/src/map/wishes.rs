@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{ClusterMap, Policy};
+use super::{ClusterMap, Node, Policy};
 use crate::id::{GroupId, NodeId, PolicyId};
 
 /// A request that the leader fulfils by moving shards. Repeating it changes nothing.
@@ -51,6 +51,8 @@ pub struct Wishes {
     /// The groups that may want another number of copies than their policy, ascending by policy and group. It is `None`
     /// before the first wish.
     pub copies: Option<Vec<GroupCopies>>,
+    /// The members that wish for no new groups, because their disks are nearly full; ascending.
+    pub nearly_full: Vec<NodeId>,
 }
 
 /// A node that is to own no shards.
@@ -78,6 +80,18 @@ impl ClusterMap {
     #[must_use]
     pub fn is_draining(&self, node: NodeId) -> bool {
         self.wishes.draining.iter().any(|draining| draining.node == node)
+    }
+
+    /// Whether a node has reported that its disk is nearly full.
+    #[must_use]
+    pub fn is_nearly_full(&self, node: NodeId) -> bool {
+        self.wishes.nearly_full.contains(&node)
+    }
+
+    /// The members that are neither being drained nor nearly full. New groups prefer them.
+    pub fn nodes_with_room(&self) -> impl Iterator<Item = &Node> {
+        self.active_nodes()
+            .filter(|node| !self.is_draining(node.id) && !self.is_nearly_full(node.id))
     }
 
     /// The number of copies that a group of this policy wants, which may exceed the number of nodes. Returns `None`

@@ -11,7 +11,7 @@ use quorate_protocol::{
     change::{MAX_NEW_GROUPS, Outcome},
     code::Code,
     id::{Epoch, GroupId, NodeId, PolicyId, ShardId},
-    map::{ClusterMap, Database, DeleteReason, Group, NextIds, Node, Policy, Shard, Tombstone},
+    map::{ClusterMap, Database, DeleteReason, Group, NextIds, Policy, Shard, Tombstone},
     placement,
     restore::Unfinished,
 };
@@ -42,7 +42,7 @@ pub(super) fn create(
     if map.databases.iter().any(is_restored) {
         return Err(refuse(Code::NotReady, "the database is being restored"));
     }
-    let placed = placed_owners(&map.nodes, known.replication, index);
+    let placed = placed_owners(map, known.replication, index);
     if placed.is_empty() {
         return Err(refuse(Code::NoNodes, "no data node can own a shard: add a node"));
     }
@@ -168,13 +168,12 @@ fn clip(policy: &Policy, wanted: &[(i64, i64)], time: i64) -> (i64, i64) {
     })
 }
 
-fn placed_owners(nodes: &[Node], replication: u32, index: u64) -> Vec<Vec<NodeId>> {
-    let active: Vec<(NodeId, Option<&str>)> = nodes
-        .iter()
-        .filter(|node| node.is_member())
-        .map(|node| (node.id, node.zone.as_deref()))
-        .collect();
-    placement::owners(&active, replication, index)
+/// No node is drained or nearly full before a command of minor 3, so released members reach the same owners.
+fn placed_owners(map: &ClusterMap, replication: u32, index: u64) -> Vec<Vec<NodeId>> {
+    let takers = map.active_nodes().filter(|node| !map.is_draining(node.id));
+    let takers = takers.map(|node| (node.id, node.zone.as_deref()));
+    let (full, roomy): (Vec<_>, Vec<_>) = takers.partition(|(node, _)| map.is_nearly_full(*node));
+    placement::owners_with_room(&roomy, &full, replication, index)
 }
 
 pub(super) fn group(

@@ -63,6 +63,17 @@ fn check(map: &ClusterMap, wish: Wish) -> Result<(), Refusal> {
     }
 }
 
+/// Records whether a member has room. This is no operator's wish, so it records nothing else and starts no copying.
+pub(super) fn set_room(map: &mut ClusterMap, node: NodeId, has_room: bool) -> Outcome {
+    if is_member(map, node) && map.is_nearly_full(node) == has_room {
+        let full = &mut Arc::make_mut(&mut map.wishes).nearly_full;
+        full.retain(|known| *known != node);
+        full.extend((!has_room).then_some(node));
+        full.sort_unstable();
+    }
+    Outcome::Done
+}
+
 /// Records what the groups want, unless that was done before.
 pub(super) fn keep_copies(map: &mut ClusterMap) {
     if map.wishes.copies.is_some() {
@@ -107,8 +118,11 @@ fn set_copies(map: &mut ClusterMap, mut entries: Vec<GroupCopies>) {
     Arc::make_mut(&mut map.wishes).copies = Some(entries);
 }
 
-/// Ends the drains of nodes that have left, and all drains once no other member is left to take shards.
+/// Forgets the wishes of a node that has left, and all drains once no other member is left to take shards.
 pub(super) fn forget_impossible(map: &mut ClusterMap) {
+    if let Some(at) = map.wishes.nearly_full.iter().position(|node| !is_member(map, *node)) {
+        Arc::make_mut(&mut map.wishes).nearly_full.remove(at);
+    }
     let has_taker = map.active_nodes().any(|node| !map.is_draining(node.id));
     let goes_on = |draining: &&Draining| has_taker && is_member(map, draining.node);
     let draining: Vec<Draining> = map.wishes.draining.iter().filter(goes_on).copied().collect();

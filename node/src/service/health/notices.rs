@@ -27,6 +27,7 @@ impl Core {
         all.extend(self.journal_notice());
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());
+        all.extend(self.growth_notice());
         all.extend(self.folds_notice());
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());

@@ -7,6 +7,9 @@ use quorate_protocol::message::Notice;
 
 use crate::{notice::notice, service::Core};
 
+/// The node warns if its disk will be full within this many days.
+const DAYS_AHEAD: u64 = 7;
+
 impl Core {
     /// Bytes that this node may still write; none if the system does not say.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
@@ -15,23 +18,52 @@ impl Core {
 
     /// Reports low free space. Without room for another journal segment, the node refuses writes.
     pub(crate) fn space_notice(&self) -> Option<Notice> {
-        const REMEDY: &str =
-            "make room there, or have old data go with 'quorate rp alter DB POLICY --retention D'";
         // The notice of the metadata covers this case, and says how much room it needs.
         if self.cx.meta.trouble().is_some_and(|trouble| trouble.full && trouble.stops) {
             return None;
         }
         let free = self.free_bytes().filter(|free| *free < self.cx.config.low_space_bytes)?;
-        let mib = free >> 20;
+        let (mib, remedy) = (free >> 20, self.space_remedy());
         if free < self.cx.config.journal.segment_bytes {
             let what = "the disk of the data directory is full, so that this node refuses writes";
             return Some(notice(
                 "disk_full",
                 true,
-                format!("{what} ({mib} MiB are free): {REMEDY}"),
+                format!("{what} ({mib} MiB are free): {remedy}"),
             ));
         }
-        let detail = format!("{mib} MiB are free on the disk of the data directory: {REMEDY}");
+        let detail = format!("{mib} MiB are free on the disk of the data directory: {remedy}");
         Some(notice("disk_low", false, detail))
+    }
+
+    /// Reports a disk that still has room, but will be full within days if it goes on filling as it has.
+    pub(crate) fn growth_notice(&self) -> Option<Notice> {
+        let rate = self.growth.bytes_per_day()?;
+        let free = self.free_bytes().filter(|free| *free >= self.cx.config.low_space_bytes)?;
+        let when = match free / rate {
+            0 => "within a day".to_owned(),
+            days @ 1..DAYS_AHEAD => format!("in {days} to {} days", days + 1),
+            _ => return None,
+        };
+        let detail = format!(
+            "the disk of the data directory will be full {when}; {} MiB are free, and it fills by {} MiB a day: {}",
+            free >> 20,
+            rate.div_ceil(1 << 20),
+            self.space_remedy()
+        );
+        Some(notice("disk_filling", false, detail))
+    }
+
+    fn space_remedy(&self) -> String {
+        const LOCAL: &str =
+            "make room there, or have old data go with 'quorate rp alter DB POLICY --retention D'";
+        let map = self.cx.meta.map();
+        if map.is_nearly_full(self.cx.node) && map.nodes_with_room().next().is_some() {
+            format!(
+                "new groups avoid this node, and 'quorate node-ctl rebalance' moves shards to nodes with room; or {LOCAL}"
+            )
+        } else {
+            format!("add a node, {LOCAL}")
+        }
     }
 }

@@ -58,7 +58,11 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     ("quorate_feed_sent_bytes_total", Counter, "Bytes of batches sent to followers."),
     ("quorate_feed_told_batches_total", Counter, "Batches announced to followers."),
-    ("quorate_groups_ended_early_total", Counter, "Large shard groups that this node ended early."),
+    (
+        "quorate_groups_ended_early_total",
+        Counter,
+        "Shard groups that this node ended early, because they were large or its disk was nearly full.",
+    ),
     (
         "quorate_hints_accepted_total",
         Counter,

@@ -1,0 +1,76 @@
+//! Predicts when the disk of the data directory will be full, from hourly samples of its free space.
+//!
+//! Invariant: the rate is the lower of two: that of all samples, and that of the recent ones. So neither a bulk load that
+//! has ended nor the growth between two expiries of old groups looks like a trend for long. Samples live in memory only.
+
+use std::{
+    collections::VecDeque,
+    sync::{Mutex, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+/// The samples that are kept, that count as recent, and that a prediction needs.
+const KEPT: usize = 14 * 24;
+const RECENT: usize = 24;
+const LEAST: usize = 4;
+
+/// The free bytes of the last two weeks, oldest first.
+#[derive(Default)]
+pub(crate) struct Growth(Mutex<VecDeque<(Instant, u64)>>);
+
+impl Growth {
+    /// Keeps the free bytes, if the last sample is an hour old.
+    pub(crate) fn note(&self, now: Instant, free: u64) {
+        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if samples.back().is_none_or(|(last, _)| now >= *last + HOUR) {
+            samples.push_back((now, free));
+        }
+        if samples.len() > KEPT {
+            samples.pop_front();
+        }
+    }
+
+    /// The bytes by which the free space shrinks in a day, if it does and that is known yet.
+    pub(super) fn bytes_per_day(&self) -> Option<u64> {
+        let samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (now, free) = samples.back().filter(|_| samples.len() >= LEAST)?;
+        let since = |at: usize| {
+            let (then, free_then) = samples.get(at)?;
+            let used = u128::from(free_then.checked_sub(*free)?) * 86_400;
+            u64::try_from(used.checked_div((*now - *then).as_secs().into())?).ok()
+        };
+        let recent = samples.len() - 1 - RECENT.min(samples.len() / 2);
+        Some(since(0)?.min(since(recent)?)).filter(|rate| *rate > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn rate(hours: u32, used: impl Fn(u64) -> u64) -> Option<u64> {
+        let (growth, start) = (Growth::default(), Instant::now());
+        for half in 0..=2 * hours {
+            growth.note(start + HOUR * half / 2, 1_000_000 - used(u64::from(half / 2)));
+        }
+        assert!(growth.0.lock().unwrap().len() <= KEPT);
+        growth.bytes_per_day()
+    }
+
+    #[test]
+    fn steady_and_nightly_growth_is_a_trend_once_it_has_lasted() {
+        assert_eq!(rate(2, |hour| hour * 100), None);
+        assert_eq!(rate(3, |hour| hour * 100), Some(2400));
+        assert_eq!(rate(500, |hour| hour * 100), Some(2400));
+        assert_eq!(rate(72, |hour| hour / 24 * 5000), Some(5000));
+    }
+
+    #[test]
+    fn a_finished_load_and_growth_that_expires_again_count_little() {
+        assert_eq!(rate(10, |hour| hour.min(2) * 100_000), None);
+        assert!(rate(500, |hour| hour % 72 * 100) < Some(2400 / 4));
+    }
+}

@@ -1,0 +1,102 @@
+//! Keeps new data away from this node while its disk is nearly full.
+//!
+//! The node records in the map that it is nearly full, so that new groups avoid it. It then ends the groups that still
+//! grow on its disk, if their successors will have better owners. Existing data moves only by a rebalance.
+//!
+//! Invariants: a node with room sends nothing. A node is recorded only if that changes a placement, because a cluster cannot
+//! go back to a released version afterwards. No group is ended whose owners are already the best ones.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    change::Change,
+    id::{GroupId, NodeId, ShardId},
+    map::{ClusterMap, ShardPlace},
+    message::{Failure, Load, MakeWish},
+};
+use tokio::time::{Instant, sleep};
+
+use super::ANSWER;
+use crate::{repair::whole::propose, service::Core, tasks::large_groups};
+
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(core: Arc<Core>) {
+    loop {
+        sleep(PAUSE).await;
+        let Some(free) = core.free_bytes() else { continue };
+        core.growth.note(Instant::now(), free);
+        if let Err(failure) = attend(&core, free).await {
+            tracing::debug!(why = failure.detail, "new data could not be kept off this node yet");
+        }
+    }
+}
+
+async fn attend(core: &Core, free: u64) -> Result<(), Failure> {
+    let (map, node, low) = (core.cx.meta.map(), core.cx.node, core.cx.config.low_space_bytes);
+    // The margin keeps a compaction from switching the state back and forth.
+    let enough = low.saturating_add(low / 4);
+    if !map.is_nearly_full(node) {
+        if free < low && would_be_avoided(core, &map).await {
+            propose(&core.cx, Change::SetRoom { node, has_room: false }).await?;
+            tracing::warn!(free, "this node's disk is nearly full, so new groups avoid it");
+        }
+    } else if free >= enough {
+        propose(&core.cx, Change::SetRoom { node, has_room: true }).await?;
+        tracing::info!(free, "this node has room again, and gets new groups");
+    } else {
+        end_growing_groups(core, &map).await?;
+    }
+    Ok(())
+}
+
+/// Whether some policy has a choice of owners, and another member has room.
+async fn would_be_avoided(core: &Core, map: &ClusterMap) -> bool {
+    let members = map.active_nodes().count();
+    let has_choice = map.policies().any(|policy| (policy.replication as usize) < members);
+    let has_room = |load: &Load| load.free_bytes.is_none_or(|free| free >= load.reserved_bytes);
+    has_choice
+        && core.cx.meta.all_speak(map, MakeWish::MINOR)
+        && core.loads(map, Instant::now() + ANSWER).await.values().any(has_room)
+}
+
+async fn end_growing_groups(core: &Core, map: &ClusterMap) -> Result<(), Failure> {
+    let sizes = core.shards.sizes().into_iter();
+    let written = sizes.filter(|size| size.fresh_bytes > 0).map(|size| size.shard).collect();
+    let (now_ns, margin_ns) = (core.cx.clocks.now(), core.cx.config.truncate_patience_ns());
+    for (group, at) in wanted_ends(map, core.cx.node, &written, (now_ns, margin_ns)) {
+        let Some((_, group)) = map.group(group) else { continue };
+        if let Some(end_ns) = large_groups::end(&core.cx, group, at).await? {
+            tracing::info!(group = %group.id, end_ns, "a group ends early, because this node is nearly full");
+            metrics::counter!("quorate_groups_ended_early_total").increment(1);
+        }
+    }
+    Ok(())
+}
+
+/// The groups that grow on a nearly full node although other nodes could take its place, each with the end to ask for.
+fn wanted_ends(
+    map: &ClusterMap,
+    node: NodeId,
+    written: &BTreeSet<ShardId>,
+    (now_ns, margin_ns): (u64, u64),
+) -> Vec<(GroupId, i64)> {
+    let [now, margin] = [now_ns, margin_ns].map(|ns| i64::try_from(ns).unwrap_or(i64::MAX));
+    let roomy: Vec<NodeId> = map.nodes_with_room().map(|node| node.id).collect();
+    let wanted = |ShardPlace { policy, group, shard, .. }: ShardPlace<'_>| {
+        let grows = group.end > now || written.contains(&shard.id);
+        // A new shard would leave this node out, or would at least have more owners with room.
+        let best = roomy.len().min(policy.replication as usize);
+        let gains = shard.owners.iter().filter(|owner| roomy.contains(owner)).count() < best;
+        // Live senders do not reach the end before it is decided. Any other group ends after its last point.
+        let is_present = (group.start..group.end).contains(&now);
+        let at = if is_present { now.saturating_add(margin) } else { group.start };
+        let is_due = grows && gains && at < group.end && large_groups::may_end(group, now_ns);
+        is_due.then_some((group.id, at))
+    };
+    let own = map.shards().filter(|place| place.shard.owners.contains(&node));
+    let mut ends: Vec<(GroupId, i64)> = own.filter_map(wanted).collect();
+    ends.dedup();
+    ends
+}

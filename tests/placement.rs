@@ -1,0 +1,106 @@
+//! New data avoids nodes whose disks are nearly full.
+
+use std::{ops::Range, sync::Arc, time::Duration};
+
+use quorate_client::{Batch, Client, Point};
+use quorate_node::NodeConfig;
+use quorate_protocol::{id::NodeId, map::Group};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    limit::simulated,
+    observe::{create_database, wait_healthy},
+};
+use tokio::time::sleep;
+
+const LOW: u64 = 1 << 30;
+const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
+/// Enough time for the nodes to look at their disks twice, and to end groups.
+const NOTICED: Duration = Duration::from_secs(8);
+
+async fn start(nodes: u64, copies: u32, seed: u64) -> (Cluster, Client) {
+    let plan = Plan::of(nodes).configured(|_: NodeId, config: &mut NodeConfig| {
+        config.low_space_bytes = LOW;
+    });
+    let mut cluster = Cluster::simulated_with(plan, seed).await;
+    let client = cluster.client().await;
+    create_database(&client, "db", copies).await;
+    (cluster, client)
+}
+
+fn now(cluster: &mut Cluster) -> i64 {
+    cluster.client_env().clock.wall_ns() as i64
+}
+
+/// Writes at quorum to all shards of the group of this time, and returns that group.
+async fn write(client: &Client, time: i64) -> Arc<Group> {
+    let mut batch = Batch::new();
+    for series in 0..40 {
+        let point = Point::builder("m").tag("s", series.to_string());
+        batch.push(&point.field("v", 1.0).at(time).unwrap());
+    }
+    client.write("db", &batch, client.options()).await.unwrap();
+    let map = client.map();
+    let groups = &map.policies().next().unwrap().groups;
+    Arc::clone(groups.iter().find(|group| (group.start..group.end).contains(&time)).unwrap())
+}
+
+/// How many shards of a group these nodes own.
+fn owned(group: &Group, nodes: Range<u64>) -> usize {
+    let owners = group.shards.iter().flat_map(|shard| &shard.owners);
+    owners.filter(|owner| nodes.contains(&owner.0)).count()
+}
+
+#[test]
+fn groups_leave_a_node_that_fills_up_and_return_when_it_has_room() {
+    simulated(async {
+        let (mut cluster, client) = start(3, 2, 4051).await;
+        let first = now(&mut cluster);
+        assert!(owned(&*write(&client, first).await, 1..2) > 0);
+        cluster.disk(NodeId(1)).set_room(Some(LOW - 1));
+        // No write fails while the present group ends.
+        for _ in 0..20 {
+            write(&client, now(&mut cluster)).await;
+            sleep(Duration::from_secs(1)).await;
+        }
+        let present = write(&client, now(&mut cluster)).await;
+        assert!(present.start > first && owned(&present, 1..2) == 0, "{present:?}");
+        let report = client.admin().cluster_status(NOTICED).await.unwrap();
+        let notices = format!("{:?}", report.members[0].1.as_ref().unwrap().notices);
+        assert!(
+            notices.contains("disk_low") && notices.contains("node-ctl rebalance"),
+            "{notices}"
+        );
+
+        for (weeks, room, is_owner) in [(1, LOW + LOW / 8, false), (2, 2 * LOW, true)] {
+            cluster.disk(NodeId(1)).set_room(Some(room));
+            sleep(NOTICED).await;
+            let later = write(&client, first - weeks * WEEK).await;
+            assert_eq!(owned(&later, 1..2) > 0, is_owner, "{room}: {later:?}");
+        }
+    });
+}
+
+#[test]
+fn three_full_nodes_take_writes_again_once_two_empty_ones_have_joined() {
+    simulated(async {
+        let (mut cluster, client) = start(3, 3, 4052).await;
+        write(&client, now(&mut cluster)).await;
+        cluster.ids().into_iter().for_each(|node| cluster.disk(node).set_room(Some(LOW / 2)));
+        sleep(NOTICED).await;
+        assert_eq!(client.map().policies().next().unwrap().groups.len(), 1);
+        cluster.join().await;
+        cluster.join().await;
+        wait_healthy(&client, &cluster.ids()).await;
+        // The first new node may already get a group, which then ends as well.
+        sleep(4 * NOTICED).await;
+        for node in 1..4 {
+            cluster.disk(NodeId(node)).only("/journal/");
+            cluster.disk(NodeId(node)).set_room(Some(0));
+        }
+        let present = write(&client, now(&mut cluster)).await;
+        let shards = present.shards.len();
+        assert_eq!((owned(&present, 4..6), owned(&present, 1..4)), (2 * shards, shards));
+        sleep(NOTICED).await;
+        assert_eq!(write(&client, now(&mut cluster)).await.end, present.end);
+    });
+}
