@@ -19,7 +19,11 @@ import { brief, count, localTime, size } from "./format.js";
  * @typedef {{database: string, policy: string, shards: number, replicas: number, sound: number, behind: number,
  *   without_quorum: number}} Policy
  * @typedef {{holder: number, target: number, pending: number, quarantined: number, bytes: number, oldest_ns: number}} Queue
+ * @typedef {{shard: number, from: ?string, to: ?string, reason: string, step: ?string, bytes: number,
+ *   copied_bytes: number, waits_for: ?string}} Move
+ * @typedef {{count: number, bytes: number, seconds: number, moves: Move[]}} Plan
  * @typedef {{cluster: string, leader: ?number, nodes: Member[], shards: Shard[], policies: Policy[], queues: Queue[],
+ *   moves: ?Plan, advice: ?string,
  *   hints: {pending: number, delivered: number}, problems: {severity: Tone, text: string}[]}} Status
  * @typedef {"good" | "warning" | "error"} Tone
  */
@@ -27,6 +31,7 @@ import { brief, count, localTime, size } from "./format.js";
 /** Milliseconds between two looks. */
 const REFRESH = 2000;
 const MAX_SHARDS = 100;
+const MAX_MOVES = 20;
 
 /** The answer on display. An equal one is not drawn again, so that selected text stays selected. */
 let drawn = "";
@@ -74,6 +79,7 @@ function show(status) {
   const sizes = [">Shard files", ">Journal"];
   const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ...sizes, "Certificate ends"];
   section("nodes", nodes, status.nodes.map(nodeRow), "There are no nodes.");
+  showMoves(status);
   const policies = ["Database", "Policy", "Sound replicas", ">Shards", ">Behind", ">Without quorum"];
   section(
     "policies",
@@ -94,6 +100,27 @@ function show(status) {
     const hidden = count(status.shards.length - MAX_SHARDS, "more shard");
     byId("shards").append(element("p", {}, `'quorate shard ls' lists ${hidden}.`));
   }
+}
+
+/**
+ * Shows the moves that are left, or else whether a rebalance would help. The section is hidden if there is neither.
+ * @param {Status} status
+ */
+function showMoves({ moves: plan, advice }) {
+  byId("moving").hidden = !plan?.count && !advice;
+  const headings = ["Shard", "From", "To", "Reason", ">Size", "Step", "Waits for"];
+  section("moves", headings, plan?.moves.slice(0, MAX_MOVES).map(moveRow) ?? [], advice ?? "");
+  if (!plan?.count) return;
+  const time = count(Math.ceil(Math.max(plan.seconds, 1) / 60), "minute");
+  const summary = `${count(plan.count, "move")} with ${size(plan.bytes)} to copy, in about ${time}.`;
+  byId("moves").append(element("p", {}, summary));
+}
+
+/** @param {Move} move */
+function moveRow({ shard, from, to, reason, step, bytes, copied_bytes: copied, waits_for: waits }) {
+  const percent = step === "filling" ? ` ${Math.min(99, Math.floor((100 * copied) / Math.max(bytes, 1)))}%` : "";
+  const state = step ? badge(waits ? "warning" : "good", step + percent) : "planned";
+  return [String(shard), from, to, reason, size(bytes), state, waits];
 }
 
 /** @param {Status} status */

@@ -7,7 +7,7 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
-use crate::{Health, Snapshot};
+use crate::{Health, Snapshot, describe_moves};
 
 /// The snapshot as one object. `quorate status --help` explains its keys.
 pub fn describe(status: &Snapshot) -> Value {
@@ -24,6 +24,8 @@ pub fn describe(status: &Snapshot) -> Value {
         "shards": shards,
         "hints": accounting(&survey.hints()),
         "queues": queues,
+        "moves": status.moves.as_ref().map(|plan| describe_moves(plan, &survey.map)),
+        "advice": status.rebalance_advice(),
     })
 }
 

@@ -15,6 +15,7 @@
 //! Invariant: taking a snapshot never fails. A node that cannot be reached counts as down, with the reason.
 
 mod describe;
+mod moves;
 mod problems;
 mod replicas;
 mod snapshot;
@@ -24,6 +25,7 @@ pub mod usage;
 pub mod words;
 
 pub use describe::{accounting, describe};
+pub use moves::describe_moves;
 pub use problems::{Severity, problems};
 pub use replicas::{Behind, Health, Replicas};
 pub use snapshot::Snapshot;

@@ -54,6 +54,7 @@ pub fn problems(status: &Snapshot) -> Vec<(Severity, String)> {
             format!("fewer copies than the policy wants for {it}; see 'quorate shard ls'")
         }),
     );
+    warnings.extend(status.moves.iter().flat_map(|plan| plan.obstacles.iter().cloned()));
     warnings.extend(hint_problems(status));
     warnings.extend(replicas_behind(status));
     warnings.extend(status.survey.joining.iter().map(|name| format!("{name} is still joining")));

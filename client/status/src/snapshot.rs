@@ -5,7 +5,10 @@
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_protocol::id::{NodeId, ShardId};
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    message::MovePlan,
+};
 
 use crate::{
     replicas::{Health, Replicas},
@@ -19,18 +22,22 @@ pub struct Snapshot {
     pub survey: Survey,
     /// The replicas on the nodes that answered.
     pub replicas: Replicas,
+    /// The moves of shards. They are `None` if they were not asked for, or no node could list them.
+    pub moves: Option<MovePlan>,
 }
 
 impl Snapshot {
     /// Takes a snapshot, and gives each node the usual time to answer.
     pub async fn take(client: &Client) -> Self {
-        Self::within(client, STATUS_TIMEOUT).await
+        let moves = client.admin().moves(STATUS_TIMEOUT);
+        let (status, moves) = tokio::join!(Self::within(client, STATUS_TIMEOUT), moves);
+        Self { moves: moves.ok(), ..status }
     }
 
-    /// Takes a snapshot, and gives each node this long to answer.
+    /// Takes a snapshot without the moves, and gives each node this long to answer.
     pub async fn within(client: &Client, timeout: Duration) -> Self {
         let (survey, replicas) = Survey::with_replicas(client, timeout).await;
-        Self { survey, replicas }
+        Self { survey, replicas, moves: None }
     }
 
     /// The reasons why the cluster is not healthy.

@@ -6,7 +6,7 @@
 mod leave;
 mod ls;
 mod moves;
-mod plan;
+pub(crate) mod plan;
 mod recover;
 mod remove;
 mod replace;

@@ -85,6 +85,8 @@ add keys. While a node is down, values that only the node itself knows are null.
               compared: false while it is not compared yet with the owners that are up
               proved: when it was last proved to have what all other owners have
               (ns since 1970), or null
+  moves       as in 'quorate node-ctl moves --json', or null if no node can list them
+  advice      a sentence if a rebalance would help, or null
   hints       {accepted, delivered, pending, quarantined, expired, discarded} of all
               queues; accepted is the sum of the others
   queues      the same for each queue, with {holder, target, bytes, oldest_ns}

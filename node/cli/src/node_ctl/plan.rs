@@ -2,12 +2,12 @@
 //!
 //! Invariant: the text fits on one screen in a small cluster. It lists only the first moves, but its sums count them all.
 
-use quorate_client::admin::{MovePlan, NodeForecast, PlannedMove};
+use quorate_client::admin::{MovePlan, PlannedMove};
 use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, MoveStep},
 };
-use serde_json::{Value, json};
+use quorate_status::describe_moves;
 
 use crate::{
     fail::Fail,
@@ -38,7 +38,9 @@ pub(super) fn print(
 ) -> Result<(), Fail> {
     let mut out = Output::new();
     if json {
-        out.json(&describe(plan, map, matches!(shown, Shown::DryRun)))?;
+        let mut object = describe_moves(plan, map);
+        object["dry_run"] = matches!(shown, Shown::DryRun).into();
+        out.json(&object)?;
     } else {
         out.bytes(text(plan, map, shown).as_bytes())?;
     }
@@ -67,7 +69,7 @@ pub(super) fn text(plan: &MovePlan, map: &ClusterMap, shown: Shown<'_>) -> Strin
 }
 
 /// What is left to do, in a few words.
-pub(super) fn summary(plan: &MovePlan) -> String {
+pub(crate) fn summary(plan: &MovePlan) -> String {
     if plan.count == 0 {
         return "no shard is to move".to_owned();
     }
@@ -77,7 +79,7 @@ pub(super) fn summary(plan: &MovePlan) -> String {
 }
 
 /// What holds moves up, or keeps them from being planned.
-pub(super) fn waits(plan: &MovePlan) -> Vec<String> {
+pub(crate) fn waits(plan: &MovePlan) -> Vec<String> {
     let waiting = plan.moves.iter().filter_map(|planned| {
         Some(format!("shard {} waits: {}", planned.shard, planned.waits_for.as_ref()?))
     });
@@ -141,33 +143,6 @@ fn nodes_table(plan: &MovePlan, map: &ClusterMap) -> String {
         ]);
     }
     table.render()
-}
-
-fn describe(plan: &MovePlan, map: &ClusterMap, dry_run: bool) -> Value {
-    let name = |node: Option<NodeId>| node.map(|node| map.name_of(node));
-    let describe_move = |it: &PlannedMove| {
-        json!({
-            "shard": it.shard, "from": name(it.from), "to": name(it.to), "reason": it.reason.name(),
-            "step": it.step.map(MoveStep::name), "bytes": it.bytes, "copied_bytes": it.copied_bytes,
-            "waits_for": it.waits_for,
-        })
-    };
-    let describe_node = |it: &NodeForecast| {
-        let draining = plan.draining.iter().find(|draining| draining.node == it.node);
-        json!({
-            "id": it.node, "name": map.name_of(it.node), "bytes": it.bytes,
-            "bytes_after": it.bytes_after, "free_bytes": it.free_bytes,
-            "free_bytes_after": it.free_bytes_after, "draining": draining.is_some(),
-            "leaves": draining.is_some_and(|draining| draining.leave),
-        })
-    };
-    let moves: Vec<Value> = plan.moves.iter().map(describe_move).collect();
-    let nodes: Vec<Value> = plan.nodes.iter().map(describe_node).collect();
-    json!({
-        "dry_run": dry_run, "settled": plan.is_settled(), "rebalance": plan.rebalance,
-        "count": plan.count, "bytes": plan.bytes, "seconds": plan.seconds,
-        "moves": moves, "nodes": nodes, "obstacles": plan.obstacles,
-    })
 }
 
 #[cfg(test)]

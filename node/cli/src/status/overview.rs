@@ -10,7 +10,8 @@ use quorate_protocol::map::Node;
 use quorate_status::{PolicyTotals, Severity, Snapshot, problems};
 
 use super::tables::{
-    expiry_line, hints_line, late_syncs, node_table, policy_table, queue_table, title, wrap,
+    expiry_line, hints_line, late_syncs, move_lines, node_table, policy_table, queue_table, title,
+    wrap,
 };
 use crate::{
     style::{ERROR, GOOD, HEADING, PLAIN, WARNING},
@@ -82,7 +83,7 @@ pub(super) fn overview(status: &Snapshot, size: Size) -> Vec<Line> {
         shard_section(status),
         queue_section(status),
     ];
-    let mut footer = footer(status);
+    let mut footer = footer(status, size.columns);
     sections.iter_mut().for_each(|section| section.shown = section.entries.len());
     if let Some(lines) = size.lines.filter(|lines| 1 + height(&sections) + footer.len() > *lines) {
         footer.push((PLAIN, "'quorate status --all' shows everything".to_owned()));
@@ -172,7 +173,7 @@ fn queue_section(status: &Snapshot) -> Section {
 }
 
 /// The totals, which also count the entries that the sections leave out.
-fn footer(status: &Snapshot) -> Vec<Line> {
+fn footer(status: &Snapshot, columns: usize) -> Vec<Line> {
     let (survey, policies) = (&status.survey, status.policy_totals());
     let sum = |of: fn(&PolicyTotals) -> u64| policies.iter().map(|(_, it)| of(it)).sum::<u64>();
     let totals = format!(
@@ -192,5 +193,8 @@ fn footer(status: &Snapshot) -> Vec<Line> {
         lines.push(format!("syncs after acknowledging: {}", first_few(&late, 2)));
     }
     lines.extend(expiry_line(status));
+    for line in move_lines(status) {
+        lines.extend(wrap(&line, columns).trim_start().lines().map(str::to_owned));
+    }
     lines.into_iter().map(|line| (PLAIN, line)).collect()
 }

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use quorate_status::Snapshot;
 
 use super::tables::{
-    expiry_line, hints_line, late_syncs, node_table, policy_table, queue_table, title, wrap,
+    expiry_line, hints_line, late_syncs, move_lines, node_table, policy_table, queue_table, title,
+    wrap,
 };
 use crate::table::{WIDTH, count, cut};
 
@@ -45,6 +46,8 @@ fn shards(status: &Snapshot) -> String {
     text += &more(unsound.len(), "quorate shard ls");
     text += &missing_copies(status);
     text.extend(status.uncompared_line().as_deref().map(paragraph));
+    let obstacles = status.moves.iter().flat_map(|moves| &moves.obstacles);
+    text.extend(move_lines(status).iter().chain(obstacles).map(|line| paragraph(line)));
     text
 }
 

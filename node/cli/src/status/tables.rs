@@ -6,9 +6,13 @@ use quorate_protocol::{id::NodeId, map::Node, message::QueueStatus};
 use quorate_status::{PolicyName, PolicyTotals, Snapshot};
 
 use crate::{
+    node_ctl::plan,
     table::{Table, bytes, grouped},
     time::format_time,
 };
+
+/// Maximum number of moves of which the status says what they wait for.
+const LISTED_WAITS: usize = 3;
 
 /// The first line: the names of the cluster and of its leader.
 pub(super) fn title(status: &Snapshot) -> String {
@@ -67,6 +71,16 @@ pub(super) fn hints_line(status: &Snapshot) -> String {
     let sum = status.survey.hints();
     let [pending, delivered, accepted] = [sum.pending, sum.delivered, sum.accepted].map(grouped);
     format!("hints: {pending} pending, {delivered} delivered of {accepted} accepted")
+}
+
+/// The moves that are left with what the first of them wait for, or else whether a rebalance would help.
+pub(super) fn move_lines(status: &Snapshot) -> Vec<String> {
+    let Some(moves) = status.moves.as_ref().filter(|moves| moves.count > 0) else {
+        return Vec::from_iter(status.rebalance_advice());
+    };
+    let summary = format!("moves: {}; see 'quorate node-ctl moves'", plan::summary(moves));
+    let waits = plan::waits(moves).into_iter().filter(|line| !moves.obstacles.contains(line));
+    [summary].into_iter().chain(waits.take(LISTED_WAITS)).collect()
 }
 
 /// The nodes whose acknowledged writes a power cut can lose, with their sync intervals in milliseconds.

@@ -4,8 +4,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use quorate_protocol::{
     id::{GroupId, MetaIndex, NodeId, ShardId},
-    map::{ClusterMap, Database, Group, Node, NodeState, Policy, Shard},
-    message::{Lacking, NodeStatus, Notice, QueueStatus, RaftRole, ShardState},
+    map::{ClusterMap, Database, Group, MoveReason, MoveStep, Node, NodeState, Policy, Shard},
+    message::{
+        Lacking, MovePlan, NodeForecast, NodeStatus, Notice, PlannedMove, QueueStatus, RaftRole,
+        ShardState,
+    },
 };
 use quorate_status::{Replicas, Snapshot, Survey, describe};
 use serde_json::Value;
@@ -125,7 +128,7 @@ fn example() -> Snapshot {
     let reasons = BTreeMap::from([(NodeId(5), why.to_owned())]);
     let asked = Some(NodeId(2));
     let survey = Survey { map: Arc::new(map), nodes, asked, reasons, ..Survey::default() };
-    Snapshot { survey, replicas }
+    Snapshot { survey, replicas, moves: None }
 }
 
 #[test]
@@ -368,4 +371,52 @@ fn every_key_of_the_json_is_explained() {
         (&1.into(), &false.into())
     );
     assert_eq!(object["queues"][2]["target"], 4);
+}
+
+#[test]
+fn moves_are_shown_with_what_they_wait_for_and_a_rebalance_is_suggested_when_it_would_help() {
+    let mut status = example();
+    let shard = status.survey.map.shards().next().unwrap().shard.clone();
+    let (from, to) =
+        (shard.owners[0], (1..).map(NodeId).find(|it| !shard.owners.contains(it)).unwrap());
+    let (bytes, damaged, poisoned) = (2 << 30, false, false);
+    let state = ShardState {
+        shard: shard.id,
+        series: 1,
+        runs: 1,
+        bytes,
+        fresh_bytes: 0,
+        damaged,
+        poisoned,
+    };
+    status.replicas.add(from, vec![state], &[]);
+    let mut with_gap = |gib: u64| {
+        let free = Some(100 << 30);
+        let node = |node, bytes| NodeForecast {
+            node,
+            bytes,
+            bytes_after: bytes,
+            free_bytes: free,
+            free_bytes_after: free,
+        };
+        let nodes = vec![node(from, gib << 30), node(to, 0)];
+        status.moves = Some(MovePlan { nodes, ..MovePlan::default() });
+        report(&status).contains("a rebalance would help")
+    };
+    assert_eq!([with_gap(3), with_gap(4)], [false, true], "the shard has 2 GiB");
+    let plan = status.moves.as_mut().unwrap();
+    plan.count = 1;
+    plan.moves.push(PlannedMove {
+        shard: shard.id,
+        from: Some(from),
+        to: Some(to),
+        reason: MoveReason::Balance,
+        step: Some(MoveStep::Filling),
+        bytes,
+        copied_bytes: 0,
+        waits_for: Some("its disk is full".to_owned()),
+    });
+    let text = report(&status);
+    assert!(text.contains("moves: 1 move ") && text.contains("waits: its disk is full"), "{text}");
+    assert!(!text.contains("would help"), "{text}");
 }
