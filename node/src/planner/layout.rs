@@ -189,6 +189,7 @@ fn hosts<'m>(map: &'m ClusterMap, loads: &Loads) -> Vec<Host<'m>> {
         let load = loads.get(&node.id);
         let free_bytes = load.and_then(|load| load.free_bytes);
         let reserved_bytes = load.map_or(0, |load| load.reserved_bytes);
+        let room = free_bytes.map_or(u64::MAX, |free| free.saturating_sub(reserved_bytes));
         let is_near = |other: &Node| other.zone.is_some() && other.zone == node.zone;
         Host {
             node,
@@ -199,7 +200,7 @@ fn hosts<'m>(map: &'m ClusterMap, loads: &Loads) -> Vec<Host<'m>> {
             bytes_now: 0,
             free_bytes,
             reserved_bytes,
-            room: free_bytes.map_or(u64::MAX, |free| free.saturating_sub(reserved_bytes)),
+            room: if map.is_nearly_full(node.id) { 0 } else { room },
             added: 0,
             freed: 0,
         }
