@@ -233,6 +233,7 @@ async fn statements_need_their_roles(gateway: SocketAddr, writer: &str, reader: 
         ("SHOW FIELD KEYS FROM private..m", [403, 403]),
         ("SELECT v INTO copy FROM m", [403, 403]),
         ("DROP RETENTION POLICY autogen ON metrics", [403, 403]),
+        ("DELETE FROM cpu", [403, 403]),
         ("ALTER RETENTION POLICY autogen ON metrics DURATION 1d", [403, 403]),
         ("SHOW DATABASES; DROP DATABASE metrics", [403, 403]),
     ] {
