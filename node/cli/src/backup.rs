@@ -54,6 +54,12 @@ pub(crate) struct Backup {
     connect: Connect,
 }
 
+/// Lets a node on the same machine run first. Only threads that start afterwards inherit the priority.
+pub(crate) fn lower_priority() {
+    // The backup works at any priority.
+    let _ = rustix::process::nice(10);
+}
+
 pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
     let dir = match (args.upkeep, args.dir) {
         (Some(upkeep), _) => return upkeep::run(upkeep),

@@ -197,7 +197,10 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::DropMeasurement(command) => block_on(delete::drop_measurement(command, env)),
         Command::Deletions(command) => block_on(delete::list(command, env)),
         Command::Import(command) => block_on(import::run(command, env)),
-        Command::Backup(command) => block_on(backup::run(command, env)),
+        Command::Backup(command) => {
+            backup::lower_priority();
+            block_on(backup::run(command, env))
+        }
         Command::Restore(command) => block_on(restore::run(command, env)),
         Command::Hints(command) => block_on(hints::run(command, env)),
         Command::NodeCtl(command) => block_on(node_ctl::run(command, env)),
