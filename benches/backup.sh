@@ -3,13 +3,13 @@
 #
 #   backup.sh WORKDIR [ROWS]
 #
-# ROWS (default 4000000) take 80 bytes each. LOAD_RATE (default 100000) is the rows per second of the steady load, and LOAD_S
+# ROWS (default 3000000) take 80 bytes each. LOAD_RATE (default 100000) is the rows per second of the steady load, and LOAD_S
 # (default 10) its seconds. Needs Python 3 and curl; servers.sh lists further variables.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 [ $# -ge 1 ] || { sed -n 2,7p "$0" >&2; exit 2; }
 mkdir -p "$1"
-work=$(cd "$1" && pwd) rows=${2:-4000000} load_rate=${LOAD_RATE:-100000} load_s=${LOAD_S:-10}
+work=$(cd "$1" && pwd) rows=${2:-3000000} load_rate=${LOAD_RATE:-100000} load_s=${LOAD_S:-10}
 . "$here/servers.sh"
 
 NODE_CONFIG=$work/node.toml
@@ -46,7 +46,7 @@ measure() {
 }
 
 load() {
-  "$quorate" bench write --rate "$load_rate" --rows $((load_rate * load_s)) --json |
+  "$quorate" bench write --rate "$load_rate" --batch 1000 --rows $((load_rate * load_s)) --json |
     field "f'{it[\"rows_per_s\"]:,.0f} rows/s, p99 {it[\"ack_p99_ms\"]:.1f} ms'"
 }
 
