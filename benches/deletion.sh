@@ -64,38 +64,46 @@ million() {
 write_rows() {
   local before line
   before=$(cpu "$server")
-  line=$("$bin/http_load" "$work/$2.requests" 127.0.0.1:18586 "/write?db=$1")
+  line=$("$bin/http_load" "$work/rows.requests" 127.0.0.1:18586 "/write?db=$1")
   [[ $line == *" errors=0 "* ]] || { echo "a write failed: $line" >&2; exit 1; }
   line=${line#*rows_per_s=}
   echo "${line%% *} $(awk "BEGIN {print $(settle "$server" 1) - $before}")"
 }
 
-# Runs a query on both databases in turn, and prints a row with the median times.
-compare_reads() {
-  local database
-  for _ in $(seq 60); do for database in plain bench; do
-    curl -sf -o /dev/null -w "$database %{time_total}\n" -G "$url/query?db=$database" --data-urlencode "q=$2"
-  done; done | awk '{print $1, 1000 * $2}' > "$work/times.requests"
-  compare "$1, ms" 2
+# The median of one column of the measured times, for one database.
+median_of() { grep "^$1 " "$work/times.requests" | cut -d' ' -f"$2" | median; }
+
+# Runs each query on both databases in turn, and prints its name and the two median times in ms.
+read_both() {
+  local name query database
+  while IFS='|' read -r name query; do
+    for _ in $(seq 50); do for database in plain bench; do
+      curl -sf -o /dev/null -w "$database %{time_total}\n" -G "$url/query?db=$database" --data-urlencode "q=$query"
+    done; done | awk '{print $1, 1000 * $2}' > "$work/times.requests"
+    echo "$name|$(median_of plain 2)|$(median_of bench 2)"
+  done << 'END'
+last value of every host|SELECT last(usage_user) FROM cpu GROUP BY hostname
+mean of all rows|SELECT mean(usage_user) FROM cpu
+rows of one host|SELECT usage_user FROM cpu WHERE hostname = 'host_7'
+values of a tag|SHOW TAG VALUES FROM cpu WITH KEY = hostname
+END
 }
 
-# Prints a row with the medians of one column of the measured times.
-compare() {
-  local plain with
-  plain=$(grep ^plain "$work/times.requests" | cut -d' ' -f"$2" | median)
-  with=$(grep ^bench "$work/times.requests" | cut -d' ' -f"$2" | median)
-  awk "BEGIN {printf \"| $1 | %.2f | %.2f | %.3f |\n\", $plain, $with, $with / $plain}"
+# Prints a row with the medians of one column of the measured writes.
+compare_writes() {
+  awk -v a="$(median_of plain "$2")" -v b="$(median_of bench "$2")" "BEGIN {printf \"| $1 | %.2f | %.2f | %.3f |\n\", a, b, b / a}"
 }
 
 records() {
   local records=$1 rows=$2 began order
-  # Folds and purges are due sooner, so that their time falls into the right round.
-  printf '[shard]\nfold_age_ms = 300\n' > "$work/settings.requests"
+  # Folds and purges are due sooner, so that their time falls into the right round. No dense pass changes the runs.
+  printf '[shard]\nfold_age_ms = 300\ndense_idle_ms = 3600000\n' > "$work/settings.requests"
   NODE_CONFIG=$work/settings.requests start http
   quorate db create plain --replication 1 > /dev/null
-  "$bin/fleet" 5000 --framed 5000 > "$work/first.requests"
   "$bin/fleet" "$rows" --framed 5000 > "$work/rows.requests"
-  for database in plain bench; do write_rows $database first > /dev/null; done
+  for database in plain bench; do write_rows $database > /dev/null; done
+  settle "$server" 3 > /dev/null
+  read_both > "$work/before.requests"
 
   # The deletions name the measurement and the tag of the load, but other hosts.
   began=$(ms)
@@ -104,17 +112,19 @@ records() {
   echo "$(quorate deletions bench --json | wc -l) deletions are kept; they took $(($(ms) - began)) ms."
   settle "$server" 1 > /dev/null
 
+  # The runs of the two databases differ, so each is compared with itself. The plain one shows how the machine has drifted.
+  echo "| median read, ms | before the deletions | after them | ratio | ratio in the other database |"
+  echo "|---|---|---|---|---|"
+  read_both | paste -d'|' "$work/before.requests" - |
+    awk -F'|' '{printf "| %s | %.2f | %.2f | %.3f | %.3f |\n", $1, $3, $6, $6 / $3, $5 / $2}'
+
   for order in "plain bench" "bench plain" "plain bench" "bench plain"; do for database in $order; do
-    echo "$database $(write_rows "$database" rows)"
+    echo "$database $(write_rows "$database")"
   done; done > "$work/times.requests"
-  echo "| median | no deletions | with deletions | ratio |"
+  echo "| median of four loads | no deletions | with deletions | ratio |"
   echo "|---|---|---|---|"
-  compare "rows written per second" 2
-  compare "processor time for the writes, s" 3
-  compare_reads "last value of every host" "SELECT last(usage_user) FROM cpu GROUP BY hostname"
-  compare_reads "mean of all rows" "SELECT mean(usage_user) FROM cpu"
-  compare_reads "rows of one host" "SELECT usage_user FROM cpu WHERE hostname = 'host_7'"
-  compare_reads "values of a tag" "SHOW TAG VALUES FROM cpu WITH KEY = hostname"
+  compare_writes "rows written per second" 2
+  compare_writes "processor time with the folds, s" 3
 }
 
 case $2 in
