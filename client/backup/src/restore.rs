@@ -142,7 +142,8 @@ impl Restore {
     #[must_use]
     pub fn omits_grants(&self) -> bool {
         let Metadata { grants, tokens, .. } = &self.chosen.metadata;
-        !self.is_new_cluster && !(grants.is_empty() && tokens.is_empty())
+        let has_access = !grants.is_empty() || !tokens.is_empty();
+        has_access && !self.is_new_cluster
     }
 
     /// Restores the databases, or continues an interrupted restore of the same snapshot.
