@@ -461,7 +461,12 @@ impl State {
             to.push((Step::Add, next));
         }
         let is_lacking = self.count(|node| node.owns(self.map) && node.lacks) > 0;
-        if scope.moves && usize::from(self.met) < NODES && self.gone > 0 && !self.stale && !is_lacking {
+        if scope.moves
+            && usize::from(self.met) < NODES
+            && self.gone > 0
+            && !self.stale
+            && !is_lacking
+        {
             self.make_up(scope, to);
         }
         for (at, node) in self.owners() {
@@ -481,7 +486,8 @@ impl State {
     fn make_up(&self, scope: &Scope, to: &mut Vec<(Step, Self)>) {
         let needed = if scope.keeps(Rule::AddIsFenced) { self.may_lack() + 1 } else { 0 };
         let owners = self.owners().fold(0_u16, |owners, (at, _)| owners | 1 << at);
-        let is_choice = |fenced: &u16| fenced & !owners == 0 && fenced.count_ones() == needed.into();
+        let is_choice =
+            |fenced: &u16| fenced & !owners == 0 && fenced.count_ones() == u32::from(needed);
         for fenced in (0..=owners).filter(is_choice) {
             let mut next = Self { gone: self.gone - 1, ..*self };
             if (0..NODES).all(|at| fenced >> at & 1 == 0 || next.fence(scope, at)) {
