@@ -67,7 +67,7 @@ fn series_count_once_across_shards_and_copies_also_with_nodes_down_or_old() {
         cluster.stop(old).await;
         cluster.set_minor(old, 2);
         cluster.restart(old).await;
-        cluster.wait_up(&client, &[old]).await;
+        cluster.wait_up(&client, &[old, down, last]).await;
         cluster.stop(down).await;
         let usage = client.admin().database_usage("m").await.unwrap();
         assert_eq!(counts(&usage), expected);
