@@ -142,7 +142,8 @@ fn two_hosts_died() {
         scene.lose_disks(&dead).await;
         let [accept, wait] = commands("Two hosts died")[..] else { panic!("the row has changed") };
         for shard in hit {
-            scene.type_in(&accept.replace("SHARD", &shard)).await;
+            // The flag stands for the answer that the command asks for on a terminal.
+            scene.type_in(&(accept.replace("SHARD", &shard) + " --yes")).await;
         }
         scene.type_in(wait).await;
         scene.check(3).await;
