@@ -8,12 +8,11 @@ use quorate_client::{
     connection::{Connection, RequestError},
 };
 use quorate_protocol::{
-    change::Change,
     code::Code,
     consistency::Level,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
-    map::{MoveReason, NewMove},
-    message::{Propose, Scan},
+    map::Wish,
+    message::Scan,
 };
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -73,23 +72,16 @@ fn a_client_with_the_map_from_before_a_move_is_sent_to_the_new_owner() {
         for level in [Level::One, Level::Quorum] {
             reads.push(client.query(Query { level, ..Query::all("db") }).await.unwrap());
         }
-        let (env, credentials) = (cluster.client_env(), cluster.node_credentials("n9"));
-        let (leader, reason) = (Raw::new(env, credentials), MoveReason::Balance);
-        let new =
-            NewMove { shard, epoch, from: Some(from), to: Some(to), reason, counts_at_once: false };
-        let change = Change::BeginMoves { moves: vec![new] }.encode().unwrap();
-        let propose = Propose { deadline_ms: 5_000, forwarded: false, after: MetaIndex(u64::MAX) };
-        let connection = leader.connect(&old, from).await;
-        connection.request(&propose, change, Instant::now() + TIME_LIMIT).await.unwrap();
+        client.admin().wish(Wish::Drain { node: from, leave: false }).await.unwrap();
         wait_until("the move", async || client.map().shard(shard).unwrap().shard.owners == [to])
             .await;
-        let now = leader.same_map(&old, &[from, to], client.map().index).await.index;
 
         for mut read in reads {
             assert_eq!(read.next().await.unwrap().unwrap().0, point[0].key());
         }
         let (env, credentials) = (cluster.client_env(), cluster.client_credentials("released"));
         let released = Raw::new(env, credentials);
+        let now = released.same_map(&old, &[from, to], client.map().index).await.index;
         released.set_minor(2);
         let former = released.connect(&old, from).await;
         assert_eq!(
