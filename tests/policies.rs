@@ -9,7 +9,7 @@ use quorate_protocol::{
     change::{Change, PolicyChange, PolicySpec},
     consistency::Level,
     id::{GroupId, NodeId},
-    map::{ClusterMap, Policy},
+    map::{ClusterMap, Policy, Wish},
     point::Point,
 };
 use quorate_tests::harness::{
@@ -17,6 +17,7 @@ use quorate_tests::harness::{
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, write},
+    moves::assert_copies,
     observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
     process::Processes,
 };
@@ -38,6 +39,35 @@ fn alter(change: PolicyChange) -> Change {
 
 fn policy<'m>(map: &'m ClusterMap, database: &str) -> &'m Policy {
     map.database_named(database).unwrap().policy_named(None).unwrap()
+}
+
+#[test]
+fn a_group_keeps_its_copies_unless_existing_groups_are_altered_too() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(1, 4_001).await;
+        let (client, ledger) = (cluster.client().await, Ledger::new());
+        create_database(&client, "db", 1).await;
+        write(&client, "db", &[point(1, EPOCH)], &WriteOptions::default(), &ledger).await.unwrap();
+        let written = export(&client, "db", None).await.unwrap();
+        let two = PolicyChange { replication: Some(2), ..PolicyChange::default() };
+        client.admin().change_metadata(alter(two)).await.unwrap();
+        let second = cluster.join().await;
+        wait_healthy(&client, &cluster.ids()).await;
+        let plan = client.admin().moves(TIME_LIMIT).await.unwrap();
+        assert!(plan.is_settled(), "{plan:?}");
+        assert_copies(&client, 1);
+
+        let wish = Wish::Copies { policy: policy(&client.map(), "db").id, copies: 2 };
+        assert!(client.admin().wish(wish).await.unwrap().count > 0);
+        wait_for("the second copy", TIME_LIMIT, async || {
+            let plan = client.admin().moves(TIME_LIMIT).await.map_err(|why| why.to_string())?;
+            if plan.is_settled() { Ok(()) } else { Err(format!("{plan:?}")) }
+        })
+        .await;
+        client.current_map(TIME_LIMIT).await.unwrap();
+        assert_eq!(export(&client, "db", Some(second)).await.unwrap(), written);
+        cluster.finish().await;
+    });
 }
 
 #[test]

@@ -9,17 +9,24 @@ use quorate_protocol::map::MoveReason;
 
 use super::layout::Layout;
 
-/// Two nodes count as even if they differ by at most the mean divided by this. That is half of the promised 10 %, since
-/// the copies of a shard differ in size.
-const TOLERANCE: u64 = 20;
+/// Two nodes count as even if they differ by at most the mean divided by this. That is far less than the promised 10 %,
+/// since the copies of a shard differ in size, and so do zones.
+const TOLERANCE: u64 = 33;
+/// How often a plan narrows the gaps that are left, for example by zones of unequal size. The next plan does the rest.
+const ROUNDS: usize = 3;
 
 pub(super) fn rebalance(layout: &mut Layout<'_>) {
     spread_over_zones(layout);
-    let mut balance = Balance::new(layout);
     // Moves that cross the mean are partly wasted, so they come only after all others.
-    balance.pass(Balance::up_to_mean);
-    balance.pass(Balance::narrowing);
-    balance.pass(Balance::for_room);
+    Balance::new(layout).pass(Balance::up_to_mean);
+    for _ in 0..ROUNDS {
+        let before = layout.planned.len();
+        Balance::new(layout).pass(Balance::narrowing);
+        if layout.planned.len() == before {
+            break;
+        }
+    }
+    Balance::new(layout).pass(Balance::for_room);
 }
 
 fn spread_over_zones(layout: &mut Layout<'_>) {
@@ -49,7 +56,7 @@ struct Balance<'l, 'm> {
     layout: &'l mut Layout<'m>,
     /// The nodes that are not being drained.
     hosts: Vec<usize>,
-    /// For each node, the shards that it owned at the start with their sizes, largest first.
+    /// For each node, the shards that it owned before this pass with their sizes, largest first.
     owned: Vec<Vec<(u64, usize)>>,
     mean: u64,
 }

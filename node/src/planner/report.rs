@@ -14,6 +14,8 @@ use super::{Obstacle, Plan, Planned, admit::Progress};
 
 /// The rate at which a node is assumed to receive shards until a move has measured it, in bytes per second.
 const ASSUMED_RATE: u64 = 50 << 20;
+/// The rate of a move that has copied less shows only how long it takes to begin.
+const MEASURED_BYTES: u64 = 16 << 20;
 /// The number of shards that a message names.
 const NAMED: usize = 5;
 
@@ -29,7 +31,8 @@ impl Plan<'_> {
         for (to, bytes) in left.chain(self.planned.iter().map(|it| (it.to, it.bytes))) {
             to.into_iter().for_each(|to| *incoming.entry(to).or_default() += bytes);
         }
-        let rate = progress.values().map(|it| it.bytes_per_second).max().filter(|rate| *rate > 0);
+        let measured = progress.values().filter(|it| it.copied_bytes >= MEASURED_BYTES);
+        let rate = measured.map(|it| it.bytes_per_second).max().filter(|rate| *rate > 0);
         let planned = self.planned.iter().map(|planned| describe(planned, self.delay(planned)));
         MovePlan {
             draining: self.map.wishes.draining.clone(),

@@ -177,6 +177,20 @@ fn a_rebalance_evens_the_nodes_out_and_moves_little_more_than_it_must() {
 }
 
 #[test]
+fn the_forecast_is_even_although_the_zones_differ_in_size() {
+    let zones: Vec<&str> = ["a", "b", "c"].into_iter().cycle().take(50).collect();
+    let mut world = World::new(&zones[..30], 3, 200);
+    world.grow(&zones[30..]);
+    world.map = with_wish(&world.map, Wish::Rebalance).unwrap();
+    let plan = Plan::new(&world.map, &world.loads()).report();
+    let mut after: Vec<u64> = plan.nodes.iter().map(|node| node.bytes_after / GIB).collect();
+    after.sort_unstable();
+    let least = after.iter().sum::<u64>() * 20 / 50;
+    assert!(plan.bytes / GIB * 10 <= least * 12, "{} of {least} GiB", plan.bytes / GIB);
+    assert!(after[49] * 10 <= after[0] * 11, "{after:?}");
+}
+
+#[test]
 fn every_move_respects_the_zones() {
     let mut world = World::new(&["a", "a", "a"], 3, 20);
     world.grow(&["b", "c", "c"]);
