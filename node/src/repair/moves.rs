@@ -35,6 +35,8 @@ use super::{
 const POLL: Duration = Duration::from_secs(1);
 /// A copy is close enough to count once it lacks only the writes of this time.
 const CLOSE_ENOUGH: Duration = Duration::from_secs(10);
+/// A round that has not failed within this time counts as advancing.
+const FAILS_WITHIN: Duration = Duration::from_secs(15);
 /// The most passes over a shard that is being written. The owners bring the rest after the node has begun to count.
 const PASSES: u32 = 4;
 
@@ -54,6 +56,8 @@ struct Fill {
     filled: Option<Instant>,
     pause: Pause,
     waits_for: Option<String>,
+    /// When `waits_for` is out of date, if nothing else clears it.
+    waits_until: Option<Instant>,
 }
 
 impl Fills {
@@ -71,10 +75,13 @@ impl Fills {
         change(fill)
     }
 
-    /// Records what holds up the move of a shard, if it has one.
-    pub(super) fn note_wait(&self, map: &ClusterMap, shard: ShardId, why: String) {
+    /// Records why a round for a shard has failed, if the shard moves. The reason lapses unless the next round, which is
+    /// due after `pause`, fails too. Otherwise the leader would cancel a move whose next round is merely long.
+    pub(super) fn note_wait(&self, map: &ClusterMap, shard: ShardId, why: String, pause: Duration) {
         if let Some(known) = map.move_of(shard) {
-            self.with(known, |fill| fill.waits_for = Some(why));
+            let until =
+                (known.step != MoveStep::Filling).then(|| Instant::now() + pause + FAILS_WITHIN);
+            self.with(known, |fill| (fill.waits_for, fill.waits_until) = (Some(why), until));
         }
     }
 }
@@ -89,7 +96,8 @@ impl Repairs {
             let took =
                 fill.copied_for + fill.copying_since.map_or(Duration::ZERO, |it| it.elapsed());
             let bytes_per_second = (copied_bytes as f64 / took.as_secs_f64().max(1.0)) as u64;
-            let waits_for = fill.waits_for.clone();
+            let is_current = fill.waits_until.is_none_or(|until| Instant::now() < until);
+            let waits_for = fill.waits_for.clone().filter(|_| is_current);
             Some(MoveProgress { shard: *shard, copied_bytes, bytes_per_second, waits_for })
         };
         fills.iter().filter_map(report).collect()

@@ -135,7 +135,8 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             let result = round.run().await;
             if let Err(why @ (Unready::TooFew { why: Some(_), .. } | Unready::Failed(_))) = &result
             {
-                repairs.fills.note_wait(map, one.shard, why.to_string());
+                let pause = backoff.map_or(RETRY_PAUSE, |backoff| backoff.pause * 2);
+                repairs.fills.note_wait(map, one.shard, why.to_string(), pause);
             }
             match result {
                 Ok(()) => {
