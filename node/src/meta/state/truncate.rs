@@ -14,6 +14,7 @@ use quorate_protocol::{
     change::{Consent, Outcome},
     id::{GroupId, MetaIndex, NodeId, PolicyId},
     map::{ClusterMap, DeleteReason, Group, Policy, Truncation, TruncationState},
+    restore::Unfinished,
 };
 
 use super::{Refusal, groups, policies};
@@ -34,7 +35,7 @@ pub(super) fn begin(
     Ok(Outcome::Done)
 }
 
-/// Begins it for one group. A group that is gone needs no end.
+/// Begins it for one group. A group that is gone needs no end, and one that is being restored keeps its bounds.
 pub(super) fn begin_one(
     map: &mut ClusterMap,
     index: u64,
@@ -42,7 +43,8 @@ pub(super) fn begin_one(
     id: GroupId,
     at: i64,
 ) -> Outcome {
-    let policy = map.group(id).map(|(policy, _)| policy.id);
+    let place = map.shards().find(|place| place.group.id == id);
+    let policy = place.filter(|it| Unfinished::of(it.database).is_none()).map(|it| it.policy.id);
     if let Some(policy) = policy.and_then(|policy| map.policy_mut(policy))
         && let Some(group) = policy.groups.iter_mut().find(|group| group.id == id)
     {

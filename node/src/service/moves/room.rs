@@ -13,6 +13,7 @@ use quorate_protocol::{
     id::{GroupId, NodeId, ShardId},
     map::{ClusterMap, ShardPlace},
     message::{Failure, Load, MakeWish},
+    restore::Unfinished,
 };
 use tokio::time::{Instant, sleep};
 
@@ -96,6 +97,8 @@ fn wanted_ends(
         is_due.then_some((group.id, at))
     };
     let own = map.shards().filter(|place| place.shard.owners.contains(&node));
+    // The groups of a restore must keep the bounds of the backup.
+    let own = own.filter(|place| Unfinished::of(place.database).is_none());
     let mut ends: Vec<(GroupId, i64)> = own.filter_map(wanted).collect();
     ends.dedup();
     ends

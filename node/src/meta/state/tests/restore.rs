@@ -131,6 +131,9 @@ fn groups_neither_expire_nor_get_copies_before_their_time() {
     assert_eq!(cluster.refused(ids.groups(&[(-20, -10)], 4)), Code::NodeNotFound);
     let more = Change::CreateGroups { policy: ids.1, times: vec![-1] };
     assert_eq!(cluster.refused(more), Code::NotReady);
+    let first = Arc::clone(&cluster.map.databases[1].policies[0].groups[0]);
+    cluster.apply(Change::EndGroup { group: first.id, at: 5 });
+    assert_eq!(cluster.map.databases[1].policies[0].groups[0], first, "it does not end early");
     cluster.at_ns = 9 * DAY;
     cluster.apply(Change::ExpireGroups { grace_ns: 0 });
     let wanting = |map: &ClusterMap| Plan::new(map, &Loads::new()).report().count;
