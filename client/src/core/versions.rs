@@ -9,6 +9,7 @@
 //!   is sent.
 //! - If these two rules conflict, the order wins: a write that still waits when a later write is sent keeps its
 //!   version, whatever a node reports afterwards.
+//! - While a deletion's version is ahead of the clocks, the writes of different clients are still ordered by their clocks.
 
 use std::{
     collections::BTreeMap,
@@ -24,12 +25,19 @@ use quorate_protocol::{hlc::HybridClock, id::Version, message::ReadClock};
 use quorate_transport::{connection::Connection, env::Clock};
 use tokio::time::Instant;
 
+/// How much slower than the wall clock versions grow while they are ahead of it because of a deletion.
+const SLOWDOWN: u64 = 1 << 16;
+
 /// The version source of one client.
 pub(crate) struct Versions {
     wall: Arc<dyn Clock>,
     issued: Mutex<Issued>,
     /// How far the wall clock is known to be behind the nodes', in ns.
     behind: AtomicU64,
+    /// How far ahead of their clocks nodes accept versions, in ns.
+    skew: u64,
+    /// The highest version of any deletion that this client has moved past.
+    deleted: AtomicU64,
 }
 
 struct Issued {
@@ -78,7 +86,17 @@ impl Versions {
         let skew = u64::try_from(max_clock_skew.as_nanos()).unwrap_or(u64::MAX);
         let clock = HybridClock::new(skew);
         let issued = Issued { clock, begun: BTreeMap::new(), turns: 0, free: 0 };
-        Self { wall, issued: Mutex::new(issued), behind: AtomicU64::new(0) }
+        let (behind, deleted) = Default::default();
+        Self { wall, issued: Mutex::new(issued), behind, skew, deleted }
+    }
+
+    /// The time that new versions start from. A deletion that has missed a member is up to `skew` ahead, and clients that
+    /// merely counted on from there would order their writes by their counts. So all clients derive the same slow clock
+    /// from that version and the wall clock. It stays within `skew` of the wall clock, which soon overtakes it.
+    fn now(&self) -> u64 {
+        let (wall, deleted) = (self.wall.wall_ns(), self.deleted.load(Ordering::Relaxed));
+        let since = wall.saturating_add(self.skew).saturating_sub(deleted);
+        wall.max(deleted.saturating_add(since / SLOWDOWN))
     }
 
     fn issued(&self) -> MutexGuard<'_, Issued> {
@@ -87,7 +105,7 @@ impl Versions {
 
     /// Registers a write that begins now.
     pub(crate) fn begin(self: &Arc<Self>) -> Turn {
-        let wall = self.wall.wall_ns();
+        let wall = self.now();
         let mut issued = self.issued();
         let (number, version) = (issued.turns, issued.clock.next(wall));
         issued.turns += 1;
@@ -99,7 +117,7 @@ impl Versions {
     /// Raises the versions of waiting writes above a version that a node has accepted, keeping their order. A write
     /// that a later write has overtaken keeps its version.
     fn follow(&self, accepted: Version) {
-        let wall = self.wall.wall_ns();
+        let wall = self.now();
         let mut issued = self.issued();
         let Issued { clock, begun, free, .. } = &mut *issued;
         let mut waiting = begun.range(*free..);
@@ -110,7 +128,7 @@ impl Versions {
 
     /// The version of a write that starts now.
     pub(crate) fn next(&self) -> Version {
-        let wall = self.wall.wall_ns();
+        let wall = self.now();
         self.issued().clock.next(wall)
     }
 
@@ -143,9 +161,9 @@ impl Versions {
         }
     }
 
-    /// Records the highest version that a node has accepted, or that of a deletion. If it is too far ahead, either a
+    /// Records the highest version that a node has accepted. If it is too far ahead, either a
     /// client with a wrong clock has written there, or this machine's clock is behind. The cluster's clock decides which.
-    pub(crate) async fn move_past(
+    pub(super) async fn move_past(
         &self,
         accepted: Version,
         connection: &Connection,
@@ -155,6 +173,23 @@ impl Versions {
             self.ask_whose_clock_is_wrong(connection, accepted, timeout).await;
         }
         self.follow(accepted);
+    }
+
+    /// Like [`Self::move_past`], for the version of a deletion.
+    pub(crate) async fn move_past_deletion(
+        &self,
+        deleted: Version,
+        connection: &Connection,
+        timeout: Duration,
+    ) {
+        self.move_past(deleted, connection, timeout).await;
+        self.note_deletion(deleted);
+    }
+
+    fn note_deletion(&self, deleted: Version) {
+        if self.observe(deleted) {
+            self.deleted.fetch_max(deleted.0, Ordering::Relaxed);
+        }
     }
 }
 
@@ -187,6 +222,30 @@ mod tests {
         let now = first.version();
         versions.follow(Version(4_000));
         assert_eq!(first.version(), now);
+    }
+
+    struct SetClock(AtomicU64);
+
+    impl Clock for SetClock {
+        fn wall_ns(&self) -> u64 {
+            self.0.load(Ordering::Relaxed)
+        }
+    }
+
+    #[test]
+    fn clients_keep_the_order_of_their_clocks_behind_a_deletion_that_is_ahead() {
+        const SECOND: u64 = 1_000_000_000;
+        let clock = Arc::new(SetClock(AtomicU64::new(100 * SECOND)));
+        let client = || Versions::new(Arc::<SetClock>::clone(&clock), Duration::from_secs(60));
+        let (busy, idle, deleted) = (client(), client(), Version(160 * SECOND));
+        [&busy, &idle].iter().for_each(|client| client.note_deletion(deleted));
+        for _ in 0..70 {
+            let earlier = (0..100).map(|_| busy.next()).max().unwrap();
+            let wall = clock.0.fetch_add(SECOND, Ordering::Relaxed) + SECOND;
+            let later = idle.next();
+            assert!(deleted < earlier && earlier < later && later.0 <= wall + 60 * SECOND);
+        }
+        assert_eq!(idle.now(), 170 * SECOND);
     }
 
     #[test]
