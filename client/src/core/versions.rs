@@ -96,7 +96,7 @@ impl Versions {
     fn now(&self) -> u64 {
         let (wall, deleted) = (self.wall.wall_ns(), self.deleted.load(Ordering::Relaxed));
         let since = wall.saturating_add(self.skew).saturating_sub(deleted);
-        wall.max(deleted.saturating_add(since / SLOWDOWN))
+        if deleted == 0 { wall } else { wall.max(deleted.saturating_add(since / SLOWDOWN)) }
     }
 
     fn issued(&self) -> MutexGuard<'_, Issued> {
