@@ -266,6 +266,8 @@ fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() 
         let changes = async {
             done.wait_for(|done| *done > 0).await.unwrap();
             admin.drop_database("doomed").await.unwrap();
+            // The backup has copied nothing of a database that appears, as one does when its restore ends.
+            create_database(&client, "late", 1).await;
             admin.delete(&DeleteQuery::all(DATABASE).tag("host", "a")).await.unwrap();
             admin.drop_field(DATABASE, "m", "w").await.unwrap();
             let retyped =

@@ -13,7 +13,11 @@ use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
-use quorate_protocol::{deletion::Deletion, id::ShardId, restore::Metadata};
+use quorate_protocol::{
+    deletion::Deletion,
+    id::{DatabaseId, ShardId},
+    restore::Metadata,
+};
 
 use self::shard::{Copied, Target};
 use crate::{
@@ -57,6 +61,10 @@ pub async fn backup(
         if !due.is_empty() {
             copy_all(&run, &target, &due, &mut copies).await?;
             let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
+            keep_earlier_databases(&mut metadata, &earlier);
+            if let Some(name) = only.filter(|_| metadata.databases.is_empty()) {
+                return Err(Error::NoDatabase(name.to_owned()));
+            }
             keep_copied_groups(&mut metadata, &copies);
             due = deleted_from(&earlier, &metadata);
         }
@@ -100,6 +108,14 @@ async fn copy_all(
         run.shard_done();
     }
     Ok(())
+}
+
+/// Leaves out the databases that appeared after the run began. One that a restore has just finished has old data, which the
+/// run has not copied.
+fn keep_earlier_databases(metadata: &mut Metadata, earlier: &Metadata) {
+    let was_there = |id: DatabaseId| earlier.databases.iter().any(|database| database.id == id);
+    metadata.databases.retain(|database| was_there(database.id));
+    metadata.deletions.retain(|deletion| was_there(deletion.request.database));
 }
 
 /// Leaves out the groups that were created after the run began.
