@@ -166,7 +166,10 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         assert_eq!(scene.upload(elsewhere, scene.file.clone()).await, Err(Code::NotOwner));
         scene.cluster.disk(finished.owner).set_room(Some(10_000));
         assert_eq!(scene.upload(finished, scene.file.clone()).await, Err(Code::DiskFull));
+        assert_ne!(scene.begin().await.shards[0].owner, finished.owner, "a full node stays owner");
         scene.cluster.disk(finished.owner).set_room(None);
+        let restore = scene.begin().await;
+        let (finished, hot) = (restore.shards[0], restore.shards[1]);
         let refused = admin.ingest_rows(finished.id, finished.owner, &rows).await;
         assert_eq!(refused.unwrap_err().code(), Code::OutOfGroup);
         let cut = [(rows[0].0.clone(), rows[0].1.slice(1..))];

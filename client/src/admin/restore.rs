@@ -13,6 +13,7 @@ use quorate_protocol::{
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, NodeId, PolicyId, ShardId},
     map::{Database, Policy, Shard, ShardPlace},
+    message::MovePlan,
     restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
     token::Token,
 };
@@ -52,7 +53,7 @@ pub struct RestoredShard {
 impl Admin<'_> {
     /// Begins or continues to restore `source`, a database of `metadata`, under the name `name`. `origin` stands for the
     /// data, such as a snapshot: only a call with the same origin continues an unfinished restore. Shards that
-    /// are not loaded then move away from nodes that are down.
+    /// are not loaded then move away from nodes that are down, full or being drained.
     ///
     /// Send the rows of each shard to its owner with [`Self::upload_image`] or [`Self::ingest_rows`], and call
     /// [`Self::mark_loaded`]. The database appears under its name with [`Self::finish_restores`]. Until then it has a
@@ -212,7 +213,12 @@ impl Admin<'_> {
     async fn first_owners(self) -> Result<Vec<NodeId>, Error> {
         self.core.first_dials(Instant::now() + self.core.config.connect_timeout).await;
         let up = self.members_up();
-        if up.is_empty() { Err(Error::refused(Code::Unavailable, "no node is up")) } else { Ok(up) }
+        if up.is_empty() {
+            return Err(Error::refused(Code::Unavailable, "no node is up"));
+        }
+        // Without a report, a full node refuses its uploads, and the next run asks again.
+        let plan = self.moves(self.core.config.connect_timeout).await.unwrap_or_default();
+        Ok(with_room(up, &plan))
     }
 }
 
@@ -228,6 +234,19 @@ fn is_replicated(policy: &Policy, shard: &Shard, lacking: &[NodeId], up: &[NodeI
     let is_due = |node: &NodeId| lacking.contains(node) || has_room && !owners.contains(node);
     let answering = owners.iter().filter(|owner| up.contains(owner)).count();
     is_loaded(shard) && !up.iter().any(is_due) && answering >= Level::Quorum.required(owners.len())
+}
+
+/// The nodes that are not being drained, and have at least a quarter of the free space that the emptiest of them has. It
+/// returns all nodes if all are being drained.
+fn with_room(mut nodes: Vec<NodeId>, plan: &MovePlan) -> Vec<NodeId> {
+    let stays = |node: &NodeId| plan.draining.iter().all(|it| it.node != *node);
+    if nodes.iter().any(stays) {
+        nodes.retain(stays);
+    }
+    let free = |node: &NodeId| plan.nodes.iter().find(|it| it.node == *node)?.free_bytes;
+    let most = nodes.iter().filter_map(free).max().unwrap_or(0);
+    nodes.retain(|node| free(node).is_none_or(|free| free >= most / 4));
+    nodes
 }
 
 fn spec_of(policy: &Policy) -> PolicySpec {
