@@ -84,7 +84,7 @@ measure "an unfinished shard" "$node" "$dir/log2" node-ctl drain n1
 while [ ! -e "$dir/healed" ]; do load | field "f'flood: {it[\"rows_per_s\"]:,.0f} rows/s'"; done > "$dir/flood" &
 loader=$!
 measure "a missing copy of $((rows / 4)) rows under a flood" "$server" "$dir/log" \
-  rp alter unfinished default --replication 2 --existing
+  rp alter unfinished autogen --replication 2 --existing
 touch "$dir/healed"
 wait $loader
 sort -t ' ' -k 2 -V "$dir/flood" | tail -1
