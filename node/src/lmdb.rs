@@ -329,7 +329,7 @@ impl<const N: usize> Environment<N> {
             let file = opened.env.try_clone_inner_file().map_err(|error| self.wrap(error))?;
             // Request only the missing part, because a file system may release the whole range if a part of it has no
             // room.
-            match files::allocate(&file, from, to - from) {
+            match allocate(&file, from, to - from) {
                 Ok(()) => {
                     self.reserved.store(to, Ordering::Relaxed);
                     Ok(())

@@ -61,11 +61,13 @@ impl Core {
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
         }
-        let is_leave = matches!(change, Change::LeaveNode { .. } | Change::Leave { .. });
-        let leave = (is_leave && !request.forwarded).then(|| change.clone());
+        // A node that leaves may be the last one that cannot apply the record. If this node leaves, it may never get the map
+        // that says so, and must not wait for it.
+        let other_leaves = matches!(change, Change::LeaveNode { node } | Change::Leave { node } if node != self.cx.node);
+        let is_mixed = !self.cx.meta.all_speak(&self.cx.meta.map(), MakeWish::MINOR);
+        let leave = (other_leaves && is_mixed && !request.forwarded).then(|| change.clone());
         let (mut proposed, forwarded) = self.cx.submit(request, change, deadline).await?;
         if let (Some(leave), Outcome::Done) = (leave, &proposed.outcome) {
-            // The node that has left may have been the last one that could not apply the record.
             let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
             let _ = self.keep_copies_before(&leave).await;
         }
