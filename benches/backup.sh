@@ -4,7 +4,8 @@
 #   backup.sh WORKDIR [ROWS]
 #
 # ROWS (default 3000000) take 80 bytes each. LOAD_RATE (default 100000) is the rows per second of the steady load, and LOAD_S
-# (default 10) its seconds. Needs Python 3 and curl; servers.sh lists further variables.
+# (default 10) its seconds. BACKUP_DIR is an empty directory on another disk for the backups.
+# Needs Python 3 and curl; servers.sh lists further variables.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 [ $# -ge 1 ] || { sed -n 2,7p "$0" >&2; exit 2; }
@@ -16,7 +17,7 @@ NODE_CONFIG=$work/node.toml
 printf '%s\n' 'housekeeping_s = 1' '[shard]' 'fold_age_ms = 1000' 'dense_after_ms = 0' 'dense_idle_ms = 2000' > "$NODE_CONFIG"
 start http
 export QUORATE_CONNECT=127.0.0.1:18500 QUORATE_CERTS=$work/http/pki/admin
-quorate=$bin/quorate backup=$work/http/backup
+quorate=$bin/quorate backup=${BACKUP_DIR:-$work/http}/backup
 
 # Prints a Python expression over the JSON document `it` on standard input.
 field() { python3 -c "import json, sys; it = json.load(sys.stdin); print($1)"; }
