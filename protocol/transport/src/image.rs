@@ -1,6 +1,6 @@
 //! Moves the file of a finished shard out of a node or into one, piece by piece.
 //!
-//! Invariants: a transfer has at most [`WINDOW`] pieces in memory. Each piece is a request of the lowest priority, and
+//! Invariants: a transfer has at most `WINDOW` pieces in memory. Each piece is a request of the lowest priority, and
 //! a task reads its answer at once, so that the node never takes a slow caller for a stalled peer. A download yields
 //! its last piece only if the whole file has the checksum that its node has computed. Dropping a transfer ends it.
 
