@@ -104,7 +104,7 @@ async fn grow_and_shrink(seed: u64) -> String {
 }
 
 #[test]
-#[ignore = "five nodes under load need both cores to themselves for minutes"]
+#[ignore = "beside other tests, its five nodes have too little processor time for their moves"]
 fn three_nodes_grow_to_five_and_shrink_again_while_they_are_killed() {
     // Odd seeds have three nodes.
     for seed in (41..).step_by(2).take(soak_or(1, 10)) {
