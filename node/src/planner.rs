@@ -61,6 +61,8 @@ pub struct Plan<'m> {
     /// The shards that each obstacle holds up.
     obstacles: BTreeMap<Obstacle, Vec<ShardId>>,
     nodes: Vec<NodeForecast>,
+    /// Whether the running moves make the nodes as even as a rebalance promises, and nothing but balance is planned.
+    only_refines: bool,
 }
 
 impl<'m> Plan<'m> {
@@ -70,11 +72,21 @@ impl<'m> Plan<'m> {
         let mut layout = Layout::new(map, loads);
         let obstacles = copies::plan(map, &mut layout);
         // A silent member may have the only copy whose size matters, and its free space is unknown.
-        if map.wishes.rebalance && layout.hosts.iter().all(|host| !host.is_silent) {
-            balance::rebalance(&mut layout);
-        }
+        let only_refines = map.wishes.rebalance
+            && layout.hosts.iter().all(|host| !host.is_silent)
+            && balance::rebalance(&mut layout);
         let nodes = layout.hosts.iter().map(Host::forecast).collect();
-        Self { map, loads, running: layout.running, planned: layout.planned, obstacles, nodes }
+        let Layout { running, planned, .. } = layout;
+        Self { map, loads, running, planned, obstacles, nodes, only_refines }
+    }
+
+    /// Keeps a rebalance from chasing shards that grow. `foreseen` is the number of moves that are left of its first plan,
+    /// or `None` before that. Once they are used up, the rebalance is content with nodes that are as even as promised.
+    pub(crate) fn limit_rebalance(&mut self, foreseen: Option<usize>) -> Option<usize> {
+        if self.only_refines && foreseen == Some(0) {
+            self.planned.clear();
+        }
+        self.map.wishes.rebalance.then(|| foreseen.unwrap_or(self.planned.len()))
     }
 
     /// Whether a rebalance was asked for and has nothing more to do.

@@ -33,19 +33,6 @@ impl Scene {
         export(&self.client, ARCHIVE, None).await.unwrap()
     }
 
-    /// Waits until every member owns a shard of the archive that is not counting a fourth owner.
-    async fn wait_until_all_own(&self) {
-        wait_for("a share of the archive on every node", CONVERGENCE, async || {
-            let map = self.client.map();
-            let archive = map.shards().filter(|place| place.database.name == ARCHIVE);
-            let moved = archive.filter(|place| place.shard.owners.len() == 3);
-            let owners: Vec<NodeId> = moved.flat_map(|place| place.shard.owners.clone()).collect();
-            let empty = map.active_nodes().map(|node| node.id).find(|id| !owners.contains(id));
-            empty.map_or(Ok(()), |node| Err(format!("node {node} has none")))
-        })
-        .await;
-    }
-
     /// Makes wishes, kills one of `victims` as soon as an owner has changed, and waits until the cluster has settled.
     async fn change(&mut self, wishes: &[Wish], victims: &[NodeId]) {
         let epochs = |scene: &Self| -> Vec<_> {
@@ -66,11 +53,6 @@ impl Scene {
         self.tell(&format!("Kill({victim:?})"));
         self.suffer(Outage::Kill(victim.clone())).await;
         self.start_all(&victim).await;
-        // The load makes new shards faster than a busy machine moves them, so a rebalance need not end by itself.
-        if wishes.contains(&Wish::Rebalance) {
-            self.wait_until_all_own().await;
-            self.client.admin().wish(Wish::StopRebalance).await.unwrap();
-        }
         wait_for("a settled cluster", CONVERGENCE, async || {
             tokio::time::sleep(Duration::from_millis(300)).await;
             self.load.check();
@@ -104,7 +86,6 @@ async fn grow_and_shrink(seed: u64) -> String {
 }
 
 #[test]
-#[ignore = "beside other tests, its five nodes have too little processor time for their moves"]
 fn three_nodes_grow_to_five_and_shrink_again_while_they_are_killed() {
     // Odd seeds have three nodes.
     for seed in (41..).step_by(2).take(soak_or(1, 10)) {

@@ -1,7 +1,8 @@
 //! Plans a rebalance: first over the zones, then by bytes, and last away from disks that are nearly full.
 //!
 //! Invariants: no move puts more copies of a shard into one zone. A move for bytes goes from a fuller node to an emptier
-//! one and narrows the gap between them, so a rebalance ends. The work is linear in the shards for each pair of nodes.
+//! one and narrows the gap between them, so a rebalance ends if the sizes stay as they are. The work is linear in the shards
+//! for each pair of nodes.
 
 use std::cmp::Reverse;
 
@@ -12,11 +13,15 @@ use super::layout::Layout;
 /// Two nodes count as even if they differ by at most the mean divided by this. That is far less than the promised 10 %,
 /// since the copies of a shard differ in size, and so do zones.
 const TOLERANCE: u64 = 33;
+/// The promise: the fullest and the emptiest node differ by at most the latter's bytes divided by this, or by one shard.
+const PROMISE: u64 = 10;
 /// How often a plan narrows the gaps that are left, for example by zones of unequal size. The next plan does the rest.
 const ROUNDS: usize = 3;
 
-pub(super) fn rebalance(layout: &mut Layout<'_>) {
+/// Returns whether the plan only refines a layout that already keeps the promise.
+pub(super) fn rebalance(layout: &mut Layout<'_>) -> bool {
     spread_over_zones(layout);
+    let is_even = layout.planned.is_empty() && Balance::new(layout).keeps_promise();
     // Moves that cross the mean are partly wasted, so they come only after all others.
     Balance::new(layout).pass(Balance::up_to_mean);
     for _ in 0..ROUNDS {
@@ -26,7 +31,9 @@ pub(super) fn rebalance(layout: &mut Layout<'_>) {
             break;
         }
     }
+    let before = layout.planned.len();
     Balance::new(layout).pass(Balance::for_room);
+    is_even && layout.planned.len() == before
 }
 
 fn spread_over_zones(layout: &mut Layout<'_>) {
@@ -73,6 +80,13 @@ impl<'l, 'm> Balance<'l, 'm> {
         let total: u64 = hosts.iter().map(|host| layout.hosts[*host].bytes).sum();
         let mean = total.checked_div(hosts.len() as u64).unwrap_or(0);
         Self { layout, hosts, owned, mean }
+    }
+
+    fn keeps_promise(&self) -> bool {
+        let bytes = || self.hosts.iter().map(|host| self.layout.hosts[*host].bytes);
+        let (emptiest, fullest) = (bytes().min().unwrap_or(0), bytes().max().unwrap_or(0));
+        let largest = self.layout.pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0);
+        fullest - emptiest <= largest.max(emptiest / PROMISE)
     }
 
     /// Visits all pairs of nodes, the fullest and the emptiest first, and moves the shards that `limit` allows.

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::Wish,
-    message::{MovePlan, PlannedMove},
+    message::{Load, MovePlan, PlannedMove},
 };
 
 use super::{Obstacle, Plan, Planned, admit::Progress};
@@ -31,8 +31,11 @@ impl Plan<'_> {
         for (to, bytes) in left.chain(self.planned.iter().map(|it| (it.to, it.bytes))) {
             to.into_iter().for_each(|to| *incoming.entry(to).or_default() += bytes);
         }
-        let measured = progress.values().filter(|it| it.copied_bytes >= MEASURED_BYTES);
-        let rate = measured.map(|it| it.bytes_per_second).max().filter(|rate| *rate > 0);
+        let rate_of = |load: &Load| {
+            let measured = load.moves.iter().filter(|it| it.copied_bytes >= MEASURED_BYTES);
+            measured.map(|it| it.bytes_per_second).fold(0, u64::saturating_add)
+        };
+        let rate = self.loads.values().map(rate_of).max().filter(|rate| *rate > 0);
         let planned = self.planned.iter().map(|planned| describe(planned, self.delay(planned)));
         MovePlan {
             draining: self.map.wishes.draining.clone(),

@@ -127,15 +127,27 @@ impl World {
             }
             let copies = next.iter().filter(|new| new.to.is_some());
             copied += copies.map(|new| self.size(new.shard)).sum::<u64>();
-            self.change_shards(|shard| {
-                let Some(new) = next.iter().find(|new| new.shard == shard.id) else { return };
-                assert!(new.from.is_none_or(|from| shard.owners.contains(&from)), "{new:?}");
-                assert!(new.to.is_none_or(|to| !shard.owners.contains(&to)), "{new:?}");
-                shard.owners.retain(|owner| Some(*owner) != new.from);
-                shard.owners.extend(new.to);
-            });
+            self.complete(&next);
         }
         panic!("the moves do not end");
+    }
+
+    fn complete(&mut self, next: &[NewMove]) {
+        self.change_shards(|shard| {
+            let Some(new) = next.iter().find(|new| new.shard == shard.id) else { return };
+            assert!(new.from.is_none_or(|from| shard.owners.contains(&from)), "{new:?}");
+            assert!(new.to.is_none_or(|to| !shard.owners.contains(&to)), "{new:?}");
+            shard.owners.retain(|owner| Some(*owner) != new.from);
+            shard.owners.extend(new.to);
+        });
+    }
+
+    /// Checks the promise of a rebalance.
+    fn assert_even(&self) {
+        let bytes = self.bytes();
+        let (emptiest, fullest) = (bytes.iter().min().unwrap(), bytes.iter().max().unwrap());
+        let allowed = (emptiest / 10).max(*self.sizes.iter().max().unwrap());
+        assert!(fullest - emptiest <= allowed, "{bytes:?}");
     }
 
     fn assert_copies(&self, copies: usize, zones: usize) {
@@ -167,13 +179,36 @@ fn a_rebalance_evens_the_nodes_out_and_moves_little_more_than_it_must() {
         let copied = world.settle();
         let case = format!("{before} to {after} nodes, {copies} copies: {:?}", world.bytes());
         assert!(copied.max(forecast) * 10 <= least * 12, "{copied}, {forecast}, {least}; {case}");
-        let (emptiest, fullest) =
-            (world.bytes().into_iter().min(), world.bytes().into_iter().max());
-        let allowed = (emptiest.unwrap() / 10).max(*world.sizes.iter().max().unwrap());
-        assert!(fullest.unwrap() - emptiest.unwrap() <= allowed, "{case}");
+        world.assert_even();
         assert!(Plan::new(&world.map, &world.loads()).has_balanced());
         world.assert_copies(copies as usize, 1);
     }
+}
+
+#[test]
+fn a_rebalance_ends_although_the_shards_keep_growing() {
+    let mut world = World::new(&[""; 3], 1, 20);
+    world.grow(&["", ""]);
+    world.wish(Wish::Rebalance).unwrap();
+    let mut foreseen = None;
+    for round in 0..200 {
+        // Before each plan, the shards of another node grow by a twentieth.
+        let grown = world.map.shards().filter(|it| it.shard.owners == [NodeId(1 + round % 5)]);
+        for shard in Vec::from_iter(grown.map(|place| place.shard.id.0)) {
+            let size = &mut world.sizes[usize::try_from(shard).unwrap()];
+            *size += *size / 20;
+        }
+        let loads = world.loads();
+        let mut plan = Plan::new(&world.map, &loads);
+        foreseen = plan.limit_rebalance(foreseen);
+        if plan.has_balanced() {
+            return world.assert_even();
+        }
+        let next = plan.next_moves();
+        foreseen = foreseen.map(|left| left.saturating_sub(next.len()));
+        world.complete(&next);
+    }
+    panic!("the rebalance does not end");
 }
 
 #[test]

@@ -43,8 +43,7 @@ impl Core {
         let map =
             meta::with_wish(&known, wish).map_err(|(code, why)| self.cx.failure(code, why))?;
         let loads = self.loads(&map, deadline).await;
-        let judge =
-            move |plan: &Plan<'_>| plan.refusal(wish).map_or_else(|| Ok(plan.report()), Err);
+        let judge = move |plan: Plan<'_>| plan.refusal(wish).map_or_else(|| Ok(plan.report()), Err);
         let plan = self.with_plan(Arc::new(map), loads, judge).await?;
         let plan = plan.map_err(|why| self.cx.failure(Code::Invalid, why))?;
         let mut index = known.index;
@@ -72,9 +71,9 @@ impl Core {
         &self,
         map: Arc<ClusterMap>,
         loads: Loads,
-        read: impl FnOnce(&Plan<'_>) -> T + Send + 'static,
+        read: impl FnOnce(Plan<'_>) -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let done = self.replicas.executor.run(move || read(&Plan::new(&map, &loads))).await;
+        let done = self.replicas.executor.run(move || read(Plan::new(&map, &loads))).await;
         done.map_err(|error| self.cx.failure(Code::ShuttingDown, error.to_string()))
     }
 

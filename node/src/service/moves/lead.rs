@@ -1,6 +1,6 @@
 //! The leader's part in moves: it begins them, cancels them, and ends the wishes that are fulfilled.
 //!
-//! Invariants: the leader remembers only since when a move is stuck, so a new leader continues from the map. A new owner
+//! Invariants: the leader's [`Memory`] only bounds its patience, so a new leader continues from the map. A new owner
 //! counts at once only after so many of the present owners have answered a fence that no majority of an earlier epoch is
 //! left. Otherwise a node that has left and an owner with an old map could answer a read at quorum, and miss a write that
 //! only the other owner and the new one have.
@@ -36,17 +36,25 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// The number of moves in one command.
 const MOVES: usize = 1_000;
 
+/// What the leader keeps from one plan to the next.
+#[derive(Default)]
+struct Memory {
+    stuck_since: BTreeMap<ShardId, Instant>,
+    /// See [`Plan::limit_rebalance`].
+    foreseen: Option<usize>,
+}
+
 /// Runs for as long as the node does.
 pub(crate) async fn run(core: Arc<Core>) {
     let mut maps = core.cx.routing.changes();
-    let mut stuck_since = BTreeMap::new();
+    let mut memory = Memory::default();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&core.cx.routing.current().map);
         let is_due = planner::is_due(&map);
         if !is_due || core.cx.meta.role() != RaftRole::Leader {
-            stuck_since.clear();
-        } else if let Err(failure) = lead(&core, &map, &mut stuck_since).await {
+            memory = Memory::default();
+        } else if let Err(failure) = lead(&core, &map, &mut memory).await {
             tracing::debug!(why = failure.detail, "the moves were not brought up to date");
         }
         if is_due {
@@ -64,14 +72,14 @@ fn differs(a: &ClusterMap, b: &ClusterMap) -> bool {
     (&a.wishes, &a.nodes, &a.moves, &a.not_whole) != (&b.wishes, &b.nodes, &b.moves, &b.not_whole)
 }
 
-async fn lead(
-    core: &Core,
-    map: &Arc<ClusterMap>,
-    stuck_since: &mut BTreeMap<ShardId, Instant>,
-) -> Result<(), Failure> {
-    let loads = core.loads(map, Instant::now() + ANSWER).await;
-    let decide = |plan: &Plan<'_>| (plan.next_moves(), plan.stuck_moves(), plan.has_balanced());
-    let (next, stuck, has_balanced) = core.with_plan(Arc::clone(map), loads, decide).await?;
+async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result<(), Failure> {
+    let (loads, left) = (core.loads(map, Instant::now() + ANSWER).await, memory.foreseen);
+    let decide = move |mut plan: Plan<'_>| {
+        (plan.limit_rebalance(left), plan.next_moves(), plan.stuck_moves(), plan.has_balanced())
+    };
+    let (left, next, stuck, has_balanced) = core.with_plan(Arc::clone(map), loads, decide).await?;
+    let Memory { stuck_since, foreseen } = memory;
+    *foreseen = left;
 
     let since = |shard| (shard, stuck_since.get(&shard).copied().unwrap_or_else(Instant::now));
     *stuck_since = stuck.into_iter().map(since).collect();
@@ -90,6 +98,7 @@ async fn lead(
     }
     for moves in after_fence(core, map, next).await.chunks(MOVES) {
         propose(&core.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
+        *foreseen = foreseen.map(|left| left.saturating_sub(moves.len()));
         tracing::debug!(moves = moves.len(), "shards begin to move");
     }
     if has_balanced {
