@@ -1,6 +1,6 @@
 //! The calls that backups and restores are made of: shards leave a cluster as files or rows, and come back.
 
-use std::time::Duration;
+use std::{fs, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_client::{
@@ -10,12 +10,14 @@ use quorate_client::{
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     gauges::Gauges,
     history::Ledger,
     limit::simulated,
-    load::{EPOCH, write},
+    load::{EPOCH, Writer, write},
     observe::{TIME_LIMIT, create_database, export, exports, wait_for, wait_healthy, wait_until},
 };
+use tokio::time::Instant;
 
 const PAST: i64 = EPOCH - 30 * 86_400_000_000_000;
 
@@ -193,5 +195,51 @@ fn what_does_not_fit_is_refused_and_a_node_that_is_down_delays_nothing() {
         .await;
         wait_healthy(&client, &nodes).await;
         scene.cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
+    const RATE: u64 = 100_000;
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| {
+            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 1_000);
+            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.transfer_bytes_per_s = RATE;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 3).await;
+        let (client, ledger, dice) =
+            (cluster.client().await, Arc::new(Ledger::new()), Dice::new(3));
+        create_database(&client, "db", 1).await;
+        let point = |n| {
+            let noise: String = (0..2_000).map(|_| format!("{:x}", dice.below(u64::MAX))).collect();
+            Point::builder("log").field("text", noise).at(PAST + n).unwrap()
+        };
+        let points = Vec::from_iter((0..20).map(point));
+        write(&client, "db", &points, &WriteOptions::default(), &ledger).await.unwrap();
+        let shard = client.map().shards().next().unwrap().shard.id;
+        let download = async || {
+            let mut download = wait_for("a dense pass", TIME_LIMIT, async || {
+                let found = client.admin().download_image(shard, NodeId(1)).await;
+                found.unwrap().ok_or("no file".to_owned())
+            })
+            .await;
+            let (began, mut file) = (Instant::now(), Vec::new());
+            while let Some(piece) = download.next().await.unwrap() {
+                file.extend(piece);
+            }
+            let stored = cluster.data(NodeId(1)).join(format!("shards/{shard}/data.mdb"));
+            assert!(file == fs::read(stored).unwrap(), "the files differ");
+            // The time is virtual, and shows only the limit.
+            began.elapsed().as_secs_f64() * RATE as f64 / file.len() as f64
+        };
+        let alone = download().await;
+        let pause = Duration::from_millis(200);
+        let writer = Writer::start(&client, "db", 1, 1, pause, WriteOptions::default(), &ledger);
+        writer.acked(1).await;
+        let beside_writes = download().await;
+        writer.stop().await;
+        assert!(alone < 0.2 && (0.5..1.2).contains(&beside_writes), "{alone}, {beside_writes}");
+        cluster.finish().await;
     });
 }

@@ -127,6 +127,9 @@ pub struct NodeConfig {
     /// pause, in percent of the time that storing took. Default 100. More delays live writes less, but this node
     /// lags for longer.
     pub hint_pause_percent: u32,
+    /// Bytes per second at which the files of finished shards leave or enter this node while clients write to it, for
+    /// moves, backups and restores together. Default 50 MB; 0 for no limit. More ends those sooner, and delays writes more.
+    pub transfer_bytes_per_s: u64,
     /// 'quorate status' and /health warn when the disk of the data directory has fewer free bytes than this.
     /// Default 2 GiB. More leaves more time to make room. New groups avoid such a node.
     pub low_space_bytes: u64,
@@ -189,6 +192,7 @@ impl Default for NodeConfig {
             hint_receive_bytes: 32 << 20,
             hint_store_bytes: 1 << 20,
             hint_pause_percent: 100,
+            transfer_bytes_per_s: 50_000_000,
             low_space_bytes: 2 << 30,
             durability: Durability::Commit,
             certificates: CertificatesConfig::default(),

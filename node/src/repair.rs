@@ -60,12 +60,12 @@ use crate::{
     context::Context,
     marks::{Mark, MarkReason, Marks},
     members::Membership,
-    replica::Replicas,
+    replica::{Replicas, pace::Pace},
     shard::ShardStore,
 };
 
 /// The number of repairs that run at once. Each holds two encoded pages ([`fetch::PAGE_BYTES`], or at most twice that),
-/// and up to [`crate::shard::MAX_INGEST_BYTES`] of decoded rows.
+/// and one run of decoded rows.
 const AT_ONCE: usize = 2;
 /// How long an owner may be silent during a repair. It reports its progress four times a second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -98,6 +98,7 @@ pub(crate) struct Repairs {
     membership: Arc<Membership>,
     /// Limits the repairs that run at once.
     turns: Semaphore,
+    pub(crate) pace: Pace,
     refill: Refill,
     fills: Fills,
     spreads: Spreads,
@@ -145,6 +146,7 @@ impl Repairs {
         replicas: Arc<Replicas>,
         marks: Arc<Marks>,
         membership: Arc<Membership>,
+        pace: Pace,
     ) -> Self {
         Self {
             cx: Arc::clone(&replicas.cx),
@@ -153,6 +155,7 @@ impl Repairs {
             marks,
             membership,
             turns: Semaphore::new(AT_ONCE),
+            pace,
             refill: Refill::default(),
             fills: Fills::default(),
             spreads: Spreads::default(),

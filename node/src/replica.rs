@@ -5,7 +5,7 @@
 //!
 //! [`check`] validates content. [`store`] appends batches, [`take_in`] ingests the rows of a repair, and [`image`]
 //! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`intake`] limits delivered
-//! hints, and [`digest`] reads for comparisons.
+//! hints, [`pace`] slows files down beside writes, and [`digest`] reads for comparisons.
 
 pub(crate) mod accepted;
 pub(crate) mod check;
@@ -14,6 +14,7 @@ mod failure;
 pub(crate) mod fence;
 mod image;
 pub(crate) mod intake;
+pub(crate) mod pace;
 mod series_limit;
 pub(crate) mod store;
 pub(crate) mod take_in;

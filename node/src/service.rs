@@ -213,6 +213,7 @@ impl Service for NodeService {
                         Err(error) => reply.fail(malformed(&core, &error)).await,
                     };
                 }
+                ReadImage::OP => return stream!(ReadImage, read_image),
                 Hints::OP => return stream!(Hints, hints),
                 Repair::OP => return stream!(Repair, repair),
                 Follow::OP => return stream!(Follow, follow, &peer),
@@ -382,7 +383,6 @@ async fn dispatch(
         }
         MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body)),
         DescribeImage::OP => answer!(DescribeImage, |body| work.describe_image(body)),
-        ReadImage::OP => answer!(ReadImage, |body| work.read_image(body)),
         BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
         InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),

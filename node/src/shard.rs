@@ -76,7 +76,7 @@ use self::{
     compact::scheduler,
     counters::Counters,
     fault::Probe,
-    read::repair_worker::Share,
+    read::repair_worker::RepairThreads,
     store::{pool::OpenShards, slot::Slot},
     write::{fold, fresh::Budget, stall::Stalls},
 };
@@ -128,8 +128,8 @@ struct Inner {
     /// The memory for the indexes of fresh batches.
     indexed: Arc<Budget>,
     stalls: Stalls,
-    /// The processor time that repairs are owed.
-    share: Share,
+    /// The threads of repairs, and the processor time that they are owed.
+    repair_threads: RepairThreads,
     counters: Counters,
     deletion_source: OnceLock<DeletionSource>,
     /// Data that could not be read or was put into quarantine, until it has a repair mark.
@@ -192,6 +192,7 @@ impl ShardStore {
         self.inner.cancel.cancel();
         self.inner.tasks.close();
         self.inner.tasks.wait().await;
+        self.inner.repair_threads.end_idle().await;
         let inner = Arc::clone(&self.inner);
         // Closing waits for running reads, each of which takes some milliseconds.
         if self.inner.executor.run(move || inner.open.close()).await.is_err() {

@@ -20,7 +20,6 @@ use super::{
     Repairs,
     agree::{AgreeError, ask, digests, values},
     fetch::Source,
-    image,
     narrow::{Grid, Region},
 };
 use crate::shard::BucketDigest;
@@ -38,9 +37,6 @@ pub(super) async fn fetch(
     let _turn = repairs.take_turn().await;
     let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
     let sources = try_join_all(sources).await?;
-    if image::fill(&sources).await? {
-        return Ok(Vec::new());
-    }
     let own = repairs.replicas.span(Span { shard, meta_index: repairs.cx.routing.index() }).await;
     let spans = sources.iter().map(|source| source.span);
     let Spanned { from, to, .. } = spans.fold(own.map_err(AgreeError::Here)?, Spanned::join);
@@ -70,6 +66,7 @@ pub(super) async fn fetch(
             }
             tracing::info!(%shard, "fetched; comparing the copies again");
             here = digest_here().await?;
+            repairs.shards.close_unwritten(shard).await?;
         }
     }
     copies.push(here);

@@ -24,7 +24,9 @@ use super::{Repairs, agree::AgreeError, compressed, narrow::Region};
 use crate::shard::{MAX_INGEST_BYTES, SeriesRows};
 
 /// Payload bytes of a page.
-pub(super) const PAGE_BYTES: u32 = 8 << 20;
+pub(super) const PAGE_BYTES: u32 = 4 << 20;
+/// The size of a run. The allocator keeps freed runs for a second, so a repair takes several times as much memory.
+const RUN_BYTES: usize = MAX_INGEST_BYTES / 2;
 /// How long the other owner may be silent while it sends rows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a repair checks whether the shard takes more rows, and how long it waits for that. The wait is bounded
@@ -127,9 +129,10 @@ impl Source<'_> {
     async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
         let mut early = 0;
         while !page.is_empty() {
-            let (mut worker, mut open) = (self.repairs.shards.repair_worker(), std::mem::take(run));
+            let (shards, mut open) = (&self.repairs.shards, std::mem::take(run));
             let full;
-            (full, *run, page) = worker.run(move || (open.fill(&mut page), open, page)).await?;
+            (full, *run, page) =
+                shards.run_repair(move || (open.fill(&mut page), open, page)).await?;
             early += self.make_live(full?).await?;
         }
         Ok(early)
@@ -208,7 +211,7 @@ impl Run {
     /// Adds rows to the run. If they do not fit, they begin the next run, and the full run is returned.
     fn add(&mut self, one: SeriesRows) -> Option<Vec<SeriesRows>> {
         let bytes = one.ingest_bytes();
-        let is_full = !self.rows.is_empty() && self.bytes + bytes > MAX_INGEST_BYTES;
+        let is_full = !self.rows.is_empty() && self.bytes + bytes > RUN_BYTES;
         let full = is_full.then(|| std::mem::take(self).rows);
         self.bytes += bytes;
         self.rows.push(one);

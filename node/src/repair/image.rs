@@ -1,27 +1,44 @@
 //! Fills an empty copy of a finished shard with the file of another owner, which is much faster than pulling its rows.
 //!
-//! Invariant: this is only a head start for [`super::bulk`]. If there is no file, or its transfer fails, the shard is
-//! unchanged and its rows are pulled.
+//! Invariants: this is only a head start for [`super::bulk`]. If there is no file, or its transfer fails, the shard is
+//! unchanged and its rows are pulled. A transfer holds only a few pieces in memory, so it takes no turn of the repairs.
 
 use std::sync::Arc;
 
-use quorate_protocol::{code::Code, hash::Slice, id::Version};
+use bytes::Bytes;
+use futures_util::future::try_join_all;
+use quorate_protocol::{
+    code::Code,
+    hash::Slice,
+    id::{NodeId, ShardId, Version},
+    message::{Failure, Repaired},
+};
 use quorate_transport::image::Download;
+use tokio::sync::watch;
 
 use super::{
+    Repairs,
     agree::{AgreeError, ask, digests},
     fetch::Source,
     narrow::Region,
 };
+use crate::shard::Incoming;
 
-/// Copies the file of the first source that has one, unless this node has stored rows. Returns whether the shard is finished
-/// here, and all sources have the same values.
-pub(super) async fn fill(sources: &[Source<'_>]) -> Result<bool, AgreeError> {
-    let Some(first @ Source { repairs, shard, .. }) = sources.first() else { return Ok(false) };
+/// Copies the file of the first of `others` that has one, unless this node has stored rows. Returns whether the shard is
+/// finished here, and all of them have the same values.
+pub(super) async fn fill(
+    repairs: &Arc<Repairs>,
+    shard: ShardId,
+    others: &[NodeId],
+    progress: &watch::Sender<Repaired>,
+) -> Result<bool, AgreeError> {
     let now = repairs.cx.clocks.now().cast_signed();
-    if repairs.cx.routing.current().shard(*shard).is_none_or(|place| place.end > now) {
+    if repairs.cx.routing.current().shard(shard).is_none_or(|place| place.end > now) {
         return Ok(false);
     }
+    let sources = others.iter().map(|owner| Source::reach(repairs, *owner, shard, progress));
+    let sources = &try_join_all(sources).await?;
+    let Some(first) = sources.first() else { return Ok(false) };
     for source in sources {
         match copy(source).await {
             Ok(true) => return are_equal(first, sources).await,
@@ -33,7 +50,7 @@ pub(super) async fn fill(sources: &[Source<'_>]) -> Result<bool, AgreeError> {
             Err(why) => tracing::info!(%shard, %why, "the file of a shard could not be copied"),
         }
     }
-    let stored = repairs.shards.stored_digests(vec![*shard]).await.unwrap_or_default();
+    let stored = repairs.shards.stored_digests(vec![shard]).await.unwrap_or_default();
     Ok(matches!(stored[..], [Some(_)]) && are_equal(first, sources).await?)
 }
 
@@ -53,13 +70,36 @@ async fn copy(source: &Source<'_>) -> Result<bool, AgreeError> {
     let mut offset = 0;
     while let Some(piece) = download.next().await? {
         let bytes = piece.len() as u64;
-        let written = repairs.shards.write_image(Arc::clone(&incoming), offset, piece).await;
-        written.map_err(|error| AgreeError::Here(replicas.shard_failure(&error)))?;
+        // The next piece is asked for only after this one is stored, so its pace is also that of the download.
+        repairs.store_piece(&incoming, offset, piece).await.map_err(AgreeError::Here)?;
         source.progress.send_modify(|so_far| so_far.bytes += bytes);
         offset += bytes;
     }
     replicas.install_image(incoming, image.checksum).await.map_err(AgreeError::Here)?;
     Ok(true)
+}
+
+impl Repairs {
+    /// Writes a piece of a file that this node receives, without getting in the way of clients that write.
+    pub(crate) async fn store_piece(
+        &self,
+        incoming: &Arc<Incoming>,
+        mut offset: u64,
+        piece: Bytes,
+    ) -> Result<(), Failure> {
+        let mut portions = self.pace.portions(piece);
+        loop {
+            let (portion, is_last) = portions.next().await;
+            let (bytes, sync) = (portion.len() as u64, portions.is_paced());
+            let written =
+                self.shards.write_image(Arc::clone(incoming), offset, portion, sync).await;
+            written.map_err(|error| self.replicas.shard_failure(&error))?;
+            if is_last {
+                return Ok(());
+            }
+            offset += bytes;
+        }
+    }
 }
 
 /// Compares the digests of whole copies, which finished shards have stored.

@@ -26,10 +26,11 @@ impl Repairs {
     }
 
     async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), AgreeError> {
-        let (mut worker, mut run) = (self.shards.repair_worker(), Run::default());
+        let mut run = Run::default();
         while !page.is_empty() {
             let full;
-            (full, run, page) = worker.run(move || (run.fill(&mut page), run, page)).await?;
+            (full, run, page) =
+                self.shards.run_repair(move || (run.fill(&mut page), run, page)).await?;
             self.ingest_run(shard, full?).await?;
         }
         self.ingest_run(shard, run.rows).await

@@ -1,16 +1,16 @@
 //! The first two steps of a move, on its new owner: it fills up, and then asks to count. [`super::whole`] does the rest.
 //!
-//! Invariants: the node fills one shard at a time, so a move takes the memory of one repair. The map and the stored rows
-//! are all the state of a move: after a restart the node compares its copy and fetches what is missing. The node asks to
-//! count only after so many owners have answered a fence that no majority of an earlier epoch is left.
+//! Invariants: the node pulls the rows of one shard at a time, so moves take the memory of one repair. The map and the stored
+//! rows are all the state of a move: after a restart the node compares its copy and fetches what is missing. The node asks
+//! to count only after so many owners have answered a fence that no majority of an earlier epoch is left.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use futures_util::future::join_all;
+use futures_util::{StreamExt, future::join_all, stream::FuturesUnordered};
 use quorate_protocol::{
     change::Change,
     code::Code,
@@ -19,18 +19,20 @@ use quorate_protocol::{
     message::{MoveProgress, Repaired},
 };
 use tokio::{
-    sync::watch,
+    sync::{Mutex as AsyncMutex, watch},
     time::{Instant, sleep},
 };
 
 use super::{
     Repairs,
     agree::AgreeError,
-    bulk,
+    bulk, image,
     pause::Pause,
     whole::{fence, propose},
 };
 
+/// The number of shards that fill at once, so that one file travels while the sender verifies another and this node a third.
+const AT_ONCE: usize = 3;
 /// How often a move that waits looks again.
 const POLL: Duration = Duration::from_secs(1);
 /// A copy is close enough to count once it lacks only the writes of this time.
@@ -42,7 +44,11 @@ const PASSES: u32 = 4;
 
 /// What this node knows about the moves that it drives.
 #[derive(Debug, Default)]
-pub(super) struct Fills(Mutex<BTreeMap<ShardId, Fill>>);
+pub(super) struct Fills {
+    by_shard: Mutex<BTreeMap<ShardId, Fill>>,
+    /// Held by the move that pulls rows.
+    rows: AsyncMutex<()>,
+}
 
 #[derive(Debug, Default)]
 struct Fill {
@@ -62,7 +68,7 @@ struct Fill {
 
 impl Fills {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, Fill>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_shard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `change` with the state of a move, which begins anew with each step.
@@ -134,6 +140,8 @@ async fn observe(repairs: &Repairs) {
 
 async fn fill_all(repairs: &Arc<Repairs>) {
     let mut maps = repairs.cx.routing.changes();
+    let (mut running, mut tried) = (FuturesUnordered::new(), BTreeSet::new());
+    let mut active = BTreeSet::new();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&repairs.cx.routing.current().map);
@@ -141,22 +149,37 @@ async fn fill_all(repairs: &Arc<Repairs>) {
         let mut due: Vec<Move> = map.moves.iter().map(|known| **known).filter(is_own).collect();
         due.sort_by_key(|known| (known.reason, known.since_ns));
         for known in &due {
-            if repairs.fills.with(known, |fill| fill.pause.is_over()) {
-                tokio::select! {
-                    biased;
-                    () = ended(repairs, known) => {}
-                    result = advance(repairs, known) => {
-                        repairs.fills.with(known, |fill| fill.waits_for = result.err());
-                    }
-                }
+            if active.len() < AT_ONCE
+                && !tried.contains(&known.shard)
+                && repairs.fills.with(known, |fill| fill.pause.is_over())
+                && active.insert(known.shard)
+            {
+                running.push(attempt(repairs, *known));
             }
         }
         tokio::select! {
             biased;
-            changed = maps.changed() => if changed.is_err() { return },
-            () = sleep(POLL), if !due.is_empty() => {}
+            Some(shard) = running.next() => {
+                active.remove(&shard);
+                // An attempt that ends at once must neither spin nor keep the other moves from their turn.
+                tried.insert(shard);
+            }
+            changed = maps.changed() => if changed.is_err() { return } else { tried.clear() },
+            () = sleep(POLL), if !due.is_empty() => tried.clear(),
         }
     }
+}
+
+/// Advances a move until it has to wait or is over. Returns its shard.
+async fn attempt(repairs: &Arc<Repairs>, known: Move) -> ShardId {
+    tokio::select! {
+        biased;
+        () = ended(repairs, &known) => {}
+        result = advance(repairs, &known) => {
+            repairs.fills.with(&known, |fill| fill.waits_for = result.err());
+        }
+    }
+    known.shard
 }
 
 /// Returns when a move is past its first step, or was cancelled.
@@ -225,23 +248,18 @@ async fn copy(repairs: &Arc<Repairs>, known: &Move) -> Result<(), String> {
     Err(why)
 }
 
-/// Repeats the copy until a pass is so short that few writes have come meanwhile.
+/// Copies the file of a finished shard. Otherwise it pulls the rows until a pass is so short that few writes have come
+/// meanwhile.
 async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Result<(), AgreeError> {
-    for _ in 0..PASSES {
-        let began = Instant::now();
-        let progress = repairs.fills.with(known, |fill| {
-            fill.copying_since = Some(began);
-            fill.progress.clone()
-        });
-        let before = progress.borrow().bytes;
-        let differing = bulk::fetch(repairs, known.shard, &[source], &progress).await;
-        let bytes = progress.borrow().bytes - before;
-        metrics::counter!("quorate_moves_copied_bytes_total").increment(bytes);
-        repairs.fills.with(known, |fill| {
-            (fill.copied_for, fill.copying_since) = (fill.copied_for + began.elapsed(), None);
-        });
-        if differing?.is_empty() || began.elapsed() <= CLOSE_ENOUGH {
-            break;
+    let (progress, from) = (repairs.fills.with(known, |fill| fill.progress.clone()), [source]);
+    if !measured(repairs, known, image::fill(repairs, known.shard, &from, &progress)).await? {
+        let _alone = repairs.fills.rows.lock().await;
+        for _ in 0..PASSES {
+            let (began, pass) =
+                (Instant::now(), bulk::fetch(repairs, known.shard, &from, &progress));
+            if measured(repairs, known, pass).await?.is_empty() || began.elapsed() <= CLOSE_ENOUGH {
+                break;
+            }
         }
     }
     let (bytes, ms) = repairs.fills.with(known, |fill| {
@@ -250,6 +268,22 @@ async fn copy_from(repairs: &Arc<Repairs>, known: &Move, source: NodeId) -> Resu
     });
     tracing::info!(shard = %known.shard, %source, bytes, ms, "the new copy of a shard has filled up");
     Ok(())
+}
+
+/// Adds the time and the bytes of one pass to those of its move.
+async fn measured<T>(repairs: &Repairs, known: &Move, pass: impl Future<Output = T>) -> T {
+    let began = Instant::now();
+    let before = repairs.fills.with(known, |fill| {
+        fill.copying_since = Some(began);
+        fill.progress.borrow().bytes
+    });
+    let result = pass.await;
+    let after = repairs.fills.with(known, |fill| {
+        (fill.copied_for, fill.copying_since) = (fill.copied_for + began.elapsed(), None);
+        fill.progress.borrow().bytes
+    });
+    metrics::counter!("quorate_moves_copied_bytes_total").increment(after.saturating_sub(before));
+    result
 }
 
 /// Fences the owners, and asks the cluster to make this node one of them.

@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Repairs, Task, ask_for_repair, bulk};
+use super::{Repairs, Task, ask_for_repair, bulk, image};
 use crate::{
     context::{Context, reach},
     marks::{Mark, MarkReason},
@@ -304,7 +304,11 @@ impl Round<'_> {
         let (repairs, shard) = (self.repairs, self.work.shard);
         let others: Vec<NodeId> =
             owners.iter().copied().filter(|it| *it != repairs.cx.node).collect();
-        bulk::fetch(repairs, shard, &others, self.progress).await.unwrap_or_else(|why| {
+        let fetched = match image::fill(repairs, shard, &others, self.progress).await {
+            Ok(false) => bulk::fetch(repairs, shard, &others, self.progress).await,
+            as_file => as_file.map(|_| Vec::new()),
+        };
+        fetched.unwrap_or_else(|why| {
             // Comparing in pairs finds the owner that fails, and shows whether the others are enough.
             tracing::debug!(%shard, %why, "owners could not be compared all at once");
             std::iter::once(i64::MIN..i64::MAX).collect()

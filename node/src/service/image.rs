@@ -1,8 +1,7 @@
 //! Answers the ops of backups and restores: images of shards, rows with their versions, and the export of the metadata.
 //!
 //! Invariants: a node has at most [`MAX_UPLOADS`] unfinished uploads, one for each shard, and deletes those that get no
-//! more pieces. While clients write, all transfers together move at most [`RATE_BESIDE_WRITES`], because encrypting and
-//! sending them takes the same threads as acknowledgements do.
+//! more pieces. While clients write, pieces keep to [`crate::replica::pace`].
 
 use std::{
     collections::BTreeMap,
@@ -21,10 +20,10 @@ use quorate_protocol::{
     },
     restore::{Metadata, Unfinished},
 };
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep};
 
 use super::Core;
-use crate::{notice::notice, shard::Incoming};
+use crate::{notice::notice, session::ReplySink, shard::Incoming};
 
 /// The most uploads that hold disk space at once.
 const MAX_UPLOADS: usize = 64;
@@ -32,8 +31,6 @@ const MAX_UPLOADS: usize = 64;
 const UPLOAD_IDLE: Duration = Duration::from_secs(300);
 /// How long a request for an image waits for the purge of its shard. Most purges only find that there is nothing to do.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
-/// In bytes per second.
-const RATE_BESIDE_WRITES: f64 = 50e6;
 
 const BYTES: &str = "quorate_image_bytes_total";
 
@@ -41,8 +38,6 @@ const BYTES: &str = "quorate_image_bytes_total";
 #[derive(Default)]
 pub(crate) struct Transfers {
     uploads: Mutex<BTreeMap<ShardId, Upload>>,
-    /// When the next piece may begin while clients write.
-    next_piece: Mutex<Option<Instant>>,
 }
 
 struct Upload {
@@ -73,26 +68,11 @@ impl Transfers {
             None => false,
         }
     }
-
-    /// Reserves the next `bytes` of the rate. Returns when their transfer may begin.
-    fn reserve(&self, bytes: usize) -> Instant {
-        let mut next = self.next_piece.lock().unwrap_or_else(PoisonError::into_inner);
-        let begins = next.map_or(Instant::now(), |next| next.max(Instant::now()));
-        *next = Some(begins + Duration::from_secs_f64(bytes as f64 / RATE_BESIDE_WRITES));
-        begins
-    }
 }
 
 type Answer<R> = Result<(R, Bytes), Failure>;
 
 impl Core {
-    /// Delays a piece of a transfer while clients write.
-    async fn yield_to_writes(&self, bytes: usize) {
-        if self.intake.is_live() {
-            sleep_until(self.transfers.reserve(bytes)).await;
-        }
-    }
-
     pub(super) async fn describe_image(&self, request: DescribeImage) -> Answer<ImageDescribed> {
         self.cx.held(request.shard, request.meta_index).await?;
         let until = Instant::now() + PURGE_WAIT;
@@ -104,17 +84,26 @@ impl Core {
         Ok((ImageDescribed { image }, Bytes::new()))
     }
 
-    pub(super) async fn read_image(&self, request: ReadImage) -> Answer<ImageRead> {
+    pub(super) async fn read_image(&self, request: ReadImage, mut reply: ReplySink) {
         let ReadImage { shard, stamp, offset, length } = request;
         if length > IMAGE_PIECE {
             let detail = format!("a piece has at most {IMAGE_PIECE} bytes");
-            return Err(self.cx.failure(Code::TooLarge, detail));
+            return reply.fail(self.cx.failure(Code::TooLarge, detail)).await;
         }
-        self.yield_to_writes(length as usize).await;
-        let piece = self.shards.read_image(shard, stamp, (offset, length)).await;
-        let piece = piece.map_err(|error| self.replicas.shard_failure(&error))?;
+        let mut portions = match self.shards.read_image(shard, stamp, (offset, length)).await {
+            Ok(piece) => self.repairs.pace.portions(piece),
+            Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
+        };
         metrics::counter!(BYTES, "way" => "out").increment(length.into());
-        Ok((ImageRead {}, piece))
+        loop {
+            let (portion, is_last) = portions.next().await;
+            if is_last {
+                return reply.send(&ImageRead {}, portion).await;
+            }
+            if reply.more(&ImageRead {}, portion).await.is_err() {
+                return;
+            }
+        }
     }
 
     pub(super) async fn begin_upload(
@@ -151,9 +140,7 @@ impl Core {
     ) -> Answer<ImageWritten> {
         let incoming = self.upload(request.shard, request.upload)?;
         let bytes = piece.len();
-        self.yield_to_writes(bytes).await;
-        let written = self.shards.write_image(incoming, request.offset, piece).await;
-        written.map_err(|error| self.replicas.shard_failure(&error))?;
+        self.repairs.store_piece(&incoming, request.offset, piece).await?;
         metrics::counter!(BYTES, "way" => "in").increment(bytes as u64);
         Ok((ImageWritten {}, Bytes::new()))
     }

@@ -99,7 +99,7 @@ pub struct Config {
     /// took; default 100. Without a pause, merges keep the disk from acknowledgements; with a longer one,
     /// they fall behind sooner. There is no pause while a shard has more than half of `max_runs`.
     pub merge_pause_percent: u32,
-    /// The node deletes a large file in pieces of this many bytes; default 8 MiB. Every sync waits while the
+    /// The node deletes a large file in pieces of this many bytes; default 2 MiB. Every sync waits while the
     /// file system frees a piece, so less delays acknowledgements less.
     pub delete_piece_bytes: u64,
     /// How long the node pauses after each such piece, in milliseconds; default 5. With more, dropped shards
@@ -184,7 +184,7 @@ impl Default for Config {
             merge_nice: 19,
             repair_nice: 10,
             merge_pause_percent: 100,
-            delete_piece_bytes: 8 << 20,
+            delete_piece_bytes: 2 << 20,
             delete_pause_ms: 5,
             dense_after_ms: 600_000,
             dense_idle_ms: 60_000,

@@ -162,6 +162,13 @@ impl ShardStore {
         let deletions = self.inner.deletions(shard).ok()??;
         self.inner.open.marks.has_pending(shard, &deletions).then(|| slot.unpurged())
     }
+
+    /// The shards that still hold deleted values because their last purge has failed, each with the cause.
+    pub(crate) fn failed_purges(&self) -> Vec<(ShardId, String)> {
+        let slots = self.inner.slots_snapshot();
+        let failed = slots.iter().filter_map(|slot| Some((slot.id, slot.purge_failure().clone()?)));
+        failed.filter(|(shard, _)| self.unpurged(*shard).is_some()).collect()
+    }
 }
 
 impl Inner {

@@ -37,7 +37,7 @@ impl ShardStore {
     /// The file is damaged, which also starts its repair.
     pub(crate) async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
         let store = self.clone();
-        let described = self.repair_worker().run(move || store.describe_now(shard)).await;
+        let described = self.run_repair(move || store.describe_now(shard)).await;
         described.map_err(ShardError::from)?
     }
 
@@ -87,7 +87,7 @@ impl ShardStore {
             }
             read.map(|()| piece.into()).map_err(io_error("read", &path))
         };
-        self.repair_worker().run(read).await?
+        self.run_repair(read).await?
     }
 }
 

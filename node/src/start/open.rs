@@ -30,7 +30,9 @@ use crate::{
     },
     meta::{Meta, raft::Lanes},
     repair::Repairs,
-    replica::{Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake},
+    replica::{
+        Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake, pace::Pace,
+    },
     routing::RoutingTable,
     service::{Core, image::Transfers},
     shard::{DeletionSource, ShardDeletions, ShardGone, ShardStore},
@@ -221,8 +223,13 @@ fn assemble(
     let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
     let intake = Arc::new(Intake::new(&cx.config));
     let drains = Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff)));
-    let repairs =
-        Arc::new(Repairs::new(Arc::clone(&replicas), Arc::clone(&marks), Arc::clone(&membership)));
+    let pace = Pace::new(Arc::clone(&intake), cx.config.transfer_bytes_per_s);
+    let repairs = Arc::new(Repairs::new(
+        Arc::clone(&replicas),
+        Arc::clone(&marks),
+        Arc::clone(&membership),
+        pace,
+    ));
     let anti_entropy = AntiEntropy::new(
         &replicas,
         Arc::clone(&repairs),

@@ -1,7 +1,6 @@
-//! The notice for shards whose folds fail.
+//! The notices for shards whose folds or purges fail.
 //!
-//! Invariant: the notice begins with the first failed fold, while the shard still takes writes, and ends with the next
-//! fold that succeeds.
+//! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends with the next success.
 
 use quorate_protocol::message::Notice;
 
@@ -11,10 +10,7 @@ impl Core {
     pub(crate) fn folds_notice(&self) -> Option<Notice> {
         let stalled = self.shards.stalled();
         let first = stalled.first()?;
-        let others = match stalled.len() - 1 {
-            0 => String::new(),
-            more => format!(" (and {more} more shards)"),
-        };
+        let others = others(stalled.len());
         // Writes are refused once the next one does not fit, so ask for one of a usual size.
         let bytes = (self.cx.config.shard.fresh_bytes / 8).min(1 << 20);
         let refuses = self.shards.refuses(first.shard, bytes);
@@ -30,4 +26,18 @@ impl Core {
         );
         Some(notice("folds_failing", refuses, detail))
     }
+
+    pub(crate) fn purges_notice(&self) -> Option<Notice> {
+        let failed = self.shards.failed_purges();
+        let ((shard, cause), others) = (failed.first()?, others(failed.len()));
+        let detail = format!(
+            "deleted values cannot be removed from the file of shard {shard}{others}: {cause}. Reads do not show them, \
+             and the node keeps trying; a purge needs room for a copy of the shard"
+        );
+        Some(notice("purges_failing", false, detail))
+    }
+}
+
+fn others(shards: usize) -> String {
+    if shards > 1 { format!(" (and {} more shards)", shards - 1) } else { String::new() }
 }

@@ -29,6 +29,7 @@ impl Core {
         all.extend(self.space_notice());
         all.extend(self.growth_notice());
         all.extend(self.folds_notice());
+        all.extend(self.purges_notice());
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());
         all.extend(self.restore_notice());

@@ -60,15 +60,18 @@ impl Inner {
         let Some(_right) = slot.try_begin_merge()? else { return Ok(false) };
         let Ok(Some(deletions)) = self.deletions(slot.id) else { return Ok(false) };
         let was_open = self.open.is_open(slot.id);
-        let is_rewritten = purge(self, slot, &deletions)?;
+        let purged = purge(self, slot, &deletions);
+        let failure = purged.as_ref().err().filter(|it| !matches!(it, ShardError::Closed));
+        *slot.purge_failure() = failure.map(ToString::to_string);
+        let is_rewritten = purged?;
         if is_rewritten {
             metrics::counter!("quorate_shard_purges_total").increment(1);
             slot.set_unpurged(Unpurged::default());
             self.note_changed(slot)?;
             slot.set_unmerged();
         }
-        if !was_open && slot.fresh().first().is_none() {
-            self.open.close_idle(slot.id);
+        if !was_open {
+            self.close_unwritten(slot);
         }
         Ok(is_rewritten)
     }

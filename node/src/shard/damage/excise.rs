@@ -51,7 +51,7 @@ impl ShardStore {
         let inner = Arc::clone(&self.inner);
         let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
         let work = move || inner.excise(&slot).map_err(|error| inner.stop_if_damaged(&slot, error));
-        self.repair_worker().run(work).await?
+        self.run_repair(work).await?
     }
 }
 

@@ -46,7 +46,7 @@ use crate::{
     },
 };
 
-/// The file is synced after this many bytes, because one large sync at the end would delay those of the journal.
+/// The file is synced after this many bytes at the latest, so that the disk works while the next pieces travel.
 const SYNC_BYTES: u64 = 8 << 20;
 
 /// Makes the names of directories unique, because a directory may still be there when its shard begins another upload.
@@ -100,7 +100,7 @@ impl ShardStore {
         self.inner.executor.run(move || inner.receive_image(shard, bytes).map(Arc::new)).await?
     }
 
-    /// Writes a piece of an image.
+    /// Writes a piece of an image. With `sync` it is synced at once, so that no large sync gets in the way of the journal.
     ///
     /// # Errors
     /// The piece lies outside of the file, the upload has ended, or the disk has failed.
@@ -109,8 +109,9 @@ impl ShardStore {
         incoming: Arc<Incoming>,
         offset: u64,
         piece: Bytes,
+        sync: bool,
     ) -> Result<(), ShardError> {
-        self.repair_worker().run(move || incoming.write(offset, &piece)).await?
+        self.run_repair(move || incoming.write(offset, &piece, sync)).await?
     }
 
     /// Ends the writing of an image, verifies it, and makes it durable.
@@ -128,7 +129,7 @@ impl ShardStore {
             Ok((times, highest)) => Ok(VerifiedImage { incoming, times, highest }),
             Err(error) => Err(incoming.blame(error)),
         };
-        self.repair_worker().run(verify).await?
+        self.run_repair(verify).await?
     }
 
     /// Makes an image the file of its shard. The caller has checked its times and versions against the map.
@@ -214,6 +215,7 @@ impl Inner {
             return Err(io_error("replace", &path)(io::ErrorKind::ResourceBusy.into()));
         }
         metrics::counter!("quorate_shard_images_installed_total").increment(1);
+        self.close_unwritten(&slot);
         noted
     }
 
@@ -264,13 +266,13 @@ impl Incoming {
         self.shard
     }
 
-    fn write(&self, offset: u64, piece: &[u8]) -> Result<(), ShardError> {
+    fn write(&self, offset: u64, piece: &[u8], sync: bool) -> Result<(), ShardError> {
         let end = offset.checked_add(piece.len() as u64).filter(|end| *end <= self.bytes);
         let end = end.ok_or_else(|| self.refuse("it is longer than was announced"))?;
         let file = self.file.read().unwrap_or_else(PoisonError::into_inner);
         let file = file.as_ref().ok_or_else(|| self.refuse("its upload has ended"))?;
         let mut written = file.write_all_at(piece, offset);
-        if offset / SYNC_BYTES != end / SYNC_BYTES {
+        if sync || offset / SYNC_BYTES != end / SYNC_BYTES {
             written = written.and_then(|()| file.sync_data());
         }
         written.map_err(|error| self.write_error(error))

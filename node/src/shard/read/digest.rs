@@ -21,7 +21,7 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{filter::ScanFilter, repair_worker::RepairWorker, scan::Scan};
+use super::{filter::ScanFilter, scan::Scan};
 use crate::shard::{
     ShardStore,
     error::{ScanError, ShardError},
@@ -91,8 +91,6 @@ pub struct Digesting {
     page_bytes: usize,
     /// The series of the last rows.
     series: Series,
-    /// The thread that reads the pages. It is kept here between two pages.
-    worker: Option<RepairWorker>,
     /// The sums so far, by part and start time.
     buckets: BTreeMap<(u32, i64), Sum>,
 }
@@ -226,7 +224,6 @@ impl ShardStore {
             limit: config.digest_buckets,
             page_bytes: config.scan_bytes,
             series: Series::new(&bytes::Bytes::new(), &filter),
-            worker: None,
             buckets: BTreeMap::new(),
         }
     }
@@ -240,14 +237,14 @@ impl ShardStore {
         shard: ShardId,
         filter: DigestFilter,
     ) -> Result<Digesting, ShardError> {
-        let (mut worker, inner) = (self.repair_worker(), Arc::clone(&self.inner));
-        let plan = worker.run(move || inner.plan_digest(shard, &filter)).await?;
+        let inner = Arc::clone(&self.inner);
+        let plan = self.run_repair(move || inner.plan_digest(shard, &filter)).await?;
         let mut scans = Vec::new();
         for times in plan.unread {
             let scope = filter.rows(times).into();
-            scans.push(Scan::new(self.begin_folded(shard, scope, &mut worker).await?));
+            scans.push(Scan::new(self.begin_folded(shard, scope).await?));
         }
-        Ok(Digesting { worker: Some(worker), ..self.digesting(scans, plan.known, filter) })
+        Ok(self.digesting(scans, plan.known, filter))
     }
 
     /// Digests about one page of rows. The last call returns the buckets.
@@ -258,13 +255,12 @@ impl ShardStore {
         &self,
         mut digesting: Digesting,
     ) -> Result<(Digesting, Option<Vec<BucketDigest>>), ScanError> {
-        let mut worker = digesting.worker.take().unwrap_or_else(|| self.repair_worker());
-        let next = worker.run(move || {
+        let next = self.run_repair(move || {
             let done = digesting.step();
             (digesting, done)
         });
         let (digesting, done) = next.await.map_err(ShardError::from)?;
-        Ok((Digesting { worker: Some(worker), ..digesting }, done?))
+        Ok((digesting, done?))
     }
 }
 

@@ -11,7 +11,7 @@ use std::{ops::Range, sync::Arc, time::Duration};
 use quorate_protocol::id::{Sequence, ShardId};
 use tokio::time::sleep;
 
-use super::{repair_worker::RepairWorker, scanner::Start, scope::Scope};
+use super::{scanner::Start, scope::Scope};
 use crate::shard::{
     Inner, ShardError, ShardStore, compact::scheduler::log_failure, store::slot::Slot,
     write::fresh::Entry,
@@ -30,7 +30,6 @@ impl ShardStore {
         &self,
         shard: ShardId,
         scope: Scope,
-        worker: &mut RepairWorker,
     ) -> Result<Start, ShardError> {
         let start = Start::new(&self.inner, shard, scope)?;
         let (times, last) = (&start.scope.times, start.last);
@@ -43,13 +42,13 @@ impl ShardStore {
                 let fold = move || {
                     fold_through(&store.inner, &slot, &times, last, || store.has_room(shard))
                 };
-                if worker.run(fold).await? {
+                if self.run_repair(fold).await? {
                     break;
                 }
                 sleep(PAUSE).await;
             }
         }
-        worker.run(move || start.collect()).await?
+        self.run_repair(move || start.collect()).await?
     }
 }
 
@@ -173,8 +172,8 @@ mod tests {
             write();
         };
         let repair = async || {
-            let (scope, mut worker) = (ScanFilter::default().into(), store.repair_worker());
-            rows(Scan::new(store.begin_folded(SHARD, scope, &mut worker).await.unwrap()))
+            let scope = ScanFilter::default().into();
+            rows(Scan::new(store.begin_folded(SHARD, scope).await.unwrap()))
         };
         fall_behind();
         assert_eq!(

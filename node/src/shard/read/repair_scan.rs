@@ -5,13 +5,12 @@
 
 use quorate_protocol::id::ShardId;
 
-use super::repair_worker::RepairWorker;
 use crate::shard::{Scan, ScanFilter, ScanItem, ShardError, ShardStore};
 
 /// A scan on a thread of low priority.
 pub(crate) struct RepairScan {
     scan: Scan,
-    worker: RepairWorker,
+    store: ShardStore,
 }
 
 impl ShardStore {
@@ -21,9 +20,8 @@ impl ShardStore {
         shard: ShardId,
         filter: ScanFilter,
     ) -> Result<RepairScan, ShardError> {
-        let mut worker = self.repair_worker();
-        let scan = Scan::new(self.begin_folded(shard, filter.into(), &mut worker).await?);
-        Ok(RepairScan { scan, worker })
+        let scan = Scan::new(self.begin_folded(shard, filter.into()).await?);
+        Ok(RepairScan { scan, store: self.clone() })
     }
 }
 
@@ -33,13 +31,13 @@ impl RepairScan {
         self,
         convert: fn(ScanItem) -> T,
     ) -> Result<(Self, Vec<T>), ShardError> {
-        let Self { mut scan, mut worker } = self;
+        let Self { mut scan, store } = self;
         let _awaited = scan.awaited();
         let read = move || {
             let page = scan.next_page().into_iter().map(convert).collect();
             (scan, page)
         };
-        let (scan, page) = worker.run(read).await?;
-        Ok((Self { scan, worker }, page))
+        let (scan, page) = store.run_repair(read).await?;
+        Ok((Self { scan, store }, page))
     }
 }

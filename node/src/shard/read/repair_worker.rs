@@ -7,14 +7,14 @@
 use std::{
     fs,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicI64, Ordering},
     },
 };
 
 use crate::{
     executor::{Executor, Stopped, Worker},
-    shard::{Inner, ShardStore},
+    shard::ShardStore,
 };
 
 /// How much waiting or running is remembered, in ns, so that the priority follows a change of the load within a second.
@@ -22,7 +22,7 @@ const MEMORY_NS: i64 = 500_000_000;
 
 /// How repairs have fared lately.
 #[derive(Debug, Default)]
-pub(in crate::shard) struct Share {
+struct Share {
     is_healing: AtomicBool,
     /// By how much they have waited longer than they have run, in ns.
     owed_ns: AtomicI64,
@@ -48,45 +48,63 @@ fn time_owed() -> Option<i64> {
     waited.checked_sub(ran)
 }
 
-/// Does one job of a repair at a time.
-pub(crate) struct RepairWorker {
-    store: Arc<Inner>,
-    /// A thread cannot raise its priority, so another priority takes another thread.
-    thread: Option<(u8, Worker)>,
+/// The threads of repairs.
+#[derive(Debug, Default)]
+pub(in crate::shard) struct RepairThreads {
+    share: Share,
+    /// The threads without a job, each with its priority. They are used again, because each new thread would touch new
+    /// memory. A thread cannot raise its priority, so another priority takes another thread.
+    idle: Mutex<Vec<(u8, Worker)>>,
+}
+
+impl RepairThreads {
+    fn idle(&self) -> MutexGuard<'_, Vec<(u8, Worker)>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn take(&self, nice: u8) -> Option<Worker> {
+        let mut idle = self.idle();
+        let at = idle.iter().rposition(|(known, _)| *known == nice)?;
+        Some(idle.remove(at).1)
+    }
+
+    /// Ends the threads that have no job, and waits for them.
+    pub(in crate::shard) async fn end_idle(&self) {
+        let idle = std::mem::take(&mut *self.idle());
+        for (_, thread) in idle {
+            thread.end().await;
+        }
+    }
 }
 
 impl ShardStore {
-    pub(crate) fn repair_worker(&self) -> RepairWorker {
-        RepairWorker { store: Arc::clone(&self.inner), thread: None }
-    }
-
     /// Says whether this node takes part in making up for lost copies.
     pub(crate) fn set_healing(&self, is_healing: bool) {
-        self.inner.share.is_healing.store(is_healing, Ordering::Relaxed);
+        self.inner.repair_threads.share.is_healing.store(is_healing, Ordering::Relaxed);
     }
-}
 
-impl RepairWorker {
-    /// Runs blocking work. Once started, it runs to its end even if the caller goes away.
-    pub(crate) async fn run<T: Send + 'static>(
-        &mut self,
+    /// Runs the blocking work of a repair. Once started, it runs to its end even if the caller goes away.
+    pub(crate) async fn run_repair<T: Send + 'static>(
+        &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
-        let store = Arc::clone(&self.store);
-        let nice = if store.share.is_owed() { 0 } else { store.config.repair_nice };
-        let kept = self.thread.take().filter(|(known, _)| *known == nice);
-        let thread = kept.unwrap_or_else(|| (nice, store.executor.worker("repair", nice)));
+        let (store, threads) = (Arc::clone(&self.inner), &self.inner.repair_threads);
+        let nice = if threads.share.is_owed() { 0 } else { store.config.repair_nice };
+        let mut thread =
+            threads.take(nice).unwrap_or_else(|| store.executor.worker("repair", nice));
         let is_measured =
-            store.executor == Executor::Thread && store.share.is_healing.load(Ordering::Relaxed);
+            store.executor == Executor::Thread && threads.share.is_healing.load(Ordering::Relaxed);
         let measured = move || {
             let before = is_measured.then(time_owed).flatten();
             let done = work();
             if let Some(owed) = before.and_then(|before| time_owed()?.checked_sub(before)) {
-                store.share.add(owed);
+                store.repair_threads.share.add(owed);
             }
             done
         };
-        self.thread.insert(thread).1.run(measured).await
+        let done = thread.run(measured).await?;
+        threads.idle().push((nice, thread));
+        Ok(done)
     }
 }
 

@@ -5,10 +5,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use quorate_protocol::id::ShardId;
 use tokio::time::sleep;
 
-use super::registry::Unused;
-use crate::{lmdb, shard::Inner};
+use super::{registry::Unused, slot::Slot};
+use crate::{
+    executor::Stopped,
+    lmdb,
+    shard::{Inner, ShardStore},
+};
 
 /// The time between two sweeps.
 const INTERVAL: Duration = Duration::from_secs(10);
@@ -19,6 +24,7 @@ const UNUSED_SWEEPS: u32 = 9;
 /// Sweeps the pool until the store is closed.
 pub(in crate::shard) async fn close_unused(store: Arc<Inner>) {
     while store.cancel.run_until_cancelled(sleep(INTERVAL)).await.is_some() {
+        store.repair_threads.end_idle().await;
         let inner = Arc::clone(&store);
         if store.executor.run(move || inner.sweep()).await.is_err() {
             return;
@@ -26,7 +32,24 @@ pub(in crate::shard) async fn close_unused(store: Arc<Inner>) {
     }
 }
 
+impl ShardStore {
+    /// Closes a shard after one-time work on it; see [`Inner::close_unwritten`].
+    pub(crate) async fn close_unwritten(&self, shard: ShardId) -> Result<(), Stopped> {
+        let Some(slot) = self.inner.slot(shard) else { return Ok(()) };
+        let inner = Arc::clone(&self.inner);
+        self.inner.executor.run(move || inner.close_unwritten(&slot)).await
+    }
+}
+
 impl Inner {
+    /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for writing takes 2 MiB, so
+    /// work that passes through many shards cannot leave them to the next sweep.
+    pub(in crate::shard) fn close_unwritten(&self, slot: &Slot) {
+        if slot.fresh().first().is_none() {
+            self.open.close_idle(slot.id);
+        }
+    }
+
     /// Ends an interval, and closes the shards that have been unused for long enough.
     fn sweep(&self) {
         let mut unused = self.open.sweep();

@@ -50,7 +50,7 @@ use crate::{
             state,
             summary::{self, Summary},
         },
-        read::repair_worker::Share,
+        read::repair_worker::RepairThreads,
         write::{fresh::Budget, stall::Stalls},
     },
 };
@@ -184,7 +184,7 @@ impl ShardStore {
             indexed: Budget::new(config.fresh_bytes / 2),
             budget,
             stalls: Stalls::default(),
-            share: Share::default(),
+            repair_threads: RepairThreads::default(),
             counters: Counters::default(),
             deletion_source: OnceLock::new(),
             losses,

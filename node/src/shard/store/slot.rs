@@ -89,6 +89,8 @@ pub(crate) struct Slot {
     on_disk: Mutex<Option<(StoredSize, u64)>>,
     /// What the last purge has found, until it has freed that.
     unpurged: Mutex<Unpurged>,
+    /// Why the last purge has failed, if it has.
+    purge_failure: Mutex<Option<String>>,
     /// The hashes of the fresh series. They are used only while the limit on series is reached.
     pub(crate) unfolded: Mutex<FreshHashes>,
     /// Grows with each batch, block and transaction that a fold or a compaction finishes.
@@ -145,6 +147,7 @@ impl Slot {
             stored: Mutex::default(),
             on_disk: Mutex::default(),
             unpurged: Mutex::default(),
+            purge_failure: Mutex::default(),
             unfolded: Mutex::default(),
             progress: AtomicU64::new(0),
             check_credit: AtomicU64::new(0),
@@ -405,6 +408,10 @@ impl Slot {
 
     pub(crate) fn set_unpurged(&self, unpurged: Unpurged) {
         *self.unpurged.lock().unwrap_or_else(PoisonError::into_inner) = unpurged;
+    }
+
+    pub(crate) fn purge_failure(&self) -> MutexGuard<'_, Option<String>> {
+        self.purge_failure.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The number of live runs that can be merged.

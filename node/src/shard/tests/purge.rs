@@ -222,8 +222,9 @@ fn a_failed_purge_tells_what_is_left_to_free() {
     let left = store.unpurged(SHARD).unwrap();
     assert_eq!(left.series, 6);
     assert!(left.bytes.abs_diff(store.sizes()[0].bytes / 2) <= 2, "{left:?}");
+    assert!(matches!(&store.failed_purges()[..], [(SHARD, _)]));
     assert!(purge(&store, SHARD).unwrap());
-    assert_eq!(store.unpurged(SHARD), None);
+    assert_eq!((store.unpurged(SHARD), store.failed_purges()), (None, Vec::new()));
 }
 
 #[test]

@@ -75,8 +75,8 @@ fn upload(
 ) -> Result<(), ShardError> {
     let incoming = now(store.receive_image(SHARD, file.len() as u64))?;
     let half = file.len() / 2;
-    now(store.write_image(Arc::clone(&incoming), half as u64, file.slice(half..)))?;
-    now(store.write_image(Arc::clone(&incoming), 0, file.slice(..half)))?;
+    now(store.write_image(Arc::clone(&incoming), half as u64, file.slice(half..), true))?;
+    now(store.write_image(Arc::clone(&incoming), 0, file.slice(..half), false))?;
     now(store.install_image(now(store.verify_image(incoming, checksum, home))?))
 }
 
@@ -113,6 +113,16 @@ fn an_image_joins_the_fresh_batches_and_hides_no_record_of_the_journal() {
     assert!(matches!(install(&store, &file), Err(ShardError::NotEmpty(SHARD))));
     assert_content(&scan(&store, SHARD), &model);
     assert!(!has_leftovers(dir.path()));
+}
+
+/// A node may receive thousands of shards in a minute, and each open one takes memory.
+#[test]
+fn an_installed_image_is_not_kept_open() {
+    let (source, dir) = (Source::new(), scratch());
+    let store = open(tiny(), dir.path());
+    install(&store, &source.file()).unwrap();
+    assert_eq!(store.stats().open, 0);
+    assert_content(&scan(&store, SHARD), &source.journal.content(SHARD));
 }
 
 #[test]
@@ -218,7 +228,7 @@ fn a_file_that_does_not_belong_into_the_shard_is_refused() {
     }
     let incoming = now(store.receive_image(SHARD, 4)).unwrap();
     for offset in [1, u64::MAX] {
-        let written = now(store.write_image(Arc::clone(&incoming), offset, "rows".into()));
+        let written = now(store.write_image(Arc::clone(&incoming), offset, "rows".into(), false));
         assert!(matches!(written, Err(ShardError::BadImage { .. })));
     }
     assert!(!store.has_runs(SHARD));

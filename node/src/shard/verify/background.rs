@@ -139,10 +139,8 @@ impl ShardStore {
 
     /// Closes the shard again, unless it was open before or is being written.
     pub(crate) async fn check_end(&self, check: ShardCheck) -> Result<(), ShardError> {
-        let (inner, shard) = (Arc::clone(&self.inner), check.checkpoint.shard);
-        let is_written = inner.slot(shard).is_some_and(|slot| slot.fresh().first().is_some());
-        if !check.was_open && !is_written {
-            self.inner.executor.run(move || inner.open.close_idle(shard)).await?;
+        if !check.was_open {
+            self.close_unwritten(check.checkpoint.shard).await?;
         }
         Ok(())
     }

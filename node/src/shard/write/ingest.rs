@@ -43,7 +43,7 @@ impl ShardStore {
     /// has failed. Either all rows are stored or none.
     pub async fn ingest(&self, shard: ShardId, rows: Vec<SeriesRows>) -> Result<(), ShardError> {
         let store = self.clone();
-        self.repair_worker().run(move || store.ingest_now(shard, rows)).await?
+        self.run_repair(move || store.ingest_now(shard, rows)).await?
     }
 
     /// Runs [`Self::ingest`] in the calling thread, and blocks.

@@ -1,0 +1,68 @@
+//! Spreads the pieces of files over time while clients write. A write may have to wait while a piece is encrypted, and its
+//! sync waits for that of a piece.
+//!
+//! Invariants: while clients write to this node, all files that leave or enter it move at most `transfer_bytes_per_s`
+//! together, one [`PORTION`] at a time. Otherwise no piece waits or is cut.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tokio::time::{Instant, sleep_until};
+
+use super::intake::Intake;
+
+/// As much as one transaction of a fold writes by default, which has to keep out of the way of the journal too.
+const PORTION: usize = 256 << 10;
+
+pub(crate) struct Pace {
+    intake: Arc<Intake>,
+    /// 0 means no limit.
+    bytes_per_s: u64,
+    /// When the next piece may begin.
+    next: Mutex<Instant>,
+}
+
+/// A piece that is being handed out.
+pub(crate) struct Portions {
+    rest: Bytes,
+    /// When the next portion is due, and the time between two. `None` if the piece need not yield to writes.
+    due: Option<(Instant, Duration)>,
+}
+
+impl Pace {
+    pub(crate) fn new(intake: Arc<Intake>, bytes_per_s: u64) -> Self {
+        Self { intake, bytes_per_s, next: Mutex::new(Instant::now()) }
+    }
+
+    /// Gives a piece its turn behind the earlier ones.
+    pub(crate) fn portions(&self, piece: Bytes) -> Portions {
+        let due = (self.bytes_per_s > 0 && self.intake.is_live()).then(|| {
+            let time = |bytes| Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
+            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let begins = Instant::now().max(*next);
+            *next = begins + time(piece.len());
+            (begins, time(PORTION))
+        });
+        Portions { rest: piece, due }
+    }
+}
+
+impl Portions {
+    pub(crate) const fn is_paced(&self) -> bool {
+        self.due.is_some()
+    }
+
+    /// Waits until the next portion is due. Returns it, and whether it is the last.
+    pub(crate) async fn next(&mut self) -> (Bytes, bool) {
+        let mut length = self.rest.len();
+        if let Some((due, step)) = &mut self.due {
+            sleep_until(*due).await;
+            *due += *step;
+            length = length.min(PORTION);
+        }
+        (self.rest.split_to(length), self.rest.is_empty())
+    }
+}
