@@ -1,16 +1,19 @@
-//! New data avoids nodes whose disks are nearly full.
+//! New data avoids nodes that are drained or nearly full, and a disk that fills up is announced days ahead.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use quorate_client::{Batch, Client, Point};
 use quorate_node::NodeConfig;
-use quorate_protocol::{id::NodeId, map::Group};
+use quorate_protocol::{
+    id::NodeId,
+    map::{Group, Wish},
+};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,
     observe::{create_database, wait_healthy},
 };
-use tokio::time::sleep;
+use tokio::time::{advance, sleep};
 
 const LOW: u64 = 1 << 30;
 const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
@@ -102,5 +105,39 @@ fn three_full_nodes_take_writes_again_once_two_empty_ones_have_joined() {
         assert_eq!((owned(&present, 4..6), owned(&present, 1..4)), (2 * shards, shards));
         sleep(NOTICED).await;
         assert_eq!(write(&client, now(&mut cluster)).await.end, present.end);
+    });
+}
+
+#[test]
+fn new_groups_avoid_a_drained_node_until_the_drain_is_stopped() {
+    simulated(async {
+        let (mut cluster, client) = start(3, 2, 4053).await;
+        let (node, first) = (NodeId(2), now(&mut cluster));
+        client.admin().wish(Wish::Drain { node, leave: false }).await.unwrap();
+        assert_eq!(owned(&*write(&client, first).await, 2..3), 0);
+        client.admin().wish(Wish::StopDrain { node }).await.unwrap();
+        assert!(owned(&*write(&client, first - WEEK).await, 2..3) > 0);
+    });
+}
+
+#[test]
+fn a_node_warns_days_before_its_disk_is_full() {
+    simulated(async {
+        let (cluster, client) = start(1, 1, 4054).await;
+        drop(client);
+        let warning = || {
+            let health = cluster.node(NodeId(1)).view().health().to_json();
+            health.contains("disk_filling").then_some(health)
+        };
+        for gib in [100, 99, 98, 97] {
+            assert_eq!(warning(), None);
+            cluster.disk(NodeId(1)).set_room(Some(gib << 30));
+            // The node notes its free space at its start and then every hour. A jump spares the test an hour of timers.
+            if gib < 100 {
+                advance(Duration::from_secs(3_600)).await;
+            }
+            sleep(NOTICED).await;
+        }
+        assert!(warning().unwrap().contains("will be full in 4 to 5 days"), "{:?}", warning());
     });
 }

@@ -211,3 +211,26 @@ fn a_node_that_leaves_is_drained_first() {
         scene.check(1).await;
     });
 }
+
+#[test]
+fn moves_that_wait_say_why_and_can_be_taken_back() {
+    real(async {
+        let mut scene = Scene::new(3, 1, 2).await;
+        let before = ["n1", "n2", "n3"].map(|name| scene.shards_of(name));
+        scene.cluster.kill(NodeId(3)).await;
+        for (wish, stop) in [
+            ("node-ctl rebalance", "node-ctl rebalance --stop"),
+            ("node-ctl drain n3 --leave", "node-ctl moves --cancel"),
+        ] {
+            scene.type_in(wish).await;
+            let shown = scene.cluster.quorate(&["node-ctl", "moves"]).await;
+            assert!(shown.stdout.contains("does not answer"), "{shown:?}");
+            scene.type_in(stop).await;
+            scene.type_in("node-ctl moves --watch").await;
+        }
+        scene.cluster.respawn(NodeId(3));
+        wait_healthy(&scene.client, &scene.cluster.ids()).await;
+        scene.check(1).await;
+        assert_eq!(["n1", "n2", "n3"].map(|name| scene.shards_of(name)), before);
+    });
+}

@@ -4,7 +4,7 @@
 //! An ordinary run has one case of each test. `QUORATE_SOAK=1` has each fault at every step, at several moments of it, and
 //! for both an open and a finished shard.
 //!
-//! Invariants: a read at quorum has every acknowledged value at any moment. No write fails unless two nodes do, and no read
+//! Invariants: a read at quorum has every acknowledged value at any moment. No write fails unless several nodes do, and no read
 //! fails unless a node does. In the end every shard has its copies, the copies are equal, and no disk holds a surplus.
 
 mod faults;
@@ -52,7 +52,8 @@ impl Case {
             step,
             delay,
             seed,
-            is_finished: self.is_finished || seed % 2 == 1,
+            // The open shard has the load, so it decides which two nodes can be spared.
+            is_finished: self.is_finished || seed % 2 == 1 && self.fault != Fault::WipeTwo,
             ..self
         })
     }
@@ -94,8 +95,23 @@ fn the_loss_of_any_one_node_loses_nothing() {
 }
 
 #[test]
+fn a_move_goes_on_once_the_loss_of_most_owners_is_accepted() {
+    run(Case::new(Fault::LoseMost, Counting), &[]);
+}
+
+#[test]
 fn a_move_outlasts_new_leaders_and_can_be_cancelled() {
     run(Case::new(Fault::NewLeaders, Filling), &[Fault::NoLeader, Fault::Cancel]);
+}
+
+#[test]
+fn a_move_outlasts_the_recovery_from_a_lost_majority() {
+    run(Case::new(Fault::Recover, Counting), &[]);
+}
+
+#[test]
+fn a_group_ends_while_its_shards_move() {
+    run(Case::new(Fault::Truncate, Filling), &[]);
 }
 
 #[test]

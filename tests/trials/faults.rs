@@ -5,18 +5,19 @@
 use std::time::Duration;
 
 use quorate_client::{
-    WriteOptions,
+    RepairRange, WriteOptions,
     admin::{DeleteQuery, PolicyOptions},
 };
 use quorate_protocol::{
     change::Change,
     id::NodeId,
     map::{Move, MoveStep, Wish},
+    message::RepairMode,
 };
 use quorate_tests::harness::{
     cluster::{client_host, host},
     disk::Keep,
-    load::{sample, write},
+    load::{EPOCH, sample, write},
     loaded::DATABASE,
     observe::{CONVERGENCE, export, wait_for},
 };
@@ -50,12 +51,18 @@ pub(super) enum Fault {
     Remove(Role),
     /// An owner that stays loses its disk, and so does the node that is not needed at this step.
     WipeTwo,
+    /// Two of the first three owners lose their disks, and an operator accepts the loss where the cluster asks for that.
+    LoseMost,
     /// Each further command of the move finds another leader.
     NewLeaders,
     /// The nodes cannot reach each other, but clients reach them.
     NoLeader,
+    /// Most voters lose their power. The cluster is recovered without them, and then they come back.
+    Recover,
     FullDisk,
     Cancel,
+    /// The open group ends among the times that are being written.
+    Truncate,
     Delete,
     Expire,
     DeleteGroup,
@@ -65,7 +72,7 @@ pub(super) enum Fault {
 impl Fault {
     /// Whether all nodes keep working, and every shard stays.
     pub(super) const fn is_harmless(self) -> bool {
-        matches!(self, Self::StaleClient | Self::Cancel | Self::Delete)
+        matches!(self, Self::StaleClient | Self::Cancel | Self::Truncate | Self::Delete)
     }
 }
 
@@ -100,12 +107,15 @@ impl Scene {
             Fault::Remove(role) => self.remove(node(role)).await,
             Fault::WipeTwo if moving.step == MoveStep::Releasing => self.wipe(&[old, other]).await,
             Fault::WipeTwo => self.wipe(&[new, other]).await,
+            Fault::LoseMost => self.lose_most(&[old, other]).await,
             Fault::NewLeaders => self.new_leaders(&moving).await,
             Fault::NoLeader => {
                 self.cluster.ids().into_iter().for_each(|node| self.cut_from_nodes(node));
                 sleep(A_WHILE / 2).await;
                 self.cluster.net().heal_all();
             }
+            Fault::Recover => self.recover().await,
+            Fault::Truncate => self.truncate().await,
             Fault::FullDisk => {
                 self.cluster.disk(new).set_room(Some(0));
                 self.check_waits().await;
@@ -184,6 +194,23 @@ impl Scene {
         }
     }
 
+    async fn lose_most(&mut self, nodes: &[NodeId]) {
+        self.wipe(nodes).await;
+        // Reads must be whole or fail until the loss is accepted.
+        sleep(A_WHILE).await;
+        self.stop_load().await;
+        let accept = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+        let map = self.map();
+        let lost = map.shards().map(|it| it.shard).filter(|it| !map.is_enough(it, &it.owners));
+        for shard in lost {
+            wait_for("an accepted loss", CONVERGENCE, async || {
+                let done = self.client.repair(shard.id, shard.owners[0], accept, |_| {}).await;
+                done.map(drop).map_err(|error| error.to_string())
+            })
+            .await;
+        }
+    }
+
     async fn remove(&mut self, node: NodeId) {
         self.cluster.crash(node, Keep::Synced);
         self.cluster.bury(node).await;
@@ -216,6 +243,28 @@ impl Scene {
             self.cluster.net().heal_all();
             self.watch("next step", |it| (step(it) != Some(before)).then_some(())).await;
         }
+    }
+
+    async fn recover(&mut self) {
+        // These are a majority both of the first three nodes and of all five.
+        let lost = [1, 2, 3 + self.case.seed / 3 % 3].map(NodeId);
+        lost.iter().for_each(|node| self.cluster.crash(*node, Keep::Synced));
+        let (cluster, client) = (&mut self.cluster, &self.client);
+        let first =
+            wait_for("a recovery", CONVERGENCE, async || cluster.recover(client).await).await;
+        self.story.tell(format!("node {first} goes on without {lost:?}"));
+        for node in lost {
+            self.cluster.restart(node).await;
+        }
+        self.cluster.wait_healthy(&self.client, &self.cluster.ids()).await;
+    }
+
+    async fn truncate(&self) {
+        let (database, name) = (DATABASE.to_owned(), "default".to_owned());
+        let truncate = Change::TruncateGroups { database, name, at: EPOCH + 20_000_000 };
+        self.client.admin().change_metadata(truncate).await.unwrap();
+        let has_next = |it: &Self| (it.map().policies().next()?.groups.len() > 2).then_some(());
+        self.watch("group behind the truncated one", has_next).await;
     }
 
     async fn delete(&mut self) {

@@ -78,7 +78,8 @@ async fn write_thin(client: Client, ledger: Arc<Ledger>, wires: Wires, dice: Dic
     let end = Instant::now() + DENSE;
     for n in (0..).take_while(|_| Instant::now() < end) {
         let (map, points) = (client.map(), [sample(2, n)]);
-        if map.database_named(DATABASE).is_none() {
+        // The database may have been dropped, or the group may have ended.
+        if map.policies().next().and_then(|policy| policy.group_at(points[0].time())).is_none() {
             return;
         }
         let version = Version(wires.env.clock.wall_ns());

@@ -133,7 +133,10 @@ impl Scene {
         let Some(load) = self.load.take() else { return };
         let Errors { writes, reads } = load.stop().await;
         let fault = self.case.fault;
-        let may_fail = matches!(fault, Fault::WipeTwo | Fault::DropDatabase);
+        let may_fail = matches!(
+            fault,
+            Fault::WipeTwo | Fault::LoseMost | Fault::Recover | Fault::DropDatabase
+        );
         assert!(writes.is_empty() || may_fail, "writes have failed: {writes:#?}");
         assert!(reads.is_empty() || !fault.is_harmless(), "reads have failed: {reads:#?}");
     }
@@ -175,7 +178,9 @@ impl Scene {
         let (load, fixed): (Vec<&str>, Vec<&str>) =
             read.lines().partition(|line| line.starts_with("cpu"));
         assert_eq!(fixed, self.fixed);
-        self.ledger.check(&[(NodeId(0), load.join("\n"))]).assert_whole();
+        if self.case.fault != Fault::LoseMost {
+            self.ledger.check(&[(NodeId(0), load.join("\n"))]).assert_whole();
+        }
     }
 }
 
