@@ -52,8 +52,9 @@ impl Case {
             step,
             delay,
             seed,
-            // The open shard has the load, so it decides which two nodes can be spared.
-            is_finished: self.is_finished || seed % 2 == 1 && self.fault != Fault::WipeTwo,
+            // While the finished shard releases, the open one may still need both nodes. `LoseMost` has that case.
+            is_finished: self.is_finished
+                || seed % 2 == 1 && (self.fault, step) != (Fault::WipeTwo, Releasing),
             ..self
         })
     }
