@@ -33,7 +33,11 @@ impl Plan<'_> {
         }
         let rate_of = |load: &Load| {
             let measured = load.moves.iter().filter(|it| it.copied_bytes >= MEASURED_BYTES);
-            measured.map(|it| it.bytes_per_second).fold(0, u64::saturating_add)
+            let fastest = measured.clone().map(|it| it.bytes_per_second).max().unwrap_or(0);
+            // A move that has stopped copying still reports its rate, but others have its bandwidth by now.
+            let copying = measured
+                .filter(|it| it.waits_for.is_none() && self.map.filling(it.shard).is_some());
+            copying.map(|it| it.bytes_per_second).fold(0, u64::saturating_add).max(fastest)
         };
         let rate = self.loads.values().map(rate_of).max().filter(|rate| *rate > 0);
         let planned = self.planned.iter().map(|planned| describe(planned, self.delay(planned)));

@@ -7,6 +7,7 @@ use quorate_protocol::{
     map::{
         Database, Group, Move, MoveStep, NewMove, Node, NodeState, NotWhole, Policy, Shard, Wish,
     },
+    message::MoveProgress,
     placement,
 };
 
@@ -258,6 +259,28 @@ fn a_drain_that_can_never_finish_is_refused_with_the_reason() {
     assert_eq!(waits.unwrap(), "node n4 does not answer");
     world.drain(4).unwrap();
     assert!(world.drain(5).is_err(), "the earlier drains need the last node");
+}
+
+#[test]
+fn the_time_left_counts_the_rates_of_moves_together_only_while_they_copy() {
+    const RATE: u64 = 1 << 20;
+    for (step, rate) in [(MoveStep::Filling, 2 * RATE), (MoveStep::Counting, RATE)] {
+        let mut world = World::new(&[""; 4], 2, 10);
+        world.grow(&[""]);
+        world.wish(Wish::Rebalance).unwrap();
+        let mut loads = world.loads();
+        for NewMove { shard, from, to, reason, .. } in world.next_moves() {
+            let running = Move { shard, from, to, reason, step, since_ns: 0, vouches: false };
+            world.map.moves.push(Arc::new(running));
+            let progress =
+                MoveProgress { shard, copied_bytes: GIB, bytes_per_second: RATE, waits_for: None };
+            loads.get_mut(&NodeId(5)).unwrap().moves.push(progress);
+        }
+        world.map.moves.sort_by_key(|running| running.shard);
+        let report = Plan::new(&world.map, &loads).report();
+        assert!(report.bytes > GIB);
+        assert_eq!(report.seconds, report.bytes.div_ceil(rate), "{step:?}");
+    }
 }
 
 #[test]
