@@ -12,6 +12,7 @@
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`whole`] refills shards, beginning with [`bulk`].
+//! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`spread`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
 //! - [`surplus`] deletes copies that have moved, after [`offer`] has sent the owners whatever only they have.
@@ -31,6 +32,7 @@ pub(crate) mod moves;
 mod narrow;
 pub(crate) mod offer;
 mod pause;
+mod priority;
 mod refill;
 pub(crate) mod reset;
 mod spread;

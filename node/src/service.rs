@@ -196,6 +196,18 @@ impl Service for NodeService {
                     }
                 };
             }
+            // These may serve a node that makes up for a lost copy.
+            macro_rules! stream_for_repair {
+                ($request:ty, $answer:ident) => {
+                    match request.message::<$request>() {
+                        Ok(body) => {
+                            let (shard, answer) = (body.shard, core.$answer(body, reply));
+                            core.repairs.on_behalf_of(peer.node, shard, answer).await
+                        }
+                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                    }
+                };
+            }
             match request.op {
                 Scan::OP => return stream_in_epoch!(Scan, scan),
                 Select::OP => return stream_in_epoch!(Select, select),
@@ -204,18 +216,20 @@ impl Service for NodeService {
                 Measure::OP => return stream!(Measure, measure),
                 Aggregate::OP => return stream!(Aggregate, aggregate),
                 Digest::OP => return stream_in_epoch!(Digest, digest),
-                Compare::OP => return stream!(Compare, compare),
+                Compare::OP => return stream_for_repair!(Compare, compare),
                 Pull::OP => {
                     return match request.message_with_more::<Pull, bool>() {
                         Ok((body, compress)) => {
-                            core.pull(body, compress == Some(true), reply).await
+                            let shard = body.shard;
+                            let answer = core.pull(body, compress == Some(true), reply);
+                            core.repairs.on_behalf_of(peer.node, shard, answer).await
                         }
                         Err(error) => reply.fail(malformed(&core, &error)).await,
                     };
                 }
-                ReadImage::OP => return stream!(ReadImage, read_image),
+                ReadImage::OP => return stream_for_repair!(ReadImage, read_image),
                 Hints::OP => return stream!(Hints, hints),
-                Repair::OP => return stream!(Repair, repair),
+                Repair::OP => return stream!(Repair, repair, &peer),
                 Follow::OP => return stream!(Follow, follow, &peer),
                 MetaWatch::OP => return stream!(MetaWatch, meta_watch, &peer),
                 _ => {}
@@ -382,7 +396,9 @@ async fn dispatch(
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
         }
         MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body)),
-        DescribeImage::OP => answer!(DescribeImage, |body| work.describe_image(body)),
+        DescribeImage::OP => answer!(DescribeImage, |body| {
+            work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body))
+        }),
         BeginUpload::OP => answer!(BeginUpload, |body| work.begin_upload(body)),
         WriteImage::OP => answer!(WriteImage, |body| work.write_image(body, payload)),
         InstallImage::OP => answer!(InstallImage, |body| work.install_image(body)),

@@ -21,6 +21,7 @@
 //! | `build` | builds a run, for `write` and `compact` |
 //! | `read` | scans, selections, lists of names, and digests |
 //! | `verify`, `damage` | find damage, and remove it so that repair can follow |
+//! | `healing` | the share of the node that the repair of a lost copy is guaranteed |
 //! | `image` | sends and receives the file of a finished shard |
 //! | [`retention`] | deletes dropped shards |
 //!
@@ -65,6 +66,7 @@ mod deletions;
 mod error;
 pub mod fault;
 mod format;
+pub(crate) mod healing;
 mod image;
 mod read;
 pub mod retention;
@@ -76,6 +78,7 @@ use self::{
     compact::scheduler,
     counters::Counters,
     fault::Probe,
+    healing::Share,
     read::repair_worker::RepairThreads,
     store::{pool::OpenShards, slot::Slot},
     write::{fold, fresh::Budget, stall::Stalls},
@@ -128,8 +131,8 @@ struct Inner {
     /// The memory for the indexes of fresh batches.
     indexed: Arc<Budget>,
     stalls: Stalls,
-    /// The threads of repairs, and the processor time that they are owed.
     repair_threads: RepairThreads,
+    share: Share,
     counters: Counters,
     deletion_source: OnceLock<DeletionSource>,
     /// Data that could not be read or was put into quarantine, until it has a repair mark.

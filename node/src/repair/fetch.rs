@@ -70,6 +70,7 @@ impl Source<'_> {
     /// Ingests all rows that the source has in a region. Returns the number of rows left out because they are ahead of
     /// this node's clock.
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
+        let _claim = self.repairs.shards.claim(self.shard);
         let mut open = vec![Stretch { region, after: None }];
         let (mut page, mut run, mut early) = (Page::new(), Run::default(), 0);
         let mut outcome = Ok(());

@@ -115,23 +115,16 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
     tokio::join!(biased; observe(&repairs), fill_all(&repairs));
 }
 
-/// Keeps the gauges, the list of moves and the priority of repairs in step with the map.
+/// Keeps the gauges and the list of moves in step with the map.
 async fn observe(repairs: &Repairs) {
     let mut maps = repairs.cx.routing.changes();
     loop {
-        let (snapshot, node) = (repairs.cx.routing.current(), repairs.cx.node);
-        let map = &snapshot.map;
+        let map = Arc::clone(&repairs.cx.routing.current().map);
         repairs.fills.lock().retain(|shard, _| map.move_of(*shard).is_some());
         for step in [MoveStep::Filling, MoveStep::Counting, MoveStep::Releasing] {
             let count = map.moves.iter().filter(|known| known.step == step).count();
             metrics::gauge!("quorate_moves", "step" => step.name()).set(count as f64);
         }
-        let heals = |shard: ShardId| {
-            snapshot.holds(shard, node)
-                && map.move_of(shard).is_none_or(|known| known.reason == MoveReason::LostCopy)
-        };
-        let not_whole = map.not_whole.iter().map(|known| known.shard);
-        repairs.shards.set_healing(not_whole.chain(map.moves.iter().map(|it| it.shard)).any(heals));
         if maps.changed().await.is_err() {
             return;
         }
@@ -175,7 +168,7 @@ async fn attempt(repairs: &Arc<Repairs>, known: Move) -> ShardId {
     tokio::select! {
         biased;
         () = ended(repairs, &known) => {}
-        result = advance(repairs, &known) => {
+        result = repairs.on_behalf_of(repairs.cx.node, known.shard, advance(repairs, &known)) => {
             repairs.fills.with(&known, |fill| fill.waits_for = result.err());
         }
     }

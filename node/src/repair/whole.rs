@@ -132,7 +132,7 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             }
             let (repairs, map, work, progress) = (&repairs, &map, &one, repairs.refill.progress());
             let round = Round { repairs, map, work, progress, accepts: false, why: None };
-            let result = round.run().await;
+            let result = repairs.on_behalf_of(repairs.cx.node, one.shard, round.run()).await;
             if let Err(why @ (Unready::TooFew { why: Some(_), .. } | Unready::Failed(_))) = &result
             {
                 let pause = backoff.map_or(RETRY_PAUSE, |backoff| backoff.pause * 2);

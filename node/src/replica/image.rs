@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::Replicas;
 use crate::{
     routing::Snapshot,
-    shard::{ImageHome, Incoming},
+    shard::{ImageHome, Incoming, healing},
 };
 
 impl Replicas {
@@ -76,7 +76,7 @@ impl Replicas {
             let (times, highest) = (image.times, image.highest);
             replicas.enter(shard, times, highest, replicas.shards.install_image(image)).await
         };
-        let done = self.cx.tasks.spawn(install).await;
+        let done = self.cx.tasks.spawn(healing::scope(healing::is_healing(), install)).await;
         done.unwrap_or_else(|_| Err(self.cx.failure(Code::Internal, "the task has failed")))
     }
 }

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     routing::{ShardRoute, Snapshot},
-    shard::{SeriesRows, ShardError},
+    shard::{SeriesRows, ShardError, healing},
 };
 
 /// The size of ingested rows, including those that the shard had already.
@@ -53,7 +53,8 @@ impl Replicas {
         rows: Vec<SeriesRows>,
     ) -> Result<Taken, Failure> {
         let replicas = Arc::clone(self);
-        let done = self.cx.tasks.spawn(async move { replicas.take_rows(shard, rows).await }).await;
+        let take = async move { replicas.take_rows(shard, rows).await };
+        let done = self.cx.tasks.spawn(healing::scope(healing::is_healing(), take)).await;
         done.unwrap_or_else(|_| Err(self.cx.failure(Code::Internal, "the task has failed")))
     }
 

@@ -15,7 +15,7 @@ use tokio::{sync::watch, time::sleep};
 use super::Core;
 use crate::{
     repair::{Task, Unheard, whole},
-    session::ReplySink,
+    session::{Peer, ReplySink},
 };
 
 /// How often an asker hears how far a repair is.
@@ -23,7 +23,12 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 impl Core {
     /// Answers [`Repair`]: how far it is, and what it came to. The work goes on when the asker goes away.
-    pub(crate) async fn repair(self: &Arc<Self>, request: Repair, mut reply: ReplySink) {
+    pub(crate) async fn repair(
+        self: &Arc<Self>,
+        peer: &Peer,
+        request: Repair,
+        mut reply: ReplySink,
+    ) {
         if let Err(code) = self.cx.snapshot_for(request.meta_index).await {
             return reply.fail(self.cx.failure(code, "")).await;
         }
@@ -38,7 +43,7 @@ impl Core {
         let task = Task { shard, from, to, up_to, with, dry_run: mode == RepairMode::Look };
         let (progress, seen) = watch::channel(Repaired::default());
         let core = Arc::clone(self);
-        let mut work = self.cx.tasks.spawn(async move {
+        let work = async move {
             let cancelled = core.cx.cancel.clone();
             let work = async {
                 if mode == RepairMode::Accept {
@@ -52,7 +57,8 @@ impl Core {
                 () = cancelled.cancelled() => Err(core.cx.failure(Code::ShuttingDown, "")),
                 done = work => done,
             }
-        });
+        };
+        let mut work = self.cx.tasks.spawn(self.repairs.on_behalf_of(peer.node, shard, work));
         let done = loop {
             tokio::select! {
                 biased;

@@ -92,9 +92,12 @@ pub struct Config {
     /// acknowledgements wait for folds once the memory for fresh data is full.
     pub merge_nice: u8,
     /// As `fold_nice`, for repairs: comparing copies, reading rows for another owner and taking them in; default
-    /// 10. On a busy processor, a smaller number refills a lost disk sooner and slows live writes more. While
-    /// copies are missing, repairs get normal priority if they wait for a processor longer than they run.
+    /// 10. On a busy processor, a smaller number ends repairs sooner and slows live writes more.
     pub repair_nice: u8,
+    /// The share that the repair of a lost copy is guaranteed, in percent; default 50, and at most 90. It gets that
+    /// much of one processor core, and of the time in which its shard can be written. More refills a lost disk sooner
+    /// under a flood of writes, and slows those writes more. With 0, it takes only the time that writes leave.
+    pub heal_percent: u32,
     /// How long a background merge pauses after each transaction, in percent of the time that the transaction
     /// took; default 100. Without a pause, merges keep the disk from acknowledgements; with a longer one,
     /// they fall behind sooner. There is no pause while a shard has more than half of `max_runs`.
@@ -183,6 +186,7 @@ impl Default for Config {
             fold_nice: 10,
             merge_nice: 19,
             repair_nice: 10,
+            heal_percent: 50,
             merge_pause_percent: 100,
             delete_piece_bytes: 2 << 20,
             delete_pause_ms: 5,

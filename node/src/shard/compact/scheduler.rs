@@ -6,20 +6,22 @@
 //! and one merge or dense pass, at a time. After a failed job, a shard waits for the next tick. All threads end when
 //! the store is closed.
 //!
+//! The folds of a shard rest for a while when pruning or healing needs the time, and live writes slow down with them.
+//!
 //! Each tick finds the shards that need a purge. A purge takes the place of a dense pass, but goes before merges.
 //!
 //! The threads have a low priority, because acknowledgements need the processor first. Folds rank above merges, because
-//! folds free memory for writes while merges only make reads cheaper. Purges and overdue pruning rank with folds.
+//! folds free memory for writes while merges only make reads cheaper. Purges, overdue pruning and the merges of a shard
+//! that healing fills rank with folds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering},
-    thread,
     time::Duration,
 };
 
 use quorate_protocol::id::{Sequence, ShardId};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 
 use super::{
     prune, purge,
@@ -40,11 +42,14 @@ enum Job {
 
 impl Job {
     /// Whether writes slow down until the job is done, so that it needs the higher priority.
-    fn holds_writes_up(&self) -> bool {
+    fn holds_writes_up(&self, store: &Inner) -> bool {
         match self {
             // Folds wait for the last part of a purge.
             Self::Fold(_) | Self::Purge(_) => true,
-            Self::Merge(slot) => slot.is_overdue.load(Ordering::Relaxed),
+            // Healing adds runs so fast that folds would soon wait at `max_runs`.
+            Self::Merge(slot) => {
+                slot.is_overdue.load(Ordering::Relaxed) || store.share.is_claimed(slot.id)
+            }
             Self::Dense(_) => false,
         }
     }
@@ -73,6 +78,15 @@ struct Plan {
     unpurged: BTreeMap<ShardId, Arc<Slot>>,
     /// The shards that rest after a purge, and until when.
     resting: BTreeMap<ShardId, Instant>,
+    /// The shards whose folds rest.
+    resting_folds: BTreeMap<ShardId, Rest>,
+}
+
+/// A time in which the folds of a shard leave it to other work.
+struct Rest {
+    until: Instant,
+    /// Whether the rest is for healing, so that it also ends with the claim.
+    is_for_claim: bool,
 }
 
 /// The state that the threads share.
@@ -125,9 +139,11 @@ async fn work(pool: Arc<Pool>) {
 async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker) {
     let store = &pool.store;
     loop {
+        let rested = pool.plan().resting_folds.values().map(|rest| rest.until).min();
         tokio::select! {
             () = store.cancel.cancelled() => return,
             () = store.work_wanted.notified() => {}
+            () = sleep_until(rested.unwrap_or_else(Instant::now)), if rested.is_some() => {}
         }
         while let Some(job) = pool.next() {
             // Wake another worker, because there may be more jobs.
@@ -136,7 +152,7 @@ async fn until_closed(pool: &Arc<Pool>, folds: &mut Worker, merges: &mut Worker)
                 return;
             }
             let (inner, pool_of) = (Arc::clone(store), Arc::clone(pool));
-            let worker = if job.holds_writes_up() { &mut *folds } else { &mut *merges };
+            let worker = if job.holds_writes_up(store) { &mut *folds } else { &mut *merges };
             // The closure updates the plan itself, so the job ends properly even if this task is dropped.
             if worker.run(move || pool_of.run(&inner, job)).await.is_err() {
                 return;
@@ -199,7 +215,10 @@ impl Pool {
     /// Takes the most urgent job, if there is one.
     fn next(&self) -> Option<Job> {
         let plan = &mut *self.plan();
-        let slots = self.store.slots_snapshot();
+        let (slots, now) = (self.store.slots_snapshot(), Instant::now());
+        plan.resting_folds.retain(|shard, rest| {
+            rest.until > now && (!rest.is_for_claim || self.store.share.is_claimed(*shard))
+        });
         if let Some(slot) = self.next_fold(&slots, plan) {
             plan.folding.insert(slot.id);
             return Some(Job::Fold(slot));
@@ -255,7 +274,7 @@ impl Pool {
         let mut best: Option<(u64, &Arc<Slot>)> = None;
         for slot in slots {
             let taken = plan.folding.contains(&slot.id) || plan.failed.contains(&slot.id);
-            if taken || slot.poisoned().is_some() {
+            if taken || plan.resting_folds.contains_key(&slot.id) || slot.poisoned().is_some() {
                 continue;
             }
             if slot.is_unread() {
@@ -280,6 +299,17 @@ impl Pool {
         best.map(|(_, slot)| Arc::clone(slot))
     }
 
+    /// Lets the folds of a shard rest after one that took this long, if other work needs the time.
+    fn rest_folds(&self, slot: &Slot, took: Duration) {
+        let for_claim = self.store.share.rest_after_fold(slot.id, took);
+        let for_pruning = prune::rest_after_fold(slot, took);
+        let length = for_claim.max(for_pruning);
+        if !length.is_zero() {
+            let rest = Rest { until: Instant::now() + length, is_for_claim: for_pruning < length };
+            self.plan().resting_folds.insert(slot.id, rest);
+        }
+    }
+
     /// Runs a job and records its outcome in the plan.
     fn run(&self, store: &Inner, job: Job) {
         let began = Instant::now();
@@ -295,9 +325,7 @@ impl Pool {
         match &job {
             Job::Merge(slot) if more || failed => slot.set_unmerged(),
             Job::Dense(slot) if failed => slot.restart_idle_count(),
-            Job::Fold(slot) if store.executor == Executor::Thread => {
-                thread::sleep(prune::rest_after_fold(slot, began.elapsed()));
-            }
+            Job::Fold(slot) => self.rest_folds(slot, began.elapsed()),
             _ => {}
         }
         let mut plan = self.plan();
@@ -335,118 +363,4 @@ pub(crate) fn log_failure(shard: ShardId, done: Result<bool, ShardError>) -> boo
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::shard::{ShardStore, tests::support::*};
-
-    fn pool(store: &ShardStore, idle: u32) -> Pool {
-        Pool {
-            store: Arc::clone(&store.inner),
-            merges: 1,
-            compactions: 1,
-            idle,
-            plan: Mutex::default(),
-        }
-    }
-
-    #[test]
-    fn merges_continue_beside_a_dense_pass() {
-        let dir = scratch();
-        let store = open(tiny(), dir.path());
-        let (mut journal, pool) = (Journal::default(), Pool { compactions: 2, ..pool(&store, 0) });
-        let mut write = |shard| {
-            journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
-            fold(&store, shard).unwrap();
-        };
-        for shard in [1, 2].map(ShardId) {
-            write(shard);
-            store.set_over(shard);
-            store.inner.slot(shard).unwrap().take_unmerged();
-        }
-        pool.tick();
-        assert!(matches!(pool.next(), Some(Job::Dense(_))));
-        assert!(pool.next().is_none(), "a second pass would take the thread of the merges");
-        write(ShardId(3));
-        write(ShardId(4));
-        assert!(matches!(pool.next(), Some(Job::Merge(_))));
-        assert!(pool.next().is_none());
-    }
-
-    #[test]
-    fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() {
-        let dir = scratch();
-        let config = Config { max_runs: 2, fold_bytes: 1, ..tiny() };
-        let store = open(config, dir.path());
-        let (mut journal, inner) = (Journal::default(), &store.inner);
-        let pool = pool(&store, 0);
-        let mut write = |version| {
-            let batch = batch(SHARD, version, &[cell(1, version as i64, 0, 1)]);
-            journal.append(&store, SHARD, batch);
-        };
-        let mut fold = |version| {
-            write(version);
-            let job = pool.next().unwrap();
-            assert!(matches!(job, Job::Fold(_)));
-            pool.run(inner, job);
-        };
-        fold(1);
-        fold(2);
-        write(3);
-        let job = pool.next().unwrap();
-        assert!(matches!(job, Job::Merge(_)));
-        // The shard is not folded during the merge either.
-        assert!(pool.next().is_none());
-        pool.run(inner, job);
-        let job = pool.next().unwrap();
-        assert!(matches!(job, Job::Fold(_)));
-        pool.run(inner, job);
-        pool.plan().unmergeable.insert(SHARD);
-        write(4);
-        assert!(matches!(pool.next(), Some(Job::Fold(_))));
-    }
-
-    #[test]
-    fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() {
-        let dir = scratch();
-        let store = open(tiny(), dir.path());
-        let (mut journal, pool) = (Journal::default(), pool(&store, 1));
-        let shards = [1, 2, 3].map(ShardId);
-        let mut write = |shard, time| {
-            journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
-            fold(&store, shard).unwrap();
-        };
-        for shard in shards {
-            write(shard, 1);
-            store.set_over(shard);
-            store.inner.slot(shard).unwrap().take_unmerged();
-        }
-        // Each shard is idle at the second tick. The other ticks stand for the time that the first pass takes.
-        for _ in 0..5 {
-            pool.tick();
-        }
-        write(ShardId(2), 2);
-        store.inner.slot(ShardId(2)).unwrap().take_unmerged();
-        let next = || match pool.next() {
-            Some(Job::Dense(slot)) => Some(slot.id),
-            Some(_) => panic!("nothing else is to be done"),
-            None => None,
-        };
-        let end_pass = || {
-            let mut plan = pool.plan();
-            plan.merging.clear();
-            plan.dense = 0;
-        };
-        for shard in [1, 3].map(ShardId) {
-            assert_eq!(next(), Some(shard));
-            end_pass();
-        }
-        assert_eq!(next(), None, "it was folded");
-        pool.tick();
-        assert_eq!(next(), None, "not quiet yet");
-        pool.tick();
-        assert_eq!(next(), Some(ShardId(2)));
-        end_pass();
-        pool.tick();
-        assert_eq!(next(), None, "once");
-    }
-}
+mod tests;

@@ -37,15 +37,19 @@ impl ShardStore {
             is_much(&self.inner, &slot.fresh().within(times.start, times.end, last))
         };
         if let Some(slot) = self.inner.slot(shard).filter(has_much) {
-            for _ in 0..PAUSES {
+            let (_claim, mut pauses) = (self.claim(shard), 0);
+            while pauses < PAUSES && is_fresh(&slot, times, last) {
+                if !self.has_room(shard) {
+                    pauses += 1;
+                    sleep(PAUSE).await;
+                    continue;
+                }
+                // Each fold is a job of its own, because the priority of a job cannot change.
                 let (store, slot, times) = (self.clone(), Arc::clone(&slot), times.clone());
-                let fold = move || {
-                    fold_through(&store.inner, &slot, &times, last, || store.has_room(shard))
-                };
-                if self.run_repair(fold).await? {
+                if !self.run_repair(move || fold_towards(&store.inner, &slot, &times, last)).await?
+                {
                     break;
                 }
-                sleep(PAUSE).await;
             }
         }
         self.run_repair(move || start.collect()).await?
@@ -58,28 +62,18 @@ pub(super) fn is_much(store: &Inner, entries: &[Arc<Entry>]) -> bool {
     bytes as u64 > store.config.fold_bytes / UNFOLDED
 }
 
-/// Folds the batches of some times up to the record `last`. Returns false if it has stopped because of `has_room`.
-pub(super) fn fold_through(
-    store: &Inner,
-    slot: &Slot,
-    times: &Range<i64>,
-    last: Sequence,
-    has_room: impl Fn() -> bool,
-) -> bool {
+/// Whether a batch of some times up to the record `last` is still fresh.
+fn is_fresh(slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
+    !slot.fresh().within(times.start, times.end, last).is_empty()
+}
+
+/// Folds the oldest batches, if one of some times up to the record `last` is still fresh. Returns whether it has folded.
+pub(super) fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last: Sequence) -> bool {
     let _waiting = slot.wait();
-    let entries = slot.fresh().within(times.start, times.end, last);
-    let wanted = entries.into_iter().next_back().map(|entry| entry.sequence);
-    let is_left = || slot.fresh().first().is_some_and(|first| Some(first) <= wanted);
-    let mut may_fold = true;
-    while is_left() {
-        may_fold = has_room();
-        if !may_fold || !log_failure(slot.id, store.fold(slot)) {
-            break;
-        }
-    }
-    // Wake the scheduler, because the new runs may need a merge.
+    let has_folded = is_fresh(slot, times, last) && log_failure(slot.id, store.fold(slot));
+    // Wake the scheduler, because the new run may need a merge.
     store.work_wanted.notify_one();
-    may_fold
+    has_folded
 }
 
 #[cfg(test)]

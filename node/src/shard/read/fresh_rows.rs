@@ -22,7 +22,7 @@ use quorate_protocol::{
 };
 
 use super::{
-    fold_first::{fold_through, is_much},
+    fold_first::{fold_towards, is_much},
     fresh_index::{Found, FreshIndex, Series, Shared, rows_of},
     fresh_pieces::{Piece, Pieces, of, time_range, within},
     scope::Scope,
@@ -87,7 +87,7 @@ impl FreshRows {
                 Ok(rows) => return Ok(rows),
                 Err(Some(lower)) => ceiling = Some(lower),
                 Err(None) => {
-                    fold_through(store, slot, &scope.times, last, || true);
+                    while fold_towards(store, slot, &scope.times, last) {}
                     most = usize::MAX;
                 }
             }

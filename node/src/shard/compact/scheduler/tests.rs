@@ -1,0 +1,164 @@
+//! The order in which the pool takes its jobs.
+
+use super::*;
+use crate::shard::{ShardStore, fault::Step, healing, tests::support::*};
+
+fn pool(store: &ShardStore, idle: u32) -> Pool {
+    Pool {
+        store: Arc::clone(&store.inner),
+        merges: 1,
+        compactions: 1,
+        idle,
+        plan: Mutex::default(),
+    }
+}
+
+#[test]
+fn merges_continue_beside_a_dense_pass() {
+    let dir = scratch();
+    let store = open(tiny(), dir.path());
+    let (mut journal, pool) = (Journal::default(), Pool { compactions: 2, ..pool(&store, 0) });
+    let mut write = |shard| {
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
+        fold(&store, shard).unwrap();
+    };
+    for shard in [1, 2].map(ShardId) {
+        write(shard);
+        store.set_over(shard);
+        store.inner.slot(shard).unwrap().take_unmerged();
+    }
+    pool.tick();
+    assert!(matches!(pool.next(), Some(Job::Dense(_))));
+    assert!(pool.next().is_none(), "a second pass would take the thread of the merges");
+    write(ShardId(3));
+    write(ShardId(4));
+    assert!(matches!(pool.next(), Some(Job::Merge(_))));
+    assert!(pool.next().is_none());
+}
+
+#[test]
+fn a_shard_with_too_many_runs_is_merged_before_it_is_folded_unless_that_fails() {
+    let dir = scratch();
+    let config = Config { max_runs: 2, fold_bytes: 1, ..tiny() };
+    let store = open(config, dir.path());
+    let (mut journal, inner) = (Journal::default(), &store.inner);
+    let pool = pool(&store, 0);
+    let mut write = |version| {
+        let batch = batch(SHARD, version, &[cell(1, version as i64, 0, 1)]);
+        journal.append(&store, SHARD, batch);
+    };
+    let mut fold = |version| {
+        write(version);
+        let job = pool.next().unwrap();
+        assert!(matches!(job, Job::Fold(_)));
+        pool.run(inner, job);
+    };
+    fold(1);
+    fold(2);
+    write(3);
+    let job = pool.next().unwrap();
+    assert!(matches!(job, Job::Merge(_)));
+    // The shard is not folded during the merge either.
+    assert!(pool.next().is_none());
+    pool.run(inner, job);
+    let job = pool.next().unwrap();
+    assert!(matches!(job, Job::Fold(_)));
+    pool.run(inner, job);
+    pool.plan().unmergeable.insert(SHARD);
+    write(4);
+    assert!(matches!(pool.next(), Some(Job::Fold(_))));
+}
+
+#[test]
+fn shards_that_are_quiet_wait_for_their_dense_passes_however_long_others_take() {
+    let dir = scratch();
+    let store = open(tiny(), dir.path());
+    let (mut journal, pool) = (Journal::default(), pool(&store, 1));
+    let shards = [1, 2, 3].map(ShardId);
+    let mut write = |shard, time| {
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, time, 0, 1)]));
+        fold(&store, shard).unwrap();
+    };
+    for shard in shards {
+        write(shard, 1);
+        store.set_over(shard);
+        store.inner.slot(shard).unwrap().take_unmerged();
+    }
+    // Each shard is idle at the second tick. The other ticks stand for the time that the first pass takes.
+    for _ in 0..5 {
+        pool.tick();
+    }
+    write(ShardId(2), 2);
+    store.inner.slot(ShardId(2)).unwrap().take_unmerged();
+    let next = || match pool.next() {
+        Some(Job::Dense(slot)) => Some(slot.id),
+        Some(_) => panic!("nothing else is to be done"),
+        None => None,
+    };
+    let end_pass = || {
+        let mut plan = pool.plan();
+        plan.merging.clear();
+        plan.dense = 0;
+    };
+    for shard in [1, 3].map(ShardId) {
+        assert_eq!(next(), Some(shard));
+        end_pass();
+    }
+    assert_eq!(next(), None, "it was folded");
+    pool.tick();
+    assert_eq!(next(), None, "not quiet yet");
+    pool.tick();
+    assert_eq!(next(), Some(ShardId(2)));
+    end_pass();
+    pool.tick();
+    assert_eq!(next(), None, "once");
+}
+
+#[test]
+fn after_a_fold_healing_has_the_shard_for_as_long_unless_it_ends_first() {
+    const FOLD: Duration = Duration::from_millis(100);
+    let dir = scratch();
+    let (store, visitor) =
+        Visitor::open(Config { fold_bytes: 1, ..tiny() }, dir.path(), |_, step| {
+            if step == Step::FoldBegins {
+                std::thread::sleep(FOLD);
+            }
+        });
+    let (mut journal, pool) = (Journal::default(), pool(&store, 0));
+    let mut write = || journal.append(&store, SHARD, batch(SHARD, 1, &[cell(1, 1, 0, 1)]));
+    let merge = Job::Merge({
+        write();
+        store.inner.slot(SHARD).unwrap()
+    });
+    assert!(!merge.holds_writes_up(&store.inner));
+    let claim = now(healing::scope(true, async { store.claim(SHARD) }));
+    assert!(merge.holds_writes_up(&store.inner));
+
+    let began = Instant::now();
+    pool.run(&store.inner, pool.next().unwrap());
+    assert!(pool.plan().resting_folds[&SHARD].until >= began + 2 * FOLD);
+    write();
+    drop(claim);
+    assert!(matches!(pool.next(), Some(Job::Fold(_))));
+    visitor.detach();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_rest_holds_up_no_other_shard_and_ends_by_itself() {
+    let dir = scratch();
+    let store = open(Config { fold_bytes: 1, ..tiny() }, dir.path());
+    let (mut journal, pool) = (Journal::default(), Arc::new(pool(&store, 0)));
+    let shards = [1, 2].map(ShardId);
+    for shard in shards {
+        journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
+    }
+    let rest = Rest { until: Instant::now() + Duration::from_secs(1), is_for_claim: false };
+    pool.plan().resting_folds.insert(ShardId(1), rest);
+    store.inner.work_wanted.notify_one();
+    let folded = || shards.map(|id| store.inner.slot(id).unwrap().fresh().first().is_none());
+    tokio::spawn(work(pool));
+    sleep(Duration::from_millis(990)).await;
+    assert_eq!(folded(), [false, true]);
+    sleep(Duration::from_millis(20)).await;
+    assert_eq!(folded(), [true, true]);
+}

@@ -1,0 +1,202 @@
+//! The share of a node that *healing* is guaranteed: [`Config::heal_percent`]. Healing is the repair that makes up for a
+//! lost copy. A task says with [`scope`] that it heals, and all other repairs take only the time that writes leave.
+//!
+//! A flood of writes starves a repair in three places. Its threads have a low priority, so they wait for a processor. It
+//! needs the shard's write lock, which folds then hold all the time, so one short ingest follows each long fold. And it
+//! adds runs, which the starved merges do not take away.
+//!
+//! Invariants: a job that heals gets normal priority if earlier ones have run for less than their share of the time in
+//! which they could have run. While healing has a [`Claim`] on a shard, the shard's folds leave it its share of the time,
+//! and its merges rank with folds. Live writes then slow down to the rate of the folds ([`super::write::throttle`]). A
+//! node with time to spare notices none of this.
+
+use std::{
+    collections::BTreeMap,
+    fs,
+    sync::{
+        Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use quorate_protocol::id::ShardId;
+
+use super::{Config, Inner, ShardStore};
+
+/// The largest share. Without folds, the node would take no writes at all.
+const MOST_PERCENT: u32 = 90;
+/// How much running beyond the share is remembered, in ns. It is little, so that a flood cannot starve repairs for long.
+const MOST_CREDIT_NS: i64 = 250_000_000;
+/// How much missed running is remembered, in ns. One job may wait for seconds.
+const MOST_DEBT_NS: i64 = 2_000_000_000;
+/// The longest rest, so that a fold that has waited for a stalled disk does not hold writes up as long again.
+const LONGEST_REST: Duration = Duration::from_secs(4);
+
+tokio::task_local! {
+    static HEALS: bool;
+}
+
+/// Runs `work`, whose repairs count as healing or not. A task that it spawns needs a scope of its own.
+pub(crate) fn scope<F: Future>(heals: bool, work: F) -> impl Future<Output = F::Output> {
+    HEALS.scope(heals, work)
+}
+
+/// Whether the calling task heals.
+pub(crate) fn is_healing() -> bool {
+    HEALS.try_with(|heals| *heals).unwrap_or(false)
+}
+
+/// How healing has fared lately, and the shards that it is writing.
+#[derive(Debug)]
+pub(super) struct Share {
+    percent: u32,
+    /// How much less than their share the jobs have run, in ns.
+    owed_ns: AtomicI64,
+    /// The number of claims on each shard that has any.
+    claims: Mutex<BTreeMap<ShardId, usize>>,
+}
+
+/// Says that healing needs the write lock of a shard again and again, until it is dropped.
+pub(crate) struct Claim<'a> {
+    store: &'a Inner,
+    shard: ShardId,
+}
+
+impl Drop for Claim<'_> {
+    fn drop(&mut self) {
+        self.store.share.claims().retain(|shard, count| {
+            *count -= usize::from(*shard == self.shard);
+            *count > 0
+        });
+        // The shard's folds may go on at once.
+        self.store.work_wanted.notify_one();
+    }
+}
+
+/// How long a thread has run, and how long it has waited for a processor, in ns.
+#[derive(Clone, Copy, Debug)]
+struct ThreadTimes {
+    ran: i64,
+    waited: i64,
+}
+
+impl ThreadTimes {
+    /// The times of this thread, if the system tells them.
+    fn now() -> Option<Self> {
+        let text = fs::read_to_string("/proc/thread-self/schedstat").ok()?;
+        let mut numbers = text.split_whitespace().map(str::parse);
+        Some(Self { ran: numbers.next()?.ok()?, waited: numbers.next()?.ok()? })
+    }
+}
+
+impl Share {
+    pub(super) fn new(config: &Config) -> Self {
+        let percent = config.heal_percent.min(MOST_PERCENT);
+        Self { percent, owed_ns: AtomicI64::new(0), claims: Mutex::default() }
+    }
+
+    /// Whether the calling task has a right to the share.
+    pub(super) fn applies(&self) -> bool {
+        self.percent > 0 && is_healing()
+    }
+
+    /// Whether the next job that heals gets normal priority.
+    pub(super) fn is_owed(&self) -> bool {
+        self.owed_ns.load(Relaxed) > 0
+    }
+
+    /// Runs a job in this thread, and records how much of the processor it has got.
+    pub(super) fn measure<T>(&self, job: impl FnOnce() -> T) -> T {
+        let before = ThreadTimes::now();
+        let done = job();
+        if let Some(before) = before
+            && let Some(after) = ThreadTimes::now()
+        {
+            let (ran, waited) = (after.ran - before.ran, after.waited - before.waited);
+            self.record(ThreadTimes { ran, waited });
+        }
+        done
+    }
+
+    fn record(&self, ThreadTimes { ran, waited }: ThreadTimes) {
+        let missed = (ran + waited) / 100 * i64::from(self.percent) - ran;
+        let add = |owed: i64| Some((owed + missed).clamp(-MOST_CREDIT_NS, MOST_DEBT_NS));
+        // The update cannot fail, because `add` always has a result.
+        let _ = self.owed_ns.fetch_update(Relaxed, Relaxed, add);
+    }
+
+    fn claims(&self) -> MutexGuard<'_, BTreeMap<ShardId, usize>> {
+        self.claims.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn is_claimed(&self, shard: ShardId) -> bool {
+        self.claims().contains_key(&shard)
+    }
+
+    /// How long the folds of a shard rest after one that took this long.
+    pub(super) fn rest_after_fold(&self, shard: ShardId, took: Duration) -> Duration {
+        if !self.is_claimed(shard) {
+            return Duration::ZERO;
+        }
+        (took.saturating_mul(self.percent) / (100 - self.percent)).min(LONGEST_REST)
+    }
+}
+
+impl ShardStore {
+    /// Claims a shard, if the calling task heals.
+    pub(crate) fn claim(&self, shard: ShardId) -> Option<Claim<'_>> {
+        let store = &*self.inner;
+        store.share.applies().then(|| {
+            *store.share.claims().entry(shard).or_default() += 1;
+            Claim { store, shard }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::shard::tests::support::*;
+
+    const MS: i64 = 1_000_000;
+
+    #[test]
+    fn jobs_get_their_share_of_a_processor_that_low_priority_would_deny_them() {
+        for heal_percent in [25, 50, 75] {
+            let (share, mut all) = (Share::new(&Config { heal_percent, ..tiny() }), 0);
+            // An idle time before the flood must not count against the repair.
+            share.record(ThreadTimes { ran: 60_000 * MS, waited: 0 });
+            for _ in 0..1_000 {
+                let (ran, waited) = (100 * MS, if share.is_owed() { 0 } else { 1_000 * MS });
+                share.record(ThreadTimes { ran, waited });
+                all += ran + waited;
+            }
+            let got = 100 * (1_000 * 100 * MS) / all;
+            assert!(got.abs_diff(heal_percent.into()) <= 1, "{got} % instead of {heal_percent} %");
+        }
+    }
+
+    #[test]
+    fn folds_rest_by_the_share_and_only_while_healing_claims_their_shard() {
+        let cases = [
+            (true, 20, 400, 100),
+            (true, 50, 60_000, 4_000),
+            (true, 1_000, 100, 900),
+            (true, 0, 400, 0),
+            (false, 50, 400, 0),
+        ];
+        for (heals, heal_percent, took, rest) in cases {
+            let dir = scratch();
+            let store = open(Config { heal_percent, ..tiny() }, dir.path());
+            let took = Duration::from_millis(took);
+            let rest_of = |shard| store.inner.share.rest_after_fold(shard, took).as_millis();
+            let (first, second) =
+                now(scope(heals, async { (store.claim(SHARD), store.claim(SHARD)) }));
+            drop(first);
+            assert_eq!([rest_of(SHARD), rest_of(ShardId(99))], [rest, 0], "{heal_percent} %");
+            drop(second);
+            assert_eq!(rest_of(SHARD), 0);
+        }
+    }
+}
