@@ -64,6 +64,7 @@ fn a_finished_shard_moves_as_its_file_and_can_come_back() {
         }
         assert_eq!(gauges.count("quorate_shard_images_installed_total"), 2);
         assert_eq!(gauges.count("quorate_shard_ingests_total"), 0);
+        assert_eq!(gauges.count("quorate_shard_healing_jobs_total"), 0, "a drain has no share");
         cluster.finish().await;
     });
 }

@@ -1,9 +1,9 @@
-//! Processes whose data directory is deleted under load, and that are killed while they get it back.
+//! Processes whose data directory is deleted, and that get it back.
 
 use std::{fs, sync::Arc, time::Duration};
 
-use quorate_client::WriteOptions;
-use quorate_protocol::id::NodeId;
+use quorate_client::{RepairRange, WriteOptions};
+use quorate_protocol::{consistency::Level, id::NodeId};
 use quorate_tests::harness::{
     history::Ledger,
     limit::real,
@@ -12,6 +12,8 @@ use quorate_tests::harness::{
     process::Processes,
 };
 use tokio::time::sleep;
+
+use crate::http::get;
 
 const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 const THREE: NodeId = NodeId(3);
@@ -51,6 +53,44 @@ fn a_deleted_data_directory_comes_back_however_often_its_node_is_killed() {
         wait_healthy(&client, &nodes).await;
         wait_drained(&client, &nodes).await;
         ledger.check(&exports(&client, "db", &nodes).await).assert_whole();
+        client.close().await;
+    });
+}
+
+#[test]
+fn a_refill_has_its_share_on_every_owner_and_an_ordinary_repair_has_none() {
+    real(async {
+        let mut cluster = Processes::start_with(BINARY, 3, "http = \"127.0.0.1:0\"\n").await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 3).await;
+        let points: Vec<_> = (0..50).map(|series| sample(series, 0)).collect();
+        write(&client, "db", &points, &WriteOptions::at(Level::All), &Ledger::new()).await.unwrap();
+        let have_healed = async |cluster: &Processes| {
+            let mut all = Vec::new();
+            for id in cluster.ids() {
+                let (_, page) = get(cluster.http(id), "/metrics").await;
+                all.push(page.contains("quorate_shard_healing_jobs_total{"));
+            }
+            all
+        };
+
+        let shard = client.map().shards().next().unwrap().shard.id;
+        wait_for("a repair", TIME_LIMIT, async || {
+            let report = client.repair(shard, THREE, RepairRange::default(), |_| {}).await;
+            let report = report.map_err(|error| error.to_string())?;
+            report.unheard.is_empty().then_some(()).ok_or(format!("{report:?}"))
+        })
+        .await;
+        assert_eq!(have_healed(&cluster).await, [false; 3]);
+
+        cluster.kill(THREE).await;
+        fs::remove_dir_all(cluster.data(THREE)).unwrap();
+        cluster.restart(THREE).await;
+        wait_for("healing", TIME_LIMIT, async || {
+            let all = have_healed(&cluster).await;
+            (all == [true; 3]).then_some(()).ok_or(format!("{all:?}"))
+        })
+        .await;
         client.close().await;
     });
 }

@@ -306,6 +306,8 @@ impl Pool {
         let length = for_claim.max(for_pruning);
         if !length.is_zero() {
             let rest = Rest { until: Instant::now() + length, is_for_claim: for_pruning < length };
+            let cause = if rest.is_for_claim { "healing" } else { "pruning" };
+            metrics::counter!("quorate_shard_fold_rests_total", "cause" => cause).increment(1);
             self.plan().resting_folds.insert(slot.id, rest);
         }
     }

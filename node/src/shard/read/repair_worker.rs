@@ -45,11 +45,17 @@ impl ShardStore {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Stopped> {
         let (store, threads) = (Arc::clone(&self.inner), &self.inner.repair_threads);
-        let has_share = store.executor == Executor::Thread && store.share.applies();
+        let has_share = store.share.applies();
         let nice = if has_share && store.share.is_owed() { 0 } else { store.config.repair_nice };
+        if has_share {
+            let priority = if nice == 0 { "normal" } else { "low" };
+            metrics::counter!("quorate_shard_healing_jobs_total", "priority" => priority)
+                .increment(1);
+        }
+        let is_measured = has_share && store.executor == Executor::Thread;
         let mut thread =
             threads.take(nice).unwrap_or_else(|| store.executor.worker("repair", nice));
-        let measured = move || if has_share { store.share.measure(work) } else { work() };
+        let measured = move || if is_measured { store.share.measure(work) } else { work() };
         let done = thread.run(measured).await?;
         threads.idle().push((nice, thread));
         Ok(done)

@@ -22,8 +22,18 @@ pub(super) const METRICS: &[Metric] = &[
     ),
     ("quorate_shard_digested_values_total", Counter, "Values that were read to compare copies."),
     ("quorate_shard_failed_folds_total", Counter, "Folds that failed; the node tries them again."),
+    (
+        "quorate_shard_fold_rests_total",
+        Counter,
+        "Pauses in which folds left a shard to healing or to pruning, by cause. Writes may slow down meanwhile.",
+    ),
     ("quorate_shard_folds_total", Counter, "Folds of fresh batches into sorted runs."),
     ("quorate_shard_fresh_bytes", Gauge, "Bytes of batches in memory that wait to be folded."),
+    (
+        "quorate_shard_healing_jobs_total",
+        Counter,
+        "Pieces of work for making up a lost copy, by priority. They get normal priority while they are short of their share.",
+    ),
     (
         "quorate_shard_images_installed_total",
         Counter,
