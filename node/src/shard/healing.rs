@@ -178,6 +178,16 @@ mod tests {
     }
 
     #[test]
+    fn a_long_wait_earns_normal_priority_only_for_seconds() {
+        let share = Share::new(&tiny());
+        share.record(ThreadTimes { ran: 0, waited: 3_600_000 * MS });
+        share.record(ThreadTimes { ran: 3_000 * MS, waited: 0 });
+        assert!(share.is_owed());
+        share.record(ThreadTimes { ran: 2_000 * MS, waited: 0 });
+        assert!(!share.is_owed());
+    }
+
+    #[test]
     fn folds_rest_by_the_share_and_only_while_healing_claims_their_shard() {
         let cases = [
             (true, 20, 400, 100),
