@@ -122,15 +122,15 @@ fn neither_a_node_that_was_down_nor_its_hints_bring_values_or_a_dropped_type_bac
 }
 
 #[test]
-fn a_value_from_a_clock_that_is_ahead_is_deleted_although_only_a_silent_node_has_it() {
+fn a_value_at_quorum_from_a_clock_that_is_ahead_is_deleted_although_one_of_its_nodes_is_silent() {
     simulated(async {
         let (mut cluster, client) = begin(3902).await;
         let ahead = cluster.client_ahead(55_000).await;
         cluster.stop(ONE).await;
-        cluster.stop(TWO).await;
-        cluster.wait_up(&ahead, &[THREE]).await;
-        write(&ahead, &[point("a", 2_i64, 2)], Level::One).await;
+        cluster.wait_up(&ahead, &[TWO, THREE]).await;
+        write(&ahead, &[point("a", 2_i64, 2)], Level::Quorum).await;
         ahead.close().await;
+        cluster.crash(TWO, Keep::Synced);
         cluster.crash(THREE, Keep::Synced);
         cluster.restart(ONE).await;
         cluster.restart(TWO).await;

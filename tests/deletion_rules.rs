@@ -1,8 +1,9 @@
 //! One deletion and one write of a value that it matches, in every order of everything that may happen meanwhile.
 //!
 //! Invariants that are searched for violations: once the deletion has returned, no read at quorum shows the value if it
-//! was acknowledged, at any level, before the deletion began. A write that begins after that is not acknowledged at
-//! quorum and hidden. Each [`Rule`] is needed: without it the search finds a violation. Values do not affect each other,
+//! was acknowledged before the deletion began: at quorum, with the right time, or by a member that reports to the
+//! deletion. A write that begins after that is not acknowledged at quorum and hidden.
+//! Each [`Rule`] is needed: without it the search finds a violation. Values do not affect each other,
 //! so one is enough.
 //!
 //! Pure, and without other crates: `rustc --edition 2024 --test -O tests/deletion_rules.rs`.
@@ -16,8 +17,8 @@ enum Rule {
     MembersReport,
     /// A member reports the versions of its hints too.
     HintsCount,
-    /// For a member that is silent, the version is the highest that it can have accepted.
-    SilenceCounts,
+    /// The members that report meet every quorum, also those of the earlier owners.
+    QuorumReports,
     /// The deletion returns only when a quorum of the owners knows it.
     QuorumKnows,
     /// While a new owner lacks the shard, that quorum also meets every quorum of the earlier owners.
@@ -174,10 +175,19 @@ impl State {
         let (members, log) = (self.owners(scope, self.log), self.log + 1);
         if self.deleted_at == NEVER {
             // A write that only a lost disk had is lost. If another copy of it is still on its way, that is a later write.
-            let is_acknowledged = |it: Write| self.is_hinted || it.acknowledged_by & members != 0;
-            let was_acknowledged_before = self.write.is_some_and(is_acknowledged);
-            for silent in each(members).map(|node| 1 << node).chain([0]) {
-                let version = self.choose_version(scope, members, silent);
+            let holders =
+                |it: Write| it.acknowledged_by & members | Nodes::from(self.is_hinted) << 1;
+            let trusted = members & self.owners(scope, 0);
+            for heard in (0..=members).filter(|heard| heard & !members == 0) {
+                if (heard & trusted).count_ones() < scope.quorum() && scope.has(Rule::QuorumReports)
+                {
+                    continue;
+                }
+                let was_acknowledged_before = self.write.is_some_and(|it| {
+                    it.acknowledged_by.count_ones() >= scope.quorum()
+                        || holders(it) & if it.version == NOW { members } else { heard } != 0
+                });
+                let version = self.choose_version(scope, heard);
                 next.push(Self { log, deleted_at: log, version, was_acknowledged_before, ..self });
             }
         } else if !self.has_returned {
@@ -194,11 +204,10 @@ impl State {
         }
     }
 
-    fn choose_version(&self, scope: &Scope, members: Nodes, silent: Nodes) -> u8 {
+    fn choose_version(&self, scope: &Scope, heard: Nodes) -> u8 {
         let holder = Nodes::from(self.is_hinted && scope.has(Rule::HintsCount)) << 1;
-        let reports = (self.stored | holder) & members & !silent != 0;
+        let reports = (self.stored | holder) & heard != 0;
         match self.write {
-            _ if silent != 0 && scope.has(Rule::SilenceCounts) => AHEAD,
             Some(write) if reports && scope.has(Rule::MembersReport) => write.version,
             _ => NOW,
         }
@@ -317,7 +326,7 @@ fn every_rule_is_needed() {
     for (rule, fault, expected) in [
         (Rule::MembersReport, Fault::None, Back),
         (Rule::HintsCount, Fault::None, Back),
-        (Rule::SilenceCounts, Fault::None, Back),
+        (Rule::QuorumReports, Fault::None, Back),
         (Rule::QuorumKnows, Fault::None, Back),
         (Rule::EarlierOwnersCount, Fault::Replacement, Back),
         (Rule::CoveredIsRefused, Fault::None, Hidden),

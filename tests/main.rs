@@ -123,5 +123,7 @@ mod versions;
 mod votes;
 mod watchdog;
 mod watchers;
+mod write_order;
+mod write_order_rules;
 mod writer;
 mod years;

@@ -136,11 +136,6 @@ impl Core {
         self.topology.map().name_of(node)
     }
 
-    /// The version of a write that starts now.
-    pub(crate) fn next_version(&self) -> Version {
-        self.versions.next()
-    }
-
     /// Records a version and a map index that another party has reported. Returns whether later versions of this client
     /// will be higher than `version`.
     pub(crate) fn observe(&self, version: Version, index: MetaIndex) -> bool {

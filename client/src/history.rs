@@ -14,7 +14,7 @@ use std::{
 use quorate_protocol::{
     code::Code,
     consistency::Level,
-    id::{MetaIndex, NodeId, Sequence, ShardId},
+    id::{MetaIndex, NodeId, Sequence, ShardId, Version},
     map::ClusterMap,
 };
 use tokio::time::Instant;
@@ -70,6 +70,11 @@ pub enum Step {
     Rerouted {
         /// The index of the map that routes them.
         index: MetaIndex,
+    },
+    /// The part has reached its level, but an earlier write may have a higher version. So it is sent again.
+    NewVersion {
+        /// The version that it gets.
+        version: Version,
     },
     /// The write returned to its caller.
     Returned {

@@ -124,7 +124,8 @@ impl Dropped {
 /// The result of a write. `{}` and `{:?}` are one line, `{:#?}` is everything.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Receipt {
-    /// The version of all its rows.
+    /// The version of its rows. If some took a new version to win over an earlier write, this is the highest. In a
+    /// [`WriteError`](crate::WriteError) it is the version with which the failed rows may be sent again.
     pub version: Version,
     /// The index of the cluster map that routed the write.
     pub meta_index: MetaIndex,

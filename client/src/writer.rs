@@ -334,7 +334,7 @@ impl Shared {
         }
         // Read the map under the lock, so that a later push never uses an older map than an earlier push.
         let key = state.key(&self.core.topology.map(), &self.target.database, policy, point, hash);
-        let new = || Points::new(Batch::new(), self.core.next_version(), begun);
+        let new = || Points::new(Batch::new(), self.core.versions.begin_batch(), begun);
         let (points, number) = state.fill(key, new);
         let (measurement, row) = points.batch.push_row(point);
         let row = RowId { measurement: measurement as u32, row };

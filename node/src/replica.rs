@@ -5,9 +5,11 @@
 //!
 //! [`check`] validates content. [`store`] appends batches, [`take_in`] ingests the rows of a repair, and [`image`]
 //! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`intake`] limits delivered
-//! hints, [`pace`] slows files down beside writes, and [`digest`] reads for comparisons.
+//! hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`ahead`] remembers the
+//! versions that later writes must exceed.
 
 pub(crate) mod accepted;
+pub(crate) mod ahead;
 pub(crate) mod check;
 pub(crate) mod digest;
 mod failure;
@@ -26,7 +28,7 @@ use std::sync::{
 
 use quorate_protocol::id::Version;
 
-use self::{accepted::Accepted, check::Checks, fence::Fences};
+use self::{accepted::Accepted, ahead::VersionsAhead, check::Checks, fence::Fences};
 use crate::{
     arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
     journal::Journal, shard::ShardStore,
@@ -47,6 +49,7 @@ pub(crate) struct Replicas {
     pub(crate) executor: Executor,
     /// Raised by [`Self::saw_version`].
     pub(crate) highest_version: AtomicU64,
+    pub(crate) ahead: VersionsAhead,
 }
 
 impl Replicas {
@@ -64,6 +67,21 @@ impl Replicas {
     pub(crate) fn saw_version(&self, version: Version) {
         if version <= self.cx.highest_credible() {
             self.highest_version.fetch_max(version.0, Ordering::Relaxed);
+        }
+    }
+
+    /// Like [`Self::saw_version`], for rows that arrive without their client, which could say whether it is ahead.
+    pub(crate) fn saw_passed_on(&self, version: Version) {
+        self.saw_version(version);
+        if version.0 > self.cx.clocks.now() {
+            self.saw_ahead(version, None);
+        }
+    }
+
+    /// Records a version that later writes must exceed, unless no client would believe it.
+    pub(crate) fn saw_ahead(&self, version: Version, session: Option<u64>) {
+        if version <= self.cx.highest_credible() {
+            self.ahead.add(version, session);
         }
     }
 

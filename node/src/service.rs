@@ -23,6 +23,7 @@ mod write;
 use std::{net::SocketAddr, sync::Arc};
 
 use bytes::Bytes;
+use futures_util::TryFutureExt;
 use quorate_certs::Identity;
 use quorate_protocol::{
     change::Change,
@@ -35,11 +36,11 @@ use quorate_protocol::{
         DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints,
         HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, ListDeletions,
         ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList, Marks, Measure, MetaExport,
-        MetaGet, MetaLog, MetaSync, MetaWatch, Ping, Pong, Propose, Pull, RaftAppend, RaftAppended,
-        RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted, RaftVoters,
-        RaftVoting, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked, Recover,
-        Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed, Tokens,
-        Verify, VersionRead, Write, WriteImage,
+        MetaGet, MetaLog, MetaSync, MetaWatch, OrderedWrite, Ping, Pong, Propose, Pull, RaftAppend,
+        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
+        RaftVoters, RaftVoting, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked,
+        Recover, Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed,
+        Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -270,14 +271,19 @@ async fn dispatch(
             let (wall_ns, median_ns) = (work.cx.env.clock.wall_ns(), work.cx.clocks.now());
             Ok((ClockRead { wall_ns, median_ns }, Bytes::new()))
         }),
-        Write::OP => answer!(Write, |body| async move {
-            if let Some(why) = work.membership.superseded().or_else(|| work.membership.replaced()) {
-                return Err(work.cx.failure(Code::Unavailable, why));
+        Write::OP => match frame.message_with_more::<Write, bool>() {
+            Ok((body, is_ahead)) => {
+                let write = core.live_write(peer, body, is_ahead, payload);
+                match is_ahead {
+                    Some(_) => answer::<OrderedWrite>(reply, write).await,
+                    None => {
+                        let written = write.map_ok(|(answer, covered)| (answer.written, covered));
+                        answer::<Write>(reply, written).await
+                    }
+                }
             }
-            let (task, minor) = (Arc::clone(&work), peer.minor);
-            let write = work.cx.tasks.spawn(async move { task.write(body, payload, minor).await });
-            finish(&work, write).await.map(|(answer, _)| answer)
-        }),
+            Err(error) => Err(Box::new((reply, malformed(&core, &error)))),
+        },
         Deliver::OP => answer!(Deliver, |body| async move {
             let task = Arc::clone(&work);
             let deliver = async move {

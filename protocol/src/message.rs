@@ -83,7 +83,7 @@ pub use self::{
     usage::{Measure, Measured, Measures},
     write::{
         Answer, Deliver, Delivered, Fate, HandOn, HandedOn, HintAnswer, HintFate, HintFated,
-        HintItem, Mark, Marked, Write, Written,
+        HintItem, Mark, Marked, OrderedWrite, OrderedWritten, Write, Written,
     },
 };
 

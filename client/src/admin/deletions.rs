@@ -171,7 +171,7 @@ impl Admin<'_> {
         let answer = self.core.ask_until(Delete::MINOR, request, payload.into(), deadline).await;
         let (connection, (deleted, _)) = answer.map_err(explain)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
-        self.core.versions.move_past_deletion(deleted.version, &connection, timeout).await;
+        self.core.versions.move_past(deleted.version, &connection, timeout).await;
         // The deletion is in force even if the map arrives later.
         self.core.topology.reach(deleted.index, deadline).await;
         Ok(deleted)

@@ -112,7 +112,7 @@ async fn receive(core: &Core, connection: &Arc<Connection>) -> Result<(), WatchE
     {
         // Otherwise a deletion could cover the next write of a client that has been idle.
         if let Some(version) = deleted.filter(|_| deleted != passed) {
-            core.versions.move_past_deletion(version, connection, MAX_LAG).await;
+            core.versions.move_past(version, connection, MAX_LAG).await;
             passed = deleted;
         }
         if update.len() + piece.len() > most {

@@ -123,6 +123,9 @@ impl Step {
                 write!(f, "{} not sent: {code}", count(*rows, "row"))
             }
             Self::Rerouted { index } => write!(f, "routed again by the map of index {index}"),
+            Self::NewVersion { version } => {
+                write!(f, "sent again with version {version}, because versions are ahead")
+            }
             Self::Returned { reached: true } => f.write_str("told the caller: reached"),
             Self::Returned { reached: false } => f.write_str("told the caller: failed"),
             Self::Started { shard, rows, bytes } => {

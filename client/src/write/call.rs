@@ -37,7 +37,10 @@ use crate::{
     admin::PolicyOptions,
     cluster,
     config::WriteOptions,
-    core::{Core, versions::Turn},
+    core::{
+        Core,
+        versions::{Reported, Turn},
+    },
     error::{Certainty, Error, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, Receipt},
@@ -56,7 +59,7 @@ pub(crate) enum Full {
     Refuse,
 }
 
-/// Writes a batch, or only the selected rows. The write gets its version here, and all copies and hints keep it.
+/// Writes a batch, or only the selected rows. The write gets its version here.
 pub(crate) async fn write(
     core: &Arc<Core>,
     database: &str,
@@ -104,10 +107,12 @@ pub(super) struct Call<'a> {
     pub(super) create: Option<&'a PolicyOptions>,
     pub(super) started: Instant,
     pub(super) version: Version,
-    /// Whether the version is final.
+    /// Whether the version is the one with which all attempts are sent.
     pub(super) stamped: bool,
-    /// The write's position in the queue of writes whose version is not final yet.
-    pub(super) turn: Option<Turn>,
+    /// The position of a live write among the client's writes. A write that was given its version has none.
+    pub(super) turn: Option<Arc<Turn>>,
+    /// Whether the live write ends with this call. A writer makes further attempts itself.
+    pub(super) ends_turn: bool,
     /// The dropped fields whose values this write leaves out.
     pub(super) drops: Drops,
     pub(super) notes: Notes,
@@ -136,7 +141,8 @@ impl<'a> Call<'a> {
             started,
             version: options.version.unwrap_or(Version(0)),
             stamped: options.version.is_some(),
-            turn: options.version.is_none().then(|| core.versions.begin()),
+            turn: options.version.is_none().then(|| Arc::new(core.versions.begin())),
+            ends_turn: true,
             drops: Drops::default(),
             notes: Notes::new(options.history_bytes, database, level, || {
                 (count_rows(batch, only), core.topology.map())
@@ -169,7 +175,8 @@ impl<'a> Call<'a> {
         while let Some(rows) = self.once_more().await {
             index = self.attempt(database, policy, Some(&rows)).await;
         }
-        let mut result = self.outcomes.finish(self.version, index, self.goal.level, &self.notes);
+        let version = (self.version, self.turn.as_deref().filter(|_| self.ends_turn));
+        let mut result = self.outcomes.finish(version, index, self.goal.level, &self.notes);
         if let Err(error) = &mut result {
             self.retries.doubt(&mut error.failed);
         }
@@ -187,7 +194,7 @@ impl<'a> Call<'a> {
         let Some((mut map, database, policy)) = self.start(database, policy, only).await else {
             return self.core.topology.map().index;
         };
-        // The loop ends because each further round needs another drop of a field.
+        // The loop ends because each further round needs another drop of a field, or leaves covered rows out.
         loop {
             map = self.collect_all(map, database, policy).await;
             let again = self.settle_covered().await;
@@ -325,7 +332,7 @@ impl<'a> Call<'a> {
         all_tried
     }
 
-    /// Routes rows as soon as the nodes can be written to. The version becomes final before any row is sent, once a
+    /// Routes rows as soon as the nodes can be written to. The version is fixed before any row is sent, once a
     /// quorum of the owners has reported its highest version.
     async fn stamp_and_route(
         &mut self,
@@ -348,7 +355,7 @@ impl<'a> Call<'a> {
             let owners: Vec<_> = routed.shards.iter().map(|shard| shard.owners.clone()).collect();
             self.core.heard(&owners, self.halfway_deadline()).await;
         }
-        let version = self.turn.take().map_or(self.version, Turn::send);
+        let version = self.turn.as_deref().map_or(self.version, Turn::send);
         if version == self.version {
             return routed;
         }
@@ -358,7 +365,7 @@ impl<'a> Call<'a> {
     }
 
     fn take_version(&mut self) {
-        if let Some(turn) = &self.turn {
+        if let Some(turn) = self.turn.as_ref().filter(|_| !self.stamped) {
             self.version = turn.version();
         }
     }
@@ -446,6 +453,8 @@ impl<'a> Call<'a> {
                 let (from, to) = time_range(&bytes);
                 let part = Part {
                     batch: header.batch,
+                    version: self.version,
+                    is_ahead: self.core.versions.is_ahead(self.version),
                     shard: shard.shard,
                     epoch: shard.epoch,
                     meta_index: map.index,
@@ -457,9 +466,10 @@ impl<'a> Call<'a> {
                     renewed: false,
                     gate: Gate::default(),
                     coverage: Coverage::default(),
+                    reported: Reported::default(),
                     notes: self.notes.part(),
                 };
-                let result = part::start(self.core, part, self.goal, share);
+                let result = part::start(self.core, part, self.goal, share, self.turn.clone());
                 let (shard, dropped) = (shard.shard, self.drops.rows(self.batch, &selection));
                 self.outcomes.started.push(Started { shard, rows: selection, dropped, result });
             }

@@ -72,7 +72,7 @@ impl Coverage {
 
 impl Call<'_> {
     /// Records the parts that have reached the level with covered rows. Returns the rows that must be sent again,
-    /// because one of their fields has lost its id.
+    /// because one of their fields has lost its id, or because they need a new version.
     pub(super) async fn settle_covered(&mut self) -> Vec<RowId> {
         let mut again = Vec::new();
         for part in mem::take(&mut self.outcomes.covered) {
@@ -80,12 +80,15 @@ impl Call<'_> {
                 Some(covered) => self.named_rows(&part.rows, covered).await,
                 None => Some(Named::default()),
             };
-            let Some(Named { mut deleted, retired }) = named else {
+            let Some(Named { mut deleted, mut retired }) = named else {
                 self.outcomes.doubt(part);
                 continue;
             };
-            let Reached { mut receipt, dropped, .. } = part;
+            let Reached { mut receipt, rows, dropped, needs_version, .. } = part;
             deleted.extend(dropped.into_iter().filter(|row| !retired.contains(row)));
+            if needs_version {
+                retired.extend(row_ids(&rows).into_iter().filter(|row| !deleted.contains(row)));
+            }
             receipt.rows = receipt.rows.saturating_sub(deleted.len() + retired.len());
             let failed = (!deleted.is_empty()).then(|| FailedRows {
                 rows: deleted.into_iter().collect(),

@@ -12,6 +12,7 @@ use tokio::sync::oneshot;
 
 use super::{covered::Covered, part::PartResult, route::Selection, rows::row_ids};
 use crate::{
+    core::versions::Turn,
     error::{Certainty, FailedRows, RowId, WriteError},
     history::{Notes, Step},
     receipt::{Dropped, PartReceipt, Receipt},
@@ -32,6 +33,8 @@ pub(super) struct Reached {
     pub(super) rows: Selection,
     pub(super) dropped: Vec<RowId>,
     pub(super) covered: Option<Covered>,
+    /// Whether its other rows must be sent again, to get a new version.
+    pub(super) needs_version: bool,
 }
 
 /// Parts that no node has stored because their group has changed.
@@ -47,6 +50,8 @@ pub(super) struct Outcomes {
     /// Rows that failed without a part, or apart from the other rows of their part.
     pub(super) failed: Vec<FailedRows>,
     pub(super) dropped: Option<Dropped>,
+    /// The highest version with which a part has reached the level.
+    highest: Option<Version>,
     /// Says that the write needs very many new shard groups, which is then the likely cause of a timeout.
     pub(super) many_groups: Option<String>,
 }
@@ -62,7 +67,8 @@ impl Outcomes {
         let (mut moved, mut newest) = (Vec::new(), None);
         for Started { shard, rows, dropped, result } in std::mem::take(&mut self.started) {
             // A collector that vanished without an answer was stopped by `close`.
-            let Ok(PartResult { receipt, failure, covered }) = result.await else {
+            let Ok(PartResult { receipt, failure, covered, version, needs_version }) = result.await
+            else {
                 self.failed.push(FailedRows {
                     rows: row_ids(&rows),
                     shard: Some(shard),
@@ -73,8 +79,9 @@ impl Outcomes {
                 continue;
             };
             let Some(failure) = failure else {
+                self.highest = self.highest.max(Some(version));
                 if covered.is_some() || !dropped.is_empty() {
-                    self.covered.push(Reached { receipt, rows, dropped, covered });
+                    self.covered.push(Reached { receipt, rows, dropped, covered, needs_version });
                 } else {
                     self.parts.push((receipt, None));
                 }
@@ -115,14 +122,15 @@ impl Outcomes {
         self.parts.push((PartReceipt { reached: false, ..receipt }, Some(failed)));
     }
 
+    /// The result of a write that was first sent with `version`. With a `turn`, the live write ends here.
     pub(super) fn finish(
         self,
-        version: Version,
+        (version, turn): (Version, Option<&Turn>),
         meta_index: MetaIndex,
         level: Level,
         notes: &Notes,
     ) -> Result<Receipt, WriteError> {
-        let Self { parts: ended, mut failed, dropped, many_groups, .. } = self;
+        let Self { parts: ended, mut failed, dropped, highest, many_groups, .. } = self;
         let mut parts = Vec::with_capacity(ended.len());
         for (part, why) in ended {
             parts.push(part);
@@ -141,9 +149,11 @@ impl Outcomes {
         let history = notes.history();
         let receipt = Receipt { version, meta_index, level, parts, dropped, history };
         if failed.is_empty() {
-            Ok(receipt)
-        } else {
-            Err(WriteError { receipt: Box::new(receipt), failed })
+            return Ok(Receipt { version: highest.unwrap_or(version), ..receipt });
         }
+        let mut error = WriteError { receipt: Box::new(receipt), failed };
+        let raised = turn.and_then(|turn| turn.version_for_resend(&error));
+        error.receipt.version = raised.unwrap_or(version);
+        Err(error)
     }
 }

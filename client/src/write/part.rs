@@ -16,6 +16,7 @@
 //! - If a node may have the part and only the owners have changed, the same bytes go to the new owners
 //!   ([`crate::write::renew`]), and this attempt ends.
 
+mod acknowledge;
 mod rest;
 
 use std::{
@@ -27,7 +28,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     code::{Class, Code},
     consistency::{Copy, Level, Tracker, Verdict},
-    id::{BatchId, Epoch, MetaIndex, NodeId, ShardId},
+    id::{BatchId, Epoch, MetaIndex, NodeId, ShardId, Version},
 };
 use tokio::{
     sync::{mpsc, oneshot},
@@ -36,7 +37,11 @@ use tokio::{
 use tracing::{Instrument, Span, field::Empty};
 
 use crate::{
-    core::{Core, backlog::Seat},
+    core::{
+        Core,
+        backlog::Seat,
+        versions::{Reported, Turn},
+    },
     error::Certainty,
     history::{Notes, Step},
     pool::Pass,
@@ -54,6 +59,9 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct Part {
     pub(crate) batch: BatchId,
+    pub(crate) version: Version,
+    /// Whether the version is declared as ahead of the client's clock.
+    pub(crate) is_ahead: bool,
     pub(crate) shard: ShardId,
     pub(crate) epoch: Epoch,
     pub(crate) meta_index: MetaIndex,
@@ -63,14 +71,39 @@ pub(crate) struct Part {
     pub(crate) rows: usize,
     pub(crate) from: i64,
     pub(crate) to: i64,
-    /// Whether the part was already sent to earlier owners, which may have stored it.
+    /// Whether the part was already sent to earlier owners or with an earlier version, and may be stored.
     pub(crate) renewed: bool,
     /// Whether hints may still be placed.
     pub(crate) gate: Gate,
     /// The rows that a deletion covers, as far as nodes have answered.
     pub(crate) coverage: Coverage,
+    /// The versions of other writes, as far as nodes have answered.
+    pub(crate) reported: Reported,
     /// Records the part's steps if the caller asked for a history.
     pub(crate) notes: Notes,
+}
+
+impl Part {
+    /// The same part for another attempt, which no node has answered yet.
+    pub(super) fn again(&self) -> Self {
+        Self {
+            owners: self.owners.clone(),
+            bytes: self.bytes.clone(),
+            renewed: true,
+            gate: Gate::default(),
+            coverage: Coverage::default(),
+            reported: Reported::default(),
+            notes: self.notes.clone(),
+            ..*self
+        }
+    }
+}
+
+/// The write that waits for a part's result.
+struct Caller {
+    answer: oneshot::Sender<PartResult>,
+    /// Only a live write has a turn, and may take a new version.
+    turn: Option<Arc<Turn>>,
 }
 
 /// What the caller of the write asked for.
@@ -97,6 +130,9 @@ pub(crate) struct PartResult {
     pub(crate) receipt: PartReceipt,
     pub(crate) failure: Option<PartFailure>,
     pub(crate) covered: Option<Covered>,
+    pub(crate) version: Version,
+    /// Whether the rows that are not covered still need a new version, which they get when they are sent alone.
+    pub(crate) needs_version: bool,
 }
 
 /// Starts a part; the answer comes when the level is reached or lost, or at the deadline. The
@@ -106,19 +142,14 @@ pub(crate) fn start(
     part: Part,
     goal: Goal,
     share: Share,
+    turn: Option<Arc<Turn>>,
 ) -> oneshot::Receiver<PartResult> {
     let (answer, result) = oneshot::channel();
-    begin(core, part, goal, Arc::new(share), answer);
+    begin(core, part, goal, Arc::new(share), Caller { answer, turn });
     result
 }
 
-fn begin(
-    core: &Arc<Core>,
-    part: Part,
-    goal: Goal,
-    share: Arc<Share>,
-    answer: oneshot::Sender<PartResult>,
-) {
+fn begin(core: &Arc<Core>, part: Part, goal: Goal, share: Arc<Share>, caller: Caller) {
     let (shard, rows, bytes) = (part.shard, part.rows, part.bytes.len());
     part.notes.add(|| Step::Started { shard, rows, bytes });
     let task = Collector {
@@ -136,7 +167,7 @@ fn begin(
         unanimous: None,
         hopeless: BTreeSet::new(),
         failure: None,
-        answer: Some(answer),
+        caller: Some(caller),
         span: tracing::debug_span!("part", %shard, rows, bytes, outcome = Empty),
         part: Arc::new(part),
         goal,
@@ -177,7 +208,8 @@ struct Collector {
     outdated: bool,
     /// After a refusal that may be specific to one owner, the deadline for learning whether all owners refuse.
     unanimous: Option<Instant>,
-    answer: Option<oneshot::Sender<PartResult>>,
+    /// Taken when the caller is answered, or when another attempt takes over.
+    caller: Option<Caller>,
     span: Span,
     /// Held until the last copy has ended.
     share: Arc<Share>,
@@ -219,7 +251,7 @@ impl Collector {
             self.decide();
         }
         // Every copy has ended without a verdict: the level is out of reach.
-        if self.answer.is_some() {
+        if self.caller.is_some() {
             let certainty = self.certainty();
             self.reply(certainty);
         }
@@ -301,7 +333,7 @@ impl Collector {
 
     /// Waits for the next event. At the deadline, answers the caller with the current state and keeps waiting.
     async fn next(&mut self, events: &mut mpsc::Receiver<Event>) -> Option<Event> {
-        if self.answer.is_some() {
+        if self.caller.is_some() {
             let until = self.unanimous.unwrap_or(self.goal.deadline).min(self.goal.deadline);
             match timeout_at(until, events.recv()).await {
                 Ok(event) => return event,
@@ -427,15 +459,15 @@ impl Collector {
     /// Sends the part to the shard's new owners if it was refused because the owners have changed. The new attempt then
     /// answers the caller.
     fn renew(&mut self) -> bool {
-        if !self.outdated || self.answer.is_none() || Instant::now() >= self.goal.deadline {
+        if !self.outdated || self.caller.is_none() || Instant::now() >= self.goal.deadline {
             return false;
         }
         let Some(part) = renewed(&self.part, &self.core.topology.map()) else { return false };
-        let Some(answer) = self.answer.take() else { return false };
+        let Some(caller) = self.caller.take() else { return false };
         metrics::counter!("quorate_client_rerouted_total").increment(1);
         part.notes.add(|| Step::Rerouted { index: part.meta_index });
         self.part.gate.hand_over();
-        begin(&self.core, part, self.goal, Arc::clone(&self.share), answer);
+        begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
         true
     }
 
@@ -445,9 +477,19 @@ impl Collector {
         if !reached && certainty == Certainty::Indefinite && self.renew() {
             return;
         }
-        let Some(answer) = self.answer.take() else { return };
+        let Some(caller) = self.caller.take() else { return };
+        let (version, covered) = (self.part.version, self.part.coverage.take(&self.part.bytes));
+        let mut needs_version = false;
         if reached {
             self.seat.reached();
+            let wanted = self.final_version(&caller);
+            needs_version = wanted > version;
+            if needs_version
+                && covered.is_none()
+                && let Some(part) = self.with_version(wanted)
+            {
+                return self.send_with_version(part, caller);
+            }
         }
         let failure = (!reached).then(|| {
             let of_all = self.refusal.take().filter(|_| certainty == Certainty::Definite);
@@ -472,9 +514,7 @@ impl Collector {
                 .collect(),
             tracker: self.record.tracker((self.part.from, self.part.to)),
         };
-        let covered = self.part.coverage.take(&self.part.bytes);
-        // The caller may have dropped the write; the work goes on without it.
-        let _ = answer.send(PartResult { receipt, failure, covered });
+        self.answer(caller, PartResult { receipt, failure, covered, version, needs_version });
     }
 }
 

@@ -6,7 +6,7 @@
 
 use quorate_protocol::map::ClusterMap;
 
-use crate::write::{covered::Coverage, gate::Gate, part::Part};
+use crate::write::part::Part;
 
 /// Returns the part addressed to the shard's owners in this map, or `None` if the epoch is unchanged or the shard is
 /// gone.
@@ -15,33 +15,24 @@ pub(super) fn renewed(part: &Part, map: &ClusterMap) -> Option<Part> {
     if shard.epoch == part.epoch {
         return None;
     }
-    Some(Part {
-        batch: part.batch,
-        shard: part.shard,
-        epoch: shard.epoch,
-        meta_index: map.index,
-        owners: shard.owners.clone(),
-        bytes: part.bytes.clone(),
-        rows: part.rows,
-        from: part.from,
-        to: part.to,
-        renewed: true,
-        gate: Gate::default(),
-        coverage: Coverage::default(),
-        notes: part.notes.clone(),
-    })
+    let owners = shard.owners.clone();
+    Some(Part { epoch: shard.epoch, meta_index: map.index, owners, ..part.again() })
 }
 
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
     use quorate_protocol::{
-        id::{BatchId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
+        id::{BatchId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
         map::{Database, Group, Policy, Shard},
     };
 
     use super::*;
-    use crate::history::Notes;
+    use crate::{
+        core::versions::Reported,
+        history::Notes,
+        write::{covered::Coverage, gate::Gate},
+    };
 
     fn map(epoch: u32, owners: &[u64]) -> ClusterMap {
         let owners = owners.iter().copied().map(NodeId).collect();
@@ -72,6 +63,8 @@ mod tests {
     fn the_same_bytes_go_to_the_owners_of_the_next_epoch() {
         let part = Part {
             batch: BatchId(7),
+            version: Version(3),
+            is_ahead: false,
             shard: ShardId(4),
             epoch: Epoch(1),
             meta_index: MetaIndex(5),
@@ -83,6 +76,7 @@ mod tests {
             renewed: false,
             gate: Gate::default(),
             coverage: Coverage::default(),
+            reported: Reported::default(),
             notes: Notes::default(),
         };
         assert!(renewed(&part, &map(1, &[1, 2])).is_none());

@@ -13,13 +13,18 @@ use tracing::Instrument;
 
 use super::{Call, Full, outcomes::Outcomes, report::Report};
 use crate::{
-    config::WriteOptions, core::Core, error::WriteError, history::Notes, receipt::Receipt,
+    config::WriteOptions,
+    core::{Core, versions::Turn},
+    error::WriteError,
+    history::Notes,
+    receipt::Receipt,
 };
 
 /// A write that is on its way; see [`Client::send`](crate::Client::send). Dropping it does not stop the write.
 #[must_use = "only its outcome says whether the rows are stored"]
 pub struct Sent {
     version: Version,
+    turn: Option<Arc<Turn>>,
     meta_index: MetaIndex,
     level: Level,
     notes: Notes,
@@ -40,12 +45,12 @@ pub(crate) async fn send(
     let start = call.start(database, options.retention_policy.as_deref(), None);
     let started = start.instrument(report.span.clone()).await;
     let meta_index = started.map_or_else(|| core.topology.map(), |(map, ..)| map).index;
-    let Call { version, notes, outcomes, .. } = call;
-    Sent { version, meta_index, level, notes, outcomes, report }
+    let Call { version, turn, notes, outcomes, .. } = call;
+    Sent { version, turn, meta_index, level, notes, outcomes, report }
 }
 
 impl Sent {
-    /// The version of the rows. Rows that are produced and sent again should keep it; see [`WriteOptions::version`].
+    /// The version with which the rows were sent. Rows that are produced and sent again should keep it; see [`WriteOptions::version`].
     #[must_use]
     pub const fn version(&self) -> Version {
         self.version
@@ -62,7 +67,8 @@ impl Sent {
         for part in std::mem::take(&mut self.outcomes.covered) {
             self.outcomes.doubt(part);
         }
-        let result = self.outcomes.finish(self.version, self.meta_index, self.level, &self.notes);
+        let version = (self.version, self.turn.as_deref());
+        let result = self.outcomes.finish(version, self.meta_index, self.level, &self.notes);
         self.report.end(&result);
         result
     }

@@ -15,7 +15,7 @@ use crate::{
     admin::PolicyOptions,
     cluster,
     config::WriteOptions,
-    core::Core,
+    core::{Core, versions::Turn},
     error::{Error, WriteError},
     receipt::Receipt,
 };
@@ -33,16 +33,17 @@ impl Target {
         Self { core: Arc::clone(core), database, create, was_found: AtomicBool::new(false) }
     }
 
-    /// Writes a batch, or these rows of it.
+    /// Writes a batch, or these rows of it, with the version in `options`. A live write comes with its turn.
     pub(crate) async fn write(
         &self,
         batch: &Batch,
         only: Option<&Selection>,
         options: &WriteOptions,
+        turn: Option<&Arc<Turn>>,
     ) -> Result<Receipt, WriteError> {
         let mut call = Call::new(&self.core, &self.database, batch, only, options, Full::Wait);
         let create = self.create.as_ref().filter(|_| !self.was_found.load(Ordering::Relaxed));
-        call.create = create;
+        (call.create, call.turn, call.ends_turn) = (create, turn.cloned(), false);
         let result = call.reported(&self.database, only, options).await;
         if create.is_some() && self.core.topology.map().database_named(&self.database).is_some() {
             self.was_found.store(true, Ordering::Relaxed);

@@ -35,7 +35,7 @@ pub struct WriterConfig {
     /// but delay the results.
     pub max_rows: usize,
     /// Maximum number of batches in flight per shard. Default 4. A higher limit hides more network latency, and a lower
-    /// limit makes larger batches.
+    /// limit makes larger batches. A batch that a direct write of the same client cuts short does not count.
     pub in_flight: usize,
     /// Maximum memory, in bytes, of points that have no result yet. Default 64 MiB. When it is used up, a push waits
     /// for at most `options.timeout`.

@@ -1,6 +1,7 @@
 //! The queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
 //!
-//! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded. A lane
+//! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded, apart
+//! from those that another write has cut short. A lane
 //! with points and no batch in flight always sends, so no point waits for an event that may never come.
 //! [`super::Writer`] drives the lanes.
 
@@ -23,12 +24,14 @@ pub(super) struct Lane<B> {
     full: VecDeque<Filling<B>>,
     filling: Option<Filling<B>>,
     in_flight: usize,
+    /// The number of batches that may be in flight beyond the limit, because they were cut short.
+    extra: usize,
     last: u64,
 }
 
 impl<B> Default for Lane<B> {
     fn default() -> Self {
-        Self { full: VecDeque::new(), filling: None, in_flight: 0, last: 0 }
+        Self { full: VecDeque::new(), filling: None, in_flight: 0, extra: 0, last: 0 }
     }
 }
 
@@ -71,6 +74,17 @@ impl<B> Lane<B> {
         self.full.extend(self.filling.take());
     }
 
+    /// Like [`Self::freeze`], but with a slot of its own. Frequent cuts would otherwise fill the slots with tiny batches.
+    pub(super) fn cut(&mut self) {
+        self.extra += usize::from(self.filling.is_some());
+        self.freeze();
+    }
+
+    /// The batch that takes the next row, if it has begun.
+    pub(super) fn filling(&mut self) -> Option<&mut B> {
+        self.filling.as_mut().map(|filling| &mut filling.batch)
+    }
+
     /// All batches that have not been sent.
     pub(super) fn waiting(&mut self) -> impl Iterator<Item = &mut B> {
         self.full.iter_mut().chain(&mut self.filling).map(|filling| &mut filling.batch)
@@ -78,7 +92,7 @@ impl<B> Lane<B> {
 
     /// Returns the next batch that may be sent now. After each event, the caller repeats this until it returns `None`.
     pub(super) fn send(&mut self, max_in_flight: usize) -> Option<(u64, B)> {
-        if self.in_flight >= max_in_flight.max(1) {
+        if self.in_flight >= max_in_flight.max(1) + self.extra {
             return None;
         }
         let idle = self.in_flight == 0;
@@ -93,6 +107,7 @@ impl<B> Lane<B> {
     /// Records that a batch in flight has finished.
     pub(super) fn sent(&mut self) {
         self.in_flight = self.in_flight.saturating_sub(1);
+        self.extra = self.extra.saturating_sub(1);
     }
 
     /// Whether the batch with this number, or any batch if `number` is `None`, still takes rows.
@@ -151,6 +166,21 @@ mod tests {
         assert_eq!(lane.send(3), Some((1, vec![0, 1])));
         assert_eq!(lane.send(3), Some((2, vec![2])));
         assert_eq!(lane.send(3), None, "it may still wait for others");
+    }
+
+    #[test]
+    fn a_batch_that_is_cut_short_takes_no_slot_from_the_others() {
+        let mut lane = Lane::default();
+        push(&mut lane, 1, 10);
+        assert_eq!(lane.send(1), Some((1, vec![1])));
+        push(&mut lane, 2, 10);
+        lane.cut();
+        push(&mut lane, 3, 1);
+        assert_eq!(lane.send(1), Some((2, vec![2])));
+        lane.sent();
+        assert_eq!(lane.send(1), None, "the limit holds again");
+        lane.sent();
+        assert_eq!(lane.send(1), Some((3, vec![3])));
     }
 
     #[test]

@@ -48,7 +48,7 @@ pub(super) async fn open(opening: Opening) {
     }
     let jobs = {
         let mut state = shared.lock();
-        state.open(|| core.next_version());
+        state.opened = Opened::Yes;
         state.send_ready(shared)
     };
     shared.start(jobs);

@@ -17,6 +17,7 @@ use super::{PushError, Pushed, Shared, key::Key, stats::Counters};
 use crate::{
     backoff::Backoff,
     config::WriteOptions,
+    core::versions::Turn,
     error::{Certainty, FailedRows, RowId, WriteError},
     receipt::Receipt,
     write::{interrupted, route::Selection, selection},
@@ -29,8 +30,8 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Points {
     pub(super) batch: Batch,
     pub(super) pushes: Vec<Push>,
-    /// The version of all points, in every attempt.
-    pub(super) version: Version,
+    /// The batch's place among the client's writes, which decides the version of its points.
+    pub(super) turn: Turn,
     /// When the first point was pushed.
     pub(super) begun: Instant,
 }
@@ -47,8 +48,8 @@ pub(super) struct Push {
 }
 
 impl Points {
-    pub(super) const fn new(batch: Batch, version: Version, begun: Instant) -> Self {
-        Self { batch, pushes: Vec::new(), version, begun }
+    pub(super) const fn new(batch: Batch, turn: Turn, begun: Instant) -> Self {
+        Self { batch, pushes: Vec::new(), turn, begun }
     }
 }
 
@@ -56,7 +57,7 @@ impl Points {
 /// task has panicked. No waiting batch could be sent then, so the writer gives up all points.
 pub(super) struct Slot {
     pub(super) shared: Arc<Shared>,
-    key: Key,
+    pub(super) key: Key,
     number: u64,
     /// Points of the batch that have no outcome.
     pub(super) waiting: usize,
@@ -91,7 +92,8 @@ pub(super) async fn send(mut slot: Slot, points: Points) {
 }
 
 async fn write(slot: &mut Slot, points: Points) {
-    let Points { batch, mut pushes, version, begun } = points;
+    let Points { batch, mut pushes, turn, begun } = points;
+    let (version, turn) = (turn.send(), Arc::new(turn));
     let shared = Arc::clone(&slot.shared);
     let (core, config) = (&shared.core, &shared.config);
     let until = || {
@@ -107,13 +109,15 @@ async fn write(slot: &mut Slot, points: Points) {
     for attempts in 1.. {
         let left = until().saturating_duration_since(Instant::now());
         let options = attempt_options(&shared, version, left);
-        let result = attempt(&shared, &batch, only.as_ref(), &options).await;
+        let result = attempt(&shared, &batch, only.as_ref(), &options, &turn).await;
         let next = Instant::now() + backoff.failed(&*core.env.entropy);
-        let failed = resolve(&shared, pushes, &result, version);
+        let mut failed = resolve(&shared, pushes, &result, version);
         if failed.is_empty() {
             return;
         }
         if attempts >= config.attempts || next >= until() || core.cancel.is_cancelled() {
+            let version = version_for_resend(&turn, &result, version);
+            failed.iter_mut().for_each(|(_, error)| error.version = Some(version));
             return fail(&shared, failed);
         }
         slot.waiting = failed.len();
@@ -135,13 +139,24 @@ pub(super) async fn attempt(
     batch: &Batch,
     only: Option<&Selection>,
     options: &WriteOptions,
+    turn: &Arc<Turn>,
 ) -> Result<Receipt, WriteError> {
     let core = &shared.core;
     // Nothing is sent if the client is closed already.
     let certainty =
         if core.cancel.is_cancelled() { Certainty::Definite } else { Certainty::Indefinite };
-    let result = core.cancel.run_until_cancelled(shared.target.write(batch, only, options)).await;
+    let write = shared.target.write(batch, only, options, Some(turn));
+    let result = core.cancel.run_until_cancelled(write).await;
     result.unwrap_or_else(|| Err(interrupted(batch, only, options, certainty)))
+}
+
+/// Ends the live write of a batch that was sent with `version`, and returns the version of its failed points.
+pub(super) fn version_for_resend(
+    turn: &Turn,
+    result: &Result<Receipt, WriteError>,
+    version: Version,
+) -> Version {
+    result.as_ref().err().and_then(|error| turn.version_for_resend(error)).unwrap_or(version)
 }
 
 /// The options for one attempt, when the time `left` remains for all attempts.
@@ -188,7 +203,7 @@ pub(super) fn resolve(
             }
             None => {
                 written += 1;
-                Pushed::Written(version)
+                Pushed::Written(receipt.version)
             }
         };
         // The caller may have dropped its `Pending`.

@@ -17,7 +17,7 @@ use tokio::{
 
 use super::{
     PushError, Pushed, Shared,
-    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve},
+    send::{Points, Push, Slot, attempt, attempt_options, fail, resolve, version_for_resend},
     stats::Counters,
 };
 use crate::{
@@ -50,14 +50,15 @@ impl Stall {
 
 /// Writes these points, and spools those that do not reach their level in time.
 pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
-    let Points { batch, mut pushes, version, begun } = points;
+    let Points { batch, mut pushes, turn, begun } = points;
+    let (version, turn) = (turn.send(), Arc::new(turn));
     let shared = Arc::clone(&slot.shared);
     let options = attempt_options(&shared, version, shared.config.options.timeout);
     let policy = options.retention_policy.as_deref();
     Counters::add(&shared.counters.batches, "quorate_client_writer_batches_total", 1);
     let (core, stall) = (&shared.core, &shared.stall);
     let attempt = async {
-        let result = attempt(&shared, &batch, None, &options).await;
+        let result = attempt(&shared, &batch, None, &options, &turn).await;
         if result.is_ok() {
             stall.set(false);
         }
@@ -74,6 +75,8 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
         Some(result) => result,
         None => {
             stall.set(true);
+            // The attempt in flight and the spool must give the points the same version.
+            let version = turn.hand_over(slot.key.shard());
             let (written, in_flight) = oneshot::channel();
             let entry = Entry::new(&batch, &rows_of(&batch, pushes.iter()), version, policy);
             let kept = store.keep(entry, Some(in_flight)).await;
@@ -103,6 +106,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
     let failed = resolve(&shared, pushes, &result, version);
     slot.waiting = failed.len();
     if !failed.is_empty() {
+        let version = version_for_resend(&turn, &result, version);
         let rows = rows_of(&batch, failed.iter().map(|(push, _)| push));
         match store.keep(Entry::new(&batch, &rows, version, policy), None).await {
             Ok(()) => {
@@ -115,7 +119,7 @@ pub(super) async fn send(mut slot: Slot, points: Points, store: Arc<Store>) {
                     let certainty =
                         if is_doubtful { Certainty::Indefinite } else { error.certainty };
                     let (code, detail) = (why.code(), detail.into());
-                    (push, PushError { code, certainty, detail, ..error })
+                    (push, PushError { code, certainty, detail, version: Some(version) })
                 };
                 fail(&shared, failed.into_iter().map(both).collect());
             }

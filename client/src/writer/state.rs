@@ -3,15 +3,15 @@
 //! Invariant: of two points with the same series and time, the point that is added later gets the higher version, even
 //! in another lane.
 //!
-//! A batch gets its version when it starts. Points of one series and time share a lane while the policy is unchanged
+//! A batch has the version of its last point. Points of one series and time share a lane while the policy is unchanged
 //! and either all or none of them need a change of metadata. When that condition changes, the open batches are closed.
-//! No batch is sent before the nodes have reported their highest versions; the waiting batches then get new versions,
+//! No batch is sent before the nodes have reported their highest versions; the waiting batches then rise above them,
 //! in the same order. The writer's lock protects this state.
 
 use std::{collections::HashMap, sync::Arc};
 
 use quorate_protocol::{
-    id::{ShardId, Version},
+    id::ShardId,
     map::{ClusterMap, Policy},
     point::Point,
 };
@@ -71,15 +71,6 @@ impl Lanes {
         self.lanes.keys().filter_map(|key| key.shard()).collect()
     }
 
-    /// Opens the writer, and gives each waiting batch a new version, in the order of their old versions.
-    pub(super) fn open(&mut self, mut next: impl FnMut() -> Version) {
-        let mut waiting: Vec<&mut Points> =
-            self.lanes.values_mut().flat_map(Lane::waiting).collect();
-        waiting.sort_by_key(|points| points.version);
-        waiting.into_iter().for_each(|points| points.version = next());
-        self.opened = Opened::Yes;
-    }
-
     /// The key of a point by this map.
     pub(super) fn key(
         &mut self,
@@ -110,6 +101,15 @@ impl Lanes {
         key: Key,
         new: impl FnOnce() -> Points,
     ) -> (&mut Points, Option<u64>) {
+        if let Some(lane) = self.lanes.get_mut(&key)
+            && let Some(points) = lane.filling()
+        {
+            if points.turn.takes_more() {
+                points.turn.refresh();
+            } else {
+                lane.cut();
+            }
+        }
         let begins = self.lanes.get(&key).is_none_or(|lane| !lane.is_filling(None));
         if begins {
             let others = self.lanes.iter_mut().filter(|(of, _)| of.is_known() != key.is_known());
@@ -205,15 +205,19 @@ impl Lanes {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use quorate_protocol::{
         batch::Batch,
-        id::{DatabaseId, Epoch, FieldId, GroupId, NodeId, PolicyId, ShardId, Version},
+        id::{DatabaseId, Epoch, FieldId, GroupId, NodeId, PolicyId, ShardId},
         map::{Database, Field, Group, Measurement, Shard},
         schema::FieldType,
     };
+    use quorate_transport::env::Clock;
     use tokio::time::Instant;
 
     use super::*;
+    use crate::core::versions::Versions;
 
     const HOUR: i64 = 3_600_000_000_000;
 
@@ -252,14 +256,27 @@ mod tests {
         Point::builder("m").field(field, 1.0).at(time).unwrap()
     }
 
+    fn versions() -> Arc<Versions> {
+        struct Stopped;
+        impl Clock for Stopped {
+            fn wall_ns(&self) -> u64 {
+                1_000
+            }
+        }
+        Arc::new(Versions::new(Arc::new(Stopped), Duration::from_secs(60)))
+    }
+
     /// Adds a point as the writer does, and returns its key and version.
-    fn add(state: &mut Lanes, map: &ClusterMap, point: &Point, clock: &mut u64) -> (Key, u64) {
+    fn add(
+        state: &mut Lanes,
+        map: &ClusterMap,
+        point: &Point,
+        clock: &Arc<Versions>,
+    ) -> (Key, u64) {
         let key = state.key(map, "db", None, point, 0);
-        let version = Version(*clock);
-        *clock += 1;
-        let new = || Points::new(Batch::new(), version, Instant::now());
+        let new = || Points::new(Batch::new(), clock.begin_batch(), Instant::now());
         let (points, _) = state.fill(key, new);
-        (key, points.version.0)
+        (key, points.turn.version().0)
     }
 
     #[test]
@@ -277,30 +294,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn batches_that_have_begun_are_stamped_anew_in_their_order_before_the_first_leaves() {
-        let (mut state, mut clock) = (Lanes::default(), 5);
-        let known = map(&[(7, 0), (8, HOUR)], &["a"]);
-        let places = [point("a", 5), point("b", 5), point("a", HOUR + 5), point("a", 6)];
-        let keys = places.map(|point| add(&mut state, &known, &point, &mut clock).0);
-        assert!(state.must_open() && !state.must_open(), "one sees to it");
-        assert_eq!(state.shards().len(), 3);
-        let mut later = 100;
-        state.open(|| {
-            later += 1;
-            Version(later)
-        });
-        assert!(!state.must_open());
-        let versions = keys.map(|key| {
-            let lane = state.lanes.get_mut(&key).unwrap();
-            lane.waiting().map(|points| points.version.0).collect::<Vec<_>>()
-        });
-        // The first lane took no more points once the second had begun.
-        assert_eq!(versions, [vec![101, 104], vec![102], vec![103], vec![101, 104]]);
+    async fn a_write_between_two_points_has_a_version_between_theirs() {
+        let (mut state, clock, known) = (Lanes::default(), versions(), map(&[(7, 0)], &["a"]));
+        let (key, first) = add(&mut state, &known, &point("a", 5), &clock);
+        let between = clock.begin().version().0;
+        let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
+        let (_, sent) = state.lanes.get_mut(&key).unwrap().send(1).unwrap();
+        assert_eq!(sent.turn.version().0, first);
+        assert!(first < between && between < second, "{first} {between} {second}");
     }
 
     #[tokio::test]
     async fn later_points_of_a_place_have_later_versions_in_whatever_lane() {
-        let (mut state, mut clock) = (Lanes::default(), 1);
+        let (mut state, clock) = (Lanes::default(), versions());
         let known = map(&[(7, 0)], &["a"]);
         let more = map(&[(7, 0)], &["a", "b"]);
         let both = Point::builder("m").field("a", 1.0).field("b", 1.0).at(5).unwrap();
@@ -309,16 +315,16 @@ mod tests {
         let steps = steps.into_iter().chain([(&more, both.clone()), (&more, point("a", 5))]);
         let mut last = 0;
         for (at, (map, point)) in steps.enumerate() {
-            let (key, version) = add(&mut state, map, &point, &mut clock);
+            let (key, version) = add(&mut state, map, &point, &clock);
             let same_batch = at == 4;
             assert!(version > last || same_batch && version == last, "{at}: {key:?} {version}");
             last = version;
         }
         // The same holds when a new policy maps the point to another shard.
         let moved = map(&[(8, 0)], &["a"]);
-        let before = add(&mut state, &more, &point("a", 5), &mut clock).1;
-        let after = add(&mut state, &moved, &point("a", 5), &mut clock).1;
-        let back = add(&mut state, &more, &point("a", 5), &mut clock).1;
+        let before = add(&mut state, &more, &point("a", 5), &clock).1;
+        let after = add(&mut state, &moved, &point("a", 5), &clock).1;
+        let back = add(&mut state, &more, &point("a", 5), &clock).1;
         assert!(before < after && after < back, "{before} {after} {back}");
     }
 }

@@ -93,7 +93,10 @@ impl Replicas {
         self.accepted
             .accept(part.shard, header.max_time, || self.own(&self.cx.routing.current(), header))?;
         // The version is raised before the record can be folded and released, because it must outlive the record.
-        self.saw_version(part.version);
+        match origin {
+            Origin::Live { .. } => self.saw_version(part.version),
+            Origin::Hint => self.saw_passed_on(part.version),
+        }
         let appended = match origin {
             Origin::Live { .. } => self.journal.append(part.shard, bytes).await,
             // The holder deletes the hint after the answer, so it is always synced.

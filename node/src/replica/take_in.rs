@@ -103,7 +103,7 @@ impl Replicas {
         self.outwait(shard, highest).await?;
         self.accepted.accept(shard, times.1, look).map_err(refused)?;
         // The version is raised before the rows become visible.
-        self.saw_version(highest);
+        self.saw_passed_on(highest);
         let (repairing, must_save) = self.ledger.repairing(shard, times, highest);
         if must_save {
             self.save_ledger().await;

@@ -1,7 +1,7 @@
 //! Answers `Delete`: chooses the version, records the deletion, and waits until enough owners know it. Also lists the
 //! records.
 //!
-//! Invariants: the version is at least that of every write that was acknowledged before the request came. The answer
+//! Invariants: the version is at least that of every write that a quorum acknowledged before the request came. The answer
 //! comes only when every quorum of every affected shard includes an owner that knows the deletion. That owner refuses
 //! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletion_rules.rs`
 //! checks these rules exhaustively.
@@ -22,7 +22,6 @@ use quorate_protocol::{
         Delete, Deleted, DeletionList, DropList, Failure, ListDeletions, ListDrops, ReadVersion,
     },
 };
-use quorate_transport::pool::PeerState;
 use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -65,7 +64,7 @@ impl Core {
         Ok(Deleted { id: deletion.id, version: deletion.version, index: map.index })
     }
 
-    /// The lowest version that covers all writes so far. Fails if the deletion could not be completed now.
+    /// The lowest version that covers what the members report. Fails if the deletion could not be completed now.
     async fn choose_version(
         &self,
         map: &ClusterMap,
@@ -78,12 +77,12 @@ impl Core {
         let deadline = deadline.min(Instant::now() + ANSWER);
         let members: Vec<NodeId> = map.active_nodes().map(|node| node.id).collect();
         let answers = join_all(members.iter().map(|node| self.highest_of(*node, deadline))).await;
-        let heard = members.iter().zip(&answers).filter(|(_, answer)| answer.is_ok());
+        let heard = members.iter().zip(&answers).filter(|(_, answer)| answer.is_some());
         if let Some(why) = shortfall(map, request, &heard.map(|(node, _)| *node).collect()) {
             let detail = format!("nothing was deleted, because {why}; see 'quorate status'");
             return Err(self.cx.failure(Code::Unavailable, detail));
         }
-        Ok(answers.into_iter().map(|(Ok(version) | Err(version))| version).fold(now, Version::max))
+        Ok(answers.into_iter().flatten().fold(now, Version::max))
     }
 
     /// Refuses a request while a member that is up runs a version that does not know it.
@@ -98,23 +97,14 @@ impl Core {
         Err(self.cx.meta_failure(&MetaError::Earlier { nodes }))
     }
 
-    /// The highest version that a member has accepted. If it is silent, the error is the highest version that it can
-    /// have accepted while it was in touch.
-    async fn highest_of(&self, node: NodeId, deadline: Instant) -> Result<Version, Version> {
+    /// The highest version that a member has accepted, or `None` if it is silent.
+    async fn highest_of(&self, node: NodeId, deadline: Instant) -> Option<Version> {
         if node == self.cx.node {
-            return Ok(self.replicas.highest_version());
+            return Some(self.replicas.highest_version());
         }
-        let mut in_touch = Instant::now();
-        if let Some(connection) = self.cx.connection(node)
-            && let Ok((read, _)) = connection.request(&ReadVersion {}, Bytes::new(), deadline).await
-        {
-            return Ok(read.highest);
-        }
-        if let Some(PeerState::Down { since, .. }) = self.cx.pool.peer(node).map(|it| it.state()) {
-            in_touch = in_touch.min(since);
-        }
-        let silence = u64::try_from(in_touch.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        Err(Version(self.cx.highest_credible().0.saturating_sub(silence)))
+        let connection = self.cx.connection(node)?;
+        let (read, _) = connection.request(&ReadVersion {}, Bytes::new(), deadline).await.ok()?;
+        Some(read.highest)
     }
 
     /// Waits until enough owners have this map, and have ended the writes that they judged by an older one.

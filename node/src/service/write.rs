@@ -6,20 +6,22 @@
 //! its epoch, or before a fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
 //! never acknowledged, and the other values of its write are stored.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
     batch::EncodedBatch,
     code::Code,
-    id::{NodeId, Sequence},
+    id::{NodeId, Sequence, ShardId, Version},
     message::{
         Answer, Delete, Deliver, Delivered, Failure, HintAnswer, HintFate, HintFated, Mark, Marked,
-        Write, Written,
+        OrderedWritten, Write, Written,
     },
 };
+use quorate_transport::pool::PeerState;
+use tokio::time::{Instant, timeout_at};
 
-use super::Core;
+use super::{Core, finish};
 use crate::{
     marks::{self, MarkReason},
     replica::{
@@ -27,10 +29,14 @@ use crate::{
         store::{Origin, Refusal, absent, fits},
     },
     routing::Snapshot,
+    session::Peer,
 };
 
 /// The most records in one [`Deliver`].
 const MAX_DELIVER: usize = 1024;
+
+/// How long a write to the successor of a lost disk waits for its first connections to the other owners.
+const FIRST_DIAL: Duration = Duration::from_millis(250);
 
 const COPIES: &str = "quorate_write_copies_total";
 const HINTS: &str = "quorate_write_hints_total";
@@ -52,13 +58,30 @@ fn answer(metric: &'static str, result: Result<Sequence, Refusal>) -> Answer {
 }
 
 impl Core {
-    /// Stores a client's batch, and names its covered rows. `minor` is the client's.
-    pub(crate) async fn write(
-        &self,
+    /// Stores a client's batch, and names its covered rows. `is_ahead` is what the client says about the version, if its
+    /// minor version can. The work goes on if the client goes away.
+    pub(crate) async fn live_write(
+        self: &Arc<Self>,
+        peer: &Peer,
         request: Write,
+        is_ahead: Option<bool>,
         payload: Bytes,
-        minor: u16,
-    ) -> Result<(Written, Bytes), Failure> {
+    ) -> Result<(OrderedWritten, Bytes), Failure> {
+        if let Some(why) = self.membership.superseded().or_else(|| self.membership.replaced()) {
+            return Err(self.cx.failure(Code::Unavailable, why));
+        }
+        let (core, sender) = (Arc::clone(self), (peer.session, peer.minor));
+        let write = async move { core.write(sender, request, is_ahead, payload).await };
+        finish(self, self.cx.tasks.spawn(write)).await.map(|(answer, _)| answer)
+    }
+
+    async fn write(
+        &self,
+        (session, minor): (u64, u16),
+        request: Write,
+        is_ahead: Option<bool>,
+        payload: Bytes,
+    ) -> Result<(OrderedWritten, Bytes), Failure> {
         // The write counts before it reads any map. It checks the epoch only once, so a fence of a later epoch must
         // wait for it.
         let _under_way = self.replicas.fences.enter();
@@ -75,6 +98,12 @@ impl Core {
         let index = request.meta_index.max(self.membership.forgotten_index());
         let snapshot = self.cx.snapshot_for(index).await;
         let snapshot = snapshot.map_err(|code| self.cx.failure(code, ""))?;
+        self.learn_versions_of_owners(&snapshot, request.shard).await;
+        let (version, ahead) =
+            (batch.header().part.version, self.replicas.ahead.for_session(session));
+        if self.is_ahead(version, is_ahead) {
+            self.replicas.saw_ahead(version, Some(session));
+        }
         let checked = self.replicas.checks.check_part(&snapshot, batch).await;
         let Checked { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
@@ -87,13 +116,40 @@ impl Core {
             }
         };
         if minor >= Delete::MINOR || covered.is_empty() {
-            return Ok((written, covered.into_payload()));
+            return Ok((OrderedWritten { written, ahead }, covered.into_payload()));
         }
         // An earlier client can only fail the whole part. It would retry a code that it does not know.
         if let Some(copy) = &mut written.copy {
             copy.error.get_or_insert(Code::Invalid);
         }
-        Ok((written, Bytes::new()))
+        Ok((OrderedWritten { written, ahead }, Bytes::new()))
+    }
+
+    /// Whether later writes must be told of the version of a live write. A client cannot know that its own clock is
+    /// wrong, and an earlier client declares nothing, so the cluster's clock judges too.
+    fn is_ahead(&self, version: Version, declared: Option<bool>) -> bool {
+        let lead = Duration::from_nanos(version.0.saturating_sub(self.cx.clocks.now()));
+        match declared {
+            Some(is_ahead) => is_ahead || lead > self.cx.config.clock_tolerance(),
+            None => !lead.is_zero(),
+        }
+    }
+
+    /// The successor of a lost disk counts for writes before it has the shard. It and an owner that missed a write would
+    /// be a quorum that knows nothing of that write's version, so it reports the other owners' versions too.
+    async fn learn_versions_of_owners(&self, snapshot: &Snapshot, shard: ShardId) {
+        let is_lacking = snapshot.map.is_lacking(shard, self.cx.node);
+        let Some(place) = is_lacking.then(|| snapshot.shard(shard)).flatten() else { return };
+        let deadline = Instant::now() + FIRST_DIAL;
+        for peer in place.owners.iter().filter_map(|owner| self.cx.pool.peer(*owner)) {
+            let mut state = peer.watch();
+            let dialled = state.wait_for(|state| !matches!(state, PeerState::Connecting));
+            // An owner that stays silent is a second fault, and must not stop the writes.
+            let _ = timeout_at(deadline, dialled).await;
+            if let Some(connection) = peer.connection() {
+                self.replicas.saw_ahead(connection.welcome().highest_version, None);
+            }
+        }
     }
 
     /// Stores this node's copy and the hints for other owners, at the same time.

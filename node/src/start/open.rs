@@ -31,7 +31,8 @@ use crate::{
     meta::{Meta, raft::Lanes},
     repair::Repairs,
     replica::{
-        Replicas, accepted::Accepted, check::Checks, fence::Fences, intake::Intake, pace::Pace,
+        Replicas, accepted::Accepted, ahead::VersionsAhead, check::Checks, fence::Fences,
+        intake::Intake, pace::Pace,
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
@@ -187,6 +188,7 @@ pub(super) async fn open(
         fences: Fences::default(),
         executor,
         highest_version: AtomicU64::new(highest_version.0),
+        ahead: VersionsAhead::new(highest_version),
     };
     Ok(Arc::new(assemble(Arc::new(replicas), Arc::new(membership), handoff, marks)))
 }

@@ -10,8 +10,12 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use self::measurement::{Budget, Extent};
-use super::{BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader};
-use crate::{point::key, rows::Rows};
+use super::{BatchHeader, Column, DecodeError, HEADER_LEN, codec::Reader, header::CHECKED_FROM};
+use crate::{
+    id::{BatchId, Version},
+    point::key,
+    rows::Rows,
+};
 
 mod check;
 mod keys;
@@ -71,6 +75,17 @@ impl EncodedBatch {
     #[must_use]
     pub const fn bytes(&self) -> &Bytes {
         &self.bytes
+    }
+
+    /// The bytes of a part with the same rows, but another id and version.
+    #[must_use]
+    pub fn with_version(&self, batch: BatchId, version: Version) -> Bytes {
+        let (mut header, mut bytes) = (self.header, self.bytes.to_vec());
+        (header.part.batch, header.part.version) = (batch, version);
+        bytes[..HEADER_LEN].copy_from_slice(&header.to_bytes());
+        let checksum = crc32fast::hash(&bytes[CHECKED_FROM..]);
+        bytes[4..CHECKED_FROM].copy_from_slice(&checksum.to_le_bytes());
+        bytes.into()
     }
 
     /// The names of its measurements as they stand in keys. Nothing else of them is read.
@@ -234,7 +249,7 @@ impl DecodedBatch {
 impl DecodedMeasurement {
     /// The rows of one of this measurement's series, all of one version.
     #[must_use]
-    pub fn rows(&self, series: &DecodedSeries, version: crate::id::Version) -> Rows {
+    pub fn rows(&self, series: &DecodedSeries, version: Version) -> Rows {
         let range = series.rows.start as usize..series.rows.end as usize;
         Rows {
             times: self.times[range.clone()].to_vec(),

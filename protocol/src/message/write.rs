@@ -4,8 +4,10 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::Request;
 use crate::{
     code::Code,
+    frame::Message,
     id::{Epoch, MetaIndex, NodeId, Sequence, ShardId, Version},
 };
 
@@ -62,6 +64,41 @@ pub struct Written {
     pub meta_index: MetaIndex,
     /// The copy is written and not yet synced, as the node's operator chose.
     pub buffered: bool,
+}
+
+/// A [`Write`] with the field that minor 4 appends to it. It has the same op.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderedWrite {
+    /// The fields of earlier minor versions.
+    pub write: Write,
+    /// Whether the batch's version is ahead of the sender's clock, so that later writes must be told of it.
+    pub is_ahead: bool,
+}
+
+/// The answer to [`OrderedWrite`]: a [`Written`] with one more field.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OrderedWritten {
+    /// The fields of earlier minor versions.
+    pub written: Written,
+    /// The highest version that the node knows to have been ahead, apart from the writes of this connection.
+    pub ahead: Version,
+}
+
+impl OrderedWrite {
+    /// The minor version that the appended fields came with.
+    pub const MINOR: u16 = 4;
+}
+
+impl Message for OrderedWrite {
+    const OP: u16 = Write::OP;
+}
+
+impl Message for OrderedWritten {
+    const OP: u16 = Written::OP;
+}
+
+impl Request for OrderedWrite {
+    type Reply = OrderedWritten;
 }
 
 /// One record of a [`Deliver`].

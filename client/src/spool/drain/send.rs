@@ -102,7 +102,7 @@ impl Sender {
             retention_policy: entry.policy.clone(),
             ..self.options.clone()
         };
-        self.target.write(batch, only, &options).await
+        self.target.write(batch, only, &options, None).await
     }
 
     /// Completes when the writer is closing and no node was ever reached. No write can be in flight then.

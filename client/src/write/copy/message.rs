@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId},
-    message::{HintAnswer, Mark, Write, Written},
+    message::{HintAnswer, Mark, OrderedWrite, Write, Written},
 };
 use tokio::time::Instant;
 
@@ -135,8 +135,16 @@ pub(super) async fn write(
         any: goal.level == quorate_protocol::consistency::Level::Any,
         hint_for: carry.iter().map(|carry| carry.target).collect(),
     };
-    let reply = connection.request(&request, part.bytes.clone(), goal.deadline).await;
-    let (written, covered) = reply.map_err(|error| {
+    let (bytes, deadline) = (part.bytes.clone(), goal.deadline);
+    let reply = if connection.welcome().minor >= OrderedWrite::MINOR {
+        let request = OrderedWrite { write: request, is_ahead: part.is_ahead };
+        let reply = connection.request(&request, bytes, deadline).await;
+        reply.map(|(answer, covered)| (answer.written, Some(answer.ahead), covered))
+    } else {
+        let reply = connection.request(&request, bytes, deadline).await;
+        reply.map(|(written, covered)| (written, None, covered))
+    };
+    let (written, ahead, covered) = reply.map_err(|error| {
         if let (RequestError::Protocol(_), Some(peer)) = (&error, &peer) {
             // An unreadable answer means that this connection can no longer be trusted.
             peer.evict(&connection);
@@ -151,6 +159,7 @@ pub(super) async fn write(
         refusal
     })?;
     core.observe(written.highest_version, written.meta_index);
+    part.reported.add(written.highest_version, ahead);
     part.coverage.add(&covered, written.meta_index);
     for HintAnswer { target, answer } in &written.hints {
         let Some(at) = carry.iter().position(|carry| carry.target == *target) else { continue };

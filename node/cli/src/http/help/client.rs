@@ -84,6 +84,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Waits for new fields or shard groups, by result, or because another write had asked for them.",
     ),
     (
+        "quorate_client_new_versions_total",
+        Counter,
+        "Parts that were sent a second time with a new version, because versions were ahead of this client's clock.",
+    ),
+    (
         "quorate_client_peers",
         Gauge,
         "Nodes that this process keeps connections to, by state: connecting, up, trial, down.",

@@ -1,0 +1,271 @@
+//! The order of one client's live writes, and the versions that they have or would get. It has no clock and no tasks.
+//!
+//! Invariants: the versions of open writes ascend with their turns, and only ever rise. Once a write has its final version
+//! in a shard, neither that write nor an earlier one is raised there. A write thus takes at most one new version in each
+//! shard, and never passes a later one.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    hlc::HybridClock,
+    id::{ShardId, Version},
+};
+
+/// A client that has neither given nor adopted a version for this many ns is idle.
+const IDLE: u64 = 1_000_000_000;
+/// A batch whose version is at most this many ns old need not be refreshed. No other write can have begun and been
+/// acknowledged in that time.
+const FRESH: u64 = 10_000;
+
+/// A write whose caller has no result yet.
+struct Open {
+    version: Version,
+    /// The lower versions that it keeps in some shards, ascending. `None` stands for all shards.
+    pins: Vec<(Option<ShardId>, Version)>,
+    was_idle: bool,
+}
+
+impl Open {
+    /// Its version in a shard. Without a shard, the lowest of its versions.
+    fn version_in(&self, shard: Option<ShardId>) -> Version {
+        let applies = |of: Option<ShardId>| of.is_none() || shard.is_none() || of == shard;
+        self.pins.iter().find(|(of, _)| applies(*of)).map_or(self.version, |(_, version)| *version)
+    }
+}
+
+pub(super) struct Order {
+    clock: HybridClock,
+    /// The highest version that was adopted from elsewhere.
+    adopted: Version,
+    open: BTreeMap<u64, Open>,
+    turns: u64,
+    /// The first turn after the last write that has been sent.
+    first_unsent: u64,
+    /// The first turn after the last write that was no writer's batch.
+    after_direct: u64,
+    /// The last turn that has its final version in each shard, while it or an earlier turn is open.
+    finished: BTreeMap<Option<ShardId>, u64>,
+}
+
+impl Order {
+    /// Versions from elsewhere count if they are at most `skew` ns ahead.
+    pub(super) const fn new(skew: u64) -> Self {
+        Self {
+            clock: HybridClock::new(skew),
+            adopted: Version(0),
+            open: BTreeMap::new(),
+            turns: 0,
+            first_unsent: 0,
+            after_direct: 0,
+            finished: BTreeMap::new(),
+        }
+    }
+
+    /// Opens a write, and returns its turn.
+    pub(super) fn begin(&mut self, wall: u64, is_batch: bool) -> u64 {
+        let was_idle = wall.saturating_sub(self.clock.last().0) > IDLE;
+        let turn = self.append(wall, was_idle);
+        if !is_batch {
+            self.after_direct = self.turns;
+        }
+        turn
+    }
+
+    fn append(&mut self, wall: u64, was_idle: bool) -> u64 {
+        let (turn, version) = (self.turns, self.clock.next(wall));
+        self.turns += 1;
+        self.open.insert(turn, Open { version, pins: Vec::new(), was_idle });
+        turn
+    }
+
+    pub(super) fn end(&mut self, turn: u64) {
+        self.open.remove(&turn);
+        let oldest = self.open.first_key_value().map_or(u64::MAX, |(oldest, _)| *oldest);
+        if turn < oldest {
+            self.finished.retain(|_, last| *last >= oldest);
+        }
+    }
+
+    pub(super) fn version(&self, turn: u64, shard: Option<ShardId>) -> Version {
+        self.open.get(&turn).map_or(self.clock.last(), |open| open.version_in(shard))
+    }
+
+    pub(super) fn was_idle(&self, turn: u64) -> bool {
+        self.open.get(&turn).is_some_and(|open| open.was_idle)
+    }
+
+    pub(super) const fn takes_more(&self, turn: u64) -> bool {
+        turn >= self.after_direct
+    }
+
+    /// Gives an unsent write the version of one that begins now, and returns its turn.
+    pub(super) fn refresh(&mut self, turn: u64, wall: u64) -> u64 {
+        let version = self.version(turn, None);
+        if version > self.adopted && wall <= version.0.saturating_add(FRESH) {
+            return turn;
+        }
+        let was_idle = self.was_idle(turn);
+        self.end(turn);
+        self.append(wall, was_idle)
+    }
+
+    pub(super) fn send(&mut self, turn: u64) -> Version {
+        self.first_unsent = self.first_unsent.max(turn + 1);
+        self.version(turn, None)
+    }
+
+    /// Adopts a version if it is plausible at this time. Returns whether later writes get a higher one.
+    pub(super) fn observe(&mut self, seen: Version, wall: u64) -> bool {
+        let is_adopted = self.clock.observe(seen, wall);
+        if is_adopted {
+            self.adopted = self.adopted.max(seen);
+        }
+        is_adopted
+    }
+
+    /// Raises the waiting writes above a version, but none that a later write has overtaken.
+    pub(super) fn raise_unsent(&mut self, above: Version, wall: u64) {
+        self.raise(self.first_unsent, above, wall);
+    }
+
+    /// Returns the final version of a write in a shard whose owners have reported `earlier`. The other open writes may be
+    /// pinned by this one, so they must get above the report now too.
+    pub(super) fn settle(
+        &mut self,
+        turn: u64,
+        shard: ShardId,
+        earlier: Version,
+        wall: u64,
+    ) -> Version {
+        self.raise(0, earlier, wall);
+        self.finish(turn, Some(shard))
+    }
+
+    /// Makes the version of a write final in a shard, or in all, and returns it.
+    pub(super) fn finish(&mut self, turn: u64, shard: Option<ShardId>) -> Version {
+        let last = self.finished.entry(shard).or_default();
+        *last = turn.max(*last);
+        self.version(turn, shard)
+    }
+
+    /// Raises the open writes from turn `first` on, as little as puts them above a version and keeps them in order.
+    fn raise(&mut self, first: u64, mut above: Version, wall: u64) {
+        if !self.observe(above, wall) {
+            return;
+        }
+        for (turn, open) in self.open.range_mut(first..) {
+            if open.version > above {
+                return;
+            }
+            for (shard, _) in self.finished.iter().filter(|(_, last)| *last >= turn) {
+                if open.pins.iter().all(|(pinned, _)| pinned != shard) {
+                    open.pins.push((*shard, open.version));
+                }
+            }
+            above = Version(above.0.saturating_add(1));
+            open.version = above;
+            if self.clock.last() < above {
+                self.clock.next(above.0);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const WALL: u64 = 1_000;
+    const AHEAD: Version = Version(5_000);
+    const SHARDS: [ShardId; 2] = [ShardId(1), ShardId(2)];
+
+    fn with_writes<const N: usize>() -> (Order, [u64; N]) {
+        let mut order = Order::new(IDLE);
+        let turns = [(); N].map(|()| order.begin(WALL, false));
+        (order, turns)
+    }
+
+    #[test]
+    fn writes_that_wait_keep_their_order_whatever_is_heard_meanwhile() {
+        let (mut order, [first, second, gone]) = with_writes();
+        order.end(gone);
+        order.raise_unsent(AHEAD, WALL);
+        let third = order.begin(WALL, false);
+        let versions = [first, second, third].map(|turn| order.version(turn, None));
+        assert_eq!(versions, [5_001, 5_002, 5_003].map(Version));
+        order.raise_unsent(Version(4_000), WALL);
+        order.raise_unsent(Version(WALL + IDLE + 1), WALL);
+        assert_eq!(order.version(first, None), versions[0], "one is lower, and one implausible");
+    }
+
+    #[test]
+    fn a_write_that_a_later_one_has_overtaken_stays_before_it() {
+        let (mut order, [first, second, third]) = with_writes();
+        let sent = order.send(second);
+        order.raise_unsent(AHEAD, WALL);
+        assert!(order.send(first) < sent);
+        assert!(AHEAD < order.send(third));
+    }
+
+    #[test]
+    fn a_later_write_holds_an_earlier_one_back_only_in_its_own_shard() {
+        let (mut order, [first, second]) = with_writes();
+        let later = order.settle(second, SHARDS[0], Version(0), WALL);
+        order.end(second);
+        assert!(order.settle(first, SHARDS[1], AHEAD, WALL) > AHEAD);
+        assert!(order.settle(first, SHARDS[0], AHEAD, WALL) < later);
+    }
+
+    #[test]
+    fn a_batch_that_takes_a_point_moves_behind_what_was_written_meanwhile() {
+        let mut order = Order::new(IDLE);
+        let batch = order.begin(WALL, true);
+        assert_eq!(order.refresh(batch, WALL + FRESH), batch);
+        order.observe(AHEAD, WALL);
+        let batch = order.refresh(batch, WALL);
+        assert!(order.version(batch, None) > AHEAD);
+        let batch = order.refresh(batch, IDLE);
+        assert_eq!((order.version(batch, None), order.open.len()), (Version(IDLE), 1));
+        order.begin(IDLE, true);
+        assert!(order.takes_more(batch));
+        order.begin(IDLE, false);
+        assert!(!order.takes_more(batch));
+    }
+
+    proptest! {
+        #[test]
+        fn final_versions_never_change_and_follow_the_turns_in_each_shard(
+            steps in prop::collection::vec((0..5_u8, 0..8_usize, 0..2_usize, 0..40_u64), 1..60),
+        ) {
+            let (mut order, mut open) = (Order::new(IDLE), Vec::new());
+            let mut finals = [BTreeMap::new(), BTreeMap::new()];
+            for (step, which, shard, lead) in steps {
+                let heard = Version(WALL + lead);
+                let turn = open.get(which % open.len().max(1)).copied();
+                let (turn, version) = match (step, turn) {
+                    (1, Some(turn)) => (turn, order.settle(turn, SHARDS[shard], heard, WALL)),
+                    (2, Some(turn)) => (turn, order.finish(turn, Some(SHARDS[shard]))),
+                    (3, Some(turn)) => {
+                        open.retain(|other| *other != turn);
+                        order.end(turn);
+                        continue;
+                    }
+                    (4, _) => {
+                        order.raise_unsent(heard, WALL);
+                        continue;
+                    }
+                    _ => {
+                        open.push(order.begin(WALL, false));
+                        continue;
+                    }
+                };
+                prop_assert_eq!(*finals[shard].entry(turn).or_insert(version), version);
+                prop_assert!(finals[shard].values().is_sorted_by(|a, b| a < b));
+            }
+            open.into_iter().for_each(|turn| order.end(turn));
+            prop_assert!(order.open.is_empty() && order.finished.is_empty());
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The last steps of a part that has reached its level, which make a later write win over an earlier one.
+//!
+//! Invariants: a part of a live write is acknowledged only with its final version ([`crate::core::versions`]). If that
+//! is a new one, the part must reach its level with it too. A covered row never gets a new version.
+
+use std::sync::Arc;
+
+use quorate_protocol::{batch::EncodedBatch, id::Version};
+use tokio::time::sleep;
+
+use super::{Caller, Collector, Part, PartResult, begin};
+use crate::history::Step;
+
+impl Collector {
+    /// The version that the part must have, now that it has reached its level.
+    pub(super) fn final_version(&self, caller: &Caller) -> Version {
+        let Part { shard, version, reported, .. } = &*self.part;
+        caller.turn.as_ref().map_or(*version, |turn| turn.settle(*shard, *version, reported))
+    }
+
+    /// The same rows with another version.
+    pub(super) fn with_version(&self, version: Version) -> Option<Part> {
+        let batch = self.core.next_batch_id();
+        let encoded = EncodedBatch::parse_verified(self.part.bytes.clone()).ok()?;
+        let bytes = encoded.with_version(batch, version);
+        let is_ahead = self.core.versions.is_ahead(version);
+        Some(Part { batch, version, is_ahead, bytes, ..self.part.again() })
+    }
+
+    /// Sends a part from [`Self::with_version`], which then answers the caller. The copies of the old version that are
+    /// still missing are not needed any more.
+    pub(super) fn send_with_version(&self, part: Part, caller: Caller) {
+        metrics::counter!("quorate_client_new_versions_total").increment(1);
+        part.notes.add(|| Step::NewVersion { version: part.version });
+        self.part.gate.hand_over();
+        begin(&self.core, part, self.goal, Arc::clone(&self.share), caller);
+    }
+
+    /// Answers the caller. A version that is only slightly ahead was not declared, so no later write would hear of it.
+    /// Its acknowledgement therefore waits until the clock has reached it.
+    pub(super) fn answer(&self, caller: Caller, result: PartResult) {
+        let versions = &self.core.versions;
+        let lead = versions.lead(self.part.version);
+        let is_declared = self.part.is_ahead || versions.is_ahead(self.part.version);
+        // The caller may have dropped the write; the work goes on without it.
+        if is_declared || lead.is_zero() || result.failure.is_some() {
+            let _ = caller.answer.send(result);
+        } else {
+            self.core.tasks.spawn(async move {
+                sleep(lead).await;
+                let _ = caller.answer.send(result);
+            });
+        }
+    }
+}

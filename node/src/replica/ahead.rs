@@ -1,0 +1,69 @@
+//! Remembers the highest version that was ahead of the clocks, so that later writes can take a higher one.
+//!
+//! Invariant: a session is told of every such version except those of its own writes, which its client keeps in order by
+//! itself. Versions that follow the clocks are left out, because concurrent writes would otherwise be sent twice.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use quorate_protocol::id::Version;
+
+/// See the module.
+pub(crate) struct VersionsAhead(Mutex<Highest>);
+
+struct Highest {
+    version: Version,
+    /// The session that wrote `version`, if it came in a live write.
+    session: Option<u64>,
+    /// The highest version that came in any other way than through that session.
+    of_others: Version,
+}
+
+impl VersionsAhead {
+    /// A node that starts cannot tell which of its versions were ahead, so it begins with the `highest` of all.
+    pub(crate) const fn new(highest: Version) -> Self {
+        Self(Mutex::new(Highest { version: highest, session: None, of_others: highest }))
+    }
+
+    fn highest(&self) -> MutexGuard<'_, Highest> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records a version that is ahead.
+    pub(crate) fn add(&self, version: Version, session: Option<u64>) {
+        let mut highest = self.highest();
+        if session != highest.session {
+            highest.of_others = highest.of_others.max(version.min(highest.version));
+        }
+        if version > highest.version {
+            (highest.version, highest.session) = (version, session);
+        }
+    }
+
+    /// The version that the writes of a session must exceed.
+    pub(crate) fn for_session(&self, session: u64) -> Version {
+        let highest = self.highest();
+        if highest.session == Some(session) { highest.of_others } else { highest.version }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn a_session_hears_the_highest_version_of_all_others(
+            added in prop::collection::vec((0..20_u64, prop::option::of(0..3_u64)), 0..20),
+        ) {
+            let ahead = VersionsAhead::new(Version(5));
+            added.iter().for_each(|(version, session)| ahead.add(Version(*version), *session));
+            for session in 0..3 {
+                let others = added.iter().filter(|(_, of)| *of != Some(session));
+                let highest = others.map(|(version, _)| *version).fold(5, u64::max);
+                prop_assert_eq!(ahead.for_session(session), Version(highest));
+            }
+        }
+    }
+}
