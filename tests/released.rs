@@ -5,6 +5,7 @@
 //! Each archive has the data directories of three nodes that were killed. They hold folded and unfolded data of all types,
 //! a second policy, grants, and undelivered hints for the third node. Beside them is the text that every replica must
 //! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
+//! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
 
 /// The client's examples of 3e7cdcc, which must compile.
 #[rustfmt::skip]
@@ -68,6 +69,14 @@ fn unpack(archive: &Path) -> TempDir {
     root
 }
 
+/// Compares the output of `quorate export` with a file of the archive.
+async fn check_export(cluster: &Processes, words: &[&str], expected: &str) {
+    let ended = cluster.quorate(&[&["export"], words].concat()).await;
+    assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
+    let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
+    assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
+}
+
 /// Starts the cluster of a release, compares every replica with the expected export, and writes to it.
 async fn reopen(release: &str) -> Processes {
     let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}.tar.zst"));
@@ -80,17 +89,11 @@ async fn reopen(release: &str) -> Processes {
     assert!(hints.delivered > 0, "{hints:?}");
     client.close().await;
 
-    let exported = async |words: &[&str], expected: &str| {
-        let ended = cluster.quorate(&[&["export"], words].concat()).await;
-        assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
-        let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
-        assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
-    };
     for node in ["n1", "n2", "n3"] {
-        exported(&["metrics", "--node", node], "metrics.lp").await;
-        exported(&["events", "--node", node], "events.lp").await;
+        check_export(&cluster, &["metrics", "--node", node], "metrics.lp").await;
+        check_export(&cluster, &["events", "--node", node], "events.lp").await;
     }
-    exported(&["metrics", "--rp", "weekly"], "weekly.lp").await;
+    check_export(&cluster, &["metrics", "--rp", "weekly"], "weekly.lp").await;
     let grants = cluster.quorate(&["grants"]).await;
     assert!(grants.stdout.contains("app"), "{grants:?}");
 
@@ -110,19 +113,37 @@ fn the_data_of_985a7b6_opens_whole() {
     real(async { drop(reopen("985a7b6").await) });
 }
 
+/// Checks that a gateway wants a token, and takes the one of the archive.
+async fn check_token(cluster: &Processes) {
+    let token = std::fs::read(cluster.root().join("token.json")).unwrap();
+    let token: serde_json::Value = serde_json::from_slice(&token).unwrap();
+    let gateway = GatewayProcess::start(cluster, &[]).await;
+    let request = || Request::new("POST /write?db=metrics").body("cpu,host=token usage=2");
+    let secret = format!("Token {}", token["secret"].as_str().unwrap());
+    let answer = ask(gateway.addr(), &request().header("Authorization", &secret)).await.unwrap();
+    assert_eq!(answer.status, 204, "{}", answer.text());
+    assert_eq!(ask(gateway.addr(), &request()).await.unwrap().status, 401);
+}
+
 #[test]
 fn the_data_of_3e7cdcc_opens_whole_and_its_token_is_valid() {
+    real(async { check_token(&reopen("3e7cdcc").await).await });
+}
+
+#[test]
+fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
     real(async {
-        let cluster = reopen("3e7cdcc").await;
-        let token = std::fs::read(cluster.root().join("token.json")).unwrap();
-        let token: serde_json::Value = serde_json::from_slice(&token).unwrap();
-        let gateway = GatewayProcess::start(&cluster, &[]).await;
-        let request = || Request::new("POST /write?db=metrics").body("cpu,host=token usage=2");
-        let secret = format!("Token {}", token["secret"].as_str().unwrap());
-        let answer =
-            ask(gateway.addr(), &request().header("Authorization", &secret)).await.unwrap();
-        assert_eq!(answer.status, 204, "{}", answer.text());
-        assert_eq!(ask(gateway.addr(), &request()).await.unwrap().status, 401);
+        let cluster = reopen("d85c4fd0").await;
+        check_token(&cluster).await;
+        let backup = cluster.root().join("backup");
+        for database in ["metrics", "events"] {
+            let name = format!("restored_{database}");
+            let restore =
+                ["restore", backup.to_str().unwrap(), "--database", database, "--as", &name];
+            let ended = cluster.quorate(&restore).await;
+            assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+            check_export(&cluster, &[&name], &format!("backup-{database}.lp")).await;
+        }
     });
 }
 
