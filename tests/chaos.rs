@@ -1,14 +1,13 @@
 //! Seeded faults on real processes: nodes and a gateway are killed, stopped and frozen, and data directories are cut,
-//! flipped, restored and erased, while registers are overwritten through the client library and through the gateway.
-//! A [`Deleter`] deletes points and drops fields in the same shards, and on five nodes each round asks for moves.
+//! flipped, restored and erased. Meanwhile the [`Workload`] runs through the client library and through the gateway, and on
+//! five nodes each round asks for moves.
 //!
-//! Invariants: every read at quorum agrees with the model of its load, or fails. After the last fault the cluster
+//! Invariants: every read at quorum agrees with the models of the load, or fails. After the last fault the cluster
 //! becomes healthy and all replicas become equal, without a command. A node that has lost data counts as lost until it
 //! has been compared, and no other node fails while it runs. A seed decides the faults, but not the timing of the
 //! processes. Odd seeds have three nodes and even seeds five. `tests/README.md` says how to run many seeds.
 
 mod growing;
-mod registers;
 
 use std::{
     collections::BTreeSet,
@@ -21,23 +20,25 @@ use std::{
 };
 
 use quorate_client::Client;
-use quorate_protocol::{id::NodeId, map::Node};
+use quorate_protocol::{
+    id::NodeId,
+    map::{Node, Wish},
+};
 use quorate_tests::harness::{
     damage::{Harm, copy},
     dice::{Dice, Story},
     disk::MemoryDisk,
     limit::real_within,
     moves::{settled_or_stopped, wish_anything},
-    observe::{CONVERGENCE, compared, equal, wait_for},
+    observe::{CONVERGENCE, TIME_LIMIT, compared, equal, wait_for},
     process::Processes,
 };
 use tempfile::TempDir;
 use tokio::time::sleep;
 
-use self::registers::{DATABASE, Load};
 use crate::{
-    deleter::Deleter,
     gateway::process::{BINARY, GatewayProcess},
+    workload::{Chore, DATABASE, Disks, Route, Workload, Writer},
 };
 
 /// The seed that always runs, and its rounds: all nodes fail, one is restored, the gateway is killed, a file is cut.
@@ -61,6 +62,9 @@ verify_interval_s = 4
 ";
 /// A pass of verification begins and ends within this time.
 const VERIFIED: Duration = Duration::from_secs(6);
+/// The number of busy writers, which come first.
+const BUSY: usize = 2;
+const READ_PAUSE: Duration = Duration::from_millis(400);
 
 /// A fault that loses no data.
 #[derive(Clone, Debug)]
@@ -82,8 +86,7 @@ enum Loss {
 }
 
 struct Scene {
-    load: Load,
-    deleter: Deleter,
+    load: Workload,
     gateway: GatewayProcess,
     cluster: Processes,
     client: Client,
@@ -95,28 +98,66 @@ struct Scene {
     story: Story,
 }
 
+/// Starts a busy client, a busy sender to the gateway, two idle clients and the deleter. One reader keeps its client, and
+/// another is a new client of a random node each time.
+async fn start_load(
+    cluster: &Processes,
+    client: &Client,
+    gateway: &GatewayProcess,
+    seed: u64,
+) -> Workload {
+    let writers = vec![
+        Writer::busy(Route::Library(client.clone()), 150),
+        Writer::busy(Route::Gateway(gateway.addr()), 150),
+        Writer::idle(cluster.client().await, 1_000),
+        Writer::idle(cluster.client().await, 4_000),
+    ];
+    let (deleter, backups) =
+        ([cluster.client().await, client.clone()], cluster.root().join("backups"));
+    let mut load = Workload::start(writers, deleter, backups, Disks::Lossy, seed);
+    let client = client.clone();
+    load.keep_reading(move |checker| {
+        let client = client.clone();
+        async move {
+            drop(checker.read(&client, "a read by the busy client").await);
+            sleep(READ_PAUSE).await;
+        }
+    });
+    let nodes: Vec<String> = cluster.ids().iter().map(|id| cluster.addr(*id).into()).collect();
+    let (credentials, dice) = (cluster.client_credentials(), Dice::new(!seed));
+    load.keep_reading(move |checker| {
+        let node = dice.one(&nodes).unwrap();
+        let client = Client::builder().seed(&node).credentials(credentials.clone());
+        async move {
+            if let Ok(client) = client.connect_timeout(Duration::from_secs(3)).connect().await {
+                drop(checker.read(&client, &format!("a read by a new client of {node}")).await);
+                client.close().await;
+            }
+            sleep(READ_PAUSE).await;
+        }
+    });
+    load
+}
+
 impl Scene {
-    async fn start(seed: u64) -> Self {
+    async fn start(seed: u64, nodes: u64) -> Self {
         let mut root = TempDir::with_prefix(format!("quorate-chaos-{seed}-")).unwrap();
         root.disable_cleanup(true);
         let mut story = Story::new(seed);
-        let nodes = if seed % 2 == 1 { 3 } else { 5 };
         story.tell(format!("{nodes} nodes; logs and data are kept in {}", root.path().display()));
         let cluster = Processes::start_in(root, BINARY, nodes, CONFIG).await;
         let made = cluster.quorate(&["db", "create", DATABASE, "--replication", "3"]).await;
         assert_eq!(made.code, Some(0), "{}", made.stderr);
         let gateway = GatewayProcess::start(&cluster, &[]).await;
         let client = cluster.client().await;
-        let load = Load::start(&cluster, &client, gateway.addr(), seed);
-        let deleter =
-            Deleter::start([cluster.client().await, client.clone()], DATABASE, seed, true);
+        let load = start_load(&cluster, &client, &gateway, seed).await;
         let (dice, down, frozen) = (Dice::new(seed), BTreeSet::new(), BTreeSet::new());
         let wishes = Dice::new(seed.rotate_left(16));
-        Self { load, deleter, gateway, cluster, client, dice, wishes, down, frozen, story }
+        Self { load, gateway, cluster, client, dice, wishes, down, frozen, story }
     }
 
     fn tell(&mut self, event: &str) {
-        self.story.tell(format!("{} {event}", time_of_day()));
+        self.story.tell(format!("{} {:.3?} {event}", time_of_day(), self.load.checker.elapsed()));
     }
 
     /// The data directory of a member, whose id may have changed since its first start.
@@ -128,10 +169,16 @@ impl Scene {
         self.cluster.root().join(format!("backup-n{node}-{round}"))
     }
 
-    /// Backs all nodes up, lets up to three outages overlap, mostly takes data from one node, and starts all again.
+    /// Copies all data directories, lets up to three outages overlap, mostly takes data from one node, and starts all again.
+    /// A chore begins with each fault. In one round of five, the shards have a single copy during the outages.
     async fn round(&mut self, round: u64) {
         self.tell(&format!("round {round}"));
-        self.load.progress().await;
+        self.load.progress(BUSY).await;
+        // A truncation succeeds only while all members are up.
+        if round % 3 == 0 {
+            let truncation = self.load.operator.draw_truncation();
+            self.load.operator.begin(truncation, &self.client);
+        }
         let nodes = self.cluster.ids();
         nodes.iter().for_each(|node| self.cluster.back_up(*node, &self.backup(*node, round)));
         if nodes.len() > 3 {
@@ -139,12 +186,24 @@ impl Scene {
             self.tell(&wished);
             sleep(Duration::from_millis(self.wishes.below(2_000))).await;
         }
+        let is_thin = self.wishes.below(5) == 0;
+        if is_thin {
+            self.tell("the shards keep one copy");
+            self.load.operator.begin(Chore::Copies(1), &self.client);
+            sleep(Duration::from_millis(self.wishes.below(5_000))).await;
+        }
         for _ in 0..=self.dice.below(3) {
             let Some(outage) = self.draw_outage() else { break };
+            self.begin_chore();
             self.tell(&format!("{outage:?}"));
             self.suffer(outage).await;
             sleep(Duration::from_millis(self.dice.below(3_000))).await;
         }
+        if is_thin {
+            self.start_all(&nodes).await;
+            self.regain_copies().await;
+        }
+        self.begin_chore();
         let loss = match self.dice.below(8) {
             0..3 => Loss::Harm(Harm::draw(&self.dice)),
             3 | 4 => Loss::Restore(self.dice.below(round + 1)),
@@ -152,6 +211,34 @@ impl Scene {
             _ => return self.start_all(&nodes).await,
         };
         self.lose(self.dice.one(&nodes).unwrap(), loss).await;
+    }
+
+    fn begin_chore(&mut self) {
+        let chore = self.load.operator.draw(self.cluster.ids().len());
+        self.load.operator.begin(chore, &self.client);
+    }
+
+    /// Gives every shard three whole copies again, so that a disk may be lost.
+    async fn regain_copies(&mut self) {
+        self.load.operator.wait(&self.client).await;
+        let (admin, map) = (self.client.admin(), self.client.map());
+        let policy = map.database_named(DATABASE).unwrap().default_policy;
+        // Drains may have left fewer than three nodes for the copies.
+        for wish in [Wish::StopAll, Wish::Copies { policy, copies: 3 }] {
+            wait_for("a wish", TIME_LIMIT, async || {
+                admin.wish(wish).await.map_err(|why| why.to_string())
+            })
+            .await;
+        }
+        self.wait_settled().await;
+        self.wait_compared().await;
+    }
+
+    async fn wait_settled(&self) {
+        wait_for("a settled cluster", CONVERGENCE, async || {
+            settled_or_stopped(&self.client, |node| self.data_of(node)).await
+        })
+        .await;
     }
 
     fn draw_outage(&self) -> Option<Outage> {
@@ -208,6 +295,7 @@ impl Scene {
         let others: Vec<NodeId> = self.cluster.ids().into_iter().filter(|it| *it != node).collect();
         self.start_all(&others).await;
         self.start_all(&[node]).await;
+        self.load.operator.wait(&self.client).await;
         self.wait_compared().await;
         if matches!(loss, Loss::Harm(Harm::Flip(_))) {
             sleep(VERIFIED).await;
@@ -238,21 +326,16 @@ impl Scene {
 
     /// Checks the end state, and says what was tested.
     async fn finish(mut self) -> String {
-        self.load.progress().await;
+        self.load.progress(BUSY).await;
         self.tell("the writers stop");
-        self.load.stop().await;
-        wait_for("a settled cluster", CONVERGENCE, async || {
-            settled_or_stopped(&self.client, |node| self.data_of(node)).await
-        })
-        .await;
-        let deleter = self.deleter.stop(&self.client).await;
+        self.load.stop(&self.client).await;
+        self.wait_settled().await;
         wait_for("equal replicas", CONVERGENCE, async || equal(&self.client).await).await;
         let members = self.client.map().active_nodes().count().to_string();
         let wait = ["status", "--wait", "healthy", "--timeout", "30s", "--members", &members];
         let status = self.cluster.quorate(&wait).await;
         assert_eq!(status.code, Some(0), "{}{}", status.stdout, status.stderr);
-        let summary = self.load.check_all(&self.client).await;
-        let summary = format!("{summary}, {} deletions", deleter.check_end(&self.client).await);
+        let summary = self.load.check_end(&self.client).await;
         for log in self.cluster.ids().into_iter().map(|node| self.cluster.log(node)) {
             assert!(!log.contains("panicked at"), "a node has panicked:\n{log}");
         }
@@ -273,8 +356,9 @@ fn time_of_day() -> String {
 
 fn run(seed: u64, rounds: u64) {
     let limit = CONVERGENCE * (u32::try_from(rounds).unwrap() + 2);
+    let nodes = numbers("QUORATE_NODES").map_or(if seed % 2 == 1 { 3 } else { 5 }, |it| it.0);
     let summary = real_within(limit, async {
-        let mut scene = Scene::start(seed).await;
+        let mut scene = Scene::start(seed, nodes).await;
         for round in 0..rounds {
             scene.round(round).await;
         }

@@ -1,19 +1,19 @@
 //! A cluster is whole again after any sequence of faults.
 //!
-//! Each sequence is drawn from a seed, and runs on its own simulated cluster while writers write and a [`Deleter`]
-//! deletes. An event hits one node, a minority, a majority or all nodes. Between the events, new clients read at quorum
-//! and must get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
+//! Each sequence is drawn from a seed, and runs on its own simulated cluster under the [`Workload`]. Every other sequence
+//! also has a client whose clock is fast. An event hits one node, a minority, a majority or all nodes. Between the events,
+//! new clients read at quorum and must get everything or fail. `QUORATE_SEED=N` runs one sequence alone.
 //!
 //! Invariants, once all surviving nodes are up and disks, clocks and the network work again: within [`HEALTHY`] every
 //! member follows one leader, votes and can do its work, or `status` names a command that gets there. Within
 //! [`CONVERGENCE`] no move is left, no disk holds a surplus, and all replicas are equal.
-//! A read at quorum returns every acknowledged write.
+//! A read at quorum agrees with the models of the load.
 
 mod damage;
 mod draw;
 mod visitors;
 
-use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, net::Ipv4Addr, panic::catch_unwind, time::Duration};
 
 use quorate_client::{Client, WriteOptions};
 use quorate_node::config::MetaConfig;
@@ -27,16 +27,15 @@ use quorate_tests::harness::{
     cluster::{Cluster, Image, Plan},
     dice::{Dice, Story},
     disk::Keep,
-    history::Ledger,
     limit::{simulated, soak_or},
-    load::{Writer, sample, write},
+    load::{self, sample, write},
     moves::settled_or_stopped,
-    observe::{CONVERGENCE, TIME_LIMIT, create_database, equal, export, wait_for},
+    observe::{CONVERGENCE, TIME_LIMIT, create_database, equal, wait_for},
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use self::{damage::Losses, draw::Event, visitors::Visitors};
-use crate::deleter::{self, Deleter};
+use crate::workload::{DATABASE, Disks, Route, Workload, Writer};
 
 /// How soon a cluster whose nodes are all up must be healthy.
 const HEALTHY: Duration = Duration::from_secs(30);
@@ -50,6 +49,8 @@ const COPIES: u64 = 6;
 const DAMAGE: u64 = 7;
 /// The number of events in a sequence. A sequence with damage has twice as many.
 const EVENTS: u64 = 6;
+/// How long the load runs before the first event.
+const WARM_UP: Duration = Duration::from_secs(2);
 /// How long an operator waits for a command.
 const COMMAND: Duration = Duration::from_secs(15);
 /// Time between two polls.
@@ -70,7 +71,7 @@ struct World {
     moved: u8,
     losses: Losses,
     visitors: Visitors,
-    ledger: Arc<Ledger>,
+    load: Workload,
     story: Story,
 }
 
@@ -148,7 +149,7 @@ impl World {
     }
 
     async fn happen(&mut self, event: Event) {
-        self.story.tell(format!("{event:?}"));
+        self.story.tell(format!("{:.3?} {event:?}", self.load.checker.elapsed()));
         match event {
             Event::Stop(nodes) => {
                 for node in nodes {
@@ -310,6 +311,28 @@ async fn look(client: &Client, nodes: &[NodeId]) -> Result<(), String> {
     }
 }
 
+/// Starts two busy and two idle clients, the deleter, and for an odd seed a client whose clock is fast.
+async fn start_load(cluster: &mut Cluster, client: &Client, seed: u64) -> Workload {
+    let mut writers = vec![
+        Writer::busy(Route::Library(client.clone()), 400),
+        Writer::busy(Route::Library(cluster.client().await), 400),
+        Writer::idle(cluster.client().await, 2_000),
+        Writer::idle(cluster.client().await, 6_000),
+    ];
+    if seed % 2 == 1 {
+        let ahead_ms = [2_000, 10_000, 45_000][(seed / 2 % 3) as usize];
+        let fast = cluster.client_ahead(ahead_ms).await;
+        writers.push(Writer::fast(fast, Duration::from_millis(ahead_ms.cast_unsigned())));
+    }
+    let disks = match seed / 1_000_000 {
+        COPIES => Disks::Stale,
+        WIPES.. => Disks::Lossy,
+        _ => Disks::Safe,
+    };
+    let backups = cluster.data(NodeId(1)).with_file_name("backups");
+    Workload::start(writers, [cluster.client().await, client.clone()], backups, disks, seed)
+}
+
 impl World {
     async fn new(seed: u64) -> Self {
         let (dice, part) = (Dice::new(seed), seed / 1_000_000);
@@ -324,9 +347,10 @@ impl World {
         });
         let mut cluster = Cluster::simulated_with(plan, seed).await;
         let client = cluster.client().await;
-        create_database(&client, "db", 3).await;
-        let ledger = Arc::new(Ledger::new());
-        write(&client, "db", &[sample(0, 0)], &WriteOptions::default(), &ledger).await.unwrap();
+        create_database(&client, DATABASE, 3).await;
+        let load = start_load(&mut cluster, &client, seed).await;
+        let (first, ledger) = ([sample(0, 0)], &load.checker.ledger);
+        write(&client, DATABASE, &first, &WriteOptions::default(), ledger).await.unwrap();
         let mut copy = None;
         if part == COPIES
             && let Some(node) = dice.one(&cluster.ids())
@@ -337,11 +361,15 @@ impl World {
         }
         let (losses, visitors, story) = (Losses::default(), Visitors::new(seed), Story::new(seed));
         let (left, wiped, moved) = (None, false, 0);
-        Self { cluster, client, dice, copy, left, wiped, moved, losses, visitors, ledger, story }
+        Self { cluster, client, dice, copy, left, wiped, moved, losses, visitors, load, story }
     }
 
     /// Lets the events of a sequence happen.
     async fn suffer(&mut self, part: u64) {
+        // The first event may stop all writes for good, and a truncation succeeds only while all members are up.
+        let truncation = self.load.operator.draw_truncation();
+        self.load.operator.begin(truncation, &self.client);
+        sleep(WARM_UP).await;
         // Only one disk is lost or restored, because a write may have been on two disks alone.
         let losing = [WIPES, COPIES].contains(&part).then(|| self.dice.below(EVENTS));
         for at in 0..if part >= DAMAGE { 2 * EVENTS } else { EVENTS } {
@@ -352,12 +380,15 @@ impl World {
                 None => self.draw(),
             };
             self.send_operator(at);
+            let chore = self.load.operator.draw(self.members().len());
+            self.load.operator.begin(chore, &self.client);
             self.happen(event).await;
             // An old directory may run here while another owner is away. No read can make up for both.
             if !(self.wiped && self.copy.is_some()) && (part >= DAMAGE || at % 2 == 1) {
                 self.send_reader(at);
             }
             sleep(Duration::from_millis(self.dice.below(4_000))).await;
+            self.load.check();
         }
     }
 
@@ -387,34 +418,23 @@ impl World {
 async fn sequence(seed: u64) {
     let mut world = World::new(seed).await;
     let (pause, options) = (Duration::from_millis(300), WriteOptions::default());
-    let start = |number| {
-        Writer::start(&world.client, "db", number, 2, pause, options.clone(), &world.ledger)
-    };
-    let writers: Vec<Writer> = (1..=2).map(start).collect();
-    let clients = [world.cluster.client().await, world.client.clone()];
-    // An old directory may run while another owner is away, so only the end state is checked beside one.
-    let deleter = Deleter::start(clients, "db", seed, world.copy.is_none());
+    let ledger = &world.load.checker.ledger;
+    let writer = load::Writer::start(&world.client, DATABASE, 1, 2, pause, options, ledger);
     world.suffer(seed / 1_000_000).await;
     world.hear_operators().await;
     let client = world.mend().await;
     world.wait_verified().await;
+    writer.stop().await;
+    world.load.stop(&client).await;
     let end = Instant::now() + CONVERGENCE;
-    for writer in writers {
-        writer.stop().await;
-    }
-    let deleter = deleter.stop(&client).await;
     assert!(world.client.settle(TIME_LIMIT).await, "writes do not end");
-    world.check_readers().await;
+    world.hear_readers().await;
     wait_for("the end of all moves", end - Instant::now(), async || {
         settled_or_stopped(&client, |node| world.cluster.data(node.id).to_owned()).await
     })
     .await;
     wait_for("equal replicas", end - Instant::now(), async || equal(&client).await).await;
-    deleter.check_end(&client).await;
-    let read = wait_for("everything read at quorum", TIME_LIMIT, async || {
-        export(&client, "db", None).await.map_err(|error| error.to_string())
-    });
-    world.ledger.check(&[(NodeId(0), deleter::others(&read.await))]).assert_whole();
+    eprintln!("seed {seed} has passed: {}", world.load.check_end(&client).await);
     world.cluster.finish().await;
 }
 

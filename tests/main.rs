@@ -22,7 +22,6 @@ mod copies;
 mod crash;
 mod cut_off;
 mod damaged_shards;
-mod deleter;
 mod deleting;
 mod deletion_faults;
 mod deletion_rules;

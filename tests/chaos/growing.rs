@@ -1,6 +1,6 @@
-//! Three nodes grow to five and shrink to three again, under the loads of this module, and are killed while shards move.
+//! Three nodes grow to five and shrink to three again, under the load of this module, and are killed while shards move.
 //!
-//! Invariants: those of the loads hold throughout. After each change every shard has its copies and no disk holds a
+//! Invariants: those of the load hold throughout, also for a backup that is made during each change. After each change every shard has its copies and no disk holds a
 //! surplus. A database that nothing writes to exports the same lines at the end.
 
 use std::time::Duration;
@@ -15,9 +15,9 @@ use quorate_tests::harness::{
 };
 
 use super::{Outage, Scene};
+use crate::workload::{Chore, WEEK};
 
 const ARCHIVE: &str = "archive";
-const WEEK: i64 = 7 * 24 * 3_600 * 1_000_000_000;
 /// The finished shard groups of the archive.
 const GROUPS: i64 = 5;
 
@@ -45,6 +45,7 @@ impl Scene {
             self.tell(&format!("{wish:?}"));
             self.client.admin().wish(*wish).await.unwrap();
         }
+        self.load.operator.begin(Chore::Backup, &self.client);
         wait_for("a new owner", TIME_LIMIT, async || {
             if epochs(self) == before { Err("the epochs are the same".to_owned()) } else { Ok(()) }
         })
@@ -64,7 +65,7 @@ impl Scene {
 }
 
 async fn grow_and_shrink(seed: u64) -> String {
-    let mut scene = Scene::start(seed).await;
+    let mut scene = Scene::start(seed, 3).await;
     let (first, archive) = (scene.cluster.ids(), scene.fill_archive().await);
     let mut added = Vec::new();
     for _ in 0..2 {
@@ -87,8 +88,7 @@ async fn grow_and_shrink(seed: u64) -> String {
 
 #[test]
 fn three_nodes_grow_to_five_and_shrink_again_while_they_are_killed() {
-    // Odd seeds have three nodes.
-    for seed in (41..).step_by(2).take(soak_or(1, 10)) {
+    for seed in (41..).take(soak_or(1, 10)) {
         eprintln!(
             "seed {seed} has passed: {}",
             real_within(3 * CONVERGENCE, grow_and_shrink(seed))

@@ -151,6 +151,7 @@ impl World {
     pub(super) async fn recover(&mut self) {
         let client = self.mend().await;
         self.wait_verified().await;
+        self.load.operator.wait(&client).await;
         wait_for("a compared cluster", CONVERGENCE, async || {
             self.cluster.renew().await;
             compared(&client).await

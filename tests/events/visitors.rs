@@ -1,37 +1,28 @@
 //! Clients that come for one read, one write or one wish during a sequence.
 //!
 //! Invariants: each visitor is a new client with a host of its own, which reaches also the nodes that are cut off from
-//! the others. A read at quorum that succeeds has everything that was acknowledged before it began, and nothing that was
-//! never written. Visitors have their own dice, so they do not change the events of a seed.
+//! the others. A read at quorum that succeeds is checked against the models of the load. Visitors have their own dice, so
+//! they do not change the events of a seed.
 
-use std::{net::Ipv4Addr, sync::Arc, time::Duration};
+use std::{net::Ipv4Addr, time::Duration};
 
 use quorate_client::{Client, ClientBuilder, ClientConfig, WriteOptions};
 use quorate_protocol::{id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::client_host,
     dice::Dice,
-    history::Ledger,
     load::{EPOCH, sample, write},
     moves::wish_anything,
-    observe::export,
 };
 use tokio::{task::JoinHandle, time::sleep};
 
 use super::World;
-use crate::deleter;
-
-/// The length of a shard group, in ns.
-const WEEK: i64 = 7 * 24 * 3_600 * 1_000_000_000;
-
-/// What was acknowledged when a read began, and what the read returned.
-type Read = (Ledger, String);
+use crate::workload::{DATABASE, WEEK};
 
 pub(super) struct Visitors {
     dice: Dice,
     count: u8,
-    /// Each reader, with the words that name it in a failure.
-    readers: Vec<(String, JoinHandle<Option<Read>>)>,
+    readers: Vec<JoinHandle<()>>,
     /// Each operator, which says what it has asked for.
     operators: Vec<JoinHandle<String>>,
 }
@@ -56,17 +47,15 @@ impl World {
         let dice = &self.visitors.dice;
         let Some(seed) = dice.one(&self.cluster.seeds()) else { return };
         let delay = Duration::from_millis(dice.below(2) * dice.below(2_000));
-        let name = format!("the client of {seed} that read {delay:?} after event {after}");
-        let (client, ledger) = (self.visitor().1.seed(seed), Arc::clone(&self.ledger));
-        let reader = tokio::spawn(async move {
+        let name = format!("the read through {seed}, {delay:?} after event {after}");
+        let (client, checker) = (self.visitor().1.seed(seed), self.load.checker.clone());
+        self.visitors.readers.push(tokio::spawn(async move {
             sleep(delay).await;
-            let client = client.connect().await.ok()?;
-            let acknowledged = ledger.now();
-            let read = export(&client, "db", None).await;
-            client.close().await;
-            Some((acknowledged, deleter::others(&read.ok()?)))
-        });
-        self.visitors.readers.push((name, reader));
+            if let Ok(client) = client.connect().await {
+                drop(checker.read(&client, &name).await);
+                client.close().await;
+            }
+        }));
     }
 
     /// Before every other event, asks for moves or cancels them, at once or within two seconds.
@@ -90,15 +79,9 @@ impl World {
         }
     }
 
-    /// Checks all reads. The ledger must know the outcome of every write by now.
-    pub(super) async fn check_readers(&mut self) {
-        for (name, reader) in std::mem::take(&mut self.visitors.readers) {
-            let Some((acknowledged, read)) = reader.await.unwrap() else { continue };
-            self.story.tell(format!("{name} got {} rows", read.lines().count()));
-            let read = [(NodeId(0), read)];
-            let mut verdict = acknowledged.check(&read);
-            verdict.invented = self.ledger.check(&read).invented;
-            assert!(verdict.missing.is_empty() && verdict.invented.is_empty(), "{name}: {verdict}");
+    pub(super) async fn hear_readers(&mut self) {
+        for reader in std::mem::take(&mut self.visitors.readers) {
+            reader.await.unwrap();
         }
     }
 
@@ -119,7 +102,10 @@ impl World {
         block(&unreached);
         let writer = 100 + u64::from(self.visitors.count);
         let points: Vec<Point> = (0..8).map(|n| sample(writer, n)).collect();
-        drop(write(&client, "db", &points, &WriteOptions::default(), &self.ledger).await);
+        drop(
+            write(&client, DATABASE, &points, &WriteOptions::default(), &self.load.checker.ledger)
+                .await,
+        );
         self.cluster.ids().iter().for_each(block);
         client.close().await;
     }
@@ -129,6 +115,15 @@ impl World {
         self.visitors.count += 1;
         let n = i64::from(self.visitors.count);
         let point = Point::builder("past").field(format!("f{n}"), n).at(EPOCH - n * WEEK).unwrap();
-        drop(write(&self.client, "db", &[point], &WriteOptions::default(), &self.ledger).await);
+        drop(
+            write(
+                &self.client,
+                DATABASE,
+                &[point],
+                &WriteOptions::default(),
+                &self.load.checker.ledger,
+            )
+            .await,
+        );
     }
 }

@@ -213,7 +213,15 @@ pub async fn export(
     database: &str,
     node: Option<NodeId>,
 ) -> Result<String, Error> {
-    let mut rows = client.query(Query { node, ..Query::all(database) }).await?;
+    export_query(client, Query { node, ..Query::all(database) }).await
+}
+
+/// The answer to a query, as canonical lines.
+///
+/// # Errors
+/// Whatever the query ended with.
+pub async fn export_query(client: &Client, query: Query) -> Result<String, Error> {
+    let mut rows = client.query(query).await?;
     let mut out = Vec::new();
     while let Some(series) = rows.next().await {
         let (key, rows) = series?;
