@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use quorate_backup::{BackupOptions, Restore, RestoreOptions};
 use quorate_certs::{Credentials, Role, UnixTime};
 use quorate_client::{
     Access, Client, ClientConfig, Token, TokenRights, connection::Connection, token_hash,
@@ -15,6 +16,7 @@ use quorate_protocol::{
     hello::MINOR,
     id::{MetaIndex, NodeId},
     message::{TokenList, Tokens},
+    token::LOCK,
 };
 use quorate_tests::harness::{
     cluster::Cluster,
@@ -87,11 +89,14 @@ fn every_node_tells_of_a_token_what_the_asking_client_may_do_itself() {
         assert_eq!(names(&all), ["dash", "tel"]);
         assert_eq!(all[1].hash, token_hash(secret.reveal()));
         let index = admin.map().index;
+        // A client that may not read and write everything learns no names.
+        let unnamed = [&all[0], &all[1]].map(|token| format!("created@{}", token.at_ns));
+        let [dash, tel] = unnamed.each_ref().map(String::as_str);
         for (name, role, expected) in [
             ("boss", Role::Admin, &["dash", "tel"][..]),
-            ("free", Role::Write, &["dash", "tel"]),
-            ("free", Role::Read, &["dash"]),
-            ("gate", Role::Write, &["tel"]),
+            ("free", Role::Write, &[tel, dash]),
+            ("free", Role::Read, &[dash]),
+            ("gate", Role::Write, &[tel]),
             ("gate", Role::Read, &[]),
         ] {
             let raw = Raw::new(cluster.client_env(), credentials(&cluster, name, role));
@@ -135,8 +140,74 @@ fn a_list_is_told_again_only_if_it_has_changed() {
         for name in ["dash", "tel"] {
             admin.revoke_token(name).await.unwrap();
         }
-        assert!(!told(&connection, admin.map().index, 0).await.0.any);
+        assert!(told(&connection, admin.map().index, 0).await.0.any);
         cluster.finish().await;
+    });
+}
+
+/// Whether each node tells gateways to require a token, and how many tokens it lists.
+async fn closed(cluster: &mut Cluster, admin: &Client) -> Vec<(bool, usize)> {
+    let raw = Raw::new(cluster.client_env(), credentials(cluster, "boss", Role::Admin));
+    let mut answers = Vec::new();
+    for node in admin.map().active_nodes() {
+        let connection = raw.connect(&admin.map(), node.id).await;
+        let (told, list) = told(&connection, admin.map().index, 0).await;
+        answers.push((told.any, list.unwrap().len()));
+    }
+    answers
+}
+
+#[test]
+fn a_cluster_that_has_had_a_token_stays_closed_until_it_is_opened() {
+    simulated(async {
+        let (mut cluster, admin) = two_databases(315).await;
+        // Released clients send the revocation and nothing else.
+        let revoke =
+            async |name: &str| admin.change(Change::RevokeToken { name: name.into() }).await;
+        assert_eq!(revoke("mistyped").await.unwrap_err().code(), Code::Invalid);
+        admin.admin().open_gateways().await.unwrap();
+        assert_eq!(closed(&mut cluster, &admin).await, [(false, 0); 3]);
+        for _ in 0..2 {
+            for name in ["a", "b"] {
+                admin.create_token(name, &only("mine", Access::WRITE)).await.unwrap();
+            }
+            assert_eq!(admin.admin().open_gateways().await.unwrap_err().code(), Code::Invalid);
+            let (a, b) = tokio::join!(revoke("a"), revoke("b"));
+            assert!(a.is_ok() && b.is_ok(), "{a:?} {b:?}");
+            for node in ALL {
+                cluster.stop(node).await;
+                cluster.restart(node).await;
+                cluster.wait_up(&admin, &ALL).await;
+            }
+            assert_eq!(closed(&mut cluster, &admin).await, [(true, 0); 3]);
+            admin.admin().open_gateways().await.unwrap();
+            assert_eq!(closed(&mut cluster, &admin).await, [(false, 0); 3]);
+        }
+        let reserved = admin.create_token(LOCK, &only("mine", Access::WRITE)).await;
+        assert_eq!(reserved.map(drop).unwrap_err().code(), Code::Invalid);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_restored_cluster_is_closed_if_its_snapshot_was() {
+    simulated(async {
+        let (old, admin) = two_databases(316).await;
+        let dir = tempfile::TempDir::new().unwrap();
+        admin.create_token("tel", &only("mine", Access::WRITE)).await.unwrap();
+        admin.revoke_token("tel").await.unwrap();
+        // After the second backup, the newest snapshot has no trace of a token, like one of an earlier release.
+        for (seed, snapshot, is_closed) in [(317, 1, true), (318, 1, true), (319, 3, false)] {
+            quorate_backup::backup(&admin, dir.path(), &BackupOptions::default()).await.unwrap();
+            let mut new = Cluster::simulated(1, seed).await;
+            let client = new.client().await;
+            let options = RestoreOptions { snapshot: Some(snapshot), ..RestoreOptions::default() };
+            Restore::prepare(&client, dir.path(), options).await.unwrap().run().await.unwrap();
+            assert_eq!(closed(&mut new, &client).await, [(is_closed, 0)], "{seed}");
+            new.finish().await;
+            admin.admin().open_gateways().await.unwrap();
+        }
+        old.finish().await;
     });
 }
 
@@ -255,6 +326,15 @@ fn a_gateway_with_an_ordinary_certificate_goes_by_the_tokens_that_there_are() {
         let (client, scope) = ("gate".to_owned(), GrantScope::Everything);
         admin.change(Change::Revoke { client, scope, access: Access::ALL }).await.unwrap();
         soon("theirs", Some(other.reveal()), 401).await;
+        let (client, database) = ("gate".to_owned(), None);
+        admin.change(Change::Grant { client, database, access: Access::ALL }).await.unwrap();
+        soon("theirs", Some(other.reveal()), 204).await;
+        // The secret of the last token is refused like any other, and so is a sender without one.
+        admin.revoke_token("other").await.unwrap();
+        soon("theirs", Some(other.reveal()), 401).await;
+        assert_eq!(write(addr, "mine", None).await, 401);
+        admin.admin().open_gateways().await.unwrap();
+        soon("mine", None, 204).await;
         gateway.stop().await;
         gate.close().await;
         cluster.finish().await;
@@ -305,7 +385,14 @@ fn the_command_prints_a_secret_once_and_alone() {
         assert_eq!(error, "");
         let (said, error) = ran(&["token", "revoke", "boss"], 0).await;
         assert_eq!(said, "token 'boss' is revoked\n");
-        assert!(error.contains("the last one"), "{error}");
+        assert!(error.contains("'quorate token open'"), "{error}");
+        let (table, note) = ran(&["token", "ls"], 0).await;
+        assert!(
+            table.lines().count() == 1 && note.contains("'quorate token open'"),
+            "{table}{note}"
+        );
+        ran(&["token", "open"], 0).await;
+        assert_eq!(ran(&["token", "ls"], 0).await.1, "");
         cluster.terminate(NodeId(1)).await;
     });
 }

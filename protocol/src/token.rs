@@ -2,12 +2,13 @@
 //!
 //! Nodes keep tokens beside their cluster map, and give a client the part that [`Token::within`] leaves. Gateways check
 //! them. Invariants: only the holder of a token has its secret. The cluster stores and sends only the SHA-256 of the
-//! secret's 256 random bits. A token whose last database was dropped stays and allows nothing, so gateways keep
-//! requiring tokens until an operator revokes the last one.
+//! secret's 256 random bits. A token whose last database was dropped stays and allows nothing, and the [lock](LOCK) takes
+//! the place of a revoked one. Gateways therefore keep requiring tokens until an operator revokes the lock.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    change::Change,
     grant::{Access, ClientGrants, DatabaseGrant, granted, set_granted},
     id::DatabaseId,
 };
@@ -18,6 +19,21 @@ pub type TokenHash = [u8; 32];
 /// Tokens that a cluster may have. The databases that they may name together are
 /// [`MAX_GRANTS`](crate::grant::MAX_GRANTS), so that the list of them fits in a frame.
 pub const MAX_TOKENS: usize = 10_000;
+
+/// The name of the lock: a token that has no secret, and keeps gateways closed when all other tokens are gone.
+///
+/// The lock is an ordinary token, so that nodes, gateways and backups of every release respect it. Lists leave it out.
+pub const LOCK: &str = "_closed_until_quorate_token_open";
+
+/// The hash of the lock. It is a text, so finding a secret for it would mean inverting SHA-256.
+const LOCK_HASH: TokenHash = *b"no secret has this hash: closed.";
+
+/// The change that creates the [lock](LOCK). Repeating it is no error.
+#[must_use]
+pub fn create_lock() -> Change {
+    let Token { name, hash, admin, all, .. } = Token::lock();
+    Change::CreateToken { name, hash, admin, all, databases: Vec::new() }
+}
 
 /// A token, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,6 +53,19 @@ pub struct Token {
 }
 
 impl Token {
+    /// The [lock](LOCK). It has a right only because nodes refuse to create a token without any.
+    #[must_use]
+    pub fn lock() -> Self {
+        let (name, all) = (LOCK.to_owned(), Access::READ);
+        Self { name, hash: LOCK_HASH, at_ns: 0, admin: false, all, databases: Vec::new() }
+    }
+
+    /// Whether this is the [lock](LOCK).
+    #[must_use]
+    pub fn is_lock(&self) -> bool {
+        self.hash == LOCK_HASH
+    }
+
     /// The token's access to a database.
     #[must_use]
     pub fn access(&self, database: DatabaseId) -> Access {

@@ -12,7 +12,7 @@ use quorate_protocol::{
     grant::Access,
     id::MetaIndex,
     message::Tokens,
-    token::{Token, TokenHash},
+    token::{LOCK, Token, TokenHash, create_lock},
 };
 
 use quorate_transport::env::Env;
@@ -83,7 +83,8 @@ pub fn token_hash(secret: &str) -> TokenHash {
 pub struct TokenNews {
     /// The index of the map with these tokens.
     pub index: MetaIndex,
-    /// Whether the cluster has any token, even if none of them is visible to this client.
+    /// Whether gateways require a token: the cluster has one, even if this client cannot see it, or has had one and
+    /// was not [opened](Admin::open_gateways) since.
     pub any: bool,
     /// A number that identifies the set of tokens that is visible to this client.
     pub edition: u64,
@@ -139,17 +140,45 @@ impl Admin<'_> {
         self.change_metadata(grant).await.map(drop).map_err(explain_old_node)
     }
 
-    /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node.
+    /// Revokes a token. Gateways refuse its secret within a second, unless they reach no node. They keep requiring a
+    /// token after the last one is revoked, until [`Self::open_gateways`] is called.
     ///
     /// # Errors
     /// [`Code::Invalid`] if there is no token of this name; [`Code::Unauthorised`]; as [`Self::change_metadata`].
     pub async fn revoke_token(self, name: &str) -> Result<(), Error> {
+        // Nodes create the lock themselves, except for those of earlier releases.
+        let tokens = self.tokens(self.core.config.meta_timeout).await?;
+        if matches!(&tokens[..], [last] if last.name == name) {
+            self.change_metadata(create_lock()).await?;
+        }
         let revoke = Change::RevokeToken { name: name.to_owned() };
         self.change_metadata(revoke).await.map(drop).map_err(explain_old_node)
     }
 
+    /// Lets gateways serve the programs on their own machine without a token again, as they did before the first token.
+    /// Behind a reverse proxy on that machine, this may be everybody. It is no error if the gateways are open already.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] while the cluster has a token; [`Code::Unauthorised`]; as [`Self::change_metadata`].
+    pub async fn open_gateways(self) -> Result<(), Error> {
+        let timeout = self.core.config.meta_timeout;
+        // The list of tokens is at least as new as the client's map.
+        self.fresh_map().await?;
+        let news = self.tokens_if_changed(0, timeout).await?;
+        if news.tokens.is_some_and(|tokens| !tokens.is_empty()) {
+            let detail = "gateways require a token while there is one; revoke all tokens first";
+            return Err(Error::refused(Code::Invalid, detail));
+        }
+        match self.change_metadata(Change::RevokeToken { name: LOCK.to_owned() }).await {
+            // There is no lock.
+            Err(error) if error.code() == Code::Invalid => Ok(()),
+            done => done.map(drop).map_err(explain_old_node),
+        }
+    }
+
     /// Lists the tokens, sorted by name. An admin sees all tokens. Another client sees only the tokens that share a
-    /// right with it, reduced to the shared rights.
+    /// right with it, reduced to the shared rights. Unless that client may read and write all databases, each token is
+    /// named `created@` and its [`Token::at_ns`].
     ///
     /// # Errors
     /// [`Error::Refused`] with the code of the last node that was asked, [`Code::Unavailable`] if none is up within
@@ -170,7 +199,11 @@ impl Admin<'_> {
     ) -> Result<TokenNews, Error> {
         let request = |meta_index| Tokens { meta_index, edition };
         let (reply, list) = self.core.ask_any(Tokens::MINOR, request, timeout).await?;
-        let read = || postcard::from_bytes(&list);
+        // Nodes of earlier releases list the lock too.
+        let read = || {
+            let tokens = postcard::from_bytes::<Vec<Token>>(&list);
+            tokens.map(|tokens| tokens.into_iter().filter(|token| !token.is_lock()).collect())
+        };
         let tokens = (reply.edition != edition).then(read).transpose();
         let tokens = tokens.map_err(|why| Error::refused(Code::Malformed, why.to_string()))?;
         Ok(TokenNews { index: reply.index, any: reply.any, edition: reply.edition, tokens })

@@ -193,8 +193,8 @@ async fn report_ready(
     client: &Client,
 ) -> Result<(), Fail> {
     dir.publish(&cluster.seeds())?;
-    let tokens = client.admin().tokens(LEADER_TIMEOUT).await?;
-    let needs_token = !args.open && !tokens.is_empty();
+    let tokens = client.admin().tokens_if_changed(0, LEADER_TIMEOUT).await?;
+    let needs_token = !args.open && tokens.any;
     let banner = Banner { dir, cluster, gateway: gateway.addr(), needs_token };
     if args.json { announce(&banner.json()) } else { banner.print() }
 }

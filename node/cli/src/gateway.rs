@@ -55,7 +55,7 @@ Readers use the same address:
 
 Prometheus scrapes /metrics there, with a token that is admin or may read all databases.
 
-While there are no tokens, only senders on the gateway's machine are served; --open serves everybody.
+Before the first token, only senders on the gateway's machine are served; --open serves everybody.
 A reverse proxy on that machine can make every sender look local, so create a token before you add one.
 Any number of gateways may run side by side. --role admin is needed only to manage databases. Writes
 need the role write, and queries the role read.

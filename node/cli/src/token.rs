@@ -5,6 +5,7 @@
 mod create;
 mod grant;
 mod ls;
+mod open;
 mod revoke;
 
 use std::time::Duration;
@@ -26,9 +27,13 @@ Examples:
   quorate token revoke telegraf
 
 A token is for a sender that speaks HTTP and has no certificate, such as Telegraf. The sender sends the
-secret of the token with each request. While the cluster has no token, a gateway serves only programs on
-its own machine; note that a reverse proxy on that machine can make any sender look local. Once the first
-token exists, every sender needs one.";
+secret of the token with each request. Before the first token, a gateway serves only programs on its own
+machine; note that a reverse proxy on that machine can make any sender look local. From the first token
+on, every sender needs one. That stays so after the last one is revoked, until 'quorate token open'.";
+
+/// The note for a cluster whose tokens are all revoked.
+const CLOSED: &str = "note: no token is left, so gateways refuse every sender; 'quorate token create' makes one, \
+                      and 'quorate token open' lets in local programs without one";
 
 /// Manage the tokens that HTTP senders use at a gateway
 #[derive(Debug, Subcommand)]
@@ -37,6 +42,7 @@ pub(crate) enum Token {
     Create(create::Create),
     Grant(grant::Grant),
     Ls(ls::Ls),
+    Open(open::Open),
     Revoke(revoke::Revoke),
 }
 
@@ -45,6 +51,7 @@ pub(crate) async fn run(command: Token, env: Env) -> Result<(), Fail> {
         Token::Create(args) => create::run(args, env).await,
         Token::Grant(args) => grant::run(args, env).await,
         Token::Ls(args) => ls::run(args, env).await,
+        Token::Open(args) => open::run(args, env).await,
         Token::Revoke(args) => revoke::run(args, env).await,
     }
 }

@@ -58,6 +58,8 @@ impl Core {
             let outcome = Outcome::Refused { code, detail };
             return Ok((Proposed { index: news.index, outcome }, news.joined()));
         }
+        // A node of an earlier release forwards a revocation without this step.
+        self.lock_before(&change, deadline).await?;
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
         }

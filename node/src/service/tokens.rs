@@ -1,24 +1,30 @@
-//! Tells gateways which tokens exist.
+//! Tells gateways which tokens exist, and keeps them closed when tokens are revoked.
 //!
 //! Invariants: nodes and admins get every token in full. Any other client gets only the tokens that allow something
 //! which it may do itself, and only that part of them. So a gateway can check its senders, and a stolen certificate
-//! reveals nothing about other databases. The cluster does not store the secrets.
+//! reveals nothing about other databases. Only a client that may read and write all databases learns the names of tokens.
+//! The cluster does not store the secrets. No token is revoked before the [lock](LOCK) exists.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_certs::{Identity, Role};
 use quorate_protocol::{
+    change::Change,
     code::Code,
     grant::Access,
     map::ClusterMap,
-    message::{Failure, TokenList, Tokens},
-    token::Token,
+    message::{Failure, Propose, TokenList, Tokens},
+    token::{LOCK, Token, create_lock},
 };
+use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Core, grants::limits};
 use crate::session::Peer;
+
+/// How long a revocation waits for the newest map.
+const CATCH_UP: Duration = Duration::from_secs(1);
 
 impl Core {
     /// The tokens that concern a peer, unless it has this list already.
@@ -37,16 +43,52 @@ impl Core {
         let known = edition == request.edition;
         Ok((answer, if known { Bytes::new() } else { list.into() }))
     }
+
+    /// Creates the lock if this change revokes a token. That is done for every token, and not only for the last one,
+    /// because two requests may revoke the last two at the same time.
+    pub(super) async fn lock_before(
+        &self,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        match change {
+            Change::CreateToken { name, .. } if name == LOCK && *change != create_lock() => {
+                Err(self.cx.failure(Code::Invalid, "this name is reserved; take another name"))
+            }
+            Change::RevokeToken { name } if name != LOCK => {
+                // An older map could lack the token, or have a lock that was revoked since. If this node cannot catch up,
+                // the leader still checks.
+                let _ = self.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
+                let map = self.cx.meta.map();
+                // A mistyped name must not close a cluster that has never had a token.
+                let exists = map.tokens.iter().any(|token| token.name == *name);
+                if exists && !map.tokens.iter().any(|token| token.is_lock()) {
+                    let request = Propose { deadline_ms: 0, forwarded: false, after: map.index };
+                    // The lock is refused only if no further token fits, and then this token is not the last one.
+                    self.cx.submit(request, create_lock(), deadline).await?;
+                }
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
 }
 
 /// The part of a map's tokens that a peer may know.
 fn concerning(map: &ClusterMap, who: &Identity) -> Vec<Arc<Token>> {
+    let tokens = map.tokens.iter().filter(|token| !token.is_lock());
     if who.permits(Role::Admin) {
-        return map.tokens.clone();
+        return tokens.cloned().collect();
     }
     let roles = Access { read: who.permits(Role::Read), write: who.permits(Role::Write) };
     let limits = limits(map, who);
-    map.tokens.iter().filter_map(|token| token.within(roles, limits)).map(Arc::new).collect()
+    let mut shared: Vec<Token> = tokens.filter_map(|token| token.within(roles, limits)).collect();
+    if roles.and(limits.map_or(Access::ALL, |limits| limits.all)) != Access::ALL {
+        // A gateway still needs a label for its messages and metrics, which an admin can find in the full list.
+        shared.iter_mut().for_each(|token| token.name = format!("created@{}", token.at_ns));
+        shared.sort_by(|one, other| (&one.name, one.hash).cmp(&(&other.name, other.hash)));
+    }
+    shared.into_iter().map(Arc::new).collect()
 }
 
 #[cfg(test)]
@@ -58,7 +100,8 @@ mod tests {
 
     fn token(name: &str, admin: bool, single: &[(u32, Access)]) -> Arc<Token> {
         let (name, all) = (name.to_owned(), if admin { Access::ALL } else { Access::NONE });
-        let mut token = Token { name, hash: [1; 32], at_ns: 1, admin, all, databases: Vec::new() };
+        let at_ns = name.len() as u64;
+        let mut token = Token { name, hash: [1; 32], at_ns, admin, all, databases: Vec::new() };
         single.iter().for_each(|(id, access)| token.set(DatabaseId(*id), *access));
         Arc::new(token)
     }
@@ -84,11 +127,14 @@ mod tests {
             list.iter().map(|it| (it.name.clone(), it.admin, access(it))).collect()
         };
         let (none, write) = (Access::NONE, Access::WRITE);
-        let expected = [("boss", [write, none]), ("tel", [write, none])];
+        let expected = [("created@3", [write, none]), ("created@4", [write, none])];
         let expected = expected.map(|(name, access)| (name.to_owned(), false, access));
         assert_eq!(learns(&client("gate", Role::Write)), expected);
-        let free = learns(&client("free", Role::Write));
-        assert_eq!(free.iter().map(|it| &it.0[..]).collect::<Vec<_>>(), ["boss", "tel", "theirs"]);
+        let names = |who: &Identity| Vec::from_iter(learns(who).into_iter().map(|it| it.0));
+        assert_eq!(names(&client("free", Role::Write)), ["created@3", "created@4", "created@6"]);
+        let both = |name| Identity::client("c", name, Roles::from_iter([Role::Read, Role::Write]));
+        assert_eq!(names(&both("free").unwrap()), ["boss", "dash", "tel", "theirs"]);
+        assert_eq!(names(&both("gate").unwrap()), ["created@3", "created@4", "created@4"]);
         for who in [client("gate", Role::Admin), Identity::node("c", "n1").unwrap()] {
             assert_eq!(concerning(&map, &who), map.tokens, "{who}");
         }

@@ -16,10 +16,15 @@ use crate::{
 
 const HELP: &str = "\
 Without role admin, this command shows only those rights of a token that your own certificate has
-too, and omits tokens without such rights.
+too, and omits tokens without such rights. It shows their names only if your certificate may read and
+write all databases; otherwise a token is called created@ and the time of its creation in ns.
 
 --json: one object per token: name, created_ns, admin, all_databases [roles], databases [{database, id,
 roles}].";
+
+/// Without the role admin, an empty list does not show that all tokens are revoked.
+const NONE_LISTED: &str = "note: gateways require a token; once all tokens are revoked, 'quorate token open' \
+                           ends that";
 
 /// List tokens, without their secrets
 #[derive(Args, Debug)]
@@ -31,10 +36,14 @@ pub(crate) struct Ls {
 
 pub(super) async fn run(Ls { connect }: Ls, env: Env) -> Result<(), Fail> {
     let listed = connect.with(&env, async |client| {
-        let tokens = client.admin().tokens(TIMEOUT).await?;
-        Ok((client.map(), tokens))
+        let news = client.admin().tokens_if_changed(0, TIMEOUT).await?;
+        Ok((client.map(), news))
     });
-    let (map, tokens) = listed.await?;
+    let (map, news) = listed.await?;
+    let tokens = news.tokens.unwrap_or_default();
+    if news.any && tokens.is_empty() && !connect.json {
+        crate::tell(NONE_LISTED);
+    }
     let mut out = Output::new();
     if connect.json {
         for token in &tokens {

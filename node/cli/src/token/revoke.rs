@@ -4,11 +4,12 @@ use clap::Args;
 use quorate_client::Env;
 use serde_json::json;
 
-use super::{TIMEOUT, fail};
+use super::{CLOSED, TIMEOUT, fail};
 use crate::{connect::Connect, fail::Fail, output::Output};
 
 const HELP: &str = "\
 Every gateway that reaches the cluster refuses the secret within a second. Requests in progress finish.
+Gateways keep requiring a token after the last one is revoked, until 'quorate token open'.
 This command needs a certificate with role admin.";
 
 /// Revoke a token, so that gateways refuse its secret
@@ -36,10 +37,7 @@ pub(super) async fn run(Revoke { name, connect }: Revoke, env: Env) -> Result<()
     }
     out.flush()?;
     if last {
-        eprintln!(
-            "it was the last one: gateways now serve programs on their own machine without a token; a plain reverse proxy \
-             there makes everybody look local"
-        );
+        crate::tell(CLOSED);
     }
     Ok(())
 }
