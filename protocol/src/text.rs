@@ -8,12 +8,14 @@
 use std::borrow::Cow;
 
 mod decode;
+mod display;
 mod encoding;
 mod ends;
 #[cfg(test)]
 mod tests;
 
 pub use decode::Decoder;
+pub use display::{abridged, guard, is_formula};
 pub use encoding::{Encoding, UnknownEncoding};
 use encoding::{Form, MARK};
 use ends::is_from_windows;

@@ -170,6 +170,29 @@ module.exports = {
     assert.equal(await page.locator("main script, main img, dialog script, dialog img").count(), 0);
   },
 
+  async "no stored text turns the direction of the page, or runs in a spreadsheet"({ page, url }) {
+    const [turned, shown] = ["a\u202eb\u2067c\u200f", String.raw`a\u{202e}b\u{2067}c\u{200f}`];
+    await write(url, "turned", [`${turned},${turned}=${turned} ${turned}=-1,words="=1+1${turned}" ${START}`]);
+    const isPlain = async () => assert.doesNotMatch(await page.innerText("body"), /\p{Bidi_Control}/u);
+    await page.goto(`${url}#db=turned`);
+    await page.getByRole("button", { name: "Show the newest data" }).click();
+    await sees(page, "#legend", shown);
+    await page.locator("#plot").press("End");
+    for (const place of ["#m", "#field", "#tip"]) await sees(page, place, shown);
+    await page.getByRole("button", { name: "Add a filter" }).click();
+    await page.getByRole("option", { name: shown }).click();
+    await isPlain();
+    await press(page, "Escape");
+    await run(page, `DROP MEASUREMENT "${turned}"`);
+    await sees(page, "#change", shown);
+    await press(page, "Enter");
+    await run(page, "SELECT words FROM /a/");
+    await sees(page, "#tables td", shown);
+    await isPlain();
+    const [download] = await Promise.all([page.waitForEvent("download"), page.click("#csv")]);
+    assert.ok((await text(await download.createReadStream())).endsWith(`,'=1+1${turned}\n`));
+  },
+
   async "an address only reads, and a change needs Run and a confirmation"({ page, url, quorate }) {
     const changes = [
       "CREATE DATABASE planted",

@@ -4,7 +4,7 @@
 
 /** @import { State } from "./address.js" */
 import { go, readAddress } from "./address.js";
-import { byId, element, fill, offer } from "./dom.js";
+import { byId, element, fill, offer, visible } from "./dom.js";
 import { FOR_ANY_TYPE, FUNCTIONS, valuesByKey } from "./influxql.js";
 import { pick } from "./picker.js";
 import { WINDOWS } from "./range.js";
@@ -29,7 +29,7 @@ export function showBuilder(state) {
     /** @type {string} */ none,
     isEnabled = true,
   ) => {
-    const text = names.join(", ");
+    const text = visible(names.join(", "));
     Object.assign(byId(id), { textContent: text || none, title: text, disabled: !isEnabled });
     byId(id).classList.toggle("unset", !text);
   };
@@ -52,8 +52,8 @@ export function showBuilder(state) {
   addFilter.disabled = !state.m;
   fill(byId("filters"), ...valuesByKey(state.tags).map(([key, values]) => chip(key, values)));
   panel.classList.toggle("edited", Boolean(state.q));
-  byId("summary").textContent =
-    [state.db, ...(state.q ? [] : [state.m, state.field.join(", ")])].filter(Boolean).join(" › ") || "Query";
+  const path = [state.db, ...(state.q ? [] : [state.m, state.field.join(", ")])];
+  fill(byId("summary"), path.filter(Boolean).join(" › ") || "Query");
   showPolicies(state);
 }
 

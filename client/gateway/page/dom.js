@@ -1,8 +1,16 @@
 // Builds and finds elements.
 //
-// Invariant: text enters the document only as text nodes, never as markup. The content security policy enforces that.
+// Invariants: text enters the document only as text nodes, never as markup. The content security policy enforces that.
+// Text from the gateway or from the address passes through `visible`, so it cannot reorder what the user reads.
 
 /** @typedef {Node | string | false | null | undefined} Child */
+
+/**
+ * The text with the characters that control the direction of text written as escapes, such as `\u{202e}`.
+ * @param {string} text
+ */
+export const visible = (text) =>
+  text.replace(/\p{Bidi_Control}/gu, (control) => `\\u{${control.charCodeAt(0).toString(16)}}`);
 
 /**
  * The element of `index.html` with this id.
@@ -38,7 +46,7 @@ export function element(tag, properties, ...children) {
 export function fill(parent, ...children) {
   const buttons = () => [...parent.querySelectorAll("button")];
   const focused = parent.firstChild ? buttons().findIndex((button) => button === document.activeElement) : -1;
-  parent.replaceChildren(...children.flatMap((child) => child || []));
+  parent.replaceChildren(...children.flatMap((child) => (typeof child === "string" ? visible(child) : child) || []));
   if (focused >= 0) buttons()[focused]?.focus({ preventScroll: true });
 }
 
@@ -78,7 +86,7 @@ export function section(id, headings, rows, none) {
  */
 export function offer(select, options, selected) {
   const present = [...select.options].map((option) => [option.value, option.text]);
-  if (String(present) !== String(options)) fill(select, ...options.map(([value, label]) => new Option(label, value)));
+  if (String(present) !== String(options)) fill(select, ...options.map(([value, label]) => new Option(visible(label), value)));
   if (select.value !== selected) select.value = selected;
 }
 

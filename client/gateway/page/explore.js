@@ -8,7 +8,7 @@
 import { go, readAddress, settle } from "./address.js";
 import { RequestError, csv, query } from "./api.js";
 import { showBuilder } from "./builder.js";
-import { ask, byId, element, notice } from "./dom.js";
+import { ask, byId, element, fill, notice } from "./dom.js";
 import { failure } from "./failure.js";
 import { followsRange, statementOf } from "./influxql.js";
 import { milliseconds, spanOf, windowFor } from "./range.js";
@@ -98,7 +98,7 @@ async function run(state, signal) {
  */
 async function change(state, signal) {
   // Without runs of white space, no part of a shared statement can hide out of sight.
-  byId("change").textContent = state.q.replace(/\s*\n\s*/g, "\n").replace(/[^\S\n]+/g, " ");
+  fill(byId("change"), state.q.replace(/\s*\n\s*/g, "\n").replace(/[^\S\n]+/g, " "));
   if (!(await ask(byId("change-dialog", HTMLDialogElement))) || signal.aborted) return;
   const begun = performance.now();
   const answer = await query({ ...questionOf(state), mayChange: true });

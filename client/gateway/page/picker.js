@@ -2,7 +2,7 @@
 //
 // Invariant: the list shows the answer to the newest search, in whatever order the answers arrive.
 
-import { ask, byId, element, fill } from "./dom.js";
+import { ask, byId, element, fill, visible } from "./dom.js";
 import { messageOf } from "./failure.js";
 import { MAX_LISTED } from "./schema.js";
 
@@ -37,7 +37,7 @@ let searches = 0;
  */
 export async function pick(next) {
   [choice, names] = [next, []];
-  Object.assign(search, { value: "", placeholder: `Search ${next.noun}`, ariaLabel: `Search ${next.noun}` });
+  Object.assign(search, { value: "", placeholder: `Search ${visible(next.noun)}`, ariaLabel: `Search ${next.noun}` });
   Object.assign(list, { ariaLabel: next.noun, ariaMultiSelectable: String(Boolean(next.isMultiple)) });
   const { left, bottom } = next.anchor.getBoundingClientRect();
   dialog.style.setProperty("--left", `${left}px`);
@@ -60,9 +60,9 @@ async function load(pause) {
   const matches = all.filter((name) => name.toLowerCase().includes(text.toLowerCase()));
   names = matches.slice(0, MAX_LISTED);
   active = Math.max(0, names.indexOf(text || choice.chosen[0]));
-  if (typeof found === "string") note.textContent = found;
+  if (typeof found === "string") fill(note, found);
   else if (matches.length > MAX_LISTED) note.textContent = `These are the first ${MAX_LISTED}. Type to find others.`;
-  else note.textContent = names.length ? "" : `No ${choice.noun} found.`;
+  else fill(note, !names.length && `No ${choice.noun} found.`);
   draw();
 }
 

@@ -6,7 +6,7 @@
 /** @import { Frame } from "./draw.js" */
 /** @import { Line } from "./lines.js" */
 /** @import { Span } from "./range.js" */
-import { byId } from "./dom.js";
+import { byId, fill } from "./dom.js";
 import { blank, colour, draw } from "./draw.js";
 import { exactTime } from "./format.js";
 import { showLegend } from "./legend.js";
@@ -115,7 +115,7 @@ function move(lineStep, pointStep) {
   const wanted = cursor || pointStep === -Infinity ? nearest(line, cursor?.time ?? 0) + pointStep : last;
   const at = Math.max(first, Math.min(last, wanted));
   cursor = { line: index, time: line.times[at] };
-  byId("spoken").textContent = `${line.label}: ${valueText(line, at)} at ${exactTime(line.rows[at][0])}`;
+  fill(byId("spoken"), `${line.label}: ${valueText(line, at)} at ${exactTime(line.rows[at][0])}`);
   drawMarks();
 }
 

@@ -39,6 +39,8 @@ pub enum Format {
     Chunked(NonZeroUsize),
     /// Comma-separated values. Each table begins with its header, and an empty line separates tables.
     Csv,
+    /// Like [`Self::Csv`], with an apostrophe before each text that a spreadsheet would run as a formula.
+    Spreadsheet,
 }
 
 /// How an answer is written.
@@ -79,9 +81,11 @@ impl Encoder {
         let writer: Box<dyn Writer> = match style.format {
             Format::Json => Box::new(Json::new(style.epoch, None)),
             Format::Chunked(rows) => Box::new(Json::new(style.epoch, Some(rows))),
-            Format::Csv => Box::new(Csv::new(style.epoch.unwrap_or_default())),
+            Format::Csv => Box::new(Csv::new(style.epoch.unwrap_or_default(), false)),
+            Format::Spreadsheet => Box::new(Csv::new(style.epoch.unwrap_or_default(), true)),
         };
-        let indenter = (style.pretty && style.format != Format::Csv).then(Indenter::default);
+        let is_json = matches!(style.format, Format::Json | Format::Chunked(_));
+        let indenter = (style.pretty && is_json).then(Indenter::default);
         Self { writer, indenter, chunk: Chunk::default(), row: 0, out: Vec::new() }
     }
 

@@ -94,7 +94,7 @@ async fn print(client: &Client, query: Query) -> Result<bool, Fail> {
     while let Some(series) = piece::next(&mut stream, &mut names).await? {
         lines.clear();
         series.write_lines(&mut lines);
-        out.bytes(&lines)?;
+        out.data(&lines)?;
     }
     out.flush()?;
     Ok(lines.is_empty())

@@ -1,9 +1,9 @@
 //! Standard output, for people and for programs.
 //!
-//! Invariant: everything goes through one buffered writer whose errors reach the caller. Nothing is printed
-//! after a failed write.
+//! Invariants: everything goes through one buffered writer whose errors reach the caller. Nothing is printed
+//! after a failed write. Stored text cannot control a terminal, and reaches a file or a pipe unchanged.
 
-use std::io::{self, BufWriter, Stdout, Write};
+use std::io::{self, BufWriter, IsTerminal, Stdout, Write};
 
 use anstyle::Style;
 use serde_json::Value;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::{
     fail::Fail,
     style::{HEADING, has_colour, paint},
-    table::{Table, printable_lines},
+    table::{Table, printable_json, printable_lines},
 };
 
 /// Tells the parent process that this one is ready. It is no error if the parent does not read the line.
@@ -27,17 +27,35 @@ pub(crate) fn announce(ready: &Value) -> Result<(), Fail> {
 pub(crate) struct Output {
     out: BufWriter<Stdout>,
     has_colour: bool,
+    is_terminal: bool,
 }
 
 impl Output {
     pub(crate) fn new() -> Self {
         let stdout = io::stdout();
-        Self { has_colour: has_colour(&stdout), out: BufWriter::with_capacity(64 << 10, stdout) }
+        let (has_colour, is_terminal) = (has_colour(&stdout), stdout.is_terminal());
+        Self { has_colour, is_terminal, out: BufWriter::with_capacity(64 << 10, stdout) }
     }
 
     /// Writes bytes as they are.
     pub(crate) fn bytes(&mut self, bytes: &[u8]) -> Result<(), Fail> {
         self.out.write_all(bytes).map_err(Fail::output)
+    }
+
+    /// Writes whole rows of CSV or line protocol. Only a terminal gets their control characters as text.
+    pub(crate) fn data(&mut self, rows: &[u8]) -> Result<(), Fail> {
+        if !self.is_terminal {
+            return self.bytes(rows);
+        }
+        self.bytes(printable_lines(&String::from_utf8_lossy(rows)).as_bytes())
+    }
+
+    /// Writes a piece of JSON. A terminal gets escapes also for the control characters that JSON allows in strings.
+    pub(crate) fn json_text(&mut self, text: &[u8]) -> Result<(), Fail> {
+        if !self.is_terminal {
+            return self.bytes(text);
+        }
+        self.bytes(printable_json(&String::from_utf8_lossy(text)).as_bytes())
     }
 
     /// Writes a line for people, with control characters shown as text.
@@ -68,7 +86,7 @@ impl Output {
 
     /// Writes one JSON document on one line.
     pub(crate) fn json(&mut self, value: &Value) -> Result<(), Fail> {
-        self.bytes(value.to_string().as_bytes())?;
+        self.json_text(value.to_string().as_bytes())?;
         self.bytes(b"\n")
     }
 

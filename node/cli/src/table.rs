@@ -104,14 +104,23 @@ pub(crate) fn printable_lines(text: &str) -> Cow<'_, str> {
     escaped(text, &['\n', '\t'])
 }
 
+/// As [`printable_lines`] for JSON, which stays valid and keeps its meaning.
+pub(crate) fn printable_json(text: &str) -> Cow<'_, str> {
+    replace_controls(text, &['\n'], |c| format!("\\u{:04x}", u32::from(c)))
+}
+
 fn escaped<'t>(text: &'t str, kept: &[char]) -> Cow<'t, str> {
-    // The characters in these two ranges change the direction of the text that follows.
-    let turns = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    replace_controls(text, kept, |c| c.escape_default().to_string())
+}
+
+fn replace_controls<'t>(text: &'t str, kept: &[char], escape: fn(char) -> String) -> Cow<'t, str> {
+    // These characters change the direction of the text around them.
+    let turns = |c| matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let controls = |c: char| (c.is_control() || turns(c)) && !kept.contains(&c);
     if !text.contains(controls) {
         return text.into();
     }
-    let show = |c: char| if controls(c) { c.escape_default().to_string() } else { c.to_string() };
+    let show = |c: char| if controls(c) { escape(c) } else { c.to_string() };
     text.chars().map(show).collect::<String>().into()
 }
 

@@ -18,7 +18,7 @@ pub(super) fn choose(parameters: &Parameters, headers: &HeaderMap) -> (&'static 
     let is_set = |name| parameters.get(name) == Some("true");
     let kind = preferred(headers);
     let format = if kind != JSON {
-        Format::Csv
+        if is_set("spreadsheet") { Format::Spreadsheet } else { Format::Csv }
     } else if is_set("chunked") {
         let rows = parameters.get("chunk_size").and_then(|rows| rows.parse().ok());
         Format::Chunked(rows.unwrap_or(CHUNK_ROWS))
@@ -56,6 +56,8 @@ mod tests {
             ("chunked=true&chunk_size=2", "*/*, text/csv", (JSON, two)),
             ("chunked=true&chunk_size=0", "", (JSON, Format::Chunked(CHUNK_ROWS))),
             ("chunked=true", "text/csv;q=1, application/json", ("text/csv", Format::Csv)),
+            ("spreadsheet=true", "text/csv", ("text/csv", Format::Spreadsheet)),
+            ("spreadsheet=true", "", (JSON, Format::Json)),
         ] {
             let headers = HeaderMap::from_iter([(ACCEPT, HeaderValue::from_static(accept))]);
             let (kind, style) = choose(&Parameters::read(parameters), &headers);

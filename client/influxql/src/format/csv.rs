@@ -5,7 +5,7 @@
 
 use std::{mem::replace, sync::Arc};
 
-use quorate_protocol::point::ValueRef;
+use quorate_protocol::{point::ValueRef, text::guard};
 
 use super::{
     Writer,
@@ -16,6 +16,8 @@ use crate::result::{Chunk, Series};
 #[derive(Debug)]
 pub(super) struct Csv {
     epoch: Epoch,
+    /// Whether formulas are guarded.
+    guards: bool,
     /// The columns of the present table, if the present statement has one.
     columns: Option<Arc<[String]>>,
     /// The name and the tags of the present series, with which each of its rows begins.
@@ -24,8 +26,8 @@ pub(super) struct Csv {
 }
 
 impl Csv {
-    pub(super) const fn new(epoch: Epoch) -> Self {
-        Self { epoch, columns: None, prefix: Vec::new(), has_table: false }
+    pub(super) const fn new(epoch: Epoch, guards: bool) -> Self {
+        Self { epoch, guards, columns: None, prefix: Vec::new(), has_table: false }
     }
 
     fn begin_table(&mut self, out: &mut Vec<u8>) {
@@ -43,14 +45,14 @@ impl Writer for Csv {
             out.extend_from_slice(b"name,tags");
             for name in series.columns.iter() {
                 out.push(b',');
-                write_text(out, name);
+                write_text(out, name, self.guards);
             }
             out.push(b'\n');
         }
         self.prefix.clear();
-        write_text(&mut self.prefix, series.name.as_deref().unwrap_or_default());
+        write_text(&mut self.prefix, series.name.as_deref().unwrap_or_default(), self.guards);
         self.prefix.push(b',');
-        write_text(&mut self.prefix, &tags(series));
+        write_text(&mut self.prefix, &tags(series), self.guards);
     }
 
     fn row(&mut self, out: &mut Vec<u8>, chunk: &Chunk, row: usize) {
@@ -67,7 +69,9 @@ impl Writer for Csv {
                 Some(ValueRef::Unsigned(value)) => write_unsigned(out, value),
                 Some(ValueRef::Boolean(true)) => out.extend_from_slice(b"true"),
                 Some(ValueRef::Boolean(false)) => out.extend_from_slice(b"false"),
-                Some(ValueRef::String(bytes)) => write_text(out, &String::from_utf8_lossy(bytes)),
+                Some(ValueRef::String(bytes)) => {
+                    write_text(out, &String::from_utf8_lossy(bytes), self.guards)
+                }
                 None => {}
             }
         }
@@ -79,7 +83,7 @@ impl Writer for Csv {
         if let Some(error) = error {
             self.begin_table(out);
             out.extend_from_slice(b"error\n");
-            write_text(out, error);
+            write_text(out, error, self.guards);
             out.push(b'\n');
         }
     }
@@ -96,7 +100,8 @@ fn tags(series: &Series) -> String {
 }
 
 /// Writes a field, in quotes if it needs them.
-fn write_text(out: &mut Vec<u8>, text: &str) {
+fn write_text(out: &mut Vec<u8>, text: &str, guards: bool) {
+    let text = if guards { guard(text) } else { text.into() };
     if text.starts_with(char::is_whitespace) || text.contains([',', '"', '\n', '\r']) {
         out.push(b'"');
         out.extend_from_slice(text.replace('"', "\"\"").as_bytes());

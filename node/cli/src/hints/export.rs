@@ -139,7 +139,7 @@ impl Lines {
         if write_lines(bytes, &mut self.buffer).is_err() {
             return self.damaged(info, origin);
         }
-        self.out.bytes(&self.buffer)
+        self.out.data(&self.buffer)
     }
 
     fn damaged(&mut self, info: &HintInfo, origin: &str) -> Result<(), Fail> {

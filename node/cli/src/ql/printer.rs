@@ -1,16 +1,16 @@
 //! Prints the answers to statements as tables, CSV or JSON.
 //!
-//! Invariants: memory does not grow with an answer. Tables show control characters as text, and CSV changes text only with
-//! `--spreadsheet`.
+//! Invariants: memory does not grow with an answer. Tables show control characters as text, and so do CSV and JSON on a
+//! terminal. Otherwise CSV changes text only with `--spreadsheet`.
 
-use std::sync::Arc;
+use std::borrow::Cow;
 
 use clap::ValueEnum;
 use quorate_influxql::{
     Chunk, Error, Series,
     format::{self, Encoder, Epoch, Style, write_time},
 };
-use quorate_loader::query_output::{guard, is_formula};
+use quorate_loader::query_output::is_formula;
 use quorate_protocol::batch::Values;
 
 use crate::{
@@ -62,6 +62,7 @@ impl Printer {
     pub(super) fn new(look: Look) -> Self {
         let format = match look.format {
             Format::Table => None,
+            Format::Csv if look.guards => Some(format::Format::Spreadsheet),
             Format::Csv => Some(format::Format::Csv),
             Format::Json => Some(format::Format::Json),
         };
@@ -79,14 +80,17 @@ impl Printer {
     }
 
     /// Prints a chunk of the current statement.
-    pub(super) fn show(&mut self, mut chunk: Chunk) -> Result<(), Fail> {
+    pub(super) fn show(&mut self, chunk: Chunk) -> Result<(), Fail> {
         self.has_rows = true;
-        if self.look.format == Format::Csv {
-            self.guard_formulas(&mut chunk);
+        if self.look.format == Format::Csv && !self.look.guards && !self.has_warned {
+            self.warn_of_formula(&chunk);
         }
         let Some(encoder) = &mut self.encoder else { return self.add_to_table(&chunk) };
         encoder.push(chunk);
-        std::iter::from_fn(|| encoder.pull()).try_for_each(|text| self.out.bytes(&text))
+        while let Some(text) = self.encoder.as_mut().and_then(Encoder::pull) {
+            self.print_text(&text)?;
+        }
+        Ok(())
     }
 
     /// Ends the current statement, and returns whether anything of it was printed.
@@ -101,8 +105,8 @@ impl Printer {
 
     /// Ends the answer.
     pub(super) fn finish(mut self) -> Result<(), Fail> {
-        if let Some(encoder) = &mut self.encoder {
-            self.out.bytes(&encoder.finish())?;
+        if let Some(text) = self.encoder.as_mut().map(Encoder::finish) {
+            self.print_text(&text)?;
         }
         self.out.flush()
     }
@@ -139,35 +143,30 @@ impl Printer {
         self.table.take().map_or(Ok(()), |(table, _)| self.out.table(&table))
     }
 
-    /// Guards every text that begins a cell, or else warns of the first formula.
-    fn guard_formulas(&mut self, chunk: &mut Chunk) {
-        let mut guarded = |text: &str| {
-            if !self.look.guards && !self.has_warned && is_formula(text) {
-                self.has_warned = true;
-                let text = cut(text, 40);
-                tell(&format!(
-                    "warning: a spreadsheet may run text such as {text:?} as a formula; --spreadsheet guards it"
-                ));
-            }
-            self.look.guards.then(|| guard(text).into_owned())
-        };
-        let series = Arc::make_mut(&mut chunk.series);
-        let mut columns = series.columns.to_vec();
-        let first_tag = series.tags.iter_mut().find(|(_, value)| !value.is_empty());
-        for text in series.name.iter_mut().chain(first_tag.map(|(key, _)| key)).chain(&mut columns)
-        {
-            if let Some(safe) = guarded(text) {
-                *text = safe;
-            }
+    fn print_text(&mut self, text: &[u8]) -> Result<(), Fail> {
+        if self.look.format == Format::Json {
+            self.out.json_text(text)
+        } else {
+            self.out.data(text)
         }
-        series.columns = columns.into();
-        for column in &mut chunk.columns {
-            let Values::String(texts) = &mut column.values else { continue };
-            for text in texts {
-                if let Some(safe) = guarded(&String::from_utf8_lossy(text)) {
-                    *text = safe.into();
-                }
-            }
+    }
+
+    /// Warns of the first cell that begins with a formula.
+    fn warn_of_formula(&mut self, chunk: &Chunk) {
+        let series = &chunk.series;
+        let first_tag = series.tags.iter().find(|(_, value)| !value.is_empty()).map(|(key, _)| key);
+        let names = series.name.iter().chain(first_tag).chain(series.columns.iter());
+        let values = chunk.columns.iter().flat_map(|column| match &column.values {
+            Values::String(texts) => &texts[..],
+            _ => &[],
+        });
+        let mut texts = names.map(Cow::from).chain(values.map(|it| String::from_utf8_lossy(it)));
+        if let Some(text) = texts.find(|text| is_formula(text)) {
+            self.has_warned = true;
+            let text = cut(&text, 40);
+            tell(&format!(
+                "warning: a spreadsheet may run text such as {text:?} as a formula; --spreadsheet guards it"
+            ));
         }
     }
 }

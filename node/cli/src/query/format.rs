@@ -52,7 +52,7 @@ impl Formatter {
     ) -> Result<Self, Fail> {
         let (mut out, mut csv) = (Output::new(), Csv::new(fields, guards));
         if format == Format::Csv {
-            out.bytes(csv.header().as_bytes())?;
+            out.data(csv.header().as_bytes())?;
         }
         Ok(Self {
             format,
@@ -71,13 +71,13 @@ impl Formatter {
             Format::Lp => {
                 self.buffer.clear();
                 series.write_lines(&mut self.buffer);
-                self.out.bytes(&self.buffer)
+                self.out.data(&self.buffer)
             }
             Format::Json => self.json(series),
             Format::Csv => {
                 let rows = self.csv.rows(series);
                 self.warn();
-                self.out.bytes(rows.as_bytes())
+                self.out.data(rows.as_bytes())
             }
             Format::Table => self.table(series),
         }

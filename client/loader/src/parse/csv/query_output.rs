@@ -3,7 +3,7 @@
 //! Invariants: every text loads back unchanged, because it is quoted if it would otherwise be trimmed or read as
 //! another type. [`CsvOptions::spreadsheet`](crate::CsvOptions::spreadsheet) undoes [`guard`] for every text.
 
-use std::borrow::Cow;
+pub use quorate_protocol::text::{guard, is_formula};
 
 use super::{
     annotations::HeaderCell,
@@ -41,18 +41,6 @@ pub fn name_cell(name: &str) -> String {
 pub fn text_cell(text: &str) -> String {
     let is_text = number(text, DecimalMark::default()) == Number::Not && !is_boolean(text);
     if is_text { key_cell(text) } else { quoted(text) }
-}
-
-/// Whether a spreadsheet may run a cell with this text as a formula.
-#[must_use]
-pub fn is_formula(text: &str) -> bool {
-    text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r'])
-}
-
-/// Puts an apostrophe before a formula, and before a text that looks like a guarded formula.
-#[must_use]
-pub fn guard(text: &str) -> Cow<'_, str> {
-    if is_formula(text.trim_start_matches('\'')) { format!("'{text}").into() } else { text.into() }
 }
 
 /// Takes away the apostrophe that [`guard`] has added.

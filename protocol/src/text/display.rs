@@ -1,0 +1,29 @@
+//! Text from users, made fit for logs and spreadsheets.
+//!
+//! Invariant: text that needs no change is borrowed.
+
+use std::borrow::Cow;
+
+/// The most characters of a text in a log line. The journal of systemd splits lines of more than 48 KiB.
+const MAX_LOGGED: usize = 4_000;
+
+/// The text, or its beginning and an ellipsis if it is too long for a log line.
+#[must_use]
+pub fn abridged(text: &str) -> Cow<'_, str> {
+    match text.char_indices().nth(MAX_LOGGED) {
+        Some((end, _)) => format!("{}…", &text[..end]).into(),
+        None => text.into(),
+    }
+}
+
+/// Whether a spreadsheet may run a cell with this text as a formula.
+#[must_use]
+pub fn is_formula(text: &str) -> bool {
+    text.trim_start_matches(' ').starts_with(['=', '+', '-', '@', '\t', '\r'])
+}
+
+/// Puts an apostrophe before a formula, and before a text that looks like a guarded formula.
+#[must_use]
+pub fn guard(text: &str) -> Cow<'_, str> {
+    if is_formula(text.trim_start_matches('\'')) { format!("'{text}").into() } else { text.into() }
+}
