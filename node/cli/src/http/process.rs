@@ -1,6 +1,6 @@
 //! The `process_*` metrics that the client libraries of Prometheus export, and that dashboards expect.
 //!
-//! Invariant: they are read from `/proc` for every scrape; a value that the system does not give is left out. They are
+//! Invariant: they are read from `/proc/self` for every scrape; a value that the system does not give is left out. They are
 //! written here and not by the recorder, whose counters cannot hold fractions of a second.
 
 use std::fs;
@@ -8,6 +8,7 @@ use std::fs;
 use rustix::{
     param::{clock_ticks_per_second, page_size},
     process::{Resource, getrlimit},
+    time::{ClockId, clock_gettime},
 };
 
 /// The metrics of this process, in the text format of Prometheus.
@@ -19,7 +20,7 @@ pub(super) fn page() -> String {
     let field = |number: usize| behind_name.split_whitespace().nth(number - 3)?.parse::<f64>().ok();
     let ticks = clock_ticks_per_second() as f64;
     let cpu = field(14).zip(field(15)).map(|(user, system)| (user + system) / ticks);
-    let started = boot_time().zip(field(22)).map(|(boot, since)| boot + since / ticks);
+    let started = field(22).map(|since| boot_time() + since / ticks);
     let resident = field(24).map(|pages| pages * page_size() as f64);
     let open = fs::read_dir("/proc/self/fd").ok().map(|files| files.count() as f64);
     let most = getrlimit(Resource::Nofile).current.map(|files| files as f64);
@@ -44,10 +45,10 @@ pub(super) fn page() -> String {
     lines.collect()
 }
 
-/// When the system started, in seconds since 1970.
-fn boot_time() -> Option<f64> {
-    let stat = fs::read_to_string("/proc/stat").ok()?;
-    stat.lines().find_map(|line| line.strip_prefix("btime "))?.parse().ok()
+/// When the system started, in whole seconds since 1970, so that every scrape gets the same value. This is `btime` of
+/// `/proc/stat`, which the `ProcSubset=pid` of the systemd unit hides.
+fn boot_time() -> f64 {
+    (clock_gettime(ClockId::Realtime) - clock_gettime(ClockId::Boottime)).tv_sec as f64
 }
 
 #[cfg(test)]
