@@ -3,6 +3,7 @@
 //! Invariant: the context holds none of the stores for points, hints or marks. A room that needs such a store gets its
 //! own handle to it when the node starts, so the room's struct shows which data it can touch.
 
+pub(crate) mod audit;
 mod propose;
 
 use std::{pin::Pin, sync::Arc, time::Duration};

@@ -47,7 +47,10 @@ use quorate_transport::env::BoxFuture;
 
 use crate::{
     anti_entropy::{self, AntiEntropy},
-    context::Context,
+    context::{
+        Context,
+        audit::{self, Entry, describe},
+    },
     data::DataDir,
     drain::Drains,
     feed::Feeds,
@@ -246,7 +249,7 @@ impl Service for NodeService {
 /// A failure that is still to be sent.
 type Unsent = Box<(ReplySink, Failure)>;
 
-/// Answers the ops that have a single reply.
+/// Answers the ops that have a single reply. An op that changes the cluster is logged here, as an [`Entry`].
 async fn dispatch(
     core: Arc<Core>,
     peer: &Peer,
@@ -323,14 +326,19 @@ async fn dispatch(
         Propose::OP => answer!(Propose, |body| async move {
             let change = Change::decode(&payload);
             let change = change.map_err(|why| work.cx.failure(Code::Malformed, why.to_string()))?;
-            work.propose(peer, body, change).await
+            // Only a node can have logged the request before it forwarded it.
+            let is_logged = body.forwarded && peer.identity.is_node();
+            let action = describe::change(&work.cx.meta.map(), &change).filter(|_| !is_logged);
+            let entry = Entry::begin(peer, action);
+            let proposed = work.propose(peer, body, change).await;
+            entry.end_if(proposed, |(proposed, _)| audit::is_accepted(proposed))
         }),
-        Delete::OP => {
-            answer!(
-                Delete,
-                |body| async move { Ok((work.delete(body, &payload).await?, Bytes::new())) }
-            )
-        }
+        Delete::OP => answer!(Delete, |body| async move {
+            let request = postcard::from_bytes(&payload).ok();
+            let action = request.map(|request| describe::deletion(&work.cx.meta.map(), &request));
+            let entry = Entry::begin(peer, action);
+            Ok((entry.end(work.delete(body, &payload).await)?, Bytes::new()))
+        }),
         ListDeletions::OP => {
             answer!(ListDeletions, |body| async move { work.deletion_list(body).await })
         }
@@ -338,7 +346,10 @@ async fn dispatch(
         ReadVersion::OP => answer!(ReadVersion, |_body| async move {
             Ok((VersionRead { highest: work.replicas.highest_version() }, Bytes::new()))
         }),
-        MakeWish::OP => answer!(MakeWish, |body| work.make_wish(body)),
+        MakeWish::OP => answer!(MakeWish, |body| async move {
+            let action = (!body.dry_run).then(|| describe::wish(&work.cx.meta.map(), body.wish));
+            Entry::begin(peer, action).end(work.make_wish(body).await)
+        }),
         ListMoves::OP => answer!(ListMoves, |body| work.move_list(body)),
         ReadLoad::OP => answer!(ReadLoad, |_body| async move {
             Ok((LoadRead {}, work.encoded(&work.load().await)?))
@@ -362,7 +373,9 @@ async fn dispatch(
                 if stranger && body.forwarded_for.is_some() {
                     return Err(work.cx.failure(Code::Unauthorised, "only members pass joins on"));
                 }
-                Ok((work.join(name, minor, body).await?, Bytes::new()))
+                let action = describe::join(&work.cx.meta.map(), &name, &body);
+                let entry = Entry::begin(peer, action);
+                Ok((entry.end(work.join(name, minor, body).await)?, Bytes::new()))
             })
         }
         Verify::OP => {
@@ -375,9 +388,10 @@ async fn dispatch(
         }),
         HintsDo::OP => answer!(HintsDo, |body| async move {
             let task = Arc::clone(&work);
+            let entry = Entry::begin(peer, describe::hints(&work.cx.meta.map(), &body));
             let done = work.cx.tasks.spawn(async move { task.hints_do(body).await }).await;
             let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
-            Ok((done.unwrap_or_else(broken)?, Bytes::new()))
+            Ok((entry.end_if(done.unwrap_or_else(broken), |hints| hints.done > 0)?, Bytes::new()))
         }),
         Marks::OP => answer!(Marks, |_body| async move { Ok((MarkList {}, work.mark_list()?)) }),
         HintsVerify::OP => answer!(HintsVerify, |_body| async move {
@@ -411,11 +425,12 @@ async fn dispatch(
         Ingest::OP => answer!(Ingest, |body| work.ingest(body, payload)),
         Recover::OP => answer!(Recover, |body| async move {
             let task = Arc::clone(&work);
+            let action = "recover from the loss of a majority, as a new cluster".to_owned();
+            let entry = Entry::begin(peer, (body.step == RecoverStep::Begin).then_some(action));
             let done =
                 work.cx.tasks.spawn(async move { task.membership.recover(body).await }).await;
-            done.unwrap_or_else(|_| {
-                Err(work.cx.failure(Code::Internal, "the request's task failed"))
-            })
+            let broken = |_| Err(work.cx.failure(Code::Internal, "the request's task failed"));
+            entry.end_if(done.unwrap_or_else(broken), |(it, _)| it.cluster != ClusterId(0))
         }),
         RaftAppend::OP => answer!(RaftAppend, |_body| async move {
             Ok((RaftAppended {}, raft(&work, RaftOp::Append, &payload).await?))

@@ -78,6 +78,42 @@ fn only_those_write_who_may() {
     });
 }
 
+#[test]
+fn no_foreign_page_hides_points_behind_a_new_policy() {
+    real(async {
+        let cluster = start_cluster(1).await;
+        let gateway = GatewayProcess::start(&cluster, &["--open"]).await;
+        let status = async |request: Request| ask(gateway.addr(), &request).await.unwrap().status;
+        let create = |name: &str, end: &str| {
+            format!("CREATE RETENTION POLICY {name} ON metrics DURATION 1h REPLICATION 1 {end}")
+        };
+        let keep = "CREATE RETENTION POLICY kept ON metrics DURATION INF REPLICATION 1 DEFAULT; \
+                    DROP RETENTION POLICY autogen ON metrics";
+        assert_eq!(status(query("POST", keep, "")).await, 200);
+        assert_eq!(status(write("metrics", "", None)).await, 204);
+        // Until a policy is called autogen, that name stands for the default one.
+        for text in [create("x", "DEFAULT"), create("autogen", "")] {
+            for (method, header, value, expected) in [
+                ("GET", "Sec-Fetch-Site", "cross-site", 403),
+                ("POST", "Origin", "http://a.test", 403),
+                // Over plain HTTP, the request for an image need not say which page it is from.
+                ("GET", "User-Agent", "Mozilla/5.0", 405),
+            ] {
+                let request = query(method, &text, "").header(header, value);
+                assert_eq!(status(request).await, expected, "{method} {header}: {text}");
+            }
+        }
+        for text in ["SELECT v FROM m", "SELECT v FROM autogen.m"] {
+            let answer = ask(gateway.addr(), &query("GET", text, "")).await.unwrap().text();
+            assert!(answer.contains("series"), "{text}: {answer}");
+        }
+        // A page can still add a policy beside the default one, and a program can do both by GET.
+        let beside = query("GET", &create("y", ""), "").header("Sec-Fetch-Site", "cross-site");
+        assert_eq!(status(beside).await, 200);
+        assert_eq!(status(query("GET", &create("x", "DEFAULT"), "")).await, 200);
+    });
+}
+
 /// A mistake in one flag must not put a cluster on the network.
 async fn refuses_to_listen_in_the_open(cluster: &Processes) {
     let directory = cluster.issue_node("half");

@@ -5,10 +5,10 @@
 //! recognises the requests of web pages.
 //!
 //! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the
-//! certificate of this gateway alone, which may be that of a node. A cluster without any token is open to programs on
+//! certificate of this gateway alone, which may be that of a node. A cluster before its first token is open to programs on
 //! this machine alone, and a reverse proxy that does not announce itself is such a program. Before the cluster has told
 //! its tokens nobody is let in, and nobody is refused for good.
-//! An `open` gateway asks nobody for a token. Without a token, no page but the gateway's own reads or deletes data.
+//! An `open` gateway asks nobody for a token. Without a token, no page but the gateway's own reads, hides or deletes data.
 //! No answer has anything of a secret.
 
 mod browser;
@@ -62,7 +62,8 @@ pub(crate) struct Access {
 pub(crate) enum Caller {
     /// Somebody who may do everything.
     Anybody,
-    /// A foreign web page without a token. It may write, and may list and create databases and policies.
+    /// A foreign web page without a token. It may write, and may list and create databases and policies, except for a
+    /// policy that would take the place of the default one.
     ForeignPage,
     /// Whoever has this token.
     Holder {
@@ -213,7 +214,7 @@ impl Caller {
         }
     }
 
-    /// Whether they may ask for anything that reveals or deletes data. Only foreign pages may not.
+    /// Whether they may ask for anything that reveals, hides or deletes data. Only foreign pages may not.
     pub(crate) fn may_query(&self) -> Result<(), Refusal> {
         match self {
             Self::ForeignPage => Err(Refusal::forbidden(FOREIGN_PAGE)),

@@ -88,7 +88,7 @@ async fn at_endpoint(
         _ => {
             let admitted = shared.access.admit(peer, &head.method, headers, &parameters);
             let asked = (head.method.clone(), headers.clone(), parameters);
-            serve(shared, endpoint, admitted, asked, (incoming, begun, pace)).await
+            serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
         }
     };
     let mut answer = answered.unwrap_or_else(|refusal| refused(endpoint, headers, &refusal));
@@ -121,7 +121,7 @@ fn refused(endpoint: Endpoint, headers: &HeaderMap, refusal: &Refusal) -> Answer
 async fn serve(
     shared: &Shared,
     endpoint: Endpoint,
-    admitted: Result<Caller, Refusal>,
+    (peer, admitted): (SocketAddr, Result<Caller, Refusal>),
     (method, headers, mut parameters): (Method, HeaderMap, Parameters),
     (incoming, begun, pace): (Incoming, Instant, Pace),
 ) -> Result<Answer, Refusal> {
@@ -146,7 +146,7 @@ async fn serve(
         add_form(&mut parameters, kind, &body.bytes)?;
     }
     let deadline = deadline(begun, Instant::now(), shared.config.timeout());
-    let request = Request { headers, method, parameters, body, room, caller, pace, deadline };
+    let request = Request { headers, method, parameters, body, room, caller, peer, pace, deadline };
     match endpoint {
         Endpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
         Endpoint::Query => statements::answer(shared, request).await,

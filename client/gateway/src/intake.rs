@@ -37,6 +37,8 @@ pub(crate) struct Intake {
     pub(crate) left_out: usize,
     /// Points that were refused for good, here or by the cluster.
     pub(crate) rejected: Rejected,
+    /// Lines that do not parse, and native histograms. They are refused too, but answers count them separately.
+    pub(crate) unusable: usize,
 }
 
 impl Intake {
@@ -87,10 +89,14 @@ impl Intake {
         if self.left_out > 0 {
             metrics::counter!("quorate_gateway_left_out_total").increment(self.left_out as u64);
         }
-        if !self.rejected.is_empty() {
-            let points = self.rejected.points as u64;
-            metrics::counter!("quorate_gateway_refused_points_total").increment(points);
-        }
+        count_refused(self.rejected.points + self.unusable);
+    }
+}
+
+/// Counts points that are refused permanently.
+pub(crate) fn count_refused(points: usize) {
+    if points > 0 {
+        metrics::counter!("quorate_gateway_refused_points_total").increment(points as u64);
     }
 }
 

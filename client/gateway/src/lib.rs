@@ -25,14 +25,15 @@
 //! `remote_read`, `page`, `overview`, `usage` and `health`.
 //! `destination` finds the database and the policy, `wire` reads protobuf, and `escape` turns labels into tags.
 //! `intake` cuts a request into batches, `pipeline` keeps several batches in flight, and `store` writes each batch to
-//! the cluster. `content` streams large answers, `meter` counts queries, `senders` counts points, and `refusal` has
-//! all error answers.
+//! the cluster. `content` streams large answers, `meter` counts queries, `senders` counts points, `audit` logs
+//! changes, and `refusal` has all error answers.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
 
 mod access;
 mod answer;
+mod audit;
 mod body;
 mod census;
 mod config;

@@ -16,7 +16,7 @@ use crate::{
     answer::{self, Answer, Dialect},
     body::{self, Body},
     destination,
-    intake::{Batches, Intake},
+    intake::{Batches, Intake, count_refused},
     known_series::MIN_REQUEST_BYTES,
     parameters::Parameters,
     pipeline,
@@ -45,7 +45,7 @@ pub(crate) async fn write(
     request.caller.may_write(&to.database)?;
     let precision = precision(&request.parameters, dialect)?;
     let accepts_part = dialect != Dialect::V3 || accepts_partial(&request.parameters)?;
-    let to = shared.store.find(to, deadline).await?;
+    let to = shared.store.find(to, &request.author(), deadline).await?;
     let default_time = now();
     let (length, body) = (request.body.bytes.len(), request.body);
     let (body, is_utf8) = body::work(length, move || {
@@ -152,6 +152,7 @@ impl<'a> Lines<'a> {
     }
 
     fn note(&mut self, error: &LineError) {
+        self.intake.unusable += 1;
         if self.bad.len() >= MAX_QUOTED {
             self.more += 1;
             return;
@@ -169,6 +170,7 @@ impl<'a> Lines<'a> {
         if faults.is_empty() {
             return Ok(());
         }
+        count_refused(self.points + self.intake.unusable);
         let hint = self.intake.rejected.hint();
         Err(Refusal::invalid(format!(
             "nothing is stored, because accept_partial=false: {faults}{hint}"

@@ -43,13 +43,13 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<Intake, Refusal> {
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
-    let mut body = request.body;
+    let (author, mut body) = (request.author(), request.body);
     if encoding == Encoding::Json {
         let room = request.room.clone();
         body = body::work(body.bytes.len(), move || json::pack(&body.bytes, &room)).await?;
     }
     let deadline = shared.with_time_left(request.deadline);
-    let to = shared.store.find(to, deadline).await?;
+    let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
     let mut mapping = Mapping::new(&body.bytes, map.database_named(&to.database));
     pipeline::write((shared, &request.room, &request.caller), &to, &mut mapping, deadline).await?;

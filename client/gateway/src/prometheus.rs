@@ -56,9 +56,9 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let version = version(&request.headers)?;
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
-    let (room, caller) = (&request.room, &request.caller);
+    let (room, caller, author) = (&request.room, &request.caller, request.author());
     let mut body = body::unpack_snappy(request.body, room, &shared.config).await?;
-    let to = shared.store.find(to, deadline).await?;
+    let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
     let mut first_sent = None;

@@ -2,10 +2,14 @@
 //!
 //! Invariant: a request cannot be printed, because its headers and parameters contain passwords.
 
+use std::net::SocketAddr;
+
 use hyper::{HeaderMap, Method};
 use tokio::time::Instant;
 
-use crate::{access::Caller, body::Body, pace::Pace, parameters::Parameters, room::Room};
+use crate::{
+    access::Caller, audit::Author, body::Body, pace::Pace, parameters::Parameters, room::Room,
+};
 
 /// A request whose caller has been admitted and whose body has been read.
 pub(crate) struct Request {
@@ -16,7 +20,15 @@ pub(crate) struct Request {
     pub(crate) body: Body,
     pub(crate) room: Room,
     pub(crate) caller: Caller,
+    pub(crate) peer: SocketAddr,
     pub(crate) pace: Pace,
     /// The time by which the request must be answered, unless it is a query.
     pub(crate) deadline: Instant,
+}
+
+impl Request {
+    /// The sender, for the log of changes.
+    pub(crate) fn author(&self) -> Author {
+        Author { caller: self.caller.clone(), address: self.peer }
+    }
 }

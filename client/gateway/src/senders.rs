@@ -12,7 +12,7 @@ use std::{
 /// The number of tokens that are counted by name.
 const MAX_TOKENS: usize = 256;
 /// The labels of senders without a token, and of all further tokens. No token can have these names.
-const NO_TOKEN: &str = "(none)";
+pub(crate) const NO_TOKEN: &str = "(none)";
 const OTHERS: &str = "(others)";
 
 /// The stored points by label, since the gateway started.

@@ -3,7 +3,8 @@
 //! Invariants: no part of a query runs unless all of it parses and its sender may run all of it. A permanent refusal by
 //! the cluster is the error of one statement, in a 200. If a statement may succeed later, the whole request gets 503.
 //! Running every statement again does no harm, because each is idempotent. `INTO` may not be, so once one has begun,
-//! every failure is treated as permanent. Queries contain passwords, so their text never reaches a log.
+//! every failure is treated as permanent. Queries contain passwords, so a log gets only the parsed form of a
+//! statement that manages or deletes, which has none.
 //!
 //! Clients react to errors as follows. Telegraf logs an error at its start, and writes anyway. If its write finds no
 //! database, it tries to create the database again, and discards the batch if that fails with any status. The Python
@@ -57,7 +58,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
     let map = shared.store.client().map();
     for statement in &statements {
         permission::check(statement, &request.caller, parameters, &map)?;
-        permission::check_method(statement, &request.method)?;
+        permission::check_method(statement, &request.method, &request.headers)?;
     }
     let caller = request.caller.clone();
     let context = Context {
@@ -76,6 +77,8 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         warns: request.method != Method::POST,
         deadline: request.deadline,
         timeout: shared.config.timeout(),
+        author: request.author(),
+        map: shared.store.client().watch(),
     };
     Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, share)))
 }

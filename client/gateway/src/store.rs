@@ -19,7 +19,7 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::{config::GatewayConfig, refusal::Refusal};
+use crate::{audit::Author, config::GatewayConfig, refusal::Refusal};
 
 mod reasons;
 
@@ -39,7 +39,7 @@ const MEASUREMENT_BYTES: usize = 1 << 10;
 const COLUMN_BYTES: usize = 256;
 const FIELD_BYTES: usize = 72;
 /// InfluxDB's name for the policy that a new database has.
-const FIRST_POLICY: &str = "autogen";
+pub(crate) const FIRST_POLICY: &str = "autogen";
 
 /// Where points go.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -105,6 +105,7 @@ impl Store {
     pub(crate) async fn find(
         &self,
         to: Destination,
+        author: &Author,
         deadline: Instant,
     ) -> Result<Destination, Refusal> {
         let mut found = find(&self.client.map(), &to);
@@ -123,9 +124,12 @@ impl Store {
                 map.and_then(Result::ok).ok_or_else(|| Refusal::passing(Code::NoLeader.text()))?;
             found = find(&map, &to);
             if self.config.create_databases && map.database_named(&to.database).is_none() {
+                let entry = author.begin(format!("create database {} for a write", to.database));
                 let made =
                     timeout_at(deadline, self.client.admin().create_database(&to.database)).await;
-                made.map_err(|_| late())?.map_err(|error| refused(&error))?;
+                let made = made.map_or_else(|_| Err(late()), |it| it.map_err(|it| refused(&it)));
+                entry.end(made.as_ref().err().map(|refusal| &refusal.text));
+                made?;
                 found = find(&self.client.map(), &to);
             }
         }

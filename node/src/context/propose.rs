@@ -15,7 +15,7 @@ use quorate_protocol::{
 };
 use tokio::{task::JoinSet, time::Instant};
 
-use super::Context;
+use super::{Context, audit};
 use crate::meta::MetaError;
 
 /// How long a member may take to answer before a group is ended.
@@ -30,7 +30,13 @@ impl Context {
     ) -> Result<Proposed, Failure> {
         let request = Propose { deadline_ms, forwarded: false, after: self.routing.index() };
         let deadline = Instant::now() + Duration::from_millis(deadline_ms.into());
-        self.submit(request, change, deadline).await.map(|(proposed, _)| proposed)
+        let action = audit::describe::change(&self.meta.map(), &change);
+        let (proposed, _) = self.submit(request, change, deadline).await?;
+        if let Some(action) = action.filter(|_| audit::is_accepted(&proposed)) {
+            let own = self.pool.dialer().introduction();
+            audit::write(&action, &self.name_of(self.node), &own.addr, audit::DONE);
+        }
+        Ok(proposed)
     }
 
     /// Proposes a change, or forwards it. A forwarded change also returns the leader's map updates since `request.after`.

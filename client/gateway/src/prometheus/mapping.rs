@@ -114,6 +114,7 @@ impl<'a> Mapping<'a> {
         let (labels, rejected) = (&self.labels, &mut self.intake.rejected);
         if series.histograms > 0 {
             self.histograms += series.histograms;
+            self.intake.unusable += series.histograms;
             rejected.refuse(0, || format!("{}: native histograms are not stored", labels.text()));
         }
         self.exemplars += series.exemplars;

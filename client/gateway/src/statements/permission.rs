@@ -1,16 +1,21 @@
 //! Whether a caller may run a statement.
 //!
 //! Invariants: every database that a statement reads needs the role read, and every other one that it touches needs the
-//! role of its change. A link or an image cannot destroy anything, because such statements need POST.
+//! role of its change. A link or an image cannot destroy or hide anything, because such statements need POST.
 
-use hyper::Method;
+use hyper::{HeaderMap, Method};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
     Need, Role, Statement,
     ast::{Action, Manage},
 };
 
-use crate::{access::Caller, parameters::Parameters, refusal::Refusal};
+use crate::{
+    access::{Caller, is_browser},
+    parameters::Parameters,
+    refusal::Refusal,
+    store::FIRST_POLICY,
+};
 
 /// Checks the caller's rights, and the promise of `read_only=true`.
 pub(super) fn check(
@@ -19,7 +24,7 @@ pub(super) fn check(
     parameters: &Parameters,
     map: &ClusterMap,
 ) -> Result<(), Refusal> {
-    if super::reads_data(statement) || statement.needs_post() {
+    if super::reads_data(statement) || statement.needs_post() || redirects(statement) {
         caller.may_query()?;
     }
     if statement.changes() && parameters.get("read_only").is_some_and(|value| value != "false") {
@@ -44,11 +49,28 @@ pub(super) fn check(
 }
 
 /// Checks that the statement may come with this method.
-pub(super) fn check_method(statement: &Statement, method: &Method) -> Result<(), Refusal> {
+pub(super) fn check_method(
+    statement: &Statement,
+    method: &Method,
+    headers: &HeaderMap,
+) -> Result<(), Refusal> {
     if statement.needs_post() && method != Method::POST {
         return Err(Refusal::needs_post(
             "INTO, DELETE, DROP and ALTER need a POST request; send it again with POST",
         ));
     }
+    // Older clients of InfluxDB create policies by GET, so only browsers are refused.
+    if redirects(statement) && method != Method::POST && is_browser(method, headers) {
+        return Err(Refusal::needs_post(
+            "a policy that takes the place of the default one needs a POST request; send it again with POST",
+        ));
+    }
     Ok(())
+}
+
+/// Whether a statement creates a policy that takes over the queries and writes of another one, and so hides its points.
+/// The name `autogen` stands for the default policy until a policy has that name.
+fn redirects(statement: &Statement) -> bool {
+    matches!(statement, Statement::Manage(Manage { action: Action::CreatePolicy(policy), .. })
+        if policy.default || policy.name == FIRST_POLICY)
 }

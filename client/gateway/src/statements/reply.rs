@@ -5,18 +5,28 @@
 //! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
 //! client does, so in those formats the connection breaks too.
 
-use std::{mem::take, time::Duration, vec};
+use std::{mem::take, sync::Arc, time::Duration, vec};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
+use quorate_client::ClusterMap;
 use quorate_influxql::{
     Chunks, Context, Engine, Statement,
     format::{Encoder, Format, Style},
 };
-use tokio::time::{Instant, timeout_at};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
 
 use super::reads_data;
-use crate::{content::HELD_BYTES, meter::metered, refusal::Refusal, room::Share};
+use crate::{
+    audit::{Author, Entry},
+    content::HELD_BYTES,
+    meter::metered,
+    refusal::Refusal,
+    room::Share,
+};
 
 const LATE: &str = "the cluster took longer than timeout_ms; send the query again";
 
@@ -29,6 +39,9 @@ pub(super) struct Options {
     pub(super) deadline: Instant,
     /// The time that those statements get again after one that has read data.
     pub(super) timeout: Duration,
+    /// The sender and the present map, for the log of changes.
+    pub(super) author: Author,
+    pub(super) map: watch::Receiver<Arc<ClusterMap>>,
 }
 
 /// The answer to a request, as far as it has been computed.
@@ -43,6 +56,8 @@ pub(super) struct Reply {
     sent: usize,
     /// Whether an `INTO` has begun. Running it twice may store other values, so no client must be told to retry.
     has_written: bool,
+    /// The log entry of the running statement, if that manages or deletes.
+    entry: Option<Entry>,
     /// The memory of the statements.
     _share: Share,
 }
@@ -82,6 +97,7 @@ impl Reply {
             encoder,
             sent: 0,
             has_written: false,
+            entry: None,
             _share: share,
         }
     }
@@ -118,6 +134,8 @@ impl Reply {
 
     fn begin(&mut self, statement: Statement) -> State {
         self.has_written |= reads_data(&statement) && statement.changes();
+        let (database, map) = (self.context.database.as_deref(), self.options.map.borrow().clone());
+        self.entry = self.options.author.begin_statement(&statement, database, &map);
         let chunks = self.engine.run(&statement, &self.context);
         let chunks = if reads_data(&statement) { metered("query", chunks) } else { chunks };
         State::Running { statement, chunks, has_rows: false }
@@ -140,6 +158,7 @@ impl Reply {
                 State::Running { statement, chunks, has_rows: true }
             }
             Ok(None) => {
+                self.log(None);
                 let warning = (self.options.warns && statement.changes()).then(|| {
                     format!("deprecated use of '{statement}' in a read only context, please use a POST request instead")
                 });
@@ -151,7 +170,14 @@ impl Reply {
         }
     }
 
+    fn log(&mut self, error: Option<&str>) {
+        if let Some(entry) = self.entry.take() {
+            entry.end(error);
+        }
+    }
+
     fn fail(&mut self, refusal: Refusal, has_rows: bool) -> State {
+        self.log(Some(&refusal.text));
         let refusal = if self.has_written { Refusal::invalid(refusal.text) } else { refusal };
         let has_status = self.sent >= HELD_BYTES;
         let is_temporary = refusal.retry_after().is_some();
