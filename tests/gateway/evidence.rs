@@ -14,14 +14,14 @@ use quorate_tests::harness::{
 
 use super::{
     http::{Request, ask},
-    process::{GatewayProcess, start_cluster},
+    process::{BINARY, GatewayProcess, start_cluster},
     queries::query,
 };
 
 const ONE: NodeId = NodeId(1);
 
 fn changes(log: &str) -> Vec<String> {
-    log.lines().filter(|line| line.contains("quorate_audit")).map(str::to_owned).collect()
+    log.lines().filter(|line| line.contains("quorate::audit")).map(str::to_owned).collect()
 }
 
 fn changes_of_nodes(cluster: &Processes) -> Vec<String> {
@@ -174,7 +174,7 @@ fn the_start_time_is_known_under_the_proc_of_the_systemd_unit() {
         return eprintln!("SKIPPED: mounting /proc with subset=pid needs root and Linux 5.8");
     }
     real(async {
-        let mut cluster = start_cluster(1).await;
+        let mut cluster = Processes::start_with(BINARY, 1, r#"http = "127.0.0.1:0""#).await;
         cluster.kill(ONE).await;
         let now = || UNIX_EPOCH.elapsed().unwrap().as_secs_f64();
         let before = now();

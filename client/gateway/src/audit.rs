@@ -67,6 +67,6 @@ impl Drop for Entry {
         let (action, outcome) = (&*abridged(&self.action), &*abridged(&self.outcome));
         let token = self.author.caller.token_name().unwrap_or(NO_TOKEN);
         let address = self.author.address.to_string();
-        tracing::info!(target: "quorate_audit", action, token, address, outcome, "change");
+        tracing::info!(target: "quorate::audit", action, token, address, outcome, "change");
     }
 }

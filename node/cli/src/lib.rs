@@ -153,7 +153,7 @@ pub fn main() -> ExitCode {
     };
     let default = match cli.command {
         Command::Node(_) | Command::Gateway(_) => "info,openraft=off",
-        Command::Dev(_) => "warn",
+        Command::Dev(_) => "warn,quorate::audit=info",
         _ => "error",
     };
     let ended = start_logging(cli.log.as_deref(), default).and_then(|()| run(cli.command));

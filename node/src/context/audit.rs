@@ -65,7 +65,7 @@ pub(super) const DONE: &str = "done";
 
 pub(super) fn write(action: &str, certificate: &str, address: &str, outcome: &str) {
     let action = &*abridged(action);
-    tracing::info!(target: "quorate_audit", action, certificate, address, outcome, "change");
+    tracing::info!(target: "quorate::audit", action, certificate, address, outcome, "change");
 }
 
 /// Whether the cluster has accepted a proposal.

@@ -83,8 +83,12 @@ pub(super) fn choose(
 }
 
 /// The tokens of the newest snapshot, so that none returns which was revoked since. Those that the restored snapshot has too
-/// keep the rights that they had in it, because their databases may have been dropped since.
+/// keep the rights that they had in it, because their databases may have been dropped since. If none is left of them,
+/// the lock keeps the gateways closed, because earlier releases revoked the last token without leaving one.
 fn current_tokens(restored: &[Arc<Token>], newest: Vec<Arc<Token>>) -> Vec<Arc<Token>> {
+    if newest.is_empty() && !restored.is_empty() {
+        return vec![Arc::new(Token::lock())];
+    }
     let earlier = BTreeMap::from_iter(restored.iter().map(|token| (token.hash, token)));
     newest
         .into_iter()
