@@ -26,6 +26,7 @@ numbers whole=4 1000000000000000000
 same,name=tag name="field" 1
 same,other=x name="" 1
 same name="no tags" 1
+tariff,Time=night,_name=x TIME=1 1
 a\ "b"\,c\d,k\ \=\,"=v\ \=\,"\w f\ \=\,"\g=1,from=2i 1
 """ + 'größe,ort=東京 wert="a\\"b\\\\c\nd" 1\n'.encode() + b'bytes,t=\xfe s="\xff\x00\r" 1\n'
 
@@ -60,7 +61,7 @@ def values_and_policies_are_exact(server: Influxd) -> None:
     server.write("precise", many + b"many n=0i %d" % (now - 3 * WEEK))
     server.run("ALTER RETENTION POLICY month ON precise DURATION 14d")
     report = json.loads(quorate("import", "influx", server.url, "--json").stdout)
-    assert (report["influxdb"], report["quorate"], report["missing"], report["expired"]) == (2520, 2520, 0, 1), report
+    assert (report["influxdb"], report["quorate"], report["missing"], report["expired"]) == (2521, 2521, 0, 1), report
     assert_has("precise", EXACT)
     assert_has("precise", many, "month")
     policies = quorate("ql", "precise", "SHOW RETENTION POLICIES", "--format", "csv").stdout
@@ -71,11 +72,11 @@ def values_and_policies_are_exact(server: Influxd) -> None:
 def problems_come_first_and_have_a_way_out(server: Influxd) -> None:
     """A field with three types, and a database, policy, measurement and tag value that Quorate does not allow."""
     server.run('CREATE DATABASE "my db" WITH NAME "my policy"')
-    server.write("my db", b'm f=1.5 0\nm f="off" %d\nm f=2i %d\nn,t=a\\\nb v=1 0' % (WEEK, 2 * WEEK))
+    server.write("my db", b'm f=1.5 0\nm f="off" %d\nm f=2i %d\nn,Time=a\\\nb v=1 0' % (WEEK, 2 * WEEK))
     server.run('SELECT v INTO "#n" FROM n', "my db")
     problems = imported(server.url, "my db", code=1)["problems"]
     assert len(problems) == 5 and b"my" not in quorate("db", "ls").stdout, problems
-    others = b'm f_string="off" %d\n_n v=1 0\nn,t=a\\_b v=1 0\n' % WEEK
+    others = b'm f_string="off" %d\n_n v=1 0\nn,Time=a\\_b v=1 0\n' % WEEK
     imported(server.url, "my db", "--fix-names", "--mixed-types", "float")
     assert_has("my_db", others + b"m f=1.5 0\nm f=2 %d" % (2 * WEEK), "my_policy")
     imported(server.url, "my db", "--as", "split", "--fix-names", "--mixed-types", "split")
@@ -120,6 +121,60 @@ def a_lacking_value_is_a_failure(server: Influxd) -> None:
     assert imported(server.url, "future", "--to", "now")["missing"] == 0
 
 
+def a_dry_run_finds_what_the_import_refuses(server: Influxd) -> None:
+    """Too many fields, a long string and a late time, each beside one that is allowed. Then a lack of rights."""
+    wide = b",".join(b"f%d=1" % n for n in range(1024))
+    server.run("CREATE DATABASE limits")
+    server.write("limits", b"fits %s 1\nwide %s,more=1 1\n" % (wide, wide))
+    server.write("limits", b'long s="%s" 1\nfull s="%s" 1\n' % (b"x" * (2**20 + 1), b"x" * 2**20))
+    server.write("limits", b"late v=1 %d\nsoon v=1 %d" % (time.time_ns() + 600 * WEEK, time.time_ns() + WEEK))
+    (problem,) = imported(server.url, "limits", "--dry-run", code=1)["problems"]
+    assert '"wide"' in problem["problem"], problem
+    for flags in (["--dry-run"], []):
+        assert b"limits" not in quorate("db", "ls").stdout
+        report = imported(server.url, "limits", "--exclude", "wide", *flags, code=1)
+        assert [it["measurement"] for it in report["measurements"] if it["refusal"]] == ["late", "long"], report
+    assert report["missing"] == 2, report
+    pki = Path(os.environ["QUORATE_CERTS"]).parent
+    quorate("certs", "client", "--dir", str(pki), "--name", "looks", "--role", "read")
+    for name, need in (("future", "role write"), ("new", "role admin")):
+        flags = ["--as", name, "--to", "now", "--dry-run", "--certs", str(pki / "looks")]
+        (obstacle,) = imported(server.url, "future", *flags, code=1)["obstacles"]
+        assert need in obstacle, obstacle
+
+
+def series_are_compared(server: Influxd) -> None:
+    """After each change, the counts and sums of the measurement are what they were."""
+    lines = b"cpu,host=a v=1 1\ncpu,host=a v=2 2\nown v=1 1\nown v=2 2\nswap,s=a v=1 1\nswap,s=b v=2 1\n"
+    server.run("CREATE DATABASE series_differ")
+    server.write("series_differ", lines + b"air,room=kitchn v=1 1")
+    imported(server.url, "series_differ")
+    own = b"cpu,host=b v=1 1\ncpu,host=b v=2 2\nown v=2 3\n"
+    quorate("write", "series_differ", lines=own)
+    quorate("ql", "series_differ", "DELETE FROM cpu WHERE host = 'a'; DELETE FROM own WHERE time = 2")
+    server.run("DROP SERIES FROM air", "series_differ")
+    changes = b"air,room=kitchen v=1 1\nswap,s=a v=2 1\nswap,s=b v=1 1\n"
+    server.write("series_differ", changes)
+    assert imported(server.url, "series_differ", "--dry-run")["missing"] == 3
+    assert imported(server.url, "series_differ")["missing"] == 0
+    assert_has("series_differ", lines.split(b"swap")[0] + own + changes + b"air,room=kitchn v=1 1")
+    assert imported(server.url, "series_differ")["copied"] == 0
+
+
+def a_plain_user_must_name_the_databases(server: Influxd) -> None:
+    """This user cannot list shard groups either, and still gets the newest type of each field."""
+    server.run(f"CREATE USER viewer WITH PASSWORD '{PASSWORD}'; CREATE DATABASE shown; CREATE DATABASE too")
+    server.run("GRANT READ ON shown TO viewer; GRANT READ ON too TO viewer")
+    server.write("shown", b'm a=1.5,b=1i,c=1.5,d="x" 0\nm a=2i,b=true,c="x",d=2 %d' % (4 * WEEK))
+    command = ["import", "influx", server.url, "--mixed-types", "split"]
+    for flags in (["--dry-run"], ["--schema-only"], []):
+        assert b"--database" in quorate(*command, *flags, code=1, INFLUX_USERNAME="viewer").stderr
+    named = quorate(*command, "--database", "shown", "--database", "too", INFLUX_USERNAME="viewer")
+    assert b"may have databases" in named.stderr, named
+    older = b'm a_float=1.5,b_integer=1i,c_float=1.5,d_string="x" 0\n'
+    assert_has("shown", older + b'm a=2i,b=true,c="x",d=2 %d' % (4 * WEEK))
+
+
 def access_is_checked(server: Influxd, pki: Path) -> None:
     """A wrong password, a user who is not an admin, and HTTPS."""
     assert b"INFLUX_PASSWORD" in quorate("import", "influx", server.url, code=1, INFLUX_USERNAME="nobody").stderr
@@ -131,9 +186,9 @@ def access_is_checked(server: Influxd, pki: Path) -> None:
     with proxy(server, tls=tls) as url:
         assert b"--ca" in quorate("import", "influx", url, code=1).stderr
         as_reader = url.replace("//", f"//reader:{PASSWORD}@")
-        assert imported(as_reader, "precise", "--dry-run", "--ca", str(pki / "ca.crt"))["influxdb"] == 2520
-        imported(url, "future", "--dry-run", "--ca", str(pki / "influx/tls.crt"))
-        imported(url, "future", "--dry-run", SSL_CERT_FILE=str(pki / "ca.crt"))
+        assert imported(as_reader, "precise", "--dry-run", "--ca", str(pki / "ca.crt"))["influxdb"] == 2521
+        imported(url, "both", "--dry-run", "--ca", str(pki / "influx/tls.crt"))
+        imported(url, "both", "--dry-run", SSL_CERT_FILE=str(pki / "ca.crt"))
 
 
 def an_export_keeps_its_policies_apart() -> None:
@@ -156,6 +211,9 @@ def main() -> None:
         problems_come_first_and_have_a_way_out(server)
         it_continues_and_catches_up(server)
         a_lacking_value_is_a_failure(server)
+        a_dry_run_finds_what_the_import_refuses(server)
+        series_are_compared(server)
+        a_plain_user_must_name_the_databases(server)
         access_is_checked(server, Path(directory) / "pki")
     an_export_keeps_its_policies_apart()
     print("imports are exact, continue, catch up and report what they lack")

@@ -112,7 +112,7 @@ def relay(client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl
                 answer = b""
                 while not is_whole(answer) and (more := server.recv(1 << 16)):
                     answer += more
-                if b"GROUP+BY+*" in request and breaks():
+                if b"%3A%3Afield" in request and b"GROUP+BY+*" in request and breaks():
                     return client.sendall(answer[:-20])
                 client.sendall(answer)
 

@@ -12,19 +12,25 @@ use crate::{
     error::Error,
     influx::{Influx, Token, quote, sayable},
     options::{Event, ImportOptions},
+    plan::fix_tag,
     span::Span,
     work::Sides,
 };
 
 /// The database of InfluxDB's own statistics.
 const INTERNAL: &str = "_internal";
-/// Matches the tag values that Quorate does not allow.
-const ODD_VALUE: &str = r"/\n|\\$/";
 
 /// The types of each field of a measurement, with the newest type first.
 pub(crate) type Fields = BTreeMap<Bytes, Vec<FieldType>>;
 /// The times of the shard groups, by database and policy.
 type Groups = BTreeMap<(String, String), Vec<Span>>;
+
+/// What InfluxDB shows this user.
+pub(crate) struct Catalog {
+    pub(crate) databases: Vec<Database>,
+    /// Whether the user is an admin. InfluxDB shows any other user only the databases that were granted.
+    pub(crate) sees_all: bool,
+}
 
 /// A database of InfluxDB.
 #[derive(Debug, Default)]
@@ -54,7 +60,7 @@ pub(crate) struct Tag {
 }
 
 /// Reads the databases that the options choose.
-pub(crate) async fn read(sides: &Sides) -> Result<Vec<Database>, Error> {
+pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
     let Sides { influx, options, .. } = sides;
     let names = database_names(influx, options).await?;
     if names.is_empty() {
@@ -79,7 +85,7 @@ pub(crate) async fn read(sides: &Sides) -> Result<Vec<Database>, Error> {
         databases.push(Database { name, policies, tags });
     }
     warn_of_continuous_queries(sides, &databases).await?;
-    Ok(databases)
+    Ok(Catalog { databases, sees_all: groups.is_some() })
 }
 
 async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<String>, Error> {
@@ -87,11 +93,12 @@ async fn database_names(influx: &Influx, options: &ImportOptions) -> Result<Vec<
     while let Some(row) = answer.next().await? {
         known.push(row.text(0)?);
     }
-    match options.database.clone() {
-        Some(name) if known.contains(&name) => Ok(vec![name]),
-        Some(name) => Err(Error::DatabaseNotFound { name, known }),
-        None => Ok(known.into_iter().filter(|name| name != INTERNAL).collect()),
+    let chosen = &options.databases;
+    if let Some(name) = chosen.iter().find(|name| !known.contains(name)) {
+        return Err(Error::DatabaseNotFound { name: name.clone(), known });
     }
+    known.retain(|name| if chosen.is_empty() { name != INTERNAL } else { chosen.contains(name) });
+    Ok(known)
 }
 
 /// The shard groups; none if the user may not list them.
@@ -99,8 +106,9 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
     let mut answer = match influx.query("", "SHOW SHARD GROUPS").await {
         Err(Error::Denied(_)) => {
             options.emit(Event::Warning(
-                "only an admin of InfluxDB can list its shard groups, so InfluxDB must count all \
-                 shards of a measurement at once; for a large database, log in as an admin",
+                "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
+                 show, and it must count all shards of a measurement at once, which is slow for a \
+                 large database",
             ));
             return Ok(None);
         }
@@ -202,8 +210,8 @@ async fn put_newest_types_first(
                 continue;
             };
             let source = format!("{}.{}", quote(&policy.spec.name), quote(measurement));
-            let select = format!("SELECT last({}::field) FROM {source}", quote(field));
-            let last = last_value(influx, database, &select, &policy.spans).await?;
+            let last = last_value(influx, database, &source, (field, kinds), &policy.spans).await;
+            let last = last.map_err(|error| error.reading(database, &source))?;
             let newest = last.kind(kinds);
             kinds.sort_by_key(|kind| Some(*kind) != newest);
         }
@@ -211,20 +219,47 @@ async fn put_newest_types_first(
     Ok(())
 }
 
-/// The value that `select` finds in the latest span that has one.
+/// The latest value of a field that has these types, in the type that it is stored with.
+///
+/// A query over several shards casts or ignores the values of all types but one. So this finds the latest time of any type
+/// first, and then reads that time alone.
 async fn last_value(
     influx: &Influx,
     database: &str,
-    select: &str,
+    source: &str,
+    (field, kinds): (&str, &[FieldType]),
     spans: &[Span],
 ) -> Result<Token, Error> {
     for span in spans.iter().rev() {
-        let mut answer = influx.query(database, &format!("{select} WHERE {span}")).await?;
-        if let Some(row) = answer.next().await? {
-            return row.cells.get(1).cloned().ok_or_else(Error::malformed);
+        let mut latest = None;
+        for kind in kinds {
+            let last = last_in(influx, database, source, (field, kind.name()), *span).await?;
+            latest = latest.max(last.map(|(time, _)| time));
+        }
+        if let Some(time) = latest {
+            let moment = Span { first: time, last: time };
+            let last = last_in(influx, database, source, (field, "field"), moment).await?;
+            return Ok(last.map_or(Token::Nil, |(_, value)| value));
         }
     }
     Ok(Token::Nil)
+}
+
+/// The time and the value of the last point that a field has in a span, when it is read with this cast.
+async fn last_in(
+    influx: &Influx,
+    database: &str,
+    source: &str,
+    (field, cast): (&str, &str),
+    span: Span,
+) -> Result<Option<(i64, Token)>, Error> {
+    let statement = format!("SELECT last({}::{cast}) FROM {source} WHERE {span}", quote(field));
+    let (mut answer, mut last) = (influx.query(database, &statement).await?, None);
+    while let Some(row) = answer.next().await? {
+        let (time, cells) = row.timed()?;
+        last = Some((time, cells.first().cloned().ok_or_else(Error::malformed)?));
+    }
+    Ok(last)
 }
 
 async fn tags(sides: &Sides, database: &str) -> Result<Vec<Tag>, Error> {
@@ -234,21 +269,34 @@ async fn tags(sides: &Sides, database: &str) -> Result<Vec<Tag>, Error> {
             tags.push(Tag { measurement: row.name.clone(), key: row.bytes(0)?, odd_value: None });
         }
     }
-    for tag in &mut tags {
-        let (Some(measurement), Some(key)) = (sayable(&tag.measurement), sayable(&tag.key)) else {
-            continue;
-        };
-        let (measurement, key) = (quote(measurement), quote(key));
-        let statement = format!(
-            "SHOW TAG VALUES FROM {measurement} WITH KEY = {key} WHERE {key}::tag =~ {ODD_VALUE} \
-             LIMIT 1"
-        );
-        let mut answer = sides.influx.query(database, &statement).await?;
-        while let Some(row) = answer.next().await? {
-            tag.odd_value = Some(row.bytes(1)?);
-        }
+    for own in tags.chunk_by_mut(|a, b| a.measurement == b.measurement) {
+        let name = own.first().and_then(|tag| sayable(&tag.measurement));
+        let Some(source) = name.map(quote) else { continue };
+        let found = find_odd_values(&sides.influx, database, &source, own).await;
+        found.map_err(|error| error.reading(database, &source))?;
     }
     Ok(tags)
+}
+
+/// Reads all values of the tags of a measurement. InfluxDB cannot filter them, because its conditions take keys such as
+/// `Time` and `_name` for something else.
+async fn find_odd_values(
+    influx: &Influx,
+    database: &str,
+    source: &str,
+    tags: &mut [Tag],
+) -> Result<(), Error> {
+    let statement = format!("SHOW TAG VALUES FROM {source} WITH KEY =~ /(?s).*/");
+    let mut answer = influx.query(database, &statement).await?;
+    while let Some(row) = answer.next().await? {
+        let (key, value) = (row.bytes(0)?, row.bytes(1)?);
+        if value != fix_tag(&value)
+            && let Some(tag) = tags.iter_mut().find(|tag| tag.key == key)
+        {
+            tag.odd_value.get_or_insert(value);
+        }
+    }
+    Ok(())
 }
 
 async fn warn_of_continuous_queries(sides: &Sides, databases: &[Database]) -> Result<(), Error> {

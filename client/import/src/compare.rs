@@ -1,57 +1,98 @@
-//! Compares the count of a slice in the cluster with its count in InfluxDB.
+//! Compares a slice in the cluster with InfluxDB, by the number of values of each series and field.
 //!
-//! Invariants: InfluxDB's count was taken before the copy and the cluster's after it, so senders that keep writing cannot
-//! make a complete copy look incomplete. The cluster is read at quorum.
+//! Invariants: a surplus of one series or field never makes up for a lack of another. In the end InfluxDB's counts were
+//! taken before a copy and the cluster's after it, so senders that keep writing cannot make a complete copy look
+//! incomplete. The cluster is read at quorum.
 
-use std::{collections::HashSet, sync::Arc};
+use std::collections::HashMap;
 
 use quorate_client::{Client, Query};
+use quorate_protocol::aggregate::{Partial, Sum};
+use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
-    copy::copy,
     error::Error,
     report::Counts,
-    slices::{self, Slice},
+    slices::{self, Slice, Tally, column},
     work::Sides,
 };
 
 /// Values that expire within this many nanoseconds are not expected, because the clocks of the nodes may be ahead.
 const CLOCK_MARGIN: i64 = 60_000_000_000;
 
-/// Counts a slice in the cluster.
-pub(crate) async fn compare(sides: &Sides, slice: &Slice) -> Result<Counts, Error> {
-    let quorate = sides.retry(|| count(&sides.client, slice)).await?;
-    let (influx, missing) = (slice.values, slice.values.saturating_sub(quorate));
-    Ok(Counts { influx, quorate, missing, ..Counts::default() })
+/// What the cluster has of a slice's fields.
+#[derive(Default)]
+pub(crate) struct Found {
+    values: u64,
+    /// See [`Slice::census`].
+    census: u64,
+    /// A hash of the counts, sums and first and last times of all series. It changes if the cluster's values do.
+    pub(crate) fingerprint: u64,
+    /// The counts of the columns that were asked for.
+    tally: Tally,
 }
 
-/// Copies a slice that lacks values once more, and compares it again. Values that have expired or were deleted in InfluxDB
-/// since it counted them are no longer expected.
-pub(crate) async fn repair(sides: &Arc<Sides>, slice: &Slice) -> Result<Counts, Error> {
-    let copied = copy(sides, slice, slice.values).await?;
-    let mut counts = compare(sides, slice).await?;
-    if counts.missing > 0 {
+impl Found {
+    fn against(&self, expected: &Tally) -> Counts {
+        let found = |column| self.tally.get(column).copied().unwrap_or(0);
+        let lacks = expected.iter().map(|(column, count)| count.saturating_sub(found(column)));
+        let (influx, missing) = (expected.values().sum(), lacks.sum());
+        Counts { influx, quorate: self.values, missing, ..Counts::default() }
+    }
+}
+
+/// Reads what the cluster has of a slice.
+pub(crate) async fn find(sides: &Sides, slice: &Slice) -> Result<Found, Error> {
+    find_columns(sides, slice, &Tally::new()).await
+}
+
+/// Counts the values that the cluster lacks. InfluxDB is asked again only if the two sides have different series or counts.
+pub(crate) async fn compare(sides: &Sides, slice: &Slice, found: &Found) -> Result<Counts, Error> {
+    if found.census == slice.census || found.values == 0 {
+        let (influx, quorate) = (slice.values, found.values);
+        let missing = influx.saturating_sub(quorate);
+        return Ok(Counts { influx, quorate, missing, ..Counts::default() });
+    }
+    let expected = slices::tally(sides, &slice.table, Some(slice.span)).await?;
+    Ok(find_columns(sides, slice, &expected).await?.against(&expected))
+}
+
+/// Runs a copy of a slice, and compares its result. Values that expire or are deleted in InfluxDB meanwhile are not expected.
+pub(crate) async fn compare_after(
+    sides: &Sides,
+    slice: &Slice,
+    copy: impl Future<Output = Result<Counts, Error>>,
+) -> Result<Counts, Error> {
+    let mut expected = slices::tally(sides, &slice.table, Some(slice.span)).await?;
+    let copied = copy.await?;
+    let found = find_columns(sides, slice, &expected).await?;
+    if found.against(&expected).missing > 0 {
         let horizon = sides.options.horizon(slice.table.retention);
         let first = if slice.table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
-        let left = slices::count(sides, &slice.table, slice.span.clip(first, i64::MAX)).await?;
-        counts.influx = counts.influx.min(slices::values(&left));
-        counts.missing = counts.influx.saturating_sub(counts.quorate);
+        let left = slices::tally(sides, &slice.table, slice.span.clip(first, i64::MAX)).await?;
+        for (column, count) in &mut expected {
+            *count = left.get(column).map_or(0, |left| *left.min(count));
+        }
     }
+    let mut counts = found.against(&expected);
     counts.add(copied);
     Ok(counts)
 }
 
-/// The values of a slice's fields in the cluster.
-async fn count(client: &Client, slice: &Slice) -> Result<u64, Error> {
+async fn find_columns(sides: &Sides, slice: &Slice, wanted: &Tally) -> Result<Found, Error> {
+    sides.retry(|| find_once(&sides.client, slice, wanted)).await
+}
+
+async fn find_once(client: &Client, slice: &Slice, wanted: &Tally) -> Result<Found, Error> {
     let Slice { table, span, .. } = slice;
-    let (target, map) = (&table.target, client.map());
+    let (target, map, mut found) = (&table.target, client.map(), Found::default());
     let database = map.database_named(&target.database);
     if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
-        return Ok(0);
+        return Ok(found);
     }
-    let mut names = HashSet::new();
+    let mut sources = HashMap::new();
     for field in &table.fields {
-        names.extend(field.targets.iter().map(|target| target.1.as_bytes()));
+        sources.extend(field.targets.iter().map(|target| (target.1.as_bytes(), &field.source)));
     }
     let query = Query::builder(&target.database)
         .policy(&target.policy)
@@ -59,11 +100,43 @@ async fn count(client: &Client, slice: &Slice) -> Result<u64, Error> {
         .range(span.first..=span.last)
         .build()
         .map_err(quorate_client::Error::from)?;
-    let (mut answer, mut values) = (client.aggregate(query, 0).await?, 0);
+    let mut answer = client.aggregate(query, 0).await?;
     while let Some(series) = answer.next().await {
-        let fields = series?.fields;
-        let copied = fields.iter().filter(|field| names.contains(&field.name[..]));
-        values += copied.flat_map(|field| &field.windows).map(|(_, it)| it.count).sum::<u64>();
+        for field in series?.fields {
+            let Some(source) = sources.get(&field.name[..]) else { continue };
+            let column = column(slices::series(&field.key), source);
+            for (_, partial) in &field.windows {
+                found.values += partial.count;
+                found.census = found.census.wrapping_add(column.wrapping_mul(partial.count));
+                found.fingerprint = found.fingerprint.wrapping_add(hash(partial, column));
+                if wanted.contains_key(&column) {
+                    *found.tally.entry(column).or_default() += partial.count;
+                }
+            }
+        }
     }
-    Ok(values)
+    Ok(found)
+}
+
+fn hash(partial: &Partial, column: u64) -> u64 {
+    let sum = match partial.sum {
+        Sum::None => 0,
+        Sum::Float { high, .. } => high.to_bits(),
+        Sum::Integer(sum) => sum as u64,
+    };
+    let (first, last) = (partial.first.0.cast_unsigned(), partial.last.0.cast_unsigned());
+    let words = [partial.count, sum, first, last].map(u64::to_le_bytes);
+    xxh3_64_with_seed(words.as_flattened(), column)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_surplus_of_one_column_hides_no_lack_of_another() {
+        let found = Found { values: 9, tally: [(1, 5), (2, 1)].into(), ..Found::default() };
+        let counts = found.against(&[(1, 2), (2, 2), (3, 2)].into());
+        assert_eq!((counts.influx, counts.quorate, counts.missing), (6, 9, 3));
+    }
 }

@@ -1,8 +1,8 @@
-//! Copies one slice.
+//! Copies one slice, or rehearses that for a dry run.
 //!
 //! Invariants: at most two batches of a slice are in memory: one is filled while the other is written at quorum. Copying
 //! a slice again changes nothing, so an attempt that breaks off is repeated from the slice's beginning. A value that
-//! Quorate can never store does not stop the others.
+//! Quorate can never store does not stop the others. A rehearsal does everything but the writes, so it meets the same values.
 
 use std::{
     mem,
@@ -24,6 +24,7 @@ use crate::{
     influx::{Row, Token, quote},
     options::Event,
     plan::{Table, fix_tag},
+    probe,
     report::Counts,
     slices::Slice,
     work::{OUTAGE, Pool, Sides},
@@ -33,16 +34,31 @@ use crate::{
 const BATCH_BYTES: usize = 1 << 20;
 const FUTURE: &str = "points lie too far in the future; raise future_limit_s on the nodes, or \
                       leave the points out with --to";
+const SERIES: &str = "the database has too many series; raise shard.max_series_per_database on the \
+                      nodes, or leave the measurement out with --exclude";
+const ADVICE: &str = "correct that in InfluxDB, or leave the measurement out with --exclude";
+
+/// What happens to the batches of a slice.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Mode {
+    Write,
+    Rehearse,
+}
 
 /// Copies a slice. `shown` is the number of its values that count as progress already.
-pub(crate) async fn copy(sides: &Arc<Sides>, slice: &Slice, shown: u64) -> Result<Counts, Error> {
+pub(crate) async fn copy(
+    sides: &Arc<Sides>,
+    slice: &Slice,
+    shown: u64,
+    mode: Mode,
+) -> Result<Counts, Error> {
     let shown = AtomicU64::new(shown);
     let advance = |read: u64| {
         let read = read.min(slice.values);
         let before = shown.fetch_max(read, Ordering::Relaxed);
         sides.options.emit(Event::Advanced(read.saturating_sub(before)));
     };
-    let counts = sides.retry(|| copy_once(sides, slice, &advance)).await;
+    let counts = sides.retry(|| copy_once(sides, slice, mode, &advance)).await;
     let counts = counts.map_err(|error| slice.table.explain(error))?;
     advance(slice.values);
     Ok(counts)
@@ -51,6 +67,7 @@ pub(crate) async fn copy(sides: &Arc<Sides>, slice: &Slice, shown: u64) -> Resul
 async fn copy_once(
     sides: &Arc<Sides>,
     slice: &Slice,
+    mode: Mode,
     advance: &(dyn Fn(u64) + Sync),
 ) -> Result<Counts, Error> {
     let table = &slice.table;
@@ -61,11 +78,11 @@ async fn copy_once(
         if filling.bytes >= BATCH_BYTES {
             read += filling.counts.copied;
             let full = mem::take(&mut filling);
-            writes.spawn(write(Arc::clone(sides), Arc::clone(table), full)).await?;
+            writes.spawn(write(Arc::clone(sides), Arc::clone(table), full, mode)).await?;
             advance(read);
         }
     }
-    let mut counts = write(Arc::clone(sides), Arc::clone(table), filling).await?;
+    let mut counts = write(Arc::clone(sides), Arc::clone(table), filling, mode).await?;
     writes.finish().await?.into_iter().for_each(|written| counts.add(written));
     Ok(counts)
 }
@@ -78,19 +95,38 @@ fn select(slice: &Slice) -> String {
     format!("SELECT {fields} FROM {} WHERE {span} GROUP BY *", table.source)
 }
 
-async fn write(sides: Arc<Sides>, table: Arc<Table>, filling: Filling) -> Result<Counts, Error> {
-    let Filling { batch, mut counts, .. } = filling;
+async fn write(
+    sides: Arc<Sides>,
+    table: Arc<Table>,
+    filling: Filling,
+    mode: Mode,
+) -> Result<Counts, Error> {
+    let Filling { batch, mut counts, latest, .. } = filling;
     if counts.copied == 0 {
         return Ok(counts);
     }
-    let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
-    match sides.client.write(&table.target.database, &batch, &options).await {
-        Ok(_) => Ok(counts),
-        Err(error) if error.failed.iter().all(|rows| rows.code == Code::FutureTime) => {
-            (counts.copied, counts.refusal) = (0, Some(FUTURE.to_owned()));
-            Ok(counts)
+    if mode == Mode::Rehearse {
+        if probe::is_too_late(&sides.client, latest.unwrap_or(i64::MIN)).await? {
+            counts.refusal = Some(FUTURE.to_owned());
         }
-        Err(error) => Err(error.into()),
+        return Ok(counts);
+    }
+    let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
+    let Err(error) = sides.client.write(&table.target.database, &batch, &options).await else {
+        return Ok(counts);
+    };
+    // These refusals concern the data, so the report gives them with their measurement.
+    let refusals = error.failed.iter().map(|rows| match rows.code {
+        Code::FutureTime => Some(FUTURE.to_owned()),
+        Code::SeriesLimit => Some(SERIES.to_owned()),
+        Code::LimitExceeded | Code::TooLarge | Code::TypeConflict => {
+            Some(format!("{}: {}; {ADVICE}", rows.code.text(), rows.detail))
+        }
+        _ => None,
+    });
+    match refusals.collect::<Option<Vec<String>>>().and_then(|mut all| all.pop()) {
+        Some(refusal) => Ok(Counts { refusal: Some(refusal), ..Counts::default() }),
+        None => Err(error.into()),
     }
 }
 
@@ -103,6 +139,8 @@ struct Filling {
     /// The batch's column for each target of each field, once it has a value.
     columns: Vec<Vec<Option<ColumnRef>>>,
     bytes: usize,
+    /// The latest time of any row.
+    latest: Option<i64>,
     counts: Counts,
 }
 
@@ -124,6 +162,7 @@ impl Filling {
         let Some(row) = note(&mut self.counts, measurement.row(series, time)) else {
             return Ok(());
         };
+        self.latest = self.latest.max(Some(time));
         self.bytes += 8 * (1 + cells.len());
         let fields = table.fields.iter().zip(&mut self.columns).zip(cells);
         for ((field, columns), cell) in fields.filter(|(_, cell)| **cell != Token::Nil) {
@@ -166,8 +205,7 @@ impl Filling {
 /// Records why a value cannot be stored.
 fn note<T>(counts: &mut Counts, result: Result<T, PointError>) -> Option<T> {
     let record = |error| {
-        let advice = "correct that in InfluxDB, or leave the measurement out with --exclude";
-        counts.refusal.get_or_insert_with(|| format!("{error}; {advice}"));
+        counts.refusal.get_or_insert_with(|| format!("{error}; {ADVICE}"));
     };
     result.map_err(record).ok()
 }

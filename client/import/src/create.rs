@@ -40,7 +40,19 @@ async fn register(client: &Client, schema: &Schema) -> Result<(), Error> {
     for fields in commands {
         let change = Change::RegisterFields { database: database.id, fields };
         if let Outcome::Partly { detail, .. } = client.admin().change_metadata(change).await? {
-            return Err(Error::Limit(format!("database {:?} cannot take {detail}", schema.name)));
+            // The check has passed, so senders have used the room up since.
+            let map = client.map();
+            let known = map.database_named(&schema.name);
+            let is_left_out = |new: &&NewField| {
+                known.is_none_or(|known| known.field(&new.measurement, &new.field).is_none())
+            };
+            let first = schema.fields.iter().find(is_left_out);
+            let first =
+                first.map(|new| String::from_utf8_lossy(&new.measurement)).unwrap_or_default();
+            let name = &schema.name;
+            return Err(Error::Limit(format!(
+                "in database {name:?}, measurement {first:?} cannot get {detail}"
+            )));
         }
     }
     Ok(())

@@ -2,9 +2,11 @@
 //!
 //! Invariant: no error contains a password, or a URL as the user typed it.
 
-use std::{io, path::PathBuf};
+use std::{fmt, io, path::PathBuf};
 
 use quorate_client::WriteError;
+
+use crate::influx::quote;
 
 /// Something in InfluxDB that cannot be copied as it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +86,20 @@ impl From<quorate_client::Error> for Error {
 }
 
 impl Error {
+    /// Adds the measurement to an error of InfluxDB about one of its queries.
+    pub(crate) fn reading(self, database: &str, source: impl fmt::Display) -> Self {
+        let reading = format!("reading {}.{source}", quote(database));
+        match self {
+            Self::Statement(said) => Self::Statement(format!(
+                "{said} ({reading}); change InfluxDB's limits if it names one, or leave the \
+                 measurement out with --exclude"
+            )),
+            Self::Connection(why) => Self::Connection(format!("{why} ({reading})")),
+            Self::Unexpected(why) => Self::Unexpected(format!("{why} ({reading})")),
+            other => other,
+        }
+    }
+
     /// An answer that does not have the form that InfluxDB gives it.
     pub(crate) fn malformed() -> Self {
         Self::Unexpected("the server's answer is malformed".to_owned())

@@ -1,29 +1,33 @@
 //! The phases of an import.
 //!
-//! Invariants: a slice is skipped only if it was copied completely into the same policy, and InfluxDB's counts and sums
-//! for it are unchanged. Equal counts on both sides are not enough, because the cluster may have other points. Every
-//! slice is compared, whether it was copied or skipped.
+//! Invariants: a slice is skipped only if it was copied completely into the same policy, and the counts and sums of
+//! its series have since changed on neither side. Equal counts on both sides are not enough, because the cluster may have
+//! other points. Every slice is compared, whether it was copied or skipped.
 
 use std::{mem, sync::Arc};
 
 use quorate_client::Client;
-use xxhash_rust::xxh3::xxh3_64;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
-    catalog,
-    compare::{compare, repair},
-    copy::copy,
+    catalog::{self, Catalog},
+    compare::{Found, compare, compare_after, find},
+    copy::{Mode, copy},
     create::create,
     error::Error,
     influx::Influx,
     options::{Event, ImportOptions, Phase},
     plan::{self, Place, Plan, Table},
+    probe,
     report::{Counts, MeasurementReport, Report},
     slices::{self, Slice},
     span::Span,
     state::State,
     work::{Pool, Sides},
 };
+
+const HIDDEN: &str = "InfluxDB may have more databases than it shows this user; log in as an admin of \
+                      InfluxDB, or name each database with --database";
 
 /// Some counts of the table at a position in the plan.
 type Partial = (usize, Counts);
@@ -33,6 +37,7 @@ type Partial = (usize, Counts);
 pub struct Import {
     sides: Arc<Sides>,
     plan: Plan,
+    sees_all: bool,
 }
 
 impl Import {
@@ -48,7 +53,7 @@ impl Import {
     ) -> Result<Self, Error> {
         check(&options).map_err(|text| Error::Options(text.to_owned()))?;
         let sides = Arc::new(Sides { influx, client: client.clone(), options });
-        let databases = catalog::read(&sides).await?;
+        let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;
         let mut plan = plan::plan(&databases, &map, &sides.options);
         if !plan.problems.is_empty() {
@@ -57,13 +62,20 @@ impl Import {
         for warning in mem::take(&mut plan.warnings) {
             sides.options.emit(Event::Warning(&warning));
         }
-        Ok(Self { sides, plan })
+        Ok(Self { sides, plan, sees_all })
     }
 
     /// The names in Quorate of the databases that the import copies.
     #[must_use]
     pub fn databases(&self) -> Vec<&str> {
         self.plan.schemas.iter().map(|schema| schema.name.as_str()).collect()
+    }
+
+    /// Says so, with the way out, if the import is meant for all databases and cannot know that it sees them all. That is
+    /// the case if the user is no admin of InfluxDB.
+    #[must_use]
+    pub fn hidden_databases(&self) -> Option<&'static str> {
+        (!self.sees_all && self.sides.options.databases.is_empty()).then_some(HIDDEN)
     }
 
     /// Creates the databases, policies and fields that are missing, and copies no points. New databases and policies need
@@ -78,19 +90,31 @@ impl Import {
         Ok(())
     }
 
-    /// Counts the values on both sides, and changes nothing.
+    /// Counts the values on both sides, and changes nothing. It also reads the slices that the cluster lacks, and reports
+    /// what [`Self::run`] would refuse in [`Counts::refusal`] and [`Report::obstacles`].
     ///
     /// # Errors
-    /// If one of the sides fails for more than a minute.
+    /// If one of the sides refuses a request, or fails for more than a minute.
     pub async fn dry_run(&self) -> Result<Report, Error> {
+        self.sides.options.state.as_deref().map(State::check).transpose()?;
         let (slices, mut partials) = self.count().await?;
-        partials.extend(self.compare(slices, false).await?);
-        Ok(self.report(partials))
+        let mut lacking = Vec::new();
+        for (slice, counts) in self.compare(slices, None).await? {
+            lacking.extend((counts.missing > 0).then(|| slice.clone()));
+            partials.push((slice.table.index, counts));
+        }
+        partials.extend(self.rehearse(lacking).await?);
+        let mut report = self.report(partials);
+        for schema in &self.plan.schemas {
+            let probe = || probe::lacking_right(&self.sides.client, schema);
+            report.obstacles.extend(self.sides.retry(probe).await?);
+        }
+        Ok(report)
     }
 
     /// Creates what is missing, copies the values, and compares the counts.
     ///
-    /// Success does not mean that every value was copied: see [`Counts::missing`].
+    /// Success does not mean that every value was copied: see [`Counts::missing`] and [`Report::obstacles`].
     ///
     /// # Errors
     /// If one of the sides refuses a request, or fails for more than a minute. Another run with the same state file
@@ -101,7 +125,8 @@ impl Import {
         self.create().await?;
         let (slices, mut partials) = self.count().await?;
         partials.extend(self.copy(&slices, &state).await?);
-        partials.extend(self.compare(slices, true).await?);
+        let compared = self.compare(slices, Some(&state)).await?;
+        partials.extend(compared.into_iter().map(|(slice, counts)| (slice.table.index, counts)));
         Ok(self.report(partials))
     }
 
@@ -124,19 +149,41 @@ impl Import {
 
     async fn copy(&self, slices: &[Slice], state: &Arc<State>) -> Result<Vec<Partial>, Error> {
         let mut due = slices.to_vec();
-        due.retain(|slice| self.sides.options.again || !state.has(key(&self.sides, slice)));
+        due.retain(|slice| !is_skipped(&self.sides, slice, state));
         let mut pool = self.begin(Phase::Copying, slices::values(&due));
         for slice in due {
-            pool.spawn(copy_slice(Arc::clone(&self.sides), slice, Arc::clone(state))).await?;
+            let (sides, state) = (Arc::clone(&self.sides), Arc::clone(state));
+            let copy = async move {
+                Ok((slice.table.index, copy_slice(&sides, &slice, 0, &state).await?))
+            };
+            pool.spawn(copy).await?;
         }
         pool.finish().await
     }
 
-    /// Compares all slices. If it `repairs`, it copies those that lack values once more.
-    async fn compare(&self, slices: Vec<Slice>, repairs: bool) -> Result<Vec<Partial>, Error> {
+    /// Reads slices as a copy would, and returns only the refusals.
+    async fn rehearse(&self, slices: Vec<Slice>) -> Result<Vec<Partial>, Error> {
+        let mut pool = self.begin(Phase::Rehearsing, slices::values(&slices));
+        for slice in slices {
+            let sides = Arc::clone(&self.sides);
+            let rehearsal = async move {
+                let refusal = copy(&sides, &slice, 0, Mode::Rehearse).await?.refusal;
+                Ok((slice.table.index, Counts { refusal, ..Counts::default() }))
+            };
+            pool.spawn(rehearsal).await?;
+        }
+        pool.finish().await
+    }
+
+    /// Compares all slices. With the state of a real run, it copies those that lack values or have changed in the cluster.
+    async fn compare(
+        &self,
+        slices: Vec<Slice>,
+        state: Option<&Arc<State>>,
+    ) -> Result<Vec<(Slice, Counts)>, Error> {
         let mut pool = self.begin(Phase::Comparing, slices::values(&slices));
         for slice in slices {
-            pool.spawn(compare_slice(Arc::clone(&self.sides), slice, repairs)).await?;
+            pool.spawn(compare_slice(Arc::clone(&self.sides), slice, state.cloned())).await?;
         }
         pool.finish().await
     }
@@ -158,13 +205,16 @@ impl Import {
             }
         }
         measurements.retain(|measurement| measurement.counts != Counts::default());
-        Report { measurements }
+        Report {
+            measurements,
+            obstacles: Vec::from_iter(self.hidden_databases().map(str::to_owned)),
+        }
     }
 }
 
 fn check(options: &ImportOptions) -> Result<(), &'static str> {
     match &options.rename {
-        Some(_) if options.database.is_none() => Err("--as needs --database"),
+        Some(_) if options.databases.len() != 1 => Err("--as needs one --database"),
         Some(name) if !plan::is_label(name) => {
             Err("--as needs a name of 1 to 64 letters, digits, '.', '_' and '-'")
         }
@@ -185,22 +235,50 @@ async fn count_span(
     Ok((slices, (table.index, Counts { expired: slices::values(&old), ..Counts::default() })))
 }
 
-async fn copy_slice(sides: Arc<Sides>, slice: Slice, state: Arc<State>) -> Result<Partial, Error> {
-    let key = key(&sides, &slice);
-    let counts = copy(&sides, &slice, 0).await?;
-    if counts.refusal.is_none() && counts.copied >= slice.values {
+/// Copies a slice, and records it if that is complete. `shown` values count as progress already.
+async fn copy_slice(
+    sides: &Arc<Sides>,
+    slice: &Slice,
+    shown: u64,
+    state: &State,
+) -> Result<Counts, Error> {
+    let key = key(sides, slice);
+    let counts = copy(sides, slice, shown, Mode::Write).await?;
+    if counts.refusal.is_none() && counts.copied >= slice.values && sides.options.state.is_some() {
+        state.record(key_of_result(key, &find(sides, slice).await?))?;
         state.record(key)?;
     }
-    Ok((slice.table.index, counts))
+    Ok(counts)
 }
 
-async fn compare_slice(sides: Arc<Sides>, slice: Slice, repairs: bool) -> Result<Partial, Error> {
-    let mut counts = compare(&sides, &slice).await?;
-    if repairs && counts.missing > 0 {
-        counts = repair(&sides, &slice).await?;
+async fn compare_slice(
+    sides: Arc<Sides>,
+    slice: Slice,
+    state: Option<Arc<State>>,
+) -> Result<(Slice, Counts), Error> {
+    let found = find(&sides, &slice).await?;
+    let mut counts = compare(&sides, &slice, &found).await?;
+    if let Some(state) = state {
+        // The counts miss a value that was deleted in the cluster if its series has got another one there.
+        let has_changed = is_skipped(&sides, &slice, &state)
+            && !state.has(key_of_result(key(&sides, &slice), &found));
+        if has_changed || counts.missing > 0 {
+            let copy = copy_slice(&sides, &slice, slice.values, &state);
+            counts = compare_after(&sides, &slice, copy).await?;
+        }
     }
     sides.options.emit(Event::Advanced(slice.values));
-    Ok((slice.table.index, counts))
+    Ok((slice, counts))
+}
+
+/// Whether an earlier run has copied what InfluxDB has of a slice now.
+fn is_skipped(sides: &Sides, slice: &Slice, state: &State) -> bool {
+    !sides.options.again && state.has(key(sides, slice))
+}
+
+/// Identifies a slice together with what the cluster has of it.
+fn key_of_result(key: u64, found: &Found) -> u64 {
+    xxh3_64_with_seed(&found.fingerprint.to_le_bytes(), key)
 }
 
 /// Identifies a slice in the state file. A policy that is dropped and created again gets a new id, and thus new keys.

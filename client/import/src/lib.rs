@@ -16,16 +16,17 @@
 //!
 //! An import has four phases. It *checks* the names and field types of InfluxDB against the cluster. It *counts* the
 //! values of each measurement, and divides them into slices of time. It *copies* each slice that is new or has changed
-//! since an earlier run. Finally it *compares* the count of each slice with the cluster's, and copies a slice that lacks
-//! values once more.
+//! since an earlier run. Finally it *compares* the count of each series and field in each slice with the cluster's, and
+//! copies a slice that lacks values once more.
 //!
 //! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
-//! InfluxDB stores them. Points are streamed, so memory grows only with the schema and the number of slices. Dropping a
-//! future of this library, or killing the process, loses at most the work on the current slices.
+//! InfluxDB stores them. Points are streamed, so memory grows only with the schema, the number of slices and the
+//! series of one slice. Dropping a future of this library, or killing the process, loses at most the work on the current
+//! slices.
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
 // what the cluster gets, and `create` creates that. `slices`, `copy` and `compare` do the work of the other phases, and
-// `state` remembers the slices that were copied.
+// `state` remembers the slices that were copied. `probe` asks the cluster what it would refuse.
 mod catalog;
 mod compare;
 mod copy;
@@ -35,6 +36,7 @@ mod import;
 mod influx;
 mod options;
 mod plan;
+mod probe;
 mod report;
 mod slices;
 mod span;

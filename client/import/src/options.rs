@@ -30,6 +30,8 @@ pub enum Phase {
     Copying,
     /// The cluster counts its values. A step is one value.
     Comparing,
+    /// A dry run reads the values that the cluster lacks, to find those that it would refuse. A step is one value.
+    Rehearsing,
 }
 
 /// Something that happened during an import; see [`ImportOptions::on_event`].
@@ -51,7 +53,7 @@ pub enum Event<'a> {
 #[derive(Clone)]
 #[must_use]
 pub struct ImportOptions {
-    pub(crate) database: Option<String>,
+    pub(crate) databases: Vec<String>,
     pub(crate) rename: Option<String>,
     pub(crate) excluded: Vec<String>,
     pub(crate) span: Span,
@@ -67,7 +69,7 @@ pub struct ImportOptions {
 impl Default for ImportOptions {
     fn default() -> Self {
         Self {
-            database: None,
+            databases: Vec::new(),
             rename: None,
             excluded: Vec::new(),
             span: Span::ALL,
@@ -84,8 +86,13 @@ impl Default for ImportOptions {
 
 impl ImportOptions {
     /// Copies only this database. By default, all databases except `_internal` are copied.
-    pub fn database(mut self, name: impl Into<String>) -> Self {
-        self.database = Some(name.into());
+    pub fn database(self, name: impl Into<String>) -> Self {
+        self.databases([name])
+    }
+
+    /// Copies only these databases, or all if there are none.
+    pub fn databases(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.databases = names.into_iter().map(Into::into).collect();
         self
     }
 
@@ -171,7 +178,7 @@ impl ImportOptions {
 impl fmt::Debug for ImportOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ImportOptions")
-            .field("database", &self.database)
+            .field("databases", &self.databases)
             .field("rename", &self.rename)
             .field("state", &self.state)
             .finish_non_exhaustive()

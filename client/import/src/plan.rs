@@ -4,6 +4,7 @@
 //! either a problem or, if an option allows it, a warning.
 
 mod field;
+mod limits;
 mod names;
 #[cfg(test)]
 mod tests;
@@ -75,13 +76,7 @@ pub(crate) struct Table {
 impl Table {
     /// Adds this table to an error of InfluxDB about one of its queries.
     pub(crate) fn explain(&self, error: Error) -> Error {
-        let Error::Statement(said) = error else { return error };
-        Error::Statement(format!(
-            "{said} (reading {}.{}); change InfluxDB's limits if it names one, or leave the \
-             measurement out with --exclude",
-            quote(&self.source.database),
-            self.source
-        ))
+        error.reading(&self.source.database, &self.source)
     }
 }
 
@@ -177,7 +172,10 @@ impl Planner<'_> {
         }
         self.default_policy(known, policies.first());
         let fields = measurements.values().flat_map(Measurement::new_fields).collect();
-        self.plan.schemas.push(Schema { name, policies, fields });
+        let schema = Schema { name, policies, fields };
+        let sources = measurements.values().map(|it| (it.target.as_bytes(), it.source.as_str()));
+        self.plan.problems.extend(limits::check(&source.name, &schema, &sources.collect(), known));
+        self.plan.schemas.push(schema);
     }
 
     /// Plans the measurements of all policies together, because a field has one type in a database of Quorate.

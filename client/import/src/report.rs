@@ -11,13 +11,13 @@ pub struct Counts {
     pub influx: u64,
     /// The values that the cluster has in the same slices of time. It can have more, if senders write to it too.
     pub quorate: u64,
-    /// The values that the cluster lacks. A surplus in one slice does not make up for a lack in another.
+    /// The values that the cluster lacks. A surplus in one slice, series or field does not make up for a lack in another.
     pub missing: u64,
     /// The values that this run has written.
     pub copied: u64,
     /// The values that InfluxDB still has although they are beyond the retention. They are not copied.
     pub expired: u64,
-    /// Why a value was refused and what to do about it, if that is known.
+    /// Why a value was refused, or would be after a dry run, and what to do about it, if that is known.
     pub refusal: Option<String>,
 }
 
@@ -46,12 +46,16 @@ pub struct MeasurementReport {
     pub counts: Counts,
 }
 
-/// The result of an import. The copy is complete if no value is [missing](Counts::missing).
+/// The result of an import. The copy is complete if no value is [missing](Counts::missing), and there is no
+/// [obstacle](Self::obstacles).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Report {
     /// The measurements that have values in InfluxDB.
     pub measurements: Vec<MeasurementReport>,
+    /// What keeps the import from being complete and concerns no single measurement, each with its way out. These are the
+    /// databases that InfluxDB [may hide](crate::Import::hidden_databases), and the rights that a dry run finds lacking.
+    pub obstacles: Vec<String>,
 }
 
 impl Report {

@@ -1,20 +1,23 @@
 //! Counts the values that InfluxDB has, and divides them into slices of time.
 //!
-//! InfluxDB counts and sums each field by the hour. Consecutive hours of a shard group form a slice until it is full. So
-//! empty years cost nothing, and a dense week is copied in many steps.
+//! InfluxDB counts and sums each field of each series by the hour. Consecutive hours of a shard group form a slice until it
+//! is full. So empty years cost nothing, and a dense week is copied in many steps.
 //!
 //! Invariants: the slices of a table do not overlap, and cover every value that was counted. The same data gives the same
 //! slices. A slice lies within one shard group of InfluxDB, where each field has one type.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
 
-use quorate_protocol::{placement::group_bounds, schema::FieldType};
+use quorate_protocol::{placement::group_bounds, point::key::series_key, schema::FieldType};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
     error::Error,
     influx::{Influx, Row, Token, quote},
-    plan::{Field, Table},
+    plan::{Field, Table, fix_tag},
     span::Span,
     work::Sides,
 };
@@ -31,8 +34,47 @@ pub(crate) struct Slice {
     pub(crate) table: Arc<Table>,
     pub(crate) span: Span,
     pub(crate) values: u64,
-    /// A hash of the counts and sums. It changes if a value is added, or a number is overwritten.
+    /// A hash of the counts and sums of all series. It changes if a value is added or moved to another series, or a number
+    /// is overwritten.
     pub(crate) fingerprint: u64,
+    /// The sum of the [`column`] of each value. The cluster has the same sum if it has the same counts in the same series.
+    pub(crate) census: u64,
+}
+
+/// The number of values in each [`column`].
+pub(crate) type Tally = HashMap<u64, u64>;
+
+/// A call in a statement that counts or sums a field.
+struct Call<'a> {
+    text: String,
+    field: &'a str,
+    is_count: bool,
+}
+
+impl Slice {
+    fn add(&mut self, other: &Self) {
+        self.span.last = self.span.last.max(other.span.last);
+        self.values = self.values.saturating_add(other.values);
+        self.fingerprint = self.fingerprint.wrapping_add(other.fingerprint);
+        self.census = self.census.wrapping_add(other.census);
+    }
+}
+
+/// Identifies a series by its key in Quorate.
+pub(crate) fn series(key: &[u8]) -> u64 {
+    xxh3_64(key)
+}
+
+/// Identifies one field of a series, by the field's name in InfluxDB.
+pub(crate) fn column(series: u64, field: &str) -> u64 {
+    xxh3_64_with_seed(field.as_bytes(), series)
+}
+
+/// Identifies the series that a row gets in Quorate.
+fn series_of(table: &Table, row: &Row) -> u64 {
+    let tags = Vec::from_iter(row.tags.iter().map(|(key, value)| (fix_tag(key), fix_tag(value))));
+    // The cluster can have no series whose key is invalid, so all of those count as one that is missing.
+    series(&series_key(table.target.measurement.as_bytes(), &tags).unwrap_or_default())
 }
 
 /// The slices of a table within a span, in order of time.
@@ -61,17 +103,54 @@ pub(crate) fn values(slices: &[Slice]) -> u64 {
     slices.iter().map(|slice| slice.values).sum()
 }
 
-async fn count_once(influx: &Influx, table: &Arc<Table>, span: Span) -> Result<Vec<Slice>, Error> {
-    let calls: Vec<String> = table.fields.iter().flat_map(calls).collect();
-    let by_hour = if is_edge(span) { "" } else { " GROUP BY time(1h) fill(none)" };
-    let statement =
-        format!("SELECT {} FROM {} WHERE {span}{by_hour}", calls.join(", "), table.source);
+/// Counts the values of each series and field of a table within a span.
+pub(crate) async fn tally(
+    sides: &Sides,
+    table: &Table,
+    span: Option<Span>,
+) -> Result<Tally, Error> {
+    let Some(span) = span else { return Ok(Tally::new()) };
+    let tally = sides.retry(|| tally_once(&sides.influx, table, span)).await;
+    tally.map_err(|error| table.explain(error))
+}
+
+async fn tally_once(influx: &Influx, table: &Table, span: Span) -> Result<Tally, Error> {
+    let calls = Vec::from_iter(table.fields.iter().flat_map(calls).filter(|call| call.is_count));
+    let statement = select(table, &calls, span, "*");
     let mut answer = influx.query(&table.source.database, &statement).await?;
-    let mut slices = Vec::new();
+    let mut tally = Tally::new();
     while let Some(row) = answer.next().await? {
-        append(&mut slices, hour(table, span, &calls, row)?);
+        let series = series_of(table, row);
+        for (call, cell) in calls.iter().zip(row.timed()?.1) {
+            if let Token::Integer(count @ 1..) = *cell {
+                *tally.entry(column(series, call.field)).or_default() += count as u64;
+            }
+        }
     }
+    Ok(tally)
+}
+
+async fn count_once(influx: &Influx, table: &Arc<Table>, span: Span) -> Result<Vec<Slice>, Error> {
+    let calls: Vec<Call<'_>> = table.fields.iter().flat_map(calls).collect();
+    let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
+    let statement = select(table, &calls, span, groups);
+    let mut answer = influx.query(&table.source.database, &statement).await?;
+    let (mut hours, mut series) = (BTreeMap::<Span, Slice>::new(), 0);
+    while let Some(row) = answer.next().await? {
+        if row.begins_series {
+            series = series_of(table, row);
+        }
+        let hour = hour(table, span, &calls, series, row)?;
+        hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
+    }
+    let mut slices = Vec::new();
+    hours.into_values().for_each(|hour| append(&mut slices, hour));
     Ok(slices)
+}
+
+fn select(table: &Table, calls: &[Call<'_>], span: Span, groups: &str) -> String {
+    let calls = Vec::from_iter(calls.iter().map(|call| call.text.as_str())).join(", ");
+    format!("SELECT {calls} FROM {} WHERE {span} GROUP BY {groups}", table.source)
 }
 
 /// Whether a span lies before or after all whole hours.
@@ -81,9 +160,13 @@ fn is_edge(span: Span) -> bool {
 
 /// The calls that count and sum a field. Each names a type, because InfluxDB would otherwise ignore the shards in which
 /// the field has another one. It casts between numbers, so one call covers all of those.
-fn calls(field: &Field) -> Vec<String> {
+fn calls(field: &Field) -> Vec<Call<'_>> {
     let is_number = |kind: &FieldType| !matches!(kind, FieldType::Boolean | FieldType::String);
-    let call = |name, kind: FieldType| format!("{name}({}::{})", quote(&field.source), kind.name());
+    let call = |name, kind: FieldType| Call {
+        text: format!("{name}({}::{})", quote(&field.source), kind.name()),
+        field: &field.source,
+        is_count: name == "count",
+    };
     let (numbers, others): (Vec<FieldType>, Vec<FieldType>) =
         field.kinds.iter().copied().partition(is_number);
     let number = numbers.into_iter().min();
@@ -91,8 +174,14 @@ fn calls(field: &Field) -> Vec<String> {
     counts.chain(number.map(|kind| call("sum", kind))).collect()
 }
 
-/// The slice for one row of the counts.
-fn hour(table: &Arc<Table>, within: Span, calls: &[String], row: &Row) -> Result<Slice, Error> {
+/// The slice for one row of the counts, which has one hour of one series.
+fn hour(
+    table: &Arc<Table>,
+    within: Span,
+    calls: &[Call<'_>],
+    series: u64,
+    row: &Row,
+) -> Result<Slice, Error> {
     let (time, cells) = row.timed()?;
     let span = if is_edge(within) {
         Some(within)
@@ -100,32 +189,29 @@ fn hour(table: &Arc<Table>, within: Span, calls: &[String], row: &Row) -> Result
         within.clip(time, time.saturating_add(HOUR - 1))
     };
     let span = span.ok_or_else(Error::malformed)?;
-    let (mut values, mut fingerprint) = (0_u64, 0_u64);
+    let (mut values, mut fingerprint, mut census) = (0_u64, 0_u64, 0_u64);
     for (call, cell) in calls.iter().zip(cells) {
         let bits = match *cell {
             Token::Integer(number) => number as u64,
             Token::Float(number) => number.to_bits(),
             _ => continue,
         };
-        if call.starts_with("count") {
+        if call.is_count {
             values = values.saturating_add(bits);
+            census = census.wrapping_add(column(series, call.field).wrapping_mul(bits));
         }
         // A new field has no cells in old hours, so it leaves their fingerprints alone.
-        let seed = xxh3_64(call.as_bytes()) ^ time.cast_unsigned();
+        let seed = xxh3_64_with_seed(call.text.as_bytes(), series) ^ time.cast_unsigned();
         fingerprint = fingerprint.wrapping_add(xxh3_64_with_seed(&bits.to_le_bytes(), seed));
     }
-    Ok(Slice { table: Arc::clone(table), span, values, fingerprint })
+    Ok(Slice { table: Arc::clone(table), span, values, fingerprint, census })
 }
 
 /// Adds an hour to the last slice, or begins a new slice with it.
 fn append(slices: &mut Vec<Slice>, hour: Slice) {
     let group = |slice: &Slice| group_bounds(slice.span.first, slice.table.group_duration);
     match slices.last_mut() {
-        Some(last) if last.values < FULL && group(last) == group(&hour) => {
-            last.span.last = hour.span.last;
-            last.values = last.values.saturating_add(hour.values);
-            last.fingerprint = last.fingerprint.wrapping_add(hour.fingerprint);
-        }
+        Some(last) if last.values < FULL && group(last) == group(&hour) => last.add(&hour),
         _ => slices.push(hour),
     }
 }
@@ -136,7 +222,7 @@ mod tests {
     use crate::plan::Place;
 
     /// The slices for rows of a time, a count and a sum, in groups of a day.
-    fn slices(rows: &[(i64, u64, f64)]) -> Vec<Slice> {
+    fn slices(series: u64, rows: &[(i64, u64, f64)]) -> Vec<Slice> {
         let place = Place { database: "d".into(), policy: "p".into(), measurement: "m".into() };
         let table = Arc::new(Table {
             index: 0,
@@ -147,11 +233,12 @@ mod tests {
             group_duration: 24 * HOUR.cast_unsigned(),
             retention: 0,
         });
-        let (calls, mut slices) = (["count(f)".to_owned(), "sum(f)".to_owned()], Vec::new());
+        let call = |text: &str, is_count| Call { text: text.to_owned(), field: "f", is_count };
+        let (calls, mut slices) = ([call("count(f)", true), call("sum(f)", false)], Vec::new());
         for &(time, count, sum) in rows {
             let (time, count) = (Token::Integer(time.into()), Token::Integer(count.into()));
             let row = Row { cells: vec![time, count, Token::Float(sum)], ..Row::default() };
-            append(&mut slices, hour(&table, Span::ALL, &calls, &row).unwrap());
+            append(&mut slices, hour(&table, Span::ALL, &calls, series, &row).unwrap());
         }
         slices
     }
@@ -159,15 +246,21 @@ mod tests {
     #[test]
     fn a_slice_ends_when_it_is_full_or_its_group_ends() {
         let hours = [(0, FULL - 1), (2, 1), (3, 1), (23, 1), (24, 1)];
-        let found = slices(&hours.map(|(hour, count)| (hour * HOUR, count, 0.0)));
+        let found = slices(0, &hours.map(|(hour, count)| (hour * HOUR, count, 0.0)));
         let found = found.iter().map(|it| (it.span.first / HOUR, it.span.last / HOUR, it.values));
         assert_eq!(found.collect::<Vec<_>>(), [(0, 2, FULL), (3, 23, 2), (24, 24, 1)]);
     }
 
     #[test]
     fn a_late_or_changed_value_changes_the_fingerprint() {
-        let of = |count, sum| slices(&[(0, count, sum), (HOUR, 1, 1.0)])[0].fingerprint;
+        let of = |count, sum| slices(0, &[(0, count, sum), (HOUR, 1, 1.0)])[0].fingerprint;
         assert_eq!(of(2, 3.0), of(2, 3.0));
         assert!(of(2, 3.0) != of(3, 3.0) && of(2, 3.0) != of(2, 3.5));
+    }
+
+    #[test]
+    fn equal_counts_and_sums_of_another_series_are_a_change() {
+        let [a, b] = [1, 2].map(|series| slices(series, &[(0, 2, 3.0)]).remove(0));
+        assert!(a.values == b.values && a.fingerprint != b.fingerprint && a.census != b.census);
     }
 }

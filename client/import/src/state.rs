@@ -1,7 +1,7 @@
 //! The state file, which lists the slices that were copied.
 //!
 //! The file has a header, and then the key of one slice in each line. A key is a hash of where the slice comes from,
-//! where it goes, and what InfluxDB has counted in it.
+//! where it goes, what InfluxDB has counted in it, and what the cluster had after the copy.
 //!
 //! Invariant: a key is appended only after the cluster has acknowledged all of its slice. A lost or torn line only makes
 //! a later run copy that slice again, so the file needs neither a lock nor a sync.
@@ -30,15 +30,21 @@ impl State {
         Self::read(path).map_err(|source| Error::State { path: path.to_owned(), source })
     }
 
+    /// Fails if the file exists and [`Self::open`] would refuse it. This changes nothing.
+    pub(crate) fn check(path: &Path) -> Result<(), Error> {
+        match File::options().read(true).append(true).open(path).and_then(|file| is_new(&file)) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => {
+                Err(Error::State { path: path.to_owned(), source })
+            }
+            _ => Ok(()),
+        }
+    }
+
     fn read(path: &Path) -> io::Result<Self> {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let mut file = File::options().read(true).append(true).create(true).open(path)?;
-        let mut header = Vec::new();
-        (&file).take(HEADER.len() as u64).read_to_end(&mut header)?;
-        if header.is_empty() {
+        if is_new(&file)? {
             file.write_all(HEADER.as_bytes())?;
-        } else if header != HEADER.as_bytes() {
-            return Err(io::Error::other("it is not the state file of an import"));
         }
         let mut copied = HashSet::new();
         for line in BufReader::new(&file).split(b'\n') {
@@ -61,6 +67,16 @@ impl State {
         file.write_all(line.as_bytes())
             .map_err(|source| Error::State { path: path.clone(), source })
     }
+}
+
+/// Reads the header, and returns whether the file is empty instead.
+fn is_new(file: &File) -> io::Result<bool> {
+    let mut header = Vec::new();
+    file.take(HEADER.len() as u64).read_to_end(&mut header)?;
+    if header.is_empty() || header == HEADER.as_bytes() {
+        return Ok(header.is_empty());
+    }
+    Err(io::Error::other("it is not the state file of an import"))
 }
 
 #[cfg(test)]
@@ -86,6 +102,7 @@ mod tests {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, "cpu usage=1\n").unwrap();
         assert!(matches!(State::open(file.path()), Err(Error::State { .. })));
+        assert!(matches!(State::check(file.path()), Err(Error::State { .. })));
         assert_eq!(fs::read(&file).unwrap(), b"cpu usage=1\n");
     }
 }

@@ -36,10 +36,12 @@ policies that exist in Quorate keep their settings. If both sides have a value f
 field and time, the value of InfluxDB wins.
 
 Run the same command again to continue after an interruption, or to catch up. InfluxDB counts and sums
-its values by the hour, and the import copies only the slices of time that have changed. It does not
-notice an overwritten string or boolean, which --again copies, and it deletes nothing.
+each series by the hour, and the import copies only the slices of time that have changed. It does not
+notice an overwritten string or boolean, or a point that has moved within its hour; --again copies
+those. It deletes nothing.
 
-At the end the import compares the counts of both sides. The exit code is 1 if Quorate lacks a value.";
+At the end the import compares the counts of each series and field. The exit code is 1 if Quorate lacks
+a value, or if the user is no admin of InfluxDB and --database does not name the databases.";
 
 /// Copy data from another system
 #[derive(Debug, Subcommand)]
@@ -61,9 +63,9 @@ pub(crate) struct FromInflux {
     /// The address of InfluxDB's HTTP API, with scheme and port
     #[arg(value_name = "URL")]
     url: String,
-    /// Copy only this database [default: all except _internal]
+    /// Copy only this database; may be repeated [default: all except _internal]
     #[arg(long, value_name = "DB")]
-    database: Option<String>,
+    database: Vec<String>,
     /// The name of that database in Quorate
     #[arg(long = "as", value_name = "NAME", requires = "database")]
     rename: Option<String>,
@@ -101,7 +103,7 @@ pub(crate) struct FromInflux {
     /// Only create the databases, policies and field types
     #[arg(long)]
     schema_only: bool,
-    /// Only check names and types, and count the values on both sides
+    /// Only count the values on both sides, and find what the import would refuse
     #[arg(long, conflicts_with_all = ["schema_only", "again"])]
     dry_run: bool,
     #[command(flatten)]
@@ -120,7 +122,7 @@ impl FromInflux {
         self.exclude
             .iter()
             .fold(ImportOptions::default(), ImportOptions::exclude)
-            .with(self.database.as_ref(), ImportOptions::database)
+            .databases(&self.database)
             .with(self.rename.as_ref(), ImportOptions::rename)
             .with(self.from.map(time), ImportOptions::from)
             .with(self.to.map(time), ImportOptions::to)
@@ -147,14 +149,15 @@ impl FromInflux {
             let created = plan.create().await;
             drop(progress);
             created.map_err(|error| report::failure(error, json, None))?;
-            return report::schema(&plan.databases(), json);
+            report::schema(&plan.databases(), json)?;
+            return plan.hidden_databases().map_or(Ok(()), |why| Err(Fail::failed(why)));
         }
         let ended = if self.dry_run { plan.dry_run().await } else { plan.run().await };
         drop(progress);
         let resumes = (!self.dry_run).then_some(report::RESUMES);
         let counts = ended.map_err(|error| report::failure(error, json, resumes))?;
         report::print(&counts, started.elapsed(), self.dry_run, json)?;
-        if self.dry_run { Ok(()) } else { report::verdict(&counts) }
+        if self.dry_run { report::forecast(&counts) } else { report::verdict(&counts) }
     }
 }
 

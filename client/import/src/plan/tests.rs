@@ -120,3 +120,24 @@ fn a_name_that_no_query_can_read_is_a_problem() {
     let plan = plan(&source, &ClusterMap::default(), &ImportOptions::default().fix_names(true));
     assert_eq!(remedies(&plan), [UNREADABLE; 2]);
 }
+
+#[test]
+fn limits_are_problems_that_count_what_the_cluster_has() {
+    let names = |count: usize| (0..count).map(|number| Bytes::from(format!("n{number:05}")));
+    let check = |fields: usize, measurements: usize, policies: usize| {
+        let mut first = policy("autogen", &[]);
+        first
+            .measurements
+            .extend(names(measurements).map(|it| (it, [("f".into(), vec![Float])].into())));
+        first.measurements.insert("m".into(), names(fields).map(|it| (it, vec![Float])).collect());
+        let others = (0..policies).map(|number| policy(&format!("p{number}"), &[]));
+        let source = [database("db", [first].into_iter().chain(others).collect())];
+        plan(&source, &cluster(Float, 30 * DAY), &ImportOptions::default())
+    };
+    assert_eq!(check(1_023, 9_999, 99).problems, []);
+    let over = check(1_024, 10_000, 100);
+    assert_eq!(remedies(&over), [limits::EXCLUDE, limits::EXCLUDE, limits::POLICIES]);
+    for (problem, name) in over.problems.iter().zip(["\"m\"", "\"n09999\"", "\"p99\""]) {
+        assert!(problem.text.contains(name), "{}", problem.text);
+    }
+}

@@ -55,6 +55,7 @@ fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
     bar.set_prefix(match phase {
         Phase::Counting => "counting",
         Phase::Copying => "copying",
+        Phase::Rehearsing => "checking",
         _ => "comparing",
     });
     bar.reset();

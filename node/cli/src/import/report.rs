@@ -29,7 +29,7 @@ pub(super) fn print(
     let (mut out, total, seconds) = (Output::new(), report.total(), took.as_secs_f64());
     if json {
         let measurements: Vec<Value> = report.measurements.iter().map(describe).collect();
-        let head = json!({ "seconds": round(seconds, 3), "measurements": measurements });
+        let head = json!({ "seconds": round(seconds, 3), "measurements": measurements, "obstacles": report.obstacles });
         out.json(&with_counts(head, &total))?;
         return out.flush();
     }
@@ -45,7 +45,9 @@ pub(super) fn print(
         missing if is_dry_run => {
             format!("dry run: InfluxDB has {influx}, and Quorate lacks {}", grouped(missing))
         }
-        0 => format!("copied {copied} in {seconds:.1} s; Quorate has all {influx} of InfluxDB"),
+        0 if report.obstacles.is_empty() => {
+            format!("copied {copied} in {seconds:.1} s; Quorate has all {influx} of InfluxDB")
+        }
         _ => format!("copied {copied} in {seconds:.1} s"),
     })?;
     out.flush()
@@ -98,10 +100,28 @@ pub(super) fn verdict(report: &Report) -> Result<(), Fail> {
             ));
         }
     }
+    report.obstacles.iter().for_each(|obstacle| tell(obstacle));
     match report.total().missing {
-        0 => Ok(()),
+        0 if report.obstacles.is_empty() => Ok(()),
+        0 => Err(Fail::failed("the copy may be incomplete")),
         missing => Err(Fail::failed(format!("the copy lacks {}", values(missing)))),
     }
+}
+
+/// Fails if a dry run has found something that the import would refuse, and says what for each measurement.
+pub(super) fn forecast(report: &Report) -> Result<(), Fail> {
+    for MeasurementReport { database, policy, measurement, counts, .. } in &report.measurements {
+        if let Some(why) = &counts.refusal {
+            tell(&format!(
+                "{database}.{policy}: measurement {measurement:?} would lack values: {why}"
+            ));
+        }
+    }
+    report.obstacles.iter().for_each(|obstacle| tell(obstacle));
+    if report.obstacles.is_empty() && report.total().refusal.is_none() {
+        return Ok(());
+    }
+    Err(Fail::failed("the import would not be complete"))
 }
 
 /// Prints the result of `--schema-only`.

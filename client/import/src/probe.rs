@@ -1,0 +1,57 @@
+//! Asks the cluster whether it would refuse something, for a dry run. Only the nodes know their settings and a client's
+//! rights.
+//!
+//! Invariant: no request of this module can change the cluster, whatever the answer is.
+
+use quorate_client::Client;
+use quorate_protocol::{change::Change, code::Code, id::PolicyId};
+
+use crate::{error::Error, plan::Schema};
+
+/// No policy has this id.
+const NO_POLICY: PolicyId = PolicyId(0);
+
+/// Whether a point of this time lies too far in the future. A node checks the time before it looks for the policy.
+pub(crate) async fn is_too_late(client: &Client, time: i64) -> Result<bool, Error> {
+    if time <= client.env().clock.wall_ns().cast_signed() {
+        return Ok(false);
+    }
+    let change = Change::CreateGroups { policy: NO_POLICY, times: vec![time] };
+    is_refused(client.admin().change_metadata(change).await, Code::FutureTime)
+}
+
+/// Says which right the client lacks to import a database, if any.
+pub(crate) async fn lacking_right(
+    client: &Client,
+    schema: &Schema,
+) -> Result<Option<String>, Error> {
+    let (map, admin, name) = (client.map(), client.admin(), &schema.name);
+    let is_ready = |known: &&quorate_protocol::map::Database| {
+        schema.policies.iter().all(|policy| known.policy_named(Some(&policy.name)).is_some())
+    };
+    let (answer, need) = match map.database_named(name).filter(is_ready) {
+        Some(known) => {
+            let change = Change::CreateGroups { policy: known.default_policy, times: Vec::new() };
+            (
+                admin.change_metadata(change).await.map(drop),
+                "to write to it needs the role write and a grant",
+            )
+        }
+        None => {
+            let export = admin.export_metadata(client.options().timeout).await;
+            (export.map(drop), "to create it or its policies needs the role admin")
+        }
+    };
+    let text = || {
+        format!("this certificate cannot import database {name:?}: {need}; --certs names another")
+    };
+    Ok(is_refused(answer, Code::Unauthorised)?.then(text))
+}
+
+/// Whether the cluster has refused with this code. Any other final answer is a no.
+fn is_refused<T>(answer: Result<T, quorate_client::Error>, code: Code) -> Result<bool, Error> {
+    match answer {
+        Err(error) if error.retryable() => Err(error.into()),
+        other => Ok(other.is_err_and(|error| error.code() == code)),
+    }
+}
