@@ -1,5 +1,7 @@
 //! Backups of simulated clusters, and their restores. `backup/processes.rs` runs the commands.
 
+mod file_systems;
+mod losses;
 mod processes;
 
 use std::{
@@ -281,6 +283,7 @@ fn metadata_that_changes_during_a_backup_still_gives_a_snapshot_that_restores() 
             (&snapshot.databases[..], snapshot.values),
             (&[DATABASE.to_owned()][..], 7 * 20 + 1)
         );
+        assert_eq!(snapshot.dropped_databases, ["doomed"]);
 
         assert_eq!(restore(&client, dir.path(), named("copy")).await.unwrap().inexact_shards, 0);
         assert!(lines(&client, "copy").await == lines(&client, DATABASE).await);

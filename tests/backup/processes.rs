@@ -20,7 +20,7 @@ use tokio::process::Child;
 
 use super::{DAY, count, files, lines, put, wait_finished};
 
-const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
+pub(super) const BINARY: &str = env!("CARGO_BIN_EXE_quorate-under-test");
 /// Nodes finish a shard soon after its time range has ended.
 const CONFIG: &str =
     "housekeeping_s = 1\n[shard]\nfold_age_ms = 200\ndense_after_ms = 0\ndense_idle_ms = 200\n";

@@ -3,7 +3,8 @@
 //! The shards are those of the metadata at the start, because later groups have only later writes. The snapshot gets the
 //! fields, deletions and tokens of the metadata at the end, because the copies may include later writes.
 //!
-//! Invariant: the manifest has an index for each shard of its metadata, and each was brought up to date by this run.
+//! Invariant: the manifest has an index for each shard of its metadata, and each was brought up to date by this run,
+//! unless the manifest lists the shard as lost.
 
 mod owners;
 mod plan;
@@ -15,7 +16,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
 use quorate_protocol::{
     deletion::Deletion,
-    id::{DatabaseId, ShardId},
+    id::{DatabaseId, MetaIndex, ShardId},
     restore::Metadata,
 };
 
@@ -46,6 +47,8 @@ pub struct BackupOptions {
 /// # Errors
 /// The directory has other files, is in use, or cannot be written. Or a shard has lacked a quorum of its owners for longer
 /// than [`Transfer::patience`]. The next call reuses what this one has copied.
+///
+/// [`Error::Incomplete`] if the cluster knows that it has lost values. The snapshot exists then, and has all other shards.
 pub async fn backup(
     client: &Client,
     dir: &Path,
@@ -57,24 +60,29 @@ pub async fn backup(
     let (root, cluster) = (dir.to_owned(), metadata.cluster);
     let target = blocking(move || Target::new(Directory::for_backup(&root, cluster)?)).await?;
     let (mut copies, mut due) = (BTreeMap::new(), shards(&metadata, |_, _, _| true));
+    let mut dropped_databases = Vec::new();
     for _ in 0..PASSES {
         if !due.is_empty() {
             copy_all(&run, &target, &due, &mut copies).await?;
             let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
             keep_earlier_databases(&mut metadata, &earlier);
+            let is_gone = |id| metadata.databases.iter().all(|database| database.id != id);
+            let gone = earlier.databases.iter().filter(|database| is_gone(database.id));
+            dropped_databases.extend(gone.map(|database| database.name.clone()));
             if let Some(name) = only.filter(|_| metadata.databases.is_empty()) {
                 return Err(Error::NoDatabase(name.to_owned()));
             }
             keep_copied_groups(&mut metadata, &copies);
-            due = deleted_from(&earlier, &metadata);
+            due = deleted_from(earlier.index, &metadata);
         }
     }
     let manifest = manifest(metadata, &copies, &due);
     let only = options.database.clone();
     let manifest = Manifest { began_ns, only, copied_bytes: run.bytes(), ..manifest };
-    let (number, snapshot) = (target.number, Snapshot::of(target.number, &manifest));
+    let number = target.number;
+    let snapshot = Snapshot { dropped_databases, ..Snapshot::of(number, &manifest) };
     target.directory.run(move |directory| directory.write_manifest(number, &manifest)).await?;
-    Ok(snapshot)
+    if snapshot.lost.is_empty() { Ok(snapshot) } else { Err(Error::Incomplete(snapshot.into())) }
 }
 
 /// The current metadata, without the databases that are not wanted.
@@ -128,10 +136,9 @@ fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, Copied
     }
 }
 
-/// The shards that may have lost values to a deletion between two exports, ascending.
-fn deleted_from(earlier: &Metadata, later: &Metadata) -> Vec<ShardId> {
-    let new: Vec<&Deletion> =
-        later.deletions.iter().filter(|it| it.index > earlier.index).collect();
+/// The shards that may have lost values to a deletion after this index, ascending.
+fn deleted_from(after: MetaIndex, later: &Metadata) -> Vec<ShardId> {
+    let new: Vec<&Deletion> = later.deletions.iter().filter(|it| it.index > after).collect();
     shards(later, |database, policy, group| {
         let mut own = new.iter().filter(|deletion| deletion.request.database == database.id);
         own.any(|deletion| deletion.request.predicate.overlaps(policy.id, group.start, group.end))
@@ -145,9 +152,13 @@ fn manifest(
     inexact: &[ShardId],
 ) -> Manifest {
     let mut manifest = Manifest::default();
+    // A lost shard may have kept files that are older than any deletion.
+    let ever_deleted = deleted_from(MetaIndex(0), &metadata);
     for copy in shards(&metadata, |_, _, _| true).iter().filter_map(|id| copies.get(id)) {
+        let inexact = if copy.is_lost { &ever_deleted } else { inexact };
         let is_exact = inexact.binary_search(&copy.entry.shard).is_err();
         manifest.shards.push(ShardEntry { is_exact, ..copy.entry });
+        manifest.lost.extend(copy.is_lost.then_some(copy.entry.shard));
         manifest.values += copy.values;
         manifest.bytes += copy.bytes;
     }

@@ -3,6 +3,9 @@
 //! Invariants: one process at a time adds or removes files, and none removes the files of snapshots while another reads
 //! them. Files with names that a backup does not write are never read or removed. Only the owner can read what is
 //! created here, because it includes all points and the hashes of tokens.
+//!
+//! The manifest of an incomplete snapshot has an extension that earlier versions do not know. They would otherwise take it
+//! for a complete one, and prune the snapshots that have the lost values.
 
 mod draft;
 mod lock;
@@ -11,12 +14,13 @@ use std::{
     collections::BTreeSet,
     fs::{self, DirBuilder, File},
     io::{self, Read},
-    os::unix::fs::DirBuilderExt,
+    os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{Arc, atomic::AtomicU64},
 };
 
 use quorate_protocol::id::{ClusterId, ShardId};
+use rustix::io::Errno;
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 pub(crate) use self::draft::Draft;
@@ -31,6 +35,11 @@ const DATA: &str = "data";
 /// Has the files that are being written.
 const PARTIAL: &str = "partial";
 const LOCK: &str = "lock";
+/// Exists while a process writes to a directory whose file system has no locks.
+const HELD: &str = "lock.held";
+/// The extensions of the manifests of complete and of incomplete snapshots.
+const COMPLETE: &str = "manifest";
+const INCOMPLETE: &str = "incomplete";
 /// Begins the name of the empty file that says whose backup this is.
 const CLUSTER: &str = "cluster-";
 /// Files are read in pieces of this size.
@@ -76,7 +85,11 @@ impl Directory {
         check_owner(root, &marker)?;
         let directory = Self::new(root, vec![Lock::writer(root)?]);
         check_owner(root, &marker)?;
-        lock::open_or_create(&root.join(marker))?;
+        let marker = root.join(marker);
+        if !marker.exists() {
+            sync_parents(root)?;
+        }
+        lock::open_or_create(&marker)?;
         sync(root)?;
         [DATA, PARTIAL, SNAPSHOTS].into_iter().try_for_each(|name| create(&root.join(name)))?;
         sync(root)?;
@@ -97,15 +110,21 @@ impl Directory {
         self.root.join(DATA).join(name.to_string())
     }
 
-    fn manifest_path(&self, number: u64) -> PathBuf {
-        self.root.join(SNAPSHOTS).join(manifest_name(number))
+    fn manifest_path(&self, number: u64, extension: &str) -> PathBuf {
+        self.root.join(SNAPSHOTS).join(manifest_name(number, extension))
+    }
+
+    /// Both files exist if an earlier version has used the number of an incomplete snapshot again. The first one counts.
+    fn manifest_paths(&self, number: u64) -> [PathBuf; 2] {
+        [COMPLETE, INCOMPLETE].map(|extension| self.manifest_path(number, extension))
     }
 
     /// The numbers of the snapshots, ascending.
     pub(crate) fn snapshots(&self) -> Result<Vec<u64>, Error> {
         let number = |name: String| {
-            let number = name.strip_suffix(".manifest")?.parse().ok()?;
-            (manifest_name(number) == name).then_some(number)
+            let number = name.split_once('.')?.0.parse().ok()?;
+            let is_named = |extension| manifest_name(number, extension) == name;
+            (is_named(COMPLETE) || is_named(INCOMPLETE)).then_some(number)
         };
         let numbers = names(&self.root.join(SNAPSHOTS))?.into_iter().filter_map(number);
         Ok(BTreeSet::from_iter(numbers).into_iter().collect())
@@ -117,8 +136,13 @@ impl Directory {
     }
 
     pub(crate) fn manifest(&self, number: u64) -> Result<Manifest, Error> {
-        let path = self.manifest_path(number);
-        unseal(&fs::read(&path).map_err(Error::reading(&path))?, &path)
+        let read = |path: &Path| fs::read(path).map_err(Error::reading(path));
+        let [complete, incomplete] = self.manifest_paths(number);
+        if complete.exists() || !incomplete.exists() {
+            return unseal(&read(&complete)?, &complete);
+        }
+        let (manifest, lost) = unseal(&read(&incomplete)?, &incomplete)?;
+        Ok(Manifest { lost, ..manifest })
     }
 
     pub(crate) fn index(&self, name: FileName) -> Result<Index, Error> {
@@ -188,7 +212,10 @@ impl Directory {
 
     /// Removes snapshots durably, so that none can return after its files are gone.
     pub(crate) fn remove_snapshots(&self, numbers: &[u64]) -> Result<(), Error> {
-        numbers.iter().try_for_each(|number| remove(&self.manifest_path(*number)))?;
+        let paths = numbers.iter().flat_map(|number| self.manifest_paths(*number));
+        paths
+            .filter(|path| !matches!(path.try_exists(), Ok(false)))
+            .try_for_each(|path| remove(&path))?;
         sync(&self.root.join(SNAPSHOTS))
     }
 
@@ -200,8 +227,8 @@ impl Directory {
     }
 }
 
-fn manifest_name(number: u64) -> String {
-    format!("{number:06}.manifest")
+fn manifest_name(number: u64, extension: &str) -> String {
+    format!("{number:06}.{extension}")
 }
 
 /// Fails unless a directory is empty, or has this marker.
@@ -211,7 +238,9 @@ fn check_owner(root: &Path, marker: &str) -> Result<(), Error> {
     match names.iter().find(is_marker) {
         Some(found) if found == marker => Ok(()),
         Some(_) => Err(Error::OtherCluster(root.to_owned())),
-        None if names.iter().all(|name| name == LOCK || name == "lost+found") => Ok(()),
+        None if names.iter().all(|name| [LOCK, HELD, "lost+found"].contains(&name.as_str())) => {
+            Ok(())
+        }
         None => Err(Error::Foreign(root.to_owned())),
     }
 }
@@ -235,6 +264,35 @@ fn remove(file: &Path) -> Result<(), Error> {
     fs::remove_file(file).map_err(Error::at(file))
 }
 
+/// Makes the names in a directory durable. Many network and FUSE file systems have no such call, and decide themselves when
+/// a name is durable.
 fn sync(directory: &Path) -> Result<(), Error> {
-    File::open(directory).and_then(|file| file.sync_all()).map_err(Error::at(directory))
+    let file = File::open(directory).map_err(Error::at(directory))?;
+    match file.sync_all() {
+        Err(error) if !is_unsupported(&error) => Err(Error::at(directory)(error)),
+        _ => Ok(()),
+    }
+}
+
+/// Makes the path of a new backup durable. An interrupted run or the user may have created any part of it, so this syncs all
+/// parents on the same file system.
+fn sync_parents(root: &Path) -> Result<(), Error> {
+    let root = root.canonicalize().map_err(Error::at(root))?;
+    let device = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
+    for parent in root.ancestors().skip(1).take_while(|parent| device(parent) == device(&root)) {
+        match sync(parent) {
+            // A user may be allowed to pass through a directory, but not to open it.
+            Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => {}
+            other => other?,
+        }
+    }
+    Ok(())
+}
+
+/// Whether the error of a sync or a lock means that the file system lacks the call.
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(
+        Errno::from_io_error(error),
+        Some(Errno::INVAL | Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOLCK | Errno::BADF)
+    )
 }

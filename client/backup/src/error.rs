@@ -9,6 +9,8 @@ use std::{
 
 use quorate_protocol::id::ShardId;
 
+use crate::snapshot::Snapshot;
+
 /// A file of a backup that does not have the content that was written.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{} {problem}", path.display())]
@@ -104,6 +106,32 @@ pub enum Error {
         expected: u64,
         /// The number of values on the node.
         found: u64,
+    },
+    /// The backup has written this snapshot, but the cluster has lost values of [some shards](Snapshot::lost).
+    #[error(
+        "snapshot {} is incomplete, because the cluster has lost points; see 'quorate status', and restore them from an \
+         earlier snapshot; backups are complete again after 'quorate repair SHARD --accept-loss'",
+        .0.number
+    )]
+    Incomplete(Box<Snapshot>),
+    /// This file stands in for a lock, and a running or killed process has created it.
+    #[error(
+        "{} says that a backup or a prune is running, on a file system without locks; try again when that has ended, or \
+         delete the file if it was interrupted",
+        .0.display()
+    )]
+    Held(PathBuf),
+    /// The file system cannot make files durable.
+    #[error(
+        "the file system of {} cannot sync files ({source}), so a crash could destroy a finished snapshot; back up into \
+         another one, and copy the directory there",
+        path.display()
+    )]
+    NoSync {
+        /// The directory.
+        path: PathBuf,
+        /// The error of the sync.
+        source: io::Error,
     },
     /// The async runtime is stopping.
     #[error("the runtime is stopping")]

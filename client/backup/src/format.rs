@@ -41,6 +41,16 @@ pub(crate) struct Manifest {
     /// One entry for each shard in the metadata, ascending.
     pub(crate) shards: Vec<ShardEntry>,
     pub(crate) metadata: Metadata,
+    /// The shards that were known to have lost values, ascending. Only the file of an incomplete snapshot has this list,
+    /// behind the other fields.
+    #[serde(skip)]
+    pub(crate) lost: Vec<ShardId>,
+}
+
+impl Manifest {
+    pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
+        self.lost.binary_search(&shard).is_ok()
+    }
 }
 
 /// A shard of a snapshot.

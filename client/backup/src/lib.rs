@@ -47,7 +47,7 @@ pub use self::{
     error::{Damage, Error},
     prune::{Pruned, prune},
     restore::{Expiring, Restore, RestoreOptions, Restored},
-    snapshot::{Snapshot, list},
+    snapshot::{LostShard, Snapshot, list},
     transfer::{Event, Phase, Progress, Transfer},
     verify::{Verified, verify},
 };

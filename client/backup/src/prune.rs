@@ -2,6 +2,7 @@
 //!
 //! Invariants: nothing is removed unless the snapshots that stay have all of their files. Manifests go first, so an
 //! interrupted prune leaves only whole snapshots. The files of an interrupted backup stay, so that it can continue.
+//! An incomplete snapshot never takes the place of the last one that has what it lacks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,10 +10,12 @@ use std::{
     path::Path,
 };
 
+use quorate_protocol::id::{DatabaseId, ShardId};
+
 use crate::{
     directory::Directory,
     error::{Error, or_damage},
-    format::{FileName, Kind},
+    format::{FileName, Kind, Manifest, shards},
 };
 
 /// The result of [`prune`].
@@ -21,6 +24,8 @@ use crate::{
 pub struct Pruned {
     /// The snapshots that stay, ascending.
     pub kept: Vec<u64>,
+    /// Those of [`Self::kept`] that stay only because the newest snapshot is incomplete, ascending.
+    pub last_complete: Vec<u64>,
     /// The snapshots that were removed, ascending.
     pub removed: Vec<u64>,
     /// The bytes of the files that were removed with them.
@@ -30,20 +35,29 @@ pub struct Pruned {
 /// Keeps the newest `keep` snapshots of the whole cluster, and as many of each database that was backed up alone. With
 /// `dry_run`, it only reports what it would remove.
 ///
+/// If the newest of them is incomplete, the last complete one stays too. So does the last one in which each affected
+/// database, and each lost shard, is complete.
+///
 /// # Errors
 /// A manifest is damaged, or a snapshot that would stay lacks a file; nothing is removed then. Or the directory is no
 /// backup, or is in use.
 pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Error> {
     let directory =
         if dry_run { Directory::for_reading(dir) } else { Directory::for_pruning(dir) }?;
-    let (mut pruned, mut counts, mut used) = (Pruned::default(), BTreeMap::new(), BTreeSet::new());
+    let (mut pruned, mut kinds, mut used) = (Pruned::default(), BTreeMap::new(), BTreeSet::new());
     for number in directory.snapshots()?.into_iter().rev() {
         let manifest = directory.manifest(number)?;
-        let count = counts.entry(manifest.only).or_insert(0);
+        let (count, lacking) =
+            kinds.entry(manifest.only.clone()).or_insert_with(|| (0, Part::lacking_in(&manifest)));
         *count += 1;
+        let is_last_complete =
+            lacking.extract_if(.., |part| part.is_complete_in(&manifest)).count() > 0;
         if *count > keep.get() {
-            pruned.removed.insert(0, number);
-            continue;
+            if !is_last_complete {
+                pruned.removed.insert(0, number);
+                continue;
+            }
+            pruned.last_complete.insert(0, number);
         }
         pruned.kept.insert(0, number);
         manifest.shards.iter().try_for_each(|entry| mark(&directory, entry.index(), &mut used))?;
@@ -63,6 +77,36 @@ pub fn prune(dir: &Path, keep: NonZeroUsize, dry_run: bool) -> Result<Pruned, Er
         }
     }
     Ok(pruned)
+}
+
+/// A part of a snapshot that can be incomplete.
+enum Part {
+    All,
+    Database(DatabaseId),
+    Shard(ShardId),
+}
+
+impl Part {
+    fn lacking_in(manifest: &Manifest) -> Vec<Self> {
+        let databases = manifest.metadata.databases.iter().map(|it| Self::Database(it.id));
+        let lost = manifest.lost.iter().copied().map(Self::Shard);
+        databases.chain(lost).chain([Self::All]).filter(|it| !it.is_complete_in(manifest)).collect()
+    }
+
+    fn is_complete_in(&self, manifest: &Manifest) -> bool {
+        let Manifest { metadata, lost, shards: entries, .. } = manifest;
+        match *self {
+            Self::All => lost.is_empty(),
+            Self::Database(id) => {
+                let own = shards(metadata, |database, _, _| database.id == id);
+                metadata.databases.iter().any(|database| database.id == id)
+                    && !own.into_iter().any(|shard| manifest.is_lost(shard))
+            }
+            Self::Shard(id) => {
+                !manifest.is_lost(id) && entries.binary_search_by_key(&id, |it| it.shard).is_ok()
+            }
+        }
+    }
 }
 
 /// Adds an index and its files to `used`, if they are all there.

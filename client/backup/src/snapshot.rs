@@ -2,7 +2,9 @@
 //!
 //! Invariant: a damaged manifest is listed as such, and hides no other snapshot.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{collections::BTreeMap, ops::Range, path::Path};
+
+use quorate_protocol::id::ShardId;
 
 use crate::{
     directory::Directory,
@@ -16,7 +18,8 @@ use crate::{
 pub struct Snapshot {
     /// Its number, counted from 1.
     pub number: u64,
-    /// When its backup began, in ns since the Unix epoch. It has every write that was acknowledged at quorum before that.
+    /// When its backup began, in ns since the Unix epoch. It has every write that was acknowledged at quorum before that,
+    /// except in the [lost](Self::lost) shards.
     pub began_ns: u64,
     /// The name of the cluster.
     pub cluster: String,
@@ -32,6 +35,25 @@ pub struct Snapshot {
     pub bytes: u64,
     /// The bytes that the run which completed it has copied.
     pub copied_bytes: u64,
+    /// The shards of which the cluster had lost values. If there are any, the snapshot is incomplete.
+    pub lost: Vec<LostShard>,
+    /// The databases that are left out because they were dropped during the run. Only [`backup`](crate::backup) knows
+    /// them; they are not stored.
+    pub dropped_databases: Vec<String>,
+}
+
+/// A shard of which a snapshot may lack acknowledged values.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LostShard {
+    /// Its id in the cluster that was backed up.
+    pub shard: ShardId,
+    /// Its database.
+    pub database: String,
+    /// Its retention policy.
+    pub policy: String,
+    /// Its times, in ns since the Unix epoch.
+    pub times: Range<i64>,
 }
 
 impl Snapshot {
@@ -46,8 +68,28 @@ impl Snapshot {
             values: manifest.values,
             bytes: manifest.bytes,
             copied_bytes: manifest.copied_bytes,
+            lost: lost_shards(manifest),
+            dropped_databases: Vec::new(),
         }
     }
+}
+
+fn lost_shards(manifest: &Manifest) -> Vec<LostShard> {
+    let mut lost = Vec::new();
+    for database in &manifest.metadata.databases {
+        for policy in &database.policies {
+            for group in &policy.groups {
+                let shards = group.shards.iter().filter(|shard| manifest.is_lost(shard.id));
+                lost.extend(shards.map(|shard| LostShard {
+                    shard: shard.id,
+                    database: database.name.clone(),
+                    policy: policy.name.clone(),
+                    times: group.start..group.end,
+                }));
+            }
+        }
+    }
+    lost
 }
 
 /// Returns the snapshots of a backup by their numbers. It reads only their manifests.

@@ -10,7 +10,8 @@ use std::{
 
 use quorate_protocol::{
     aggregate::Windows,
-    id::{ClusterId, FieldId, MetaIndex, ShardId, Version},
+    id::{ClusterId, DatabaseId, Epoch, FieldId, GroupId, MetaIndex, PolicyId, ShardId, Version},
+    map::{Database, Group, Policy, Shard},
     restore::Metadata,
     rows::{Column, Presence, Rows, Values, digest::Sum},
 };
@@ -117,6 +118,7 @@ fn the_files_are_those_of_the_specification() {
             next_field: FieldId(2),
             ..Metadata::default()
         },
+        lost: Vec::new(),
     };
     let path = |name: FileName| format!("data/{name}");
     let expected = [
@@ -200,6 +202,78 @@ fn prune_keeps_the_newest_of_each_kind_and_the_files_of_an_interrupted_run() {
     assert_eq!(rows_files(&root).len(), 5);
     assert_eq!(verify(root.path(), |_| {}).unwrap().intact, [1, 3]);
     assert!(foreign.iter().all(|name| root.path().join(name).exists()));
+}
+
+/// Each snapshot lists the shards that it has and those that are lost. Shard 1 is of one database, and all others of another.
+fn kept_of(snapshots: &[(&[u64], &[u64])]) -> Vec<u64> {
+    let root = TempDir::new().unwrap();
+    let directory = Directory::for_backup(root.path(), CLUSTER).unwrap();
+    for (number, (all, lost)) in (1..).zip(snapshots) {
+        let entry = |id: &u64| {
+            let checksum = directory.write_index(ShardId(*id), number, &Index::Rows(Vec::new()));
+            ShardEntry { shard: ShardId(*id), number, checksum: checksum.unwrap(), is_exact: true }
+        };
+        let databases = vec![database(1, &all[..1]), database(2, &all[1..])];
+        let manifest = Manifest {
+            shards: all.iter().map(entry).collect(),
+            lost: lost.iter().copied().map(ShardId).collect(),
+            metadata: Metadata { databases, ..Metadata::default() },
+            ..Manifest::default()
+        };
+        directory.write_manifest(number, &manifest).unwrap();
+        // Earlier versions read only the files of this name, so they never take an incomplete snapshot for a complete one.
+        let name = format!("snapshots/{number:06}.manifest");
+        assert_eq!(root.path().join(name).exists(), lost.is_empty());
+    }
+    drop(directory);
+    let kept = prune(root.path(), keep(1), false).unwrap().kept;
+    assert_eq!(verify(root.path(), |_| {}).unwrap().intact, kept);
+    kept
+}
+
+fn database(id: u32, shards: &[u64]) -> Arc<Database> {
+    let shard = |id: &u64| Shard { id: ShardId(*id), epoch: Epoch(1), owners: Vec::new() };
+    let group = Group {
+        shards: shards.iter().map(shard).collect(),
+        id: GroupId(id.into()),
+        start: 0,
+        end: 1,
+        truncation: None,
+    };
+    let policy = Policy {
+        id: PolicyId(id),
+        name: "p".to_owned(),
+        duration: 0,
+        group_duration: 1,
+        replication: 1,
+        groups: vec![Arc::new(group)],
+        deleted: Vec::new(),
+    };
+    let (name, default_policy, policies) = (id.to_string(), policy.id, vec![Arc::new(policy)]);
+    Arc::new(Database {
+        id: DatabaseId(id),
+        name,
+        default_policy,
+        policies,
+        measurements: Vec::new(),
+    })
+}
+
+#[test]
+fn prune_keeps_the_last_complete_snapshot_of_the_cluster_of_each_database_and_of_each_shard() {
+    let (two, three, four): (&[u64], &[u64], &[u64]) = (&[1, 2], &[1, 2, 3], &[1, 2, 3, 4]);
+    let history: [(&[u64], &[u64]); 8] = [
+        (two, &[]),
+        (two, &[]),
+        (two, &[1]),
+        (two, &[1]),
+        (three, &[1, 3]),
+        (four, &[1, 3]),
+        (four, &[1, 3, 4]),
+        (four, &[1, 3, 4]),
+    ];
+    assert_eq!(kept_of(&history), [2, 4, 6, 8]);
+    assert_eq!(kept_of(&[(two, &[]), (two, &[1]), (two, &[])]), [3]);
 }
 
 #[test]

@@ -28,6 +28,8 @@ pub struct Verified {
     pub intact: Vec<u64>,
     /// The snapshots that need a damaged or missing file.
     pub broken: Vec<u64>,
+    /// The snapshots, intact or broken, that were taken while the cluster had [lost](crate::Snapshot::lost) values.
+    pub incomplete: Vec<u64>,
 }
 
 /// Checks every file of a backup against its checksum, and every snapshot for missing files.
@@ -94,6 +96,9 @@ impl Check<'_> {
     /// Whether a snapshot is intact. `complete` has the indexes whose files were all found intact.
     fn snapshot(&mut self, number: u64, complete: &mut BTreeSet<FileName>) -> Result<bool, Error> {
         let Some(manifest) = self.note(self.directory.manifest(number))? else { return Ok(false) };
+        if !manifest.lost.is_empty() {
+            self.report.incomplete.push(number);
+        }
         let mut is_intact = true;
         for name in manifest.shards.iter().map(|entry| entry.index()) {
             if complete.contains(&name) || self.shard(name)? {

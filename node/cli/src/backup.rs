@@ -8,7 +8,7 @@ mod upkeep;
 use std::{num::NonZeroU64, path::PathBuf, time::Instant};
 
 use clap::Args;
-use quorate_backup::{BackupOptions, Error, Snapshot};
+use quorate_backup::{BackupOptions, Error, LostShard, Snapshot};
 use quorate_client::{Client, Env};
 use serde_json::{Value, json};
 
@@ -18,8 +18,12 @@ use crate::{
     fail::{Fail, with_advice},
     output::Output,
     table::{bytes, count, grouped},
+    tell,
     time::format_time,
 };
+
+/// A damaged journal affects every shard of its node, so only so many lost shards get a line.
+const LOST_SHOWN: usize = 10;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -35,7 +39,8 @@ Examples:
 ///
 /// Each run adds a snapshot, which has every write that was acknowledged at quorum before the run began. It also has
 /// policies, field types, deletions, grants and the hashes of tokens. Only data that the directory does not have yet is
-/// copied, so an interrupted run continues when it is started again. It needs the role admin.
+/// copied, so an interrupted run continues when it is started again. If the cluster has lost points, the run saves
+/// what is left, marks the snapshot as incomplete, and exits with 1. It needs the role admin.
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Backup {
@@ -67,12 +72,32 @@ pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
     };
     let (meter, began) = (Meter::new(), Instant::now());
     let options = BackupOptions { database: args.database, transfer: meter.transfer(args.rate) };
-    let backup = async |client: &Client| Ok(quorate_backup::backup(client, &dir, &options).await?);
-    let snapshot = args.connect.with(&env, backup).await;
+    let backup = async |client: &Client| Ok(quorate_backup::backup(client, &dir, &options).await);
+    let ended = args.connect.with(&env, backup).await;
     meter.clear();
-    let (snapshot, seconds, mut out) = (snapshot?, began.elapsed().as_secs_f64(), Output::new());
-    if args.connect.json {
-        let mut document = document(&snapshot);
+    let seconds = began.elapsed().as_secs_f64();
+    match ended? {
+        Ok(snapshot) => report(&snapshot, seconds, args.connect.json),
+        Err(Error::Incomplete(snapshot)) => {
+            // A closed standard output must not hide the loss.
+            let _ = report(&snapshot, seconds, args.connect.json);
+            Err(Error::Incomplete(snapshot).into())
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn report(snapshot: &Snapshot, seconds: f64, json: bool) -> Result<(), Fail> {
+    for name in &snapshot.dropped_databases {
+        tell(&format!(
+            "warning: database {name:?} was dropped during the backup, and is not in the snapshot"
+        ));
+    }
+    warn_of_lost(snapshot.number, &snapshot.lost);
+    let mut out = Output::new();
+    if json {
+        let mut document = document(snapshot);
+        document["dropped_databases"] = json!(snapshot.dropped_databases);
         document["seconds"] = json!(seconds);
         out.json(&document)?;
     } else {
@@ -88,12 +113,32 @@ pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
+/// Names the first shards of which a snapshot may lack points.
+pub(crate) fn warn_of_lost<'a>(number: u64, lost: impl IntoIterator<Item = &'a LostShard>) {
+    let mut lost = lost.into_iter();
+    for LostShard { shard, database, policy, times, .. } in lost.by_ref().take(LOST_SHOWN) {
+        let (from, to) = (format_time(times.start), format_time(times.end));
+        tell(&format!(
+            "warning: snapshot {number} is incomplete: the cluster had lost points of shard {shard} \
+             ({database}.{policy}, {from} to {to})"
+        ));
+    }
+    if let more @ 1.. = lost.count() {
+        let more = count(more, "more shard", "more shards");
+        tell(&format!("warning: and of {more}; 'quorate backup ls DIR --json' lists all"));
+    }
+}
+
 /// When a snapshot began, to the second.
 pub(crate) fn began(snapshot: &Snapshot) -> String {
     format_time((snapshot.began_ns - snapshot.began_ns % 1_000_000_000).cast_signed())
 }
 
 fn document(snapshot: &Snapshot) -> Value {
+    let lost = |LostShard { shard, database, policy, times, .. }: &LostShard| {
+        let (from, to) = (format_time(times.start), format_time(times.end));
+        json!({ "shard": shard.0, "database": database, "policy": policy, "from": from, "to": to })
+    };
     json!({
         "snapshot": snapshot.number,
         "began": format_time(snapshot.began_ns.cast_signed()),
@@ -104,6 +149,8 @@ fn document(snapshot: &Snapshot) -> Value {
         "values": snapshot.values,
         "bytes": snapshot.bytes,
         "copied_bytes": snapshot.copied_bytes,
+        "complete": snapshot.lost.is_empty(),
+        "lost_shards": Vec::from_iter(snapshot.lost.iter().map(lost)),
     })
 }
 

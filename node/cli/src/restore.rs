@@ -10,7 +10,7 @@ use quorate_client::{Client, Env};
 use serde_json::json;
 
 use crate::{
-    backup::{began, parse_byte_rate, progress::Meter},
+    backup::{began, parse_byte_rate, progress::Meter, warn_of_lost},
     confirm::confirm,
     connect::Connect,
     fail::Fail,
@@ -79,14 +79,14 @@ async fn restore(client: &Client, args: &RestoreArgs) -> Result<(), Fail> {
         transfer: meter.transfer(args.rate),
     };
     let restore = Restore::prepare(client, &args.dir, options).await?;
-    announce(&restore, args.yes)?;
+    announce(&restore, args)?;
     let (number, began) = (restore.snapshot().number, Instant::now());
     let restored = restore.run().await;
     meter.clear();
     report(&restored?, number, began.elapsed().as_secs_f64(), args.connect.json)
 }
 
-fn announce(restore: &Restore, yes: bool) -> Result<(), Fail> {
+fn announce(restore: &Restore, args: &RestoreArgs) -> Result<(), Fail> {
     let snapshot = restore.snapshot();
     tell(&format!(
         "restoring snapshot {} of cluster {:?}, from {}",
@@ -94,6 +94,14 @@ fn announce(restore: &Restore, yes: bool) -> Result<(), Fail> {
         snapshot.cluster,
         began(snapshot)
     ));
+    let is_wanted = |name: &String| args.database.as_ref().is_none_or(|only| only == name);
+    let lost = Vec::from_iter(snapshot.lost.iter().filter(|it| is_wanted(&it.database)));
+    if !lost.is_empty() {
+        warn_of_lost(snapshot.number, lost);
+        tell(
+            "note: an earlier snapshot may have those points; 'quorate backup ls' lists them, and --snapshot chooses one",
+        );
+    }
     if restore.omits_grants() {
         tell(
             "note: this cluster has had databases, so no tokens or grants are created; with --with-grants, existing ones get \
@@ -103,7 +111,7 @@ fn announce(restore: &Restore, yes: bool) -> Result<(), Fail> {
     let expiring = restore.expiring();
     expiring.iter().for_each(|policy| tell(&warning(policy)));
     let is_overdue = expiring.iter().any(|policy| policy.overdue_values > 0);
-    if is_overdue && !yes && std::io::stdin().is_terminal() { confirm("yes") } else { Ok(()) }
+    if is_overdue && !args.yes && std::io::stdin().is_terminal() { confirm("yes") } else { Ok(()) }
 }
 
 fn warning(expiring: &Expiring) -> String {

@@ -116,7 +116,7 @@ impl Repairs {
         let is_stopped = self.shards.damaged().contains(&shard);
         let remedy = if alone && owner == self.cx.node && self.shards.lacks(shard) && !is_stopped {
             "no other node has them, so reads are answered without them: load them from an export with \
-             'quorate write DB FILE'"
+             'quorate write DB FILE'; backups are incomplete until 'quorate repair SHARD --accept-loss'"
                 .to_owned()
         } else if alone {
             "no other node has them: load them from an export with 'quorate write DB FILE'"

@@ -5,7 +5,8 @@
 //!   ends if its shard is gone, or its owner no longer owns the shard.
 //! - The digests leave out later writes, so that the marks of a shard under constant writes end too.
 //! - Rows that are ahead of the marked owner's clock are in no digest, so that owner reports whether there are any.
-//! - An owner with damaged blocks has no digest, and an only owner has nobody to agree with. Their marks stay.
+//! - An owner with damaged blocks has no digest, and an only owner has nobody to agree with. Their marks stay,
+//!   unless an operator accepts the loss.
 //! - A failed attempt is repeated only after an owner has come or gone, or after a backoff, because a digest reads the
 //!   whole shard.
 
@@ -132,6 +133,27 @@ async fn end(repairs: &Repairs, seen: SeenMark) {
         }
         Err(error) => tracing::warn!(%shard, %owner, %error, "a repair mark could not be ended"),
     }
+}
+
+/// Ends an only owner's mark about its own damage, because an operator has accepted the loss.
+pub(super) async fn accept_own_loss(
+    repairs: &Repairs,
+    shard: ShardId,
+) -> Result<(), message::Failure> {
+    let (cx, shards) = (&repairs.cx, &repairs.shards);
+    if shards.damaged().contains(&shard) || shards.with_damaged_blocks().contains(&shard) {
+        let detail = format!(
+            "the only copy of shard {shard} has damaged files: stop its node, move the shard's directory away, and start it"
+        );
+        return Err(cx.failure(Code::Io, detail));
+    }
+    let key = (shard, cx.node, MarkReason::Damaged);
+    if let Some(seen) = repairs.marks.seen().into_iter().find(|seen| seen.mark.key() == key) {
+        repairs.marks.end(seen).await.map_err(|error| cx.failure(Code::Io, error.to_string()))?;
+        tracing::warn!(%shard, "an operator has accepted the loss of its points");
+        repairs.mark_ended(&seen.mark).await;
+    }
+    Ok(())
 }
 
 /// Gives the marks of a leaving node to other members. Returns whether none is left.

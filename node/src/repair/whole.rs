@@ -189,6 +189,9 @@ pub(crate) async fn accept(
     let Some(place) = map.shards().find(|place| place.shard.id == shard) else {
         return Err(repairs.cx.failure(Code::ShardGone, format!("shard {shard}")));
     };
+    if place.shard.owners.len() == 1 {
+        super::marks::accept_own_loss(repairs, shard).await?;
+    }
     if map.not_whole_of(shard).is_none() {
         return Ok(());
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: every result has answers from at least a quorum of the owners, all in one epoch of the shard.
 
-use std::ops::Range;
+use std::{ops::Range, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::{
@@ -23,6 +23,11 @@ use crate::{
     transfer::{CALL_TIMEOUT, DIGEST_TIMEOUT},
 };
 
+/// The reason of a repair mark for data that was damaged or gone (`SPEC.md`, "Repair marks").
+const DAMAGED: u32 = 4;
+/// How long members have to say what they lack. One that is down delays every attempt by this much.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The owners of a shard, as the client's map had them at one moment.
 pub(super) struct Owners<'a> {
     client: &'a Client,
@@ -41,6 +46,50 @@ impl<'a> Owners<'a> {
 
     pub(super) fn quorum(&self) -> usize {
         Level::Quorum.required(self.shard.owners.len())
+    }
+
+    /// Whether the only owner has lost values. It answers reads with what it has left, where one of several owners would
+    /// refuse them.
+    pub(super) async fn answers_despite_loss(&self) -> Result<bool, Error> {
+        match self.shard.owners[..] {
+            [only] => Ok(self.own_marks(only).await?.contains(&DAMAGED)),
+            _ => Ok(false),
+        }
+    }
+
+    /// Whether so many owners are known to have lost values that an acknowledged write may be on none of the others. An
+    /// owner that is down may still have everything.
+    pub(super) async fn are_too_few_sound(&self) -> bool {
+        let owners = &self.shard.owners;
+        let marks = join_all(owners.iter().map(|node| self.own_marks(*node))).await;
+        let up = Vec::from_iter(
+            owners.iter().zip(marks).filter_map(|(node, marks)| Some((*node, marks.ok()?))),
+        );
+        if up.len() < self.quorum() {
+            return false;
+        }
+        let report = self.client.admin().cluster_status(SURVEY_TIMEOUT).await;
+        let members = report.map(|report| report.members).unwrap_or_default();
+        // Clients' maps do not say which owners wait for a refill. Such an owner reports one mark more than it has.
+        let reported = |node: NodeId| -> u64 {
+            let said = members.iter().filter(|(id, _)| *id == node).flat_map(|(_, said)| said);
+            let lacking = said.flat_map(|said| &said.lacking);
+            lacking
+                .filter(|it| (it.shard, it.owner) == (self.shard.id, node))
+                .map(|it| it.marks)
+                .sum()
+        };
+        let is_unsound = |(node, marks): &&(NodeId, Vec<u32>)| {
+            marks.contains(&DAMAGED) || reported(*node) > marks.len() as u64
+        };
+        up.iter().filter(is_unsound).count() >= self.quorum()
+    }
+
+    /// The reasons of the repair marks that an owner has about its own copy.
+    async fn own_marks(&self, node: NodeId) -> Result<Vec<u32>, Error> {
+        let marks = self.client.admin().repair_marks(node, CALL_TIMEOUT).await?;
+        let own = marks.iter().filter(|it| (it.shard, it.owner) == (self.shard.id, node));
+        Ok(own.map(|it| it.reason).collect())
     }
 
     /// The times between which the owners have rows.

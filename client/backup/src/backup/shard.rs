@@ -4,6 +4,7 @@
 //! rows that are read at quorum. An index is written after each file, so that the next attempt or run can build on it.
 //!
 //! Invariant: earlier files are used again only for the values that a quorum of the owners has confirmed in this run.
+//! The exception is a shard that is known to be lost, and of which nothing can be read: it keeps its earlier files.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
@@ -56,6 +57,8 @@ pub(super) struct Copied {
     pub(super) entry: ShardEntry,
     pub(super) values: u64,
     pub(super) bytes: u64,
+    /// Whether the cluster has lost values of the shard, so that the copy may lack them.
+    pub(super) is_lost: bool,
 }
 
 /// Copies what has changed in a shard. `earlier` is the result of an earlier pass. Returns `None` if the shard is gone.
@@ -69,18 +72,19 @@ pub(super) async fn copy(
     let (saved, index) = target.directory.run(move |directory| load(directory, entry)).await?;
     let (mut copy, mut retries) = (ShardCopy { run, target, shard, saved, index }, run.retries());
     while let Some(owners) = Owners::of(&run.client, shard) {
-        match copy.update(&owners).await {
-            Ok(()) => {
-                let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
-                return Ok(Some(Copied {
-                    entry: copy.save().await?,
-                    values: copy.index.sum().values,
-                    bytes,
-                }));
-            }
+        let is_lost = match copy.attempt(&owners).await {
+            Ok(is_lost) => is_lost,
             Err(Error::Cluster(_)) if run.client.map().shard(shard).is_none() => break,
-            Err(error) => retries.wait(error).await?,
-        }
+            // Waiting would not help, and the other shards must still be saved.
+            Err(Error::Cluster(_)) if owners.are_too_few_sound().await => true,
+            Err(error) => {
+                retries.wait(error).await?;
+                continue;
+            }
+        };
+        let bytes = copy.index.files(shard).iter().map(|(_, bytes)| bytes).sum();
+        let (entry, values) = (copy.save().await?, copy.index.sum().values);
+        return Ok(Some(Copied { entry, values, bytes, is_lost }));
     }
     Ok(None)
 }
@@ -116,6 +120,17 @@ struct ShardCopy<'a> {
 }
 
 impl ShardCopy<'_> {
+    /// Updates the index, and returns whether the shard is lost. It asks last, because reading may reveal damage.
+    async fn attempt(&mut self, owners: &Owners<'_>) -> Result<bool, Error> {
+        let earlier = self.index.clone();
+        self.update(owners).await?;
+        let is_lost = owners.answers_despite_loss().await;
+        if self.index.sum().values == 0 && !matches!(is_lost, Ok(false)) {
+            self.index = earlier;
+        }
+        Ok(is_lost?)
+    }
+
     async fn update(&mut self, owners: &Owners<'_>) -> Result<(), Error> {
         // Nodes store the digest of a finished shard. For any other one it would cost a further read of all values.
         let has_ended = owners.times.end <= self.run.now_ns().cast_signed();

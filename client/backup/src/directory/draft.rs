@@ -14,7 +14,10 @@ use quorate_protocol::id::ShardId;
 use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3;
 
-use super::{DATA, Directory, PARTIAL, SNAPSHOTS, lock::open_or_create, sync};
+use super::{
+    COMPLETE, DATA, Directory, INCOMPLETE, PARTIAL, SNAPSHOTS, is_unsupported,
+    lock::open_or_create, sync,
+};
 use crate::{
     error::Error,
     format::{Content, Index, Kind, Manifest, seal},
@@ -39,7 +42,7 @@ impl Draft {
         let before = self.bytes;
         self.bytes += bytes.len() as u64;
         if before / SYNC_BYTES < self.bytes / SYNC_BYTES {
-            self.file.sync_data().map_err(Error::at(&self.path))?;
+            self.sync()?;
         }
         Ok(())
     }
@@ -52,7 +55,15 @@ impl Draft {
     }
 
     fn rename(&self, to: &Path) -> Result<(), Error> {
-        self.file.sync_data().and_then(|()| fs::rename(&self.path, to)).map_err(Error::at(to))
+        self.sync()?;
+        fs::rename(&self.path, to).map_err(Error::at(to))
+    }
+
+    fn sync(&self) -> Result<(), Error> {
+        self.file.sync_data().map_err(|source| match is_unsupported(&source) {
+            true => Error::NoSync { path: self.directory.root.clone(), source },
+            false => Error::at(&self.path)(source),
+        })
     }
 }
 
@@ -88,7 +99,11 @@ impl Directory {
         manifest: &Manifest,
     ) -> Result<(), Error> {
         sync(&self.root.join(DATA))?;
-        self.draft_of(manifest)?.rename(&self.manifest_path(number))?;
+        let (draft, extension) = match &manifest.lost[..] {
+            [] => (self.draft_of(manifest)?, COMPLETE),
+            lost => (self.draft_of(&(manifest, lost))?, INCOMPLETE),
+        };
+        draft.rename(&self.manifest_path(number, extension))?;
         sync(&self.root.join(SNAPSHOTS))
     }
 

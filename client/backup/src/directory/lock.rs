@@ -1,25 +1,53 @@
 //! The locks of a backup. A backup may run beside readers, but a prune runs alone.
 //!
-//! Invariant: a lock ends when it is dropped, or with its process, and changes no file.
+//! Invariants: a lock ends when it is dropped, and one of the file system also ends with its process. Where the file system
+//! has no locks, writers still exclude each other, by creating a file. Readers then go without a lock, because a prune
+//! beside them can only make them fail.
 
-use std::{fs::File, io::ErrorKind, os::unix::fs::OpenOptionsExt, path::Path};
+use std::{
+    fs::{self, File},
+    io::ErrorKind,
+    os::unix::fs::OpenOptionsExt,
+    path::{Path, PathBuf},
+};
 
 use rustix::{
     fs::{FlockOperation, flock},
     io::Errno,
 };
 
-use super::{LOCK, SNAPSHOTS};
+use super::{HELD, LOCK, SNAPSHOTS, is_unsupported};
 use crate::error::Error;
 
 #[derive(Debug)]
-pub(super) struct Lock(File);
+pub(super) enum Lock {
+    /// The file system has locked this file.
+    Flock(File),
+    /// This process has created this file.
+    Held(PathBuf),
+    /// The file system has no locks.
+    Unavailable,
+}
 
 impl Lock {
     /// Excludes other writers. It locks a file, because only those locks reach other hosts over NFS.
     pub(super) fn writer(root: &Path) -> Result<Self, Error> {
-        let file = open_or_create(&root.join(LOCK))?;
-        Self::take(root, file, FlockOperation::NonBlockingLockExclusive, "a backup or a prune")
+        let (file, held) = (open_or_create(&root.join(LOCK))?, root.join(HELD));
+        let how = FlockOperation::NonBlockingLockExclusive;
+        match Self::take(root, file, how, "a backup or a prune")? {
+            Self::Unavailable => {
+                match File::options().write(true).create_new(true).mode(0o600).open(&held) {
+                    Ok(_) => Ok(Self::Held(held)),
+                    Err(error) if error.kind() == ErrorKind::AlreadyExists => {
+                        Err(Error::Held(held))
+                    }
+                    Err(error) => Err(Error::at(&held)(error)),
+                }
+            }
+            // Another host may have mounted the directory without locks.
+            _ if held.exists() => Err(Error::Held(held)),
+            lock => Ok(lock),
+        }
     }
 
     pub(super) fn reader(root: &Path) -> Result<Self, Error> {
@@ -34,17 +62,27 @@ impl Lock {
 
     fn take(root: &Path, file: File, how: FlockOperation, by: &'static str) -> Result<Self, Error> {
         match flock(&file, how) {
-            Ok(()) => Ok(Self(file)),
+            Ok(()) => Ok(Self::Flock(file)),
             Err(Errno::WOULDBLOCK) => Err(Error::InUse { path: root.to_owned(), by }),
+            Err(error) if is_unsupported(&error.into()) => Ok(Self::Unavailable),
             Err(error) => Err(Error::at(root)(error.into())),
         }
     }
 }
 
 impl Drop for Lock {
-    /// Closing is not enough, because a child process that is being started has a copy of the file.
     fn drop(&mut self) {
-        let _ = flock(&self.0, FlockOperation::Unlock);
+        match self {
+            // Closing is not enough, because a child process that is being started has a copy of the file.
+            Self::Flock(file) => {
+                let _ = flock(&*file, FlockOperation::Unlock);
+            }
+            // If the file stays, the next writer says how to remove it.
+            Self::Held(path) => {
+                let _ = fs::remove_file(path);
+            }
+            Self::Unavailable => {}
+        }
     }
 }
 

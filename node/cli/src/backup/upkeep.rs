@@ -3,6 +3,7 @@
 //! Invariant: each of them fails if it meets a damaged file.
 
 use std::{
+    collections::BTreeSet,
     num::NonZeroUsize,
     path::{Path, PathBuf},
 };
@@ -16,6 +17,7 @@ use crate::{
     fail::Fail,
     output::Output,
     table::{Table, bytes, count, first_few, grouped},
+    tell,
 };
 
 #[derive(Debug, Subcommand)]
@@ -28,7 +30,8 @@ pub(super) enum Upkeep {
     Prune {
         #[command(flatten)]
         location: Location,
-        /// How many snapshots stay: so many of the whole cluster, and of each database that was backed up alone
+        /// How many snapshots stay: so many of the whole cluster, and of each database that was backed up alone. The
+        /// last complete one always stays
         #[arg(long, value_name = "N", value_parser = parse_keep)]
         keep: NonZeroUsize,
         /// Only show what would be removed
@@ -72,13 +75,18 @@ fn list(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
             out.json(&document(snapshot))?;
         }
         let names = first_few(&snapshot.databases, 3);
+        let mut names = if snapshot.is_whole_cluster { names } else { format!("only {names}") };
+        let affected = BTreeSet::from_iter(snapshot.lost.iter().map(|it| it.database.clone()));
+        if !affected.is_empty() {
+            names = format!("{names}; incomplete: {}", first_few(&Vec::from_iter(affected), 3));
+        }
         table.row([
             snapshot.number.to_string(),
             began(snapshot),
             grouped(snapshot.values),
             bytes(snapshot.bytes),
             bytes(snapshot.copied_bytes),
-            if snapshot.is_whole_cluster { names } else { format!("only {names}") },
+            names,
         ]);
     }
     if !json {
@@ -107,7 +115,13 @@ fn verify(dir: &Path, json: bool, out: &mut Output) -> Result<(), Fail> {
             "no backup into this directory has ended; run it again to continue",
         ));
     }
-    printed
+    match verified.intact.last().filter(|newest| verified.incomplete.contains(newest)) {
+        Some(newest) => Err(Fail::failed(format!(
+            "snapshot {newest}, the newest, is incomplete, because the cluster had lost points; see 'quorate backup ls' \
+             and 'quorate status'"
+        ))),
+        None => printed,
+    }
 }
 
 fn verdict(verified: &Verified) -> Value {
@@ -117,12 +131,16 @@ fn verdict(verified: &Verified) -> Value {
         "bytes": verified.bytes,
         "intact": verified.intact,
         "broken": verified.broken,
+        "incomplete": verified.incomplete,
         "damage": Vec::from_iter(verified.damage.iter().map(damage)),
     })
 }
 
 fn describe(verified: &Verified, out: &mut Output) -> Result<(), Fail> {
     verified.damage.iter().try_for_each(|damage| out.line(&damage.to_string()))?;
+    if !verified.incomplete.is_empty() {
+        out.line(&format!("incomplete snapshots: {}", numbers(&verified.incomplete)))?;
+    }
     let read =
         format!("read {} with {}", count(verified.files, "file", "files"), bytes(verified.bytes));
     if verified.broken.is_empty() {
@@ -148,6 +166,9 @@ fn prune(
         )),
         other => other.into(),
     })?;
+    for number in &pruned.last_complete {
+        tell(&format!("note: snapshot {number} stays, because the later ones are incomplete"));
+    }
     if location.json {
         let (kept, removed, freed) = (pruned.kept, pruned.removed, pruned.freed_bytes);
         return out.json(

@@ -1,0 +1,150 @@
+//! Backups of clusters that have lost data.
+
+use std::{fs, num::NonZeroUsize, time::Duration};
+
+use quorate_backup::{BackupOptions, Error, RestoreOptions, Snapshot, backup, list, prune, verify};
+use quorate_client::{Client, RepairRange, admin::DeleteQuery};
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    message::RepairMode,
+};
+use quorate_segment::disk::Keep;
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    limit::simulated,
+    load::EPOCH,
+    loaded::DATABASE,
+    observe::{compared, create_database, wait_until},
+};
+use tempfile::TempDir;
+use tokio::time::sleep;
+
+use super::{DAY, back_up, lines, named, plan, put, restore, wait_finished};
+
+const ONE: NodeId = NodeId(1);
+const OLD: i64 = EPOCH - 30 * DAY;
+/// After this time a journal has dropped all records that are folded, so it cannot bring a shard back.
+const TRIMMED: Duration = Duration::from_secs(15);
+
+async fn incomplete(client: &Client, dir: &TempDir) -> Snapshot {
+    match backup(client, dir.path(), &BackupOptions::default()).await {
+        Err(Error::Incomplete(snapshot)) => *snapshot,
+        other => panic!("{other:?}"),
+    }
+}
+
+fn lost(snapshot: &Snapshot) -> Vec<ShardId> {
+    snapshot.lost.iter().map(|lost| lost.shard).collect()
+}
+
+fn shard_at(client: &Client, time: i64) -> ShardId {
+    let map = client.map();
+    let place = map.shards().find(|place| (place.group.start..place.group.end).contains(&time));
+    place.unwrap().shard.id
+}
+
+async fn accept(client: &Client, shard: ShardId) -> Result<(), quorate_client::Error> {
+    let owner = client.map().shard(shard).unwrap().shard.owners[0];
+    let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+    client.admin().repair_shard(shard, owner, range, |_| {}).await.map(drop)
+}
+
+/// Changes the files of the only node while it is stopped.
+async fn while_stopped(cluster: &mut Cluster, client: &Client, change: impl FnOnce()) {
+    sleep(TRIMMED).await;
+    cluster.stop(ONE).await;
+    change();
+    cluster.restart(ONE).await;
+    cluster.wait_up(client, &[ONE]).await;
+}
+
+#[test]
+fn the_loss_of_an_only_copy_makes_snapshots_incomplete_until_it_is_accepted() {
+    simulated(async {
+        let plan = Plan::of(1).configured(|_, config| {
+            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 100);
+            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+            config.journal.idle_trim_ms = 1_000;
+        });
+        let (mut cluster, dir) = (Cluster::simulated_with(plan, 21).await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 1).await;
+        put(&client, OLD, 0..10, 0).await;
+        wait_finished(&client).await;
+        back_up(&client, &dir).await;
+        let old = shard_at(&client, OLD);
+        let shards = cluster.data(ONE).join("shards");
+        let files = |shard: ShardId| shards.join(shard.to_string());
+
+        // The node answers reads of a missing shard with nothing.
+        put(&client, EPOCH, 0..10, 0).await;
+        let all = lines(&client, DATABASE).await;
+        while_stopped(&mut cluster, &client, || fs::remove_dir_all(files(old)).unwrap()).await;
+        let second = incomplete(&client, &dir).await;
+        assert_eq!((lost(&second), &second.lost[0].database[..]), (vec![old], DATABASE));
+        assert_eq!(list(dir.path()).unwrap()[&2], Ok(second));
+        restore(&client, dir.path(), named("carried")).await.unwrap();
+        assert!(lines(&client, "carried").await == all);
+        client.admin().drop_database("carried").await.unwrap();
+
+        // It refuses reads of a damaged shard. The files that the snapshot keeps are older than the deletions.
+        let new = shard_at(&client, EPOCH);
+        client.admin().delete(&DeleteQuery::all(DATABASE).tag("host", "a")).await.unwrap();
+        client.admin().drop_field(DATABASE, "m", "w").await.unwrap();
+        let damage = || fs::write(files(new).join("data.mdb"), vec![0xa5; 64 << 10]).unwrap();
+        while_stopped(&mut cluster, &client, damage).await;
+        assert_eq!(lost(&incomplete(&client, &dir).await), [old, new]);
+        assert_eq!(restore(&client, dir.path(), named("kept")).await.unwrap().values, 20);
+        assert!(!lines(&client, "kept").await.contains("host=a"));
+        client.admin().drop_database("kept").await.unwrap();
+
+        assert_eq!(incomplete(&client, &dir).await.number, 4);
+        let pruned = prune(dir.path(), NonZeroUsize::MIN, false).unwrap();
+        assert_eq!((pruned.kept, pruned.last_complete), (vec![1, 2, 4], vec![1, 2]));
+        let verified = verify(dir.path(), |_| {}).unwrap();
+        assert_eq!((verified.intact, verified.incomplete), (vec![1, 2, 4], vec![2, 4]));
+        let first = RestoreOptions { snapshot: Some(1), ..named("first") };
+        assert_eq!(restore(&client, dir.path(), first).await.unwrap().values, 40);
+
+        accept(&client, old).await.unwrap();
+        assert!(accept(&client, new).await.unwrap_err().to_string().contains("move"));
+        while_stopped(&mut cluster, &client, || fs::remove_dir_all(files(new)).unwrap()).await;
+        assert_eq!(lost(&incomplete(&client, &dir).await), [new]);
+        accept(&client, new).await.unwrap();
+        while_stopped(&mut cluster, &client, || {}).await;
+        assert_eq!(back_up(&client, &dir).await.number, 6);
+        assert_eq!(prune(dir.path(), NonZeroUsize::MIN, false).unwrap().kept, [6]);
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn one_lost_copy_of_three_is_no_loss_but_two_are() {
+    simulated(async {
+        let (mut cluster, dir) =
+            (Cluster::simulated_with(plan(5), 22).await, TempDir::new().unwrap());
+        let client = cluster.client().await;
+        create_database(&client, DATABASE, 3).await;
+        put(&client, EPOCH, 0..10, 0).await;
+        let owners = |shard| client.map().shard(shard).unwrap().shard.owners.clone();
+        let shard = shard_at(&client, EPOCH);
+        let first = owners(shard)[0];
+        cluster.crash(first, Keep::Synced);
+        cluster.replace(first).await;
+        assert_eq!(back_up(&client, &dir).await.values, 40);
+        wait_until("a refill", async || compared(&client).await.is_ok()).await;
+
+        let gone = owners(shard)[..2].to_vec();
+        gone.iter().for_each(|node| cluster.crash(*node, Keep::Synced));
+        for node in gone {
+            cluster.replace(node).await;
+        }
+        let snapshot = incomplete(&client, &dir).await;
+        assert!(lost(&snapshot).contains(&shard) && snapshot.values == 40, "{snapshot:?}");
+        for shard in lost(&snapshot) {
+            accept(&client, shard).await.unwrap();
+        }
+        assert_eq!(back_up(&client, &dir).await.values, 40);
+        cluster.finish().await;
+    });
+}
