@@ -1,6 +1,7 @@
 //! Parses `#[point(...)]` on a struct and on its members.
 //!
-//! Invariant: no word is ignored. A word that is unknown, or that contradicts another, is an error at that word.
+//! Invariant: no word is ignored. A word that is unknown, that contradicts another, or that gives a name a second time
+//! is an error at that word.
 
 use proc_macro2::{Ident, Span};
 use syn::{
@@ -50,33 +51,40 @@ fn each(
     own.try_for_each(|attribute| attribute.parse_nested_meta(&mut logic))
 }
 
-/// Parses the string after an equals sign.
-fn name(meta: &ParseNestedMeta<'_>) -> Result<LitStr> {
+/// Parses the string after an equals sign into a slot, which must still be empty.
+fn read_name(meta: &ParseNestedMeta<'_>, word: &str, slot: &mut Option<LitStr>) -> Result<()> {
+    if slot.is_some() {
+        return Err(meta.error(format!("`{word}` is given twice; keep one of them")));
+    }
     let name: LitStr = meta.value()?.parse()?;
     if name.value().is_empty() {
-        Err(Error::new(name.span(), "a name must not be empty"))
-    } else {
-        Ok(name)
+        return Err(Error::new(name.span(), "a name must not be empty"));
     }
+    *slot = Some(name);
+    Ok(())
 }
 
 impl Container {
     pub(crate) fn read(ident: &Ident, attributes: &[Attribute]) -> Result<Self> {
-        let mut measurement = snake_case(&ident.unraw().to_string());
-        let mut client: Path = parse_quote!(::quorate_client);
+        let (mut measurement, mut client) = (None, None);
         each(attributes, |meta| {
             if meta.path.is_ident("measurement") {
-                measurement = name(&meta)?.value();
+                read_name(&meta, "measurement", &mut measurement)
             } else if meta.path.is_ident("crate") {
-                client = name(&meta)?.parse_with(Path::parse_mod_style)?;
+                read_name(&meta, "crate", &mut client)
             } else {
-                return Err(meta.error(
+                Err(meta.error(
                     "unknown attribute; a struct takes `measurement = \"...\"`, and `crate = \"...\"` if quorate_client has \
                      another name",
-                ));
+                ))
             }
-            Ok(())
         })?;
+        let measurement =
+            measurement.map_or_else(|| snake_case(&ident.unraw().to_string()), |name| name.value());
+        let client = match client {
+            Some(name) => name.parse_with(Path::parse_mod_style)?,
+            None => parse_quote!(::quorate_client),
+        };
         Ok(Self { measurement, client })
     }
 }
@@ -86,8 +94,7 @@ impl<'a> Member<'a> {
         let (mut kind, mut rename) = (None, None);
         each(&field.attrs, |meta| {
             if meta.path.is_ident("rename") {
-                rename = Some(name(&meta)?);
-                return Ok(());
+                return read_name(&meta, "rename", &mut rename);
             }
             let known = KINDS.iter().find(|(word, _)| meta.path.is_ident(word));
             let Some((_, new)) = known else {

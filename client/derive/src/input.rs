@@ -152,5 +152,23 @@ mod tests {
             },
             &["two tags `host`", "one time", "two fields `host_`"],
         );
+        assert_errors(
+            parse_quote! {
+                #[point(measurement = "cpu")]
+                #[point(measurement = "load")]
+                struct Cpu {
+                    #[point(rename = "a", rename = "b")] usage: f64,
+                    #[point(tag, rename = "c")] #[point(rename = "d")] host: String,
+                }
+            },
+            &["`measurement` is given twice", "`rename` is given twice", "`rename` is given twice"],
+        );
+        assert_errors(
+            parse_quote! {
+                #[point(crate = "a", crate = "b")]
+                struct Cpu { usage: f64 }
+            },
+            &["`crate` is given twice"],
+        );
     }
 }
