@@ -1,15 +1,16 @@
 //! Gives stored series their names and labels in Prometheus. Each numeric or boolean field is a metric.
 //!
 //! Invariants: a series that came by remote write gets its own labels back, unless the reader would refuse them. All
-//! other series get classic names, which stay the same when the reader is upgraded. Labels are valid UTF-8, sorted by
+//! other series get classic names, which stay the same when the reader is upgraded. Metrics whose stored names differ in
+//! more than their separators get different names. Labels are valid UTF-8, sorted by
 //! name, and have each name once, because a single bad label makes Prometheus reject the whole answer.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use quorate_client::FieldType;
 use quorate_protocol::{
-    map::{Field, Measurement},
+    map::{Database, Field, Measurement},
     point::key::SeriesName,
 };
 
@@ -25,6 +26,8 @@ pub(super) const NAME_LABEL: &str = "__name__";
 const EXPORTED_NAME: &str = "exported_name";
 /// The measurement in whose fields Telegraf can keep all metrics that it scrapes.
 const SCRAPED: &[u8] = b"prometheus";
+/// The characters that only separate words. Senders exchange them for each other, so they do not tell metrics apart.
+const SEPARATORS: &str = "_.-/ ";
 
 /// The program that reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,6 +65,8 @@ pub(super) struct Metric {
     pub(super) is_bits: bool,
     /// The name, which is empty for samples that were written without one.
     pub(super) name: String,
+    /// The name that replaces an [ambiguous](ambiguous_names) one, if `name` has lost characters other than separators.
+    pub(super) spelled: Option<String>,
     /// The label `le` or `quantile`, if the field is a bucket or a quantile.
     pub(super) part: Option<Label>,
 }
@@ -75,10 +80,24 @@ pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterato
     })
 }
 
+/// The classic names that stand for different metrics of a database, such as `_` for both `%` and `€`.
+pub(super) fn ambiguous_names(database: &Database, reader: Reader) -> HashSet<String> {
+    let (mut spellings, mut ambiguous) = (HashMap::new(), HashSet::new());
+    let all = database.measurements.iter().flat_map(|measurement| metrics(measurement, reader));
+    for Metric { name, spelled, .. } in all {
+        if *spellings.entry(name.clone()).or_insert_with(|| spelled.clone()) != spelled {
+            ambiguous.insert(name);
+        }
+    }
+    ambiguous
+}
+
 /// Whether a measurement may have a metric of this name. This spares a read the names of nearly all other measurements.
 pub(super) fn may_have(measurement: &[u8], name: &str) -> bool {
     let mut letters = name.bytes().filter(u8::is_ascii_alphanumeric);
-    let mut own = measurement.iter().copied().filter(u8::is_ascii_alphanumeric);
+    // A character that is spelled out adds letters to the name.
+    let plain = measurement.iter().copied().take_while(|byte| !is_spelled(char::from(*byte)));
+    let mut own = plain.filter(u8::is_ascii_alphanumeric);
     matches!(measurement, NAMELESS | SCRAPED) || own.all(|letter| letters.next() == Some(letter))
 }
 
@@ -87,21 +106,25 @@ fn metric(measurement: &Measurement, field: &Field, origin: Origin, reader: Read
         && field.name == BITS_FIELD
         && field.kind == FieldType::Integer;
     let is_main = is_bits || matches!(&field.name[..], FIELD | b"gauge" | b"counter");
-    let (base, suffix) = (text(&measurement.name), text(&field.name));
+    let (base, suffix) = (&measurement.name[..], text(&field.name));
     let has = |name: &[u8]| measurement.field(name).is_some();
     // OTLP and Telegraf name the fields of histograms and summaries after their bounds and quantiles.
     let is_part = has(b"count") && suffix.parse::<f64>().is_ok_and(|number| !number.is_nan());
     let part = |name: &str| Some(Label { name: name.to_owned(), value: suffix.clone() });
     let (name, part) = match &measurement.name[..] {
-        NAMELESS if is_main => (String::new(), None),
-        _ if is_main => (base, None),
-        _ if is_part && has(b"+Inf") => (format!("{base}_bucket"), part("le")),
-        _ if is_part && has(b"sum") => (base, part("quantile")),
-        SCRAPED => (suffix.clone(), None),
-        _ => (format!("{base}_{suffix}"), None),
+        NAMELESS if is_main => (Vec::new(), None),
+        _ if is_main => (base.to_vec(), None),
+        _ if is_part && has(b"+Inf") => ([base, b"_bucket"].concat(), part("le")),
+        _ if is_part && has(b"sum") => (base.to_vec(), part("quantile")),
+        SCRAPED => (field.name.to_vec(), None),
+        _ => ([base, b"_", &field.name].concat(), None),
     };
-    let name = if origin.keeps_names(reader) { name } else { classic(&name, ":") };
-    Metric { origin, field: field.name.clone(), is_bits, name, part }
+    let (name, spelled) = if origin.keeps_names(reader) {
+        (text(&name), None)
+    } else {
+        (classic(&text(&name), ":"), spelled(&name))
+    };
+    Metric { origin, field: field.name.clone(), is_bits, name, spelled, part }
 }
 
 /// The labels that the metrics of a series share. The values of tags that get the same name are joined by semicolons.
@@ -151,6 +174,31 @@ fn classic(name: &str, allowed: &str) -> String {
     let replace =
         |it: char| if it.is_ascii_alphanumeric() || allowed.contains(it) { it } else { '_' };
     prefix.into_iter().chain(name.chars().map(replace)).collect()
+}
+
+/// Whether a classic name cannot have this character, although it means something.
+fn is_spelled(character: char) -> bool {
+    !character.is_ascii_alphanumeric() && character != ':' && !SEPARATORS.contains(character)
+}
+
+/// The classic name in which such characters appear as their code points, like `_b0_C` for `°C`. A byte that is not UTF-8
+/// appears like `_xb0_`. Returns `None` if the name has neither.
+fn spelled(name: &[u8]) -> Option<String> {
+    if !name.iter().any(|byte| is_spelled(char::from(*byte))) {
+        return None;
+    }
+    let mut spelled = String::new();
+    for chunk in name.utf8_chunks() {
+        for character in chunk.valid().chars() {
+            if is_spelled(character) {
+                spelled.push_str(&format!("_{:x}_", u32::from(character)));
+            } else {
+                spelled.push(character);
+            }
+        }
+        spelled.extend(chunk.invalid().iter().map(|byte| format!("_x{byte:x}_")));
+    }
+    Some(classic(&spelled, ":"))
 }
 
 fn text(bytes: &[u8]) -> String {

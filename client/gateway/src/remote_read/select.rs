@@ -7,8 +7,8 @@
 //! before the read began, with the series in order of their labels.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
-    sync::Arc,
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
+    sync::{Arc, LazyLock},
 };
 
 use bytes::Bytes;
@@ -101,8 +101,11 @@ impl Selector {
         if self.query.from >= self.query.to {
             return candidates;
         }
+        // Most reads ask for no name that could be ambiguous, and need not look at the names of the whole database.
+        let ambiguous: LazyLock<HashSet<String>, _> =
+            LazyLock::new(|| naming::ambiguous_names(database, self.reader));
         for measurement in &database.measurements {
-            let metrics = self.metrics_of(measurement);
+            let metrics = self.metrics_of(measurement, |name| ambiguous.contains(name));
             if !metrics.is_empty() {
                 candidates.insert(measurement.name.clone(), metrics);
             }
@@ -111,14 +114,27 @@ impl Selector {
         candidates
     }
 
-    fn metrics_of(&self, measurement: &Measurement) -> Vec<Metric> {
+    fn metrics_of(
+        &self,
+        measurement: &Measurement,
+        is_ambiguous: impl Fn(&str) -> bool,
+    ) -> Vec<Metric> {
         let on_name = || self.matchers.iter().filter(|matcher| matcher.name == NAME_LABEL);
         let may_have = |name: &String| naming::may_have(&measurement.name, name);
         if on_name().filter_map(Matcher::values).any(|names| !names.iter().any(may_have)) {
             return Vec::new();
         }
-        let metrics = naming::metrics(measurement, self.reader);
-        metrics.filter(|metric| on_name().all(|matcher| matcher.accepts(&metric.name))).collect()
+        let is_asked = |name: &str| on_name().all(|matcher| matcher.accepts(name));
+        let named = naming::metrics(measurement, self.reader).filter_map(|mut metric| {
+            if let Some(spelled) = metric.spelled.take()
+                && (is_asked(&metric.name) || is_asked(&spelled))
+                && is_ambiguous(&metric.name)
+            {
+                metric.name = spelled;
+            }
+            is_asked(&metric.name).then_some(metric)
+        });
+        named.collect()
     }
 
     /// The query for a measurement, or for all of them, with the conditions that the nodes can apply.

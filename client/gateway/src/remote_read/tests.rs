@@ -209,6 +209,37 @@ fn stored_series_with_the_same_labels_become_one() {
 }
 
 #[test]
+fn metrics_that_would_share_a_name_have_their_characters_spelled_out() {
+    let text = "air 温度=1,湿度=2 0\n% value=3 0\n€ value=4 0\n$ value=5 0\n°C value=6 0\n\
+                m²x value=7 0\nm_x value=8 0\nrain höhe=9 0\n";
+    let memory = lines([text.as_bytes(), b"old \xe4=10,\xf6=11 0"].concat());
+    let expected = [
+        "_20ac_: 4",
+        "_24_: 5",
+        "_25_: 3",
+        "_C: 6",
+        "air__6e29__5ea6_: 1",
+        "air__6e7f__5ea6_: 2",
+        "m_b2_x: 7",
+        "m_x: 8",
+        "old__xe4_: 10",
+        "old__xf6_: 11",
+        "rain_h_he: 9",
+    ];
+    for reader in [Reader::Prometheus2, Reader::Current] {
+        assert_eq!(shown(&memory, &[], reader), expected);
+        for series in expected {
+            let name = series.split(':').next().unwrap();
+            assert_eq!(shown(&memory, &[("__name__", "=", name)], reader), [series]);
+        }
+        assert_eq!(read(&memory, &[("__name__", "=~", "_|air___|_b0_C")], reader), []);
+    }
+    let memory = lines("ä,__name__=ä value=1 0\nö,__name__=ö value=2 0");
+    assert_eq!(shown(&memory, &[], Reader::Prometheus2), ["_e4_: 1", "_f6_: 2"]);
+    assert_eq!(shown(&memory, &[], Reader::Current), ["ä: 1", "ö: 2"]);
+}
+
+#[test]
 fn nodes_get_the_matchers_as_conditions_on_the_stored_tags() {
     let condition = |asked: Asked<'_>, keys: &[&str]| {
         let keys = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
