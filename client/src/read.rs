@@ -41,6 +41,7 @@
 // `rows`, `aggregate` and `names`. `gather` and `outline` save requests when there are many shards.
 
 mod aggregate;
+mod deletion_checks;
 mod from_row;
 mod gather;
 mod names;

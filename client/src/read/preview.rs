@@ -32,6 +32,18 @@ pub(crate) async fn preview_delete(
     core: &Arc<Core>,
     deletion: &DeleteQuery,
 ) -> Result<Vec<Affected>, Error> {
+    let mut affected = Vec::new();
+    for query in queries(core, deletion).await? {
+        for (measurement, (series, values)) in count(core, &query).await? {
+            let policy = query.policy.clone().unwrap_or_default();
+            affected.push(Affected { policy, measurement, series, values });
+        }
+    }
+    Ok(affected)
+}
+
+/// The reads that select the values of a deletion, one for each policy.
+pub(super) async fn queries(core: &Arc<Core>, deletion: &DeleteQuery) -> Result<Vec<Query>, Error> {
     let predicate = deletion.predicate()?;
     let map = current_map(core, core.config.connect_timeout).await?;
     let database = lookup::database(&map, &deletion.database)?;
@@ -39,7 +51,7 @@ pub(crate) async fn preview_delete(
         Some(name) => vec![lookup::policy(database, Some(name))?.name.clone()],
         None => database.policies.iter().map(|policy| policy.name.clone()).collect(),
     };
-    let mut query = Query {
+    let query = Query {
         measurement: predicate.measurement,
         fields: Vec::from_iter(predicate.field),
         condition: Some(predicate.tags),
@@ -47,14 +59,7 @@ pub(crate) async fn preview_delete(
         to: predicate.to,
         ..Query::all(&deletion.database)
     };
-    let mut affected = Vec::new();
-    for policy in policies {
-        query.policy = Some(policy.clone());
-        for (measurement, (series, values)) in count(core, &query).await? {
-            affected.push(Affected { policy: policy.clone(), measurement, series, values });
-        }
-    }
-    Ok(affected)
+    Ok(policies.into_iter().map(|name| Query { policy: Some(name), ..query.clone() }).collect())
 }
 
 /// The series and the values of a query, by measurement.

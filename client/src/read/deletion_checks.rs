@@ -1,0 +1,131 @@
+//! Finds the slips that make a deletion select other values than its author meant.
+//!
+//! Invariant: a check that cannot read what it needs is an error, so a doubtful deletion never passes unseen. A deletion
+//! that gives no cause for doubt needs no read.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_protocol::{
+    code::Code,
+    pattern,
+    select::{Condition, Listed},
+};
+
+use super::Query;
+use crate::{Client, admin::DeleteQuery, error::Error, lookup};
+
+const DAY: i64 = 86_400_000_000_000;
+
+/// The start of 1971, in ns.
+const AFTER_1970: i64 = 365 * DAY;
+
+impl DeleteQuery {
+    /// Whether a time in ns lies in January 1970, or in the month before it. A year, an unquoted date, and a recent time in
+    /// seconds, milliseconds or microseconds all end up there if they are read as nanoseconds.
+    #[must_use]
+    pub const fn is_near_epoch(time: i64) -> bool {
+        -31 * DAY <= time && time <= 31 * DAY
+    }
+
+    /// Whether the query begins [near the epoch](Self::is_near_epoch) and selects a value after 1970. Refuse it then, if a
+    /// user has given its start as a bare number other than zero. A query that only cleans up 1970 is not affected.
+    ///
+    /// # Errors
+    /// As [`Client::preview_delete`].
+    pub async fn reaches_from_epoch_beyond_1970(&self, client: &Client) -> Result<bool, Error> {
+        if !Self::is_near_epoch(self.from) || self.to <= AFTER_1970 {
+            return Ok(false);
+        }
+        Self { from: AFTER_1970, ..self.clone() }.selects_values(client).await
+    }
+
+    /// Whether the query selects any value now. Unlike [`Client::preview_delete`], this stops at the first one.
+    ///
+    /// # Errors
+    /// As [`Client::preview_delete`].
+    pub async fn selects_values(&self, client: &Client) -> Result<bool, Error> {
+        for query in self.first_of_each_policy(client).await? {
+            if client.query(query).await?.next().await.transpose()?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Checks that the keys in the condition are tags. A series has the empty value for a tag that it lacks, so a field or
+    /// a mistyped key would select all series or none.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if a key is a field. The same if no series has a key, and the query selects series for that reason.
+    /// Otherwise as [`Client::preview_delete`].
+    pub async fn check_tag_keys(&self, client: &Client) -> Result<(), Error> {
+        let mut keys = BTreeMap::new();
+        tested_keys(&self.condition, false, &mut keys);
+        let map = client.current_map(client.core.config.connect_timeout).await?;
+        let database = lookup::database(&map, &self.database)?;
+        let refuse = |text: String| Err(Error::refused(Code::Invalid, text));
+        let advice = format!("'quorate ql {} \"SHOW TAG KEYS\"' lists the tags", self.database);
+        for (key, selects_absent) in keys {
+            let is_tag = async |measurement: Option<&Bytes>| {
+                let all = Self { measurement: measurement.cloned(), ..Self::all(&self.database) };
+                all.condition(!Condition::tag(key, "")).selects_series(client).await
+            };
+            let (name, own) = (String::from_utf8_lossy(key), self.measurement.as_ref());
+            let measurements = database.measurements.iter();
+            let measurements = measurements.filter(|it| own.is_none_or(|own| *own == it.name));
+            for measurement in measurements.filter(|it| it.field(key).is_some()) {
+                // A tag of another measurement is a plausible meaning only if this measurement keeps its points.
+                if !is_tag(if selects_absent { Some(&measurement.name) } else { own }).await? {
+                    let measurement = String::from_utf8_lossy(&measurement.name);
+                    return refuse(format!(
+                        "{name:?} is a field of {measurement:?}, but a deletion selects only by tags and time; {advice}"
+                    ));
+                }
+            }
+            if selects_absent && !is_tag(own).await? && self.selects_series(client).await? {
+                return refuse(format!(
+                    "no series has the tag {name:?}, so its condition holds for all of them; {advice}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the index has a series that the query selects.
+    async fn selects_series(&self, client: &Client) -> Result<bool, Error> {
+        for query in self.first_of_each_policy(client).await? {
+            if client.list(query, Listed::Series).await?.next().await.transpose()?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn first_of_each_policy(&self, client: &Client) -> Result<Vec<Query>, Error> {
+        let queries = super::preview::queries(&client.core, self).await?;
+        Ok(queries.into_iter().map(|query| Query { limit: Some(1), ..query }).collect())
+    }
+}
+
+/// Collects the keys that a condition tests, each with whether a series can be selected because it lacks that tag.
+fn tested_keys<'c>(
+    condition: &'c Condition,
+    is_negated: bool,
+    keys: &mut BTreeMap<&'c Bytes, bool>,
+) {
+    let mut add = |key, holds: bool| *keys.entry(key).or_default() |= holds != is_negated;
+    match condition {
+        Condition::All(parts) | Condition::Any(parts) => {
+            parts.iter().for_each(|part| tested_keys(part, is_negated, keys));
+        }
+        Condition::Not(inner) => tested_keys(inner, !is_negated, keys),
+        Condition::TagIn { key, values } => add(key, values.iter().any(Bytes::is_empty)),
+        Condition::TagMatches { key, pattern } => {
+            add(key, pattern::compile(pattern).is_ok_and(|it| it.is_match(b"")));
+        }
+        // Whether these hold depends on the other tag.
+        Condition::TagsEqual(one, other) => keys.extend([(one, true), (other, true)]),
+        Condition::Field { .. } | Condition::FieldMatches { .. } => {}
+    }
+}
