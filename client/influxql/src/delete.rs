@@ -1,9 +1,9 @@
 //! Runs `DELETE`, `DROP SERIES` and `DROP MEASUREMENT`.
 //!
 //! Invariants: nothing is deleted unless the whole condition is understood as one on tags and time. A missing tag has
-//! the empty value, so any other name that was taken for a tag could select every series. Deleting from a measurement
-//! that does not exist is no error. A statement without a condition drops its measurements, because InfluxDB
-//! forgets a measurement with its last series.
+//! the empty value, so any other name that was taken for a tag could select every series. All checks come before the
+//! first deletion. Deleting from a measurement that does not exist is no error. A statement without a condition drops its
+//! measurements, because InfluxDB forgets a measurement with its last series; it does not if it keeps to one policy.
 
 use std::ops::Range;
 
@@ -17,37 +17,93 @@ use crate::{
     ast::{Cast, Delete, DeleteKind, Expr, Operator},
     engine::Context,
     error::Error,
+    loss::Loss,
     plan::{self, is_time},
     source::{self, Source},
 };
 
+/// Runs a statement in this policy, or in all.
 pub(crate) async fn run(
     client: &Client,
     statement: &Delete,
     context: &Context,
+    policy: Option<&str>,
 ) -> Result<(), Error> {
+    match loss(client, statement, context, policy).await? {
+        Some(Loss::Values(queries)) => {
+            for query in &queries {
+                client.admin().delete(query).await?;
+            }
+        }
+        Some(Loss::Measurements(queries)) => {
+            for DeleteQuery { database, measurement, .. } in queries {
+                client.admin().drop_measurement(&database, measurement.unwrap_or_default()).await?;
+            }
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+/// Checks a statement, and returns what it deletes in this policy, or in all.
+pub(crate) async fn loss(
+    client: &Client,
+    statement: &Delete,
+    context: &Context,
+    policy: Option<&str>,
+) -> Result<Option<Loss>, Error> {
     // An older map could lack a measurement, which would then keep its points.
     client.confirm(Level::Quorum).await?;
     let map = client.map();
     let database = source::database(&map, context.database.as_deref())?;
     let measurements = selected(database, statement);
-    let Some(condition) = &statement.condition else {
-        for measurement in measurements {
-            client.admin().drop_measurement(&database.name, &measurement.name).await?;
-        }
-        return Ok(());
+    let mut query = DeleteQuery::all(&database.name);
+    if let Some(policy) = policy {
+        check_policy(database, policy, statement.kind)?;
+        query = query.policy(policy);
+    }
+    if let Some(condition) = &statement.condition {
+        let (times, tags) = filter(statement.kind, condition, &measurements, context.now)?;
+        query = query.condition(tags).range(times);
+    }
+    if query.from >= query.to || measurements.is_empty() && !statement.from.is_empty() {
+        return Ok(None);
+    }
+    let is_drop = statement.condition.is_none() && policy.is_none();
+    let queries: Vec<_> = if statement.from.is_empty() && !is_drop {
+        vec![query]
+    } else {
+        measurements.iter().map(|it| query.clone().measurement(&it.name)).collect()
     };
-    let (times, tags) = filter(statement.kind, condition, &measurements, context.now)?;
-    if times.is_empty() {
-        return Ok(());
+    let condition = statement.condition.as_ref();
+    if let Some(time) = condition.and_then(|it| plan::doubtful_time(it, context.now)) {
+        check_start(client, &queries, time).await?;
     }
-    let query = DeleteQuery::all(&database.name).condition(tags).range(times);
-    if statement.from.is_empty() {
-        client.admin().delete(&query).await?;
-        return Ok(());
+    Ok(Some(if is_drop { Loss::Measurements(queries) } else { Loss::Values(queries) }))
+}
+
+fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(), Error> {
+    // As in `DROP`, `autogen` never stands for the default policy, so that nothing is deleted under another name.
+    database.policy_named(Some(policy)).ok_or_else(|| Error::PolicyNotFound(policy.to_owned()))?;
+    if kind == DeleteKind::Measurement {
+        return Err(Error::statement(format!(
+            "DROP MEASUREMENT applies to all retention policies, but {policy:?} is chosen; DELETE FROM empties the \
+             measurement in that policy alone, and 'quorate drop-measurement' drops it in all"
+        )));
     }
-    for measurement in measurements {
-        client.admin().delete(&query.clone().measurement(&measurement.name)).await?;
+    Ok(())
+}
+
+/// Refuses deletions that begin at the Unix epoch only because of how `time` is written.
+async fn check_start(client: &Client, queries: &[DeleteQuery], time: &Expr) -> Result<(), Error> {
+    for query in queries {
+        if query.reaches_from_epoch_beyond_1970(client).await? {
+            return Err(Error::statement(format!(
+                "the time {time} counts nanoseconds from the start of 1970, so all later points would be deleted; write a \
+                 date in single quotes ('2024-01-01'), a number with its unit (1704067200s) or now() - 1h, or add \
+                 AND time < '1971-01-01' to delete only the points of 1970"
+            )));
+        }
     }
     Ok(())
 }
@@ -85,6 +141,10 @@ fn filter(
     } else if condition.find(&is_measurement).is_some() {
         "_name is not supported in WHERE clause during deletion; name measurements behind FROM"
             .to_owned()
+    } else if let Some(comparison) = condition.find(&compares_literals) {
+        format!(
+            "cannot delete by {comparison}, which compares two literals; write the name of a tag, or time, without quotes or in double quotes"
+        )
     } else if let Some(comparison) = condition.find(&misuses_tag) {
         format!(
             "cannot delete by {comparison}; compare a tag with = or != to a text in single quotes, or with =~ or !~ to a /regex/"
@@ -94,6 +154,12 @@ fn filter(
         return Ok((times, tags.unwrap_or_default()));
     };
     Err(Error::statement(refusal))
+}
+
+/// Whether an expression is a comparison without a name, which holds for all points or for none.
+fn compares_literals(expr: &Expr) -> bool {
+    matches!(expr, Expr::Binary { op, .. } if op.compares())
+        && expr.find(&|it| matches!(it, Expr::Name { .. })).is_none()
 }
 
 /// Whether an expression compares a tag with another name or a number, or by order. Its author has meant something else.
@@ -114,10 +180,17 @@ mod tests {
     use super::*;
     use crate::{Bound, Statement, parse};
 
-    fn filter_of(text: &str) -> Result<(Range<i64>, Condition), String> {
-        let Statement::Delete(statement) = parse(text, &Bound::default()).unwrap().remove(0) else {
+    fn deletion(text: &str) -> Delete {
+        let bound =
+            Bound::read(r#"{"key": "host", "year": 2024, "seconds": 1704067200.5}"#).unwrap();
+        let Statement::Delete(statement) = parse(text, &bound).unwrap().remove(0) else {
             panic!("{text} deletes nothing");
         };
+        statement
+    }
+
+    fn filter_of(text: &str) -> Result<(Range<i64>, Condition), String> {
+        let statement = deletion(text);
         let fields = vec![Field { id: FieldId(1), name: "note".into(), kind: FieldType::String }];
         let cpu = Measurement { name: "cpu".into(), fields };
         filter(statement.kind, &statement.condition.unwrap(), &[&cpu], 100)
@@ -142,9 +215,44 @@ mod tests {
             ("DELETE WHERE time < 5 OR host = 'a'", "OR cannot join"),
             ("DELETE WHERE host", "invalid condition"),
             ("DROP SERIES WHERE time < 5", "doesn't support time"),
+            ("DELETE WHERE 'time' > '2024-01-09'", "two literals"),
+            ("DELETE WHERE 'host' !~ /a/", "two literals"),
+            ("DELETE WHERE $key != 'a'", "two literals"),
+            ("DELETE WHERE time > 5 AND (host = 'a' OR (1 + 1 = 2))", "two literals"),
+            ("DROP SERIES WHERE host = 'a' AND 'rack' = 'b'", "two literals"),
         ] {
             let error = filter_of(text).unwrap_err();
             assert!(error.contains(words), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_time_near_the_epoch_is_doubted_unless_it_says_so() {
+        let is_doubted = |condition: &str| {
+            let statement = deletion(&format!("DELETE WHERE {condition}"));
+            plan::doubtful_time(&statement.condition.unwrap(), 100).is_some()
+        };
+        for time in [
+            "2024",
+            "1704067200",
+            "1704067200000",
+            "1704067200000000",
+            "2024-01-01",
+            "31-12-2024",
+            "1/2/2024",
+            "2024.5",
+            "$year",
+            "$seconds",
+            "1704067200 - 1h",
+            "-1h",
+        ] {
+            assert!(is_doubted(&format!("time >= {time}")), "{time}");
+            assert!(is_doubted(&format!("a = 'b' AND (({time}) < time AND c = 'd')")), "{time}");
+        }
+        for time in
+            ["0", "0s", "5s", "'1970-01-02'", "now() - 5", "1704067200s", "1704067200000000000"]
+        {
+            assert!(!is_doubted(&format!("time > {time}")), "{time}");
         }
     }
 }

@@ -15,6 +15,7 @@ use crate::{
     error::Error,
     execute,
     limits::{Governor, Limits},
+    loss::Loss,
     manage,
     result::{Chunk, Chunks},
     rights::{Need, Role},
@@ -69,6 +70,8 @@ pub struct Engine {
     /// The cluster behind the source, if there is one.
     client: Option<Client>,
     governor: Governor,
+    /// Whether deletions keep to the policy of their context.
+    deletes_in_policy: bool,
 }
 
 impl Engine {
@@ -81,7 +84,14 @@ impl Engine {
     /// An engine for any source. It cannot create, alter, drop or delete anything.
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
-        Self { source, client: None, governor: Governor::new(limits) }
+        Self { source, client: None, governor: Governor::new(limits), deletes_in_policy: false }
+    }
+
+    /// Makes `DELETE` and `DROP SERIES` keep to [`Context::policy`] if there is one, and refuses `DROP MEASUREMENT` then.
+    /// By default these statements apply to all policies, as in InfluxDB.
+    #[must_use]
+    pub fn deleting_in_policy(self) -> Self {
+        Self { deletes_in_policy: true, ..self }
     }
 
     /// What enforces the limits. Other reads that run through it share them with the statements.
@@ -96,6 +106,34 @@ impl Engine {
     pub fn run(&self, statement: &Statement, context: &Context) -> Chunks {
         let (engine, statement, context) = (self.clone(), statement.clone(), context.clone());
         engine.start(statement, context).try_flatten_stream().boxed()
+    }
+
+    /// Returns what a statement would destroy if it ran now, so that a user can be asked first. This changes nothing.
+    ///
+    /// # Errors
+    /// The statement is a deletion that would be refused, or the cluster cannot say what it has.
+    pub async fn loss(
+        &self,
+        statement: &Statement,
+        context: &Context,
+    ) -> Result<Option<Loss>, Error> {
+        check_visible(statement, context)?;
+        match statement {
+            Statement::Delete(statement) => {
+                delete::loss(self.cluster()?, statement, context, self.deletion_policy(context))
+                    .await
+            }
+            Statement::Manage(statement) => {
+                // An older map could lack what the statement drops.
+                self.source.confirm(Level::Quorum).await?;
+                Ok(manage::loss(&self.source.map(), statement))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    fn deletion_policy<'c>(&self, context: &'c Context) -> Option<&'c str> {
+        context.policy.as_deref().filter(|_| self.deletes_in_policy)
     }
 
     async fn start(self, statement: Statement, context: Context) -> Result<Chunks, Error> {
@@ -118,7 +156,8 @@ impl Engine {
                 stream::empty().boxed()
             }
             Statement::Delete(statement) => {
-                delete::run(self.cluster()?, &statement, &context).await?;
+                let policy = self.deletion_policy(&context);
+                delete::run(self.cluster()?, &statement, &context, policy).await?;
                 stream::empty().boxed()
             }
             Statement::Unsupported(Unsupported { words, advice }) => {

@@ -19,9 +19,12 @@ mod shape;
 mod slices;
 mod stage;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 
 use bytes::Bytes;
@@ -42,7 +45,7 @@ use crate::{
     ast::{Order, Select},
     error::Error,
     limits::Budget,
-    plan::{Plan, Setting, TagKeys},
+    plan::{Kinds, Plan, Setting, TagKeys},
     result::{Chunk, Chunks, Series},
     source::Source,
 };
@@ -60,11 +63,11 @@ pub(crate) fn select(
     let descending = select.order == Some(Order::Descending);
     let run = Arc::new(Run { source, budget, descending, has_read: AtomicBool::new(false) });
     let started = async move {
+        if let Some(target) = &select.into {
+            return Ok(stream::iter([into::write(&run, &select, target, &context).await]).boxed());
+        }
         let answer = Answer::start(&run, &select, &context).await?;
-        Ok::<Chunks, Error>(match select.into {
-            Some(target) => stream::iter([into::write(answer, target, &context).await]).boxed(),
-            None => stream::try_unfold(Box::new(answer), Answer::counted).boxed(),
-        })
+        Ok::<Chunks, Error>(stream::try_unfold(Box::new(answer), Answer::counted).boxed())
     };
     started.try_flatten_stream().boxed()
 }
@@ -72,7 +75,7 @@ pub(crate) fn select(
 /// The chunks of a statement, measurement by measurement.
 struct Answer {
     run: Arc<Run>,
-    plan: Plan,
+    plan: Arc<Plan>,
     columns: Arc<[String]>,
     measurements: Box<dyn Iterator<Item = Bytes> + Send>,
     current: Option<(Bytes, Staging)>,
@@ -109,31 +112,23 @@ impl Answer {
         select: &Select,
         context: &Context,
     ) -> Result<Self, Error> {
-        let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
-        let Context { level, now, .. } = *context;
-        let plan = plan(
-            run,
-            select,
-            Setting { map, database, policy, level, now, limits: run.budget.limits() },
-        )
-        .await?;
+        let kinds = Kinds::new();
+        let setting = setting(run, map, context, &kinds);
+        let plan = Arc::new(plan(run, select, setting, &mut TagKeys::default()).await?);
+        let measurements = plan.measurements().clone();
+        let mut answer = Self::new(run, plan, measurements, select);
+        answer.first = answer.next().await?;
+        Ok(answer)
+    }
+
+    /// The answer of a plan for some of its measurements.
+    fn new(run: &Arc<Run>, plan: Arc<Plan>, names: BTreeSet<Bytes>, select: &Select) -> Self {
         let columns = [&plan.time].into_iter().chain(&plan.names).cloned().collect();
-        let names = plan.measurements().clone().into_iter();
+        let names = names.into_iter();
         let measurements: Box<dyn Iterator<Item = _> + Send> =
             if run.descending { Box::new(names.rev()) } else { Box::new(names) };
         let (run, zone) = (Arc::clone(run), select.zone);
-        let mut answer = Self {
-            run,
-            plan,
-            columns,
-            measurements,
-            current: None,
-            series: None,
-            zone,
-            first: None,
-        };
-        answer.first = answer.next().await?;
-        Ok(answer)
+        Self { run, plan, columns, measurements, current: None, series: None, zone, first: None }
     }
 
     /// The next chunk, counted against the limits of an answer.
@@ -182,10 +177,25 @@ impl Answer {
     }
 }
 
-/// Plans a statement, and fetches the tag keys that its wildcards need.
-async fn plan(run: &Run, select: &Select, setting: Setting<'_>) -> Result<Plan, Error> {
-    let mut keys = TagKeys::default();
-    let plan = Plan::new(select, setting, &mut keys);
+fn setting<'a>(
+    run: &'a Run,
+    map: &'a ClusterMap,
+    context: &'a Context,
+    kinds: &'a Kinds,
+) -> Setting<'a> {
+    let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
+    let Context { level, now, .. } = *context;
+    Setting { map, database, policy, level, now, limits: run.budget.limits(), kinds }
+}
+
+/// Plans a statement, and fetches the tag keys that its wildcards need into `keys`, which must be empty.
+async fn plan(
+    run: &Run,
+    select: &Select,
+    setting: Setting<'_>,
+    keys: &mut TagKeys,
+) -> Result<Plan, Error> {
+    let plan = Plan::new(select, setting, keys);
     let wanted = keys.wanted();
     if wanted.is_empty() {
         return plan;
@@ -193,7 +203,7 @@ async fn plan(run: &Run, select: &Select, setting: Setting<'_>) -> Result<Plan, 
     let lists: Vec<_> =
         wanted.into_iter().map(|(query, keys)| list_tag_keys(run, query, keys)).collect();
     stream::iter(lists).buffer_unordered(LISTS_AT_ONCE).try_collect::<()>().await?;
-    Plan::new(select, setting, &mut keys)
+    Plan::new(select, setting, keys)
 }
 
 async fn list_tag_keys(run: &Run, query: &Query, keys: &mut Vec<String>) -> Result<(), Error> {

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_client::Batch;
 use quorate_protocol::{
     point::{PointError, Value},
@@ -19,6 +20,13 @@ use crate::{
 
 /// The size at which a batch is handed out to be written.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
+
+/// The series of some rows. Unlike the names in a [`Chunk`], it keeps bytes that are not UTF-8.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Origin {
+    pub(crate) measurement: Bytes,
+    pub(crate) tags: Vec<(String, Bytes)>,
+}
 
 /// Collects rows for the target of `INTO`.
 #[derive(Debug)]
@@ -39,9 +47,10 @@ impl Writer {
     ///
     /// # Errors
     /// A name, a time or a value cannot be stored.
-    pub(crate) fn push(&mut self, chunk: &Chunk) -> Result<Option<Batch>, Error> {
-        let name = self.measurement.as_deref().or(chunk.series.name.as_deref()).unwrap_or_default();
-        self.written += add(&mut self.batch, name, chunk).map_err(|cause| {
+    pub(crate) fn push(&mut self, origin: &Origin, chunk: &Chunk) -> Result<Option<Batch>, Error> {
+        let name = self.measurement.as_ref().map_or(&origin.measurement[..], String::as_bytes);
+        self.written += add(&mut self.batch, name, &origin.tags, chunk).map_err(|cause| {
+            let name = String::from_utf8_lossy(name);
             Error::statement(format!("INTO cannot write to the measurement {name:?}: {cause}"))
         })?;
         let is_full = self.batch.approximate_bytes() >= BATCH_BYTES;
@@ -64,7 +73,12 @@ impl Writer {
 }
 
 /// Adds the rows that have a value, and returns their number.
-fn add(batch: &mut Batch, measurement: &str, chunk: &Chunk) -> Result<usize, PointError> {
+fn add(
+    batch: &mut Batch,
+    measurement: &[u8],
+    tags: &[(String, Bytes)],
+    chunk: &Chunk,
+) -> Result<usize, PointError> {
     // A column of only nulls must not become a field, because its type is arbitrary.
     let named = chunk.series.columns.iter().skip(1).zip(&chunk.columns);
     let named: Vec<_> = named.filter(|(_, column)| column.present.any()).collect();
@@ -72,7 +86,7 @@ fn add(batch: &mut Batch, measurement: &str, chunk: &Chunk) -> Result<usize, Poi
         return Ok(0);
     }
     let target = batch.measurement(measurement)?;
-    let tags = chunk.series.tags.iter().filter(|(_, value)| !value.is_empty());
+    let tags = tags.iter().filter(|(_, value)| !value.is_empty());
     let series = target.series(&tags.map(|(key, value)| (key, value)).collect::<Vec<_>>())?;
     let mut fields = Vec::with_capacity(named.len());
     for (name, column) in named {
@@ -97,11 +111,14 @@ mod tests {
 
     use super::*;
 
-    fn chunk(name: &str, times: Vec<i64>, columns: Vec<Column>) -> Chunk {
+    fn cpu() -> Origin {
         let tags = [("dc", ""), ("host", "a b")].map(|(key, value)| (key.into(), value.into()));
+        Origin { measurement: "cpu".into(), tags: tags.into() }
+    }
+
+    fn chunk(times: Vec<i64>, columns: Vec<Column>) -> Chunk {
         let names = ["time", "x", "y"].map(str::to_owned).into();
-        let series =
-            Series { name: Some(name.into()), tags: tags.into(), columns: names, zone: None };
+        let series = Series { columns: names, ..Series::default() };
         Chunk { series: Arc::new(series), continues: false, times: Some(times), columns }
     }
 
@@ -114,10 +131,10 @@ mod tests {
     fn nulls_and_empty_tags_are_left_out_and_empty_rows_are_not_counted() {
         let x = Column::collect([Some(1_i64), None, None].into_iter());
         let y = Column::collect([Some(0.5), None, Some(2.5)].into_iter());
-        let chunk = chunk("cpu", vec![1, 2, 3], vec![x, y]);
+        let chunk = chunk(vec![1, 2, 3], vec![x, y]);
         for (target, name) in [(None, "cpu"), (Some("copy".to_owned()), "copy")] {
             let mut writer = Writer::new(target);
-            assert!(writer.push(&chunk).unwrap().is_none());
+            assert!(writer.push(&cpu(), &chunk).unwrap().is_none());
             let (batch, reply) = writer.finish();
             let expected =
                 ["x=1i,y=0.5 1", "y=2.5 3"].map(|end| format!(r"{name},host=a\ b {end}"));
@@ -131,8 +148,8 @@ mod tests {
         let (mut writer, mut rows) = (Writer::new(None), 0);
         for start in (0..200_000).step_by(10_000) {
             let times: Vec<i64> = (start..start + 10_000).collect();
-            let chunk = chunk("cpu", times.clone(), vec![Values::Integer(times).into()]);
-            if let Some(batch) = writer.push(&chunk).unwrap() {
+            let chunk = chunk(times.clone(), vec![Values::Integer(times).into()]);
+            if let Some(batch) = writer.push(&cpu(), &chunk).unwrap() {
                 assert!(batch.approximate_bytes() < 2 * BATCH_BYTES);
                 rows += batch.rows();
             }
@@ -143,8 +160,8 @@ mod tests {
 
     #[test]
     fn a_time_that_cannot_be_stored_is_an_error() {
-        let chunk = chunk("cpu", vec![i64::MIN], vec![Values::Integer(vec![1]).into()]);
-        let error = Writer::new(None).push(&chunk).unwrap_err().to_string();
+        let chunk = chunk(vec![i64::MIN], vec![Values::Integer(vec![1]).into()]);
+        let error = Writer::new(None).push(&cpu(), &chunk).unwrap_err().to_string();
         assert!(error.starts_with("INTO cannot write to the measurement \"cpu\""), "{error}");
     }
 }

@@ -33,6 +33,7 @@ mod execute;
 pub mod format;
 mod into;
 mod limits;
+mod loss;
 mod manage;
 mod memory;
 mod operator;
@@ -48,6 +49,7 @@ pub use self::{
     engine::{Context, Engine},
     error::{Error, Limit},
     limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Turns},
+    loss::Loss,
     memory::Memory,
     result::{Chunk, Chunks, Series},
     rights::{Need, Role},

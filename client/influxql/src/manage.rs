@@ -5,11 +5,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use quorate_client::{Change, Client, ClusterMap, Code, PolicyOptions, PolicySpec};
+use quorate_client::{Change, Client, ClusterMap, Code, PolicyOptions, PolicySpec, admin::Policy};
 
 use crate::{
     ast::{Action, Manage, PolicyChange},
     error::Error,
+    loss::Loss,
     source,
 };
 
@@ -34,6 +35,25 @@ pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error
         }
         other => other,
     })
+}
+
+/// What a statement destroys in this map.
+pub(crate) fn loss(map: &ClusterMap, statement: &Manage) -> Option<Loss> {
+    let database = map.database_named(&statement.database)?;
+    match &statement.action {
+        Action::CreateDatabase { .. } | Action::CreatePolicy(_) => None,
+        Action::DropDatabase => Some(Loss::Database(Box::new(database.clone()))),
+        Action::DropPolicy(name) => {
+            Some(Loss::Policy(Box::new(database.policy_named(Some(name))?.clone())))
+        }
+        Action::AlterPolicy(change) => {
+            let old = source::policy(database, Some(&change.name)).ok()?;
+            // A duration of 0 keeps points forever.
+            let duration = spec(&old.name, &change.options).duration;
+            let is_shorter = duration > 0 && (old.duration == 0 || duration < old.duration);
+            is_shorter.then(|| Loss::Expired(Box::new(Policy { duration, ..old.clone() })))
+        }
+    }
 }
 
 /// Fetches the cluster's map from a node. Unlike a confirmed map, this needs no majority of the nodes.

@@ -1,8 +1,8 @@
 //! The operators of a query: pure, synchronous functions over [columns](crate::column).
 //!
-//! Invariants: an operator never fails and never panics on its data. Types are checked beforehand, with the
-//! `result` and `kind` methods. Integers wrap around on overflow, as they do in InfluxDB, and a float that is not
-//! finite becomes null. An operator that keeps data says with `bytes` how much, so that its caller can limit it.
+//! Invariants: an operator never panics on its data. Types are checked beforehand, with the `result` and `kind`
+//! methods. An operator fails only if an integer result does not fit its type, and a float that is not finite becomes
+//! null. An operator that keeps data says with `bytes` how much, so that its caller can limit it.
 
 mod aggregate;
 mod expression;
@@ -20,6 +20,25 @@ pub(crate) use self::{
 };
 use quorate_protocol::{point::Value, schema::FieldType};
 
+use crate::error::Error;
+
+/// An integer result does not fit its type. InfluxDB lets it wrap around, which silently gives a wrong number.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "integer overflow: the result of {operation} exceeds the type {}; compute with floats, as in field::float",
+    .kind.name()
+)]
+pub(crate) struct Overflow {
+    operation: &'static str,
+    kind: FieldType,
+}
+
+impl From<Overflow> for Error {
+    fn from(overflow: Overflow) -> Self {
+        Self::statement(overflow.to_string())
+    }
+}
+
 const fn is_number(kind: FieldType) -> bool {
     matches!(kind, FieldType::Float | FieldType::Integer | FieldType::Unsigned)
 }
@@ -29,12 +48,13 @@ fn finite(value: f64) -> Option<Value> {
     value.is_finite().then_some(Value::Float(value))
 }
 
-/// An exact integer as a value of an integer type, wrapped around if the type cannot hold it.
-const fn wrapped(value: i128, kind: FieldType) -> Value {
-    match kind {
-        FieldType::Unsigned => Value::Unsigned(value as u64),
-        _ => Value::Integer(value as i64),
-    }
+/// The exact result of an operation as a value of an integer type.
+fn fitted(value: i128, kind: FieldType, operation: &'static str) -> Result<Value, Overflow> {
+    let value = match kind {
+        FieldType::Unsigned => value.try_into().map(Value::Unsigned),
+        _ => value.try_into().map(Value::Integer),
+    };
+    value.map_err(|_| Overflow { operation, kind })
 }
 
 #[cfg(test)]

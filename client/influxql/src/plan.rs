@@ -15,6 +15,7 @@ mod columns;
 mod condition;
 mod grouping;
 mod input;
+mod kinds;
 mod lower;
 mod outputs;
 mod resolve;
@@ -27,7 +28,7 @@ use std::ops::Range;
 use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
-pub(crate) use self::{resolve::Plan, scope::TagKeys, time::is_time};
+pub(crate) use self::{kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
 use self::{scope::Role, time::Clock};
 use crate::{ast::Expr, error::Error, limits::Limits};
 
@@ -41,6 +42,8 @@ pub(crate) struct Setting<'a> {
     pub(crate) level: Level,
     pub(crate) now: i64,
     pub(crate) limits: &'a Limits,
+    /// The types in which stored fields are read. Any other field has the type that wins among its measurements.
+    pub(crate) kinds: &'a Kinds,
 }
 
 /// Turns a `WHERE` that selects series into a range of times, which may be empty, and a condition. Every name other than
@@ -59,6 +62,12 @@ pub(crate) fn series_filter(
         })
     });
     Ok((times, pushed.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Condition::and)))
+}
+
+/// A time that a `WHERE` gives as a number without a unit, or as a negative duration. Its author may not have meant
+/// nanoseconds since 1970.
+pub(crate) fn doubtful_time(condition: &Expr, now: i64) -> Option<&Expr> {
+    Clock { now, zone: None }.doubtful(condition)
 }
 
 /// Returns an error in the statement, with a text as for `format!`.

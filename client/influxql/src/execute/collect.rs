@@ -13,7 +13,7 @@ use crate::{
     column::{Column, Frame},
     error::Error,
     limits::Held,
-    operator::Aggregator,
+    operator::{Aggregator, Overflow},
     plan::tree::{Reduction, Slot, Work},
 };
 
@@ -129,9 +129,9 @@ impl Collector {
         let frames = if state.bytes > LARGE_BYTES {
             spawn_blocking(move || state.finish(&work, descending))
                 .await
-                .map_err(|_| Error::Interrupted)?
+                .map_err(|_| Error::Interrupted)??
         } else {
-            state.finish(&work, descending)
+            state.finish(&work, descending)?
         };
         if self.groups.is_empty() {
             self.clear();
@@ -186,18 +186,19 @@ impl State {
         }
     }
 
-    fn finish(mut self, work: &Work, descending: bool) -> Vec<Frame> {
+    fn finish(mut self, work: &Work, descending: bool) -> Result<Vec<Frame>, Overflow> {
         match work {
             Work::Sort { keep } => {
                 self.sort(descending, *keep);
-                vec![self.rows]
+                Ok(vec![self.rows])
             }
             Work::Reduce { reductions, .. } => {
                 let results = self.aggregators.into_iter().zip(reductions);
-                let mut frames: Vec<_> =
-                    results.map(|(aggregator, it)| aggregator.finish(it.stamp)).collect();
+                let mut frames: Vec<_> = results
+                    .map(|(aggregator, it)| aggregator.finish(it.stamp))
+                    .collect::<Result<_, _>>()?;
                 frames.iter_mut().filter(|_| descending).for_each(Frame::reverse);
-                frames
+                Ok(frames)
             }
         }
     }

@@ -121,7 +121,7 @@ impl Pieces for Subquery {
         Box::pin(async move {
             while let Some(piece) = self.stage.next().await? {
                 let group = Arc::clone(&piece.group);
-                let frame = shape::computed(&self.shape, &group, piece.into_frame());
+                let frame = shape::computed(&self.shape, &group, piece.into_frame())?;
                 // An empty piece would not tell a merge which time this feed has reached.
                 if !frame.is_empty() {
                     return Piece::new(group, vec![frame], &self.run.budget).map(Some);

@@ -1,43 +1,74 @@
 //! Writes the answer of a `SELECT INTO` to its target.
 //!
-//! Invariant: rows are written batch by batch as they are computed, so a statement that fails may have written some.
+//! Invariants: with `:MEASUREMENT`, each measurement is read in its own types. `SELECT *` is refused before it writes if
+//! it would round or leave out values. Rows are written batch by batch as they are computed, so a statement that fails
+//! later may have written some.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use quorate_protocol::point::Value;
+use bytes::Bytes;
+use quorate_protocol::{map::Measurement, point::Value, schema::FieldType};
 
-use super::{Answer, text};
+use super::{Answer, piece::Run, plan, setting, text};
 use crate::{
     Context,
-    ast::Target,
+    ast::{Expr, Select, Target},
     error::Error,
-    into::Writer,
+    into::{Origin, Writer},
+    plan::{Kinds, Plan, TagKeys},
     result::{Chunk, Series},
     source,
 };
 
-/// Writes all chunks, and returns the reply that says how many rows they had.
+/// Runs the statement and writes its rows. Returns the reply that says how many they were.
 pub(super) async fn write(
-    mut answer: Answer,
-    target: Target,
+    run: &Arc<Run>,
+    select: &Select,
+    target: &Target,
     context: &Context,
 ) -> Result<Chunk, Error> {
-    let run = Arc::clone(&answer.run);
-    let map = run.source.map();
+    // An older map could lack fields, which the copy would then lack too.
+    run.source.confirm(context.level).await?;
+    let (map, mut keys, none) = (run.source.map(), TagKeys::default(), Kinds::new());
+    let shared = Arc::new(plan(run, select, setting(run, &map, context, &none), &mut keys).await?);
     let database =
         source::database(&map, target.database.as_deref().or(context.database.as_deref()))?;
     let policy = source::policy(database, target.policy.as_deref().or(context.policy.as_deref()))?;
-    let mut writer = Writer::new(target.measurement);
-    while let Some(chunk) = answer.next().await? {
-        let tags = &answer.plan.tag_columns;
-        let chunks = if tags.is_empty() {
-            vec![chunk]
-        } else {
-            (0..chunk.len()).map(|row| tagged(&chunk, row, tags)).collect()
-        };
-        for chunk in chunks {
-            if let Some(batch) = writer.push(&chunk)? {
-                run.source.write(&database.name, &policy.name, context.level, &batch).await?;
+    let parts = match target.measurement {
+        Some(_) => [(Kinds::new(), shared.measurements().clone())].into(),
+        None => shared.by_stored_kinds(),
+    };
+    // A part whose types the statement cannot take, such as strings in `mean(value)`, is read as in a plain `SELECT`.
+    let mut plan_for = |kinds: &Kinds| {
+        let own = (!kinds.is_empty())
+            .then(|| Plan::new(select, setting(run, &map, context, kinds), &mut keys));
+        own.and_then(Result::ok).map_or_else(|| Arc::clone(&shared), Arc::new)
+    };
+    if select.fields.iter().any(|it| matches!(it.expr, Expr::Wildcard(_) | Expr::Regex(_))) {
+        for (kinds, measurements) in &parts {
+            check_exact(&plan_for(kinds), measurements)?;
+            run.budget.pause().await;
+        }
+    }
+    let floats = if shared.has_calls() { shared.float_columns() } else { BTreeSet::new() };
+    let mut writer = Writer::new(target.measurement.clone());
+    for (kinds, measurements) in parts {
+        let mut answer = Answer::new(run, plan_for(&kinds), measurements, select);
+        while let Some(mut chunk) = answer.next().await? {
+            let origin = answer.origin();
+            if let Some(existing) = database.measurement(&origin.measurement) {
+                keep_floats(&mut chunk, &floats, existing);
+            }
+            let tags = &answer.plan.tag_columns;
+            let chunks = if tags.is_empty() {
+                vec![(origin, chunk)]
+            } else {
+                (0..chunk.len()).map(|row| tagged(&origin, &chunk, row, tags)).collect()
+            };
+            for (origin, chunk) in chunks {
+                if let Some(batch) = writer.push(&origin, &chunk)? {
+                    run.source.write(&database.name, &policy.name, context.level, &batch).await?;
+                }
             }
         }
     }
@@ -48,10 +79,45 @@ pub(super) async fn write(
     Ok(reply)
 }
 
+impl Answer {
+    /// The series of the latest chunk.
+    fn origin(&self) -> Origin {
+        let measurement = self.current.as_ref().map(|(name, _)| name.clone()).unwrap_or_default();
+        let values = self.series.iter().flat_map(|(group, _)| group.iter().cloned());
+        Origin { measurement, tags: self.plan.tags.iter().cloned().zip(values).collect() }
+    }
+}
+
+/// Refuses a copy that would put fields of different types into one field.
+fn check_exact(plan: &Plan, measurements: &BTreeSet<Bytes>) -> Result<(), Error> {
+    let Some((measurement, field, kind)) = plan.converted_column(measurements) else {
+        return Ok(());
+    };
+    Err(Error::statement(format!(
+        "INTO cannot copy the field {field:?} exactly: it has the type {} in {:?}, and another type in another source; \
+         copy the sources apart, as INTO :MEASUREMENT does, or name the fields with a type, as in {field:?}::float",
+        kind.name(),
+        text(measurement),
+    )))
+}
+
+/// Turns computed integers into floats where a plain `SELECT` gives floats and the target has them already. A job that
+/// began in InfluxDB or in an earlier release has created such fields, and must be able to continue.
+fn keep_floats(chunk: &mut Chunk, floats: &BTreeSet<&String>, target: &Measurement) {
+    for (name, column) in chunk.series.columns.iter().skip(1).zip(&mut chunk.columns) {
+        if matches!(column.kind(), FieldType::Integer | FieldType::Unsigned)
+            && floats.contains(name)
+            && target.field(name.as_bytes()).is_some_and(|it| it.kind == FieldType::Float)
+        {
+            *column = column.cast(FieldType::Float);
+        }
+    }
+}
+
 /// One row as a chunk of its own, in which some columns have become tags. `top(value, host, 3)` keeps `host` a tag in
 /// this way, so that rows of one time do not overwrite each other.
-fn tagged(chunk: &Chunk, row: usize, tag_columns: &[usize]) -> Chunk {
-    let mut series = Series::clone(&chunk.series);
+fn tagged(origin: &Origin, chunk: &Chunk, row: usize, tag_columns: &[usize]) -> (Origin, Chunk) {
+    let mut origin = origin.clone();
     let mut names = chunk.series.columns.iter().cloned();
     let (mut kept, mut columns) = (Vec::from_iter(names.next()), Vec::new());
     for (number, (name, column)) in names.zip(&chunk.columns).enumerate() {
@@ -59,11 +125,11 @@ fn tagged(chunk: &Chunk, row: usize, tag_columns: &[usize]) -> Chunk {
             kept.push(name);
             columns.push(column.take(&[row]));
         } else if let Some(Value::String(value)) = column.value(row) {
-            series.tags.retain(|(key, _)| *key != name);
-            series.tags.push((name, text(&value)));
+            origin.tags.retain(|(key, _)| *key != name);
+            origin.tags.push((name, value));
         }
     }
-    series.columns = kept.into();
+    let series = Series { columns: kept.into(), ..Series::default() };
     let times = chunk.times.as_ref().map(|times| times.get(row).copied().into_iter().collect());
-    Chunk { series: Arc::new(series), continues: false, times, columns }
+    (origin, Chunk { series: Arc::new(series), continues: false, times, columns })
 }

@@ -11,7 +11,7 @@ use crate::{
     column::Frame,
     error::Error,
     limits::Limits,
-    operator::{Aggregator, Transformer},
+    operator::{Aggregator, Overflow, Transformer},
     plan::tree::{Reduction, Step},
 };
 
@@ -46,16 +46,17 @@ impl Memory {
         self.steps.resize_with(steps.len(), Remembered::default);
         for (step, memory) in steps.iter().zip(&mut self.steps) {
             frame = match step {
-                Step::Reduce(reduction, grid) => memory.reduce(*reduction, grid, frame, position),
+                Step::Reduce(reduction, grid) => {
+                    memory.reduce(*reduction, grid, frame, position)?
+                }
                 Step::Fill(filling) => memory.filler.push(filling, frame, position, limits)?,
                 Step::Transform(transform) => {
                     let transformer =
                         memory.transformer.get_or_insert_with(|| Transformer::new(*transform));
-                    frame
-                        .columns
-                        .first()
-                        .map(|column| transformer.push(&frame.times, column))
-                        .unwrap_or_default()
+                    match frame.columns.first() {
+                        Some(column) => transformer.push(&frame.times, column)?,
+                        None => Frame::default(),
+                    }
                 }
             };
         }
@@ -97,12 +98,12 @@ impl Remembered {
         grid: &Option<Arc<Grid>>,
         frame: Frame,
         position: Position,
-    ) -> Frame {
+    ) -> Result<Frame, Overflow> {
         let Reduction { aggregate, kind, stamp, .. } = reduction;
         self.rows.append(frame.without_empty_rows(1));
         if position.descending {
             if !position.is_last {
-                return Frame::default();
+                return Ok(Frame::default());
             }
             self.rows.reverse();
         }
@@ -114,16 +115,15 @@ impl Remembered {
         rows.columns.iter().for_each(|column| aggregator.push(&rows.times, column, &[]));
         if !position.is_last {
             let aggregator = self.aggregator.insert(aggregator);
-            return rows
-                .times
-                .last()
-                .map(|time| aggregator.take_before(*time, stamp))
-                .unwrap_or_default();
+            return match rows.times.last() {
+                Some(time) => aggregator.take_before(*time, stamp),
+                None => Ok(Frame::default()),
+            };
         }
-        let mut result = aggregator.finish(stamp);
+        let mut result = aggregator.finish(stamp)?;
         if position.descending {
             result.reverse();
         }
-        result
+        Ok(result)
     }
 }

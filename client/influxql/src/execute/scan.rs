@@ -216,7 +216,7 @@ impl Scanning {
             (earliest, latest) = (earliest.min(first), latest.max(last));
             match item {
                 Item::Rows(key, rows) => {
-                    self.collector.add_rows(group, shape::stored(&self.scan.shape, &key, rows))
+                    self.collector.add_rows(group, shape::stored(&self.scan.shape, &key, rows)?)
                 }
                 Item::Partials(series) => {
                     self.collector.add_partials(group, &self.scan.shape.slots, &series.fields)

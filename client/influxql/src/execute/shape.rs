@@ -15,21 +15,26 @@ use quorate_protocol::{
 
 use crate::{
     column::{Column, Frame},
+    operator::Overflow,
     plan::tree::{Shape, Slot},
 };
 
 /// Shapes the rows of the series with this key.
-pub(super) fn stored(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
+pub(super) fn stored(shape: &Shape, key: &Bytes, rows: Rows) -> Result<Frame, Overflow> {
     let frame = columns(shape, key, rows);
     if shape.filter.is_none() {
-        return frame;
+        return Ok(frame);
     }
-    let frame = filtered(shape, frame);
+    let frame = filtered(shape, frame)?;
     let mut exists = Presence::none(frame.len());
     let fields =
         frame.columns.iter().zip(&shape.slots).filter(|(_, slot)| matches!(slot, Slot::Field(..)));
     fields.for_each(|(column, _)| exists.union(&column.present));
-    if exists.is_all() { frame } else { frame.take(&exists.runs().flatten().collect::<Vec<_>>()) }
+    Ok(if exists.is_all() {
+        frame
+    } else {
+        frame.take(&exists.runs().flatten().collect::<Vec<_>>())
+    })
 }
 
 /// The column of each slot.
@@ -68,12 +73,13 @@ fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
 pub(super) fn selects(selector: &Shape, key: &Bytes) -> bool {
     selector.filter.as_ref().is_none_or(|filter| {
         let frame = columns(selector, key, Rows { times: vec![0], ..Rows::default() });
-        filter.evaluate(&frame).value(0) == Some(Value::Boolean(true))
+        // Tags are texts, so nothing can overflow here.
+        filter.evaluate(&frame).is_ok_and(|mask| mask.value(0) == Some(Value::Boolean(true)))
     })
 }
 
 /// Shapes the rows of a subquery's group.
-pub(super) fn computed(shape: &Shape, group: &[Bytes], frame: Frame) -> Frame {
+pub(super) fn computed(shape: &Shape, group: &[Bytes], frame: Frame) -> Result<Frame, Overflow> {
     let len = frame.len();
     let columns = shape.slots.iter().map(|slot| {
         let column = match slot {
@@ -98,9 +104,9 @@ fn fixed(slot: &Slot, len: usize) -> Column {
     }
 }
 
-fn filtered(shape: &Shape, mut frame: Frame) -> Frame {
-    let Some(filter) = &shape.filter else { return frame };
-    let mask = filter.evaluate(&frame);
+fn filtered(shape: &Shape, mut frame: Frame) -> Result<Frame, Overflow> {
+    let Some(filter) = &shape.filter else { return Ok(frame) };
+    let mask = filter.evaluate(&frame)?;
     frame.columns.truncate(shape.kept);
-    frame.filter(&mask)
+    Ok(frame.filter(&mask))
 }

@@ -162,7 +162,7 @@ impl Staging {
         {
             frame.columns
         } else {
-            self.columns.iter().map(|column| column.evaluate(&frame)).collect()
+            self.columns.iter().map(|column| column.evaluate(&frame)).collect::<Result<_, _>>()?
         };
         Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).map(Some)
     }

@@ -9,6 +9,8 @@ use quorate_protocol::{point::Value, rows::Rows, select::Grid};
 use super::*;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse, source::Items};
 
+mod exact;
+
 const SECOND: i64 = 1_000_000_000;
 
 /// A source that counts its calls, and that can show an old map until it is first asked something.

@@ -15,7 +15,7 @@ use self::{
     summary::{Deviation, Spread, Total},
     tally::Tally,
 };
-use super::is_number;
+use super::{Overflow, is_number};
 use crate::column::{Column, Frame};
 
 mod integral;
@@ -208,14 +208,13 @@ impl Aggregator {
 
     /// Closes the windows before that of `time`, and gives their results as [`Self::finish`] does. No later row
     /// may belong to them.
-    pub(crate) fn take_before(&mut self, time: i64, stamp: Stamp) -> Frame {
+    pub(crate) fn take_before(&mut self, time: i64, stamp: Stamp) -> Result<Frame, Overflow> {
         self.close(Some(self.window(time).start), stamp)
     }
 
     /// The results of all windows that have values, by ascending time. The first column has the values, and the
     /// columns beside them follow.
-    #[must_use]
-    pub(crate) fn finish(mut self, stamp: Stamp) -> Frame {
+    pub(crate) fn finish(mut self, stamp: Stamp) -> Result<Frame, Overflow> {
         self.close(None, stamp)
     }
 
@@ -225,7 +224,7 @@ impl Aggregator {
         start..end
     }
 
-    fn close(&mut self, before: Option<i64>, stamp: Stamp) -> Frame {
+    fn close(&mut self, before: Option<i64>, stamp: Stamp) -> Result<Frame, Overflow> {
         let mut columns = vec![Column::new(FieldType::Float); 1 + self.beside];
         columns[0] = Column::new(self.result);
         let mut output = Output {
@@ -234,9 +233,10 @@ impl Aggregator {
             stamp,
             has_grid: self.grid.is_some(),
             start: 0,
+            overflow: None,
         };
         self.reducer.close(before, &mut output);
-        output.frame
+        output.overflow.map_or(Ok(output.frame), Err)
     }
 }
 
@@ -256,9 +256,19 @@ struct Output {
     has_grid: bool,
     /// The start of the window whose rows are being added.
     start: i64,
+    /// Why a window has no row. The whole result is then an error.
+    overflow: Option<Overflow>,
 }
 
 impl Output {
+    /// Like [`Self::computed`], for a value that may not have fitted its type.
+    fn checked(&mut self, value: Result<Option<Value>, Overflow>) {
+        match value {
+            Ok(value) => self.computed(value),
+            Err(overflow) => self.overflow = Some(overflow),
+        }
+    }
+
     /// Adds a row for a value that was computed from the whole window.
     fn computed(&mut self, value: Option<Value>) {
         self.selected(if self.has_grid { self.start } else { 0 }, value, []);

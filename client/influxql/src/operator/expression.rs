@@ -12,7 +12,7 @@ use quorate_protocol::{
 };
 use regex::bytes::Regex;
 
-use super::{Math, is_number};
+use super::{Math, Overflow, is_number};
 use crate::{
     ast::Operator,
     column::{Column, Frame},
@@ -102,54 +102,52 @@ impl Expression {
     }
 
     /// The value of the expression at each row of a frame.
-    #[must_use]
-    pub(crate) fn evaluate(&self, frame: &Frame) -> Column {
-        self.column(frame).into_owned()
+    pub(crate) fn evaluate(&self, frame: &Frame) -> Result<Column, Overflow> {
+        self.column(frame).map(Cow::into_owned)
     }
 
-    fn column<'a>(&self, frame: &'a Frame) -> Cow<'a, Column> {
+    fn column<'a>(&self, frame: &'a Frame) -> Result<Cow<'a, Column>, Overflow> {
         let nulls = || Column::nulls(FieldType::Float, frame.len());
-        Cow::Owned(match self {
+        Ok(Cow::Owned(match self {
             Self::Column(column) => {
-                return frame
-                    .columns
-                    .get(*column)
-                    .map_or_else(|| Cow::Owned(nulls()), Cow::Borrowed);
+                let column = frame.columns.get(*column);
+                return Ok(column.map_or_else(|| Cow::Owned(nulls()), Cow::Borrowed));
             }
             Self::Null => nulls(),
             Self::Literal(value) => Column::constant(value, frame.len()),
             Self::Binary(operator, left, right) => {
-                binary::apply(*operator, &left.column(frame), &right.column(frame))
+                binary::apply(*operator, &*left.column(frame)?, &*right.column(frame)?)?
             }
-            Self::All(parts) => Self::connect(parts, frame, true),
-            Self::Any(parts) => Self::connect(parts, frame, false),
+            Self::All(parts) => Self::connect(parts, frame, true)?,
+            Self::Any(parts) => Self::connect(parts, frame, false)?,
             Self::Math(math, arguments) => {
-                let arguments: Vec<_> = arguments.iter().map(|part| part.column(frame)).collect();
+                let arguments = arguments.iter().map(|part| part.column(frame));
+                let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
                 let ends = arguments.first().zip(arguments.last());
                 ends.map_or_else(nulls, |(first, second)| math.apply(first, second))
             }
             Self::Matches { input, regex, negated } => {
-                let input = input.column(frame);
+                let input = input.column(frame)?;
                 let passes = |row| match input.get(row) {
                     Some(ValueRef::String(text)) => regex.is_match(text) != *negated,
                     _ => false,
                 };
                 Values::Boolean((0..frame.len()).map(passes).collect()).into()
             }
-        })
+        }))
     }
 
     /// `AND` or `OR`: a row keeps the value `neutral` unless a part has the other one. Null counts as false.
-    fn connect(parts: &[Self], frame: &Frame, neutral: bool) -> Column {
+    fn connect(parts: &[Self], frame: &Frame, neutral: bool) -> Result<Column, Overflow> {
         let mut rows = vec![neutral; frame.len()];
         for part in parts {
-            let part = part.column(frame);
+            let part = part.column(frame)?;
             for (row, result) in rows.iter_mut().enumerate() {
                 if matches!(part.get(row), Some(ValueRef::Boolean(true))) != neutral {
                     *result = !neutral;
                 }
             }
         }
-        Values::Boolean(rows).into()
+        Ok(Values::Boolean(rows).into())
     }
 }

@@ -8,6 +8,8 @@ use std::ops::Range;
 use bytes::Bytes;
 use quorate_protocol::{batch::Values, point::Value, schema::FieldType};
 
+use super::{Overflow, finite, fitted};
+
 const SIGN: u64 = 1 << 63;
 
 /// A value without its type.
@@ -84,11 +86,15 @@ pub(super) fn distance(earlier: &Value, later: &Value) -> f64 {
     }
 }
 
-/// `later - earlier` in the type of the two numbers.
-pub(super) fn difference(earlier: &Value, later: &Value) -> Option<Value> {
+/// `later - earlier` in the type of the two numbers. An error names `function`.
+pub(super) fn difference(
+    earlier: &Value,
+    later: &Value,
+    function: &'static str,
+) -> Result<Option<Value>, Overflow> {
     match (earlier, later) {
-        (Value::Float(a), Value::Float(b)) => super::finite(b - a),
-        _ => Some(super::wrapped(exact(later) - exact(earlier), later.field_type())),
+        (Value::Float(a), Value::Float(b)) => Ok(finite(b - a)),
+        _ => fitted(exact(later) - exact(earlier), later.field_type(), function).map(Some),
     }
 }
 

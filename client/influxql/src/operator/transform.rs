@@ -8,9 +8,8 @@ use std::collections::VecDeque;
 use quorate_protocol::{aggregate::Sum, point::Value, schema::FieldType};
 
 use super::{
-    finite, is_number,
+    Overflow, finite, fitted, is_number,
     key::{difference, distance},
-    wrapped,
 };
 use crate::column::{Column, Frame};
 
@@ -72,17 +71,19 @@ impl Transformer {
     }
 
     /// Takes in the next rows, and gives a frame of one column with the rows that have a result.
-    pub(crate) fn push(&mut self, times: &[i64], column: &Column) -> Frame {
+    pub(crate) fn push(&mut self, times: &[i64], column: &Column) -> Result<Frame, Overflow> {
         let mut results =
             Column::new(self.transform.result(column.kind()).unwrap_or(column.kind()));
         let mut kept = Vec::with_capacity(times.len());
         for (row, time) in times.iter().enumerate() {
-            if let Some(result) = column.value(row).and_then(|value| self.step(*time, value)) {
+            if let Some(value) = column.value(row)
+                && let Some(result) = self.step(*time, value)?
+            {
                 kept.push(*time);
                 results.push(Some(result));
             }
         }
-        Frame { times: kept, columns: vec![results] }
+        Ok(Frame { times: kept, columns: vec![results] })
     }
 
     /// Roughly how much memory the transformer holds.
@@ -91,25 +92,30 @@ impl Transformer {
         size_of::<Self>() + self.recent.capacity() * size_of::<Sum>()
     }
 
-    fn step(&mut self, time: i64, value: Value) -> Option<Value> {
-        match self.transform {
+    fn step(&mut self, time: i64, value: Value) -> Result<Option<Value>, Overflow> {
+        Ok(match self.transform {
             Transform::Derivative { unit, non_negative } => {
-                let (since, from) = self.advance(time, &value, non_negative)?;
-                finite(distance(&from, &value) / (time.abs_diff(since) as f64 / unit as f64))
+                self.advance(time, &value, non_negative).and_then(|(since, from)| {
+                    finite(distance(&from, &value) / (time.abs_diff(since) as f64 / unit as f64))
+                })
             }
             Transform::Difference { non_negative } => {
-                difference(&self.advance(time, &value, non_negative)?.1, &value)
+                match self.advance(time, &value, non_negative) {
+                    Some((_, from)) => difference(&from, &value, "difference()")?,
+                    None => None,
+                }
             }
             Transform::CumulativeSum => match self.add(Sum::of(value.as_ref())) {
-                Sum::Integer(sum) => Some(wrapped(sum, value.field_type())),
+                Sum::Integer(sum) => Some(fitted(sum, value.field_type(), "cumulative_sum()")?),
                 sum => sum.to_f64().map(Value::Float),
             },
             Transform::MovingAverage(count) => self.average(Sum::of(value.as_ref()), count),
             Transform::Elapsed { unit } => {
-                let (since, _) = self.previous.replace((time, value))?;
-                time.checked_sub(since)?.checked_div(unit).map(Value::Integer)
+                self.previous.replace((time, value)).and_then(|(since, _)| {
+                    time.checked_sub(since)?.checked_div(unit).map(Value::Integer)
+                })
             }
-        }
+        })
     }
 
     /// Moves on to a row, and gives the one before it if the change between them is wanted.

@@ -150,11 +150,10 @@ impl Plan {
 
     /// The range with some more windows before it, in the order of the answer.
     fn widened(&self, times: &Range<i64>, lookback: usize) -> Range<i64> {
-        let by = self.windows.map_or(0, |windows| windows.every.saturating_mul(lookback as i64));
-        match times {
-            _ if times.is_empty() => times.clone(),
-            _ if self.descending => times.start..times.end.saturating_add(by),
-            _ => times.start.saturating_sub(by)..times.end,
+        match self.windows.filter(|_| lookback > 0 && !times.is_empty()) {
+            None => times.clone(),
+            Some(windows) if self.descending => times.start..windows.later(times.end, lookback),
+            Some(windows) => windows.earlier(times.start, lookback)..times.end,
         }
     }
 

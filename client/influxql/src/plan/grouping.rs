@@ -83,6 +83,33 @@ impl Windows {
         })
     }
 
+    /// Moves the start of a range back by so many windows, which a change of the clock makes longer or shorter. As in
+    /// InfluxDB, the start keeps its distance from the beginning of its window.
+    pub(super) fn earlier(self, start: i64, count: usize) -> i64 {
+        let roughly = start.saturating_sub(self.every.saturating_mul(count as i64));
+        if roughly == i64::MIN {
+            return roughly;
+        }
+        let grid = self.grid(roughly..start);
+        let own = grid.bounds(start);
+        let (from, to) = (0..count).fold(own, |(from, _), _| grid.bounds(from.saturating_sub(1)));
+        let inside = from.saturating_add_unsigned(start.abs_diff(own.0));
+        if inside < to { inside } else { from }
+    }
+
+    /// Like [`Self::earlier`], but moves the end of a range forward.
+    pub(super) fn later(self, end: i64, count: usize) -> i64 {
+        let roughly = end.saturating_add(self.every.saturating_mul(count as i64));
+        if roughly == i64::MAX {
+            return roughly;
+        }
+        let grid = self.grid(end..roughly);
+        let own = grid.bounds(end.saturating_sub(1));
+        let (from, to) = (0..count).fold(own, |(_, to), _| grid.bounds(to));
+        let inside = to.saturating_sub_unsigned(own.1.abs_diff(end));
+        if inside > from { inside } else { to }
+    }
+
     /// Refuses a range with too many windows. One without a start begins where the data can begin.
     pub(super) fn check(
         self,

@@ -97,6 +97,6 @@ fn folded(expression: Expression) -> Result<Expression, Error> {
         return Ok(expression);
     }
     expression.kind(&[]).map_err(|error| Error::statement(format!("type error: {error}")))?;
-    let value = expression.evaluate(&Frame { times: vec![0], columns: Vec::new() }).value(0);
+    let value = expression.evaluate(&Frame { times: vec![0], columns: Vec::new() })?.value(0);
     Ok(value.map_or(Expression::Null, Expression::Literal))
 }

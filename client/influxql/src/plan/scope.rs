@@ -113,7 +113,8 @@ impl Scope {
             self.measurements.insert(measurement.name.clone());
             for field in &measurement.fields {
                 let name = String::from_utf8_lossy(&field.name).into_owned();
-                self.add_column(name, Role::Field(field.kind));
+                let kind = setting.kinds.get(&name).copied().unwrap_or(field.kind);
+                self.add_column(name, Role::Field(kind));
             }
         }
         let ends = policy.groups.first().zip(policy.groups.last());

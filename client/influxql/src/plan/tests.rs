@@ -62,7 +62,15 @@ fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
     let (map, limits) = (&map(), &Limits::default());
     Plan::new(
         &select,
-        Setting { map, database: Some("db"), policy: None, level: Level::Quorum, now: NOW, limits },
+        Setting {
+            map,
+            database: Some("db"),
+            policy: None,
+            level: Level::Quorum,
+            now: NOW,
+            limits,
+            kinds: &Kinds::new(),
+        },
         keys,
     )
 }

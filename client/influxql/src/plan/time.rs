@@ -6,6 +6,7 @@ use std::ops::Range;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, Offset, TimeDelta, TimeZone};
 use chrono_tz::Tz;
+use quorate_client::admin::DeleteQuery;
 
 use super::refuse;
 use crate::{
@@ -92,6 +93,22 @@ impl Clock {
             Err(rest) => Expr::And(rest),
         });
         Ok((times, vec![Expr::Or(alternatives.collect())]))
+    }
+
+    /// The first time in a condition that is close to the Unix epoch although it does not say so. Zero says so, and so
+    /// do a date and a positive number with a unit.
+    pub(super) fn doubtful(self, expr: &Expr) -> Option<&Expr> {
+        let time = match expr {
+            Expr::Binary { left, right, .. } if is_time(left) => right,
+            Expr::Binary { left, right, .. } if is_time(right) => left,
+            _ => return expr.children().find_map(|part| self.doubtful(part)),
+        };
+        let has = |test: fn(&Expr) -> bool| time.find(&test).is_some();
+        let is_explicit = matches!(**time, Expr::Integer(0) | Expr::Float(0.0))
+            || has(|it| matches!(it, Expr::Text(_) | Expr::Call { .. }));
+        let value = self.nanos(time).ok().filter(|it| DeleteQuery::is_near_epoch(*it))?;
+        let is_bare = has(|it| matches!(it, Expr::Integer(_) | Expr::Float(_)));
+        (!is_explicit && (is_bare || value < 0)).then_some(time)
     }
 
     /// The value of a time or a duration, in nanoseconds.

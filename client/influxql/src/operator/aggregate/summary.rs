@@ -11,9 +11,8 @@ use quorate_protocol::{
 
 use super::{Aggregate, Output, Run, State};
 use crate::operator::{
-    finite,
+    finite, fitted,
     key::{Key, difference, each_float, each_rank},
-    wrapped,
 };
 
 /// The state of `count`, `sum` or `mean`.
@@ -57,11 +56,11 @@ impl State for Total {
     }
 
     fn emit(self, output: &mut Output) {
-        output.computed(match (self.function, self.sum) {
-            (Aggregate::Count, _) => Some(Value::Integer(self.count.cast_signed())),
-            (Aggregate::Sum, Sum::Integer(sum)) => Some(wrapped(sum, output.input)),
-            (Aggregate::Sum, sum) => sum.to_f64().map(Value::Float),
-            (_, sum) => sum.to_f64().map(|sum| Value::Float(sum / self.count as f64)),
+        output.checked(match (self.function, self.sum) {
+            (Aggregate::Count, _) => Ok(Some(Value::Integer(self.count.cast_signed()))),
+            (Aggregate::Sum, Sum::Integer(sum)) => fitted(sum, output.input, "sum()").map(Some),
+            (Aggregate::Sum, sum) => Ok(sum.to_f64().map(Value::Float)),
+            (_, sum) => Ok(sum.to_f64().map(|sum| Value::Float(sum / self.count as f64))),
         });
     }
 }
@@ -113,7 +112,7 @@ impl State for Spread {
 
     fn emit(self, output: &mut Output) {
         let [min, max] = [self.min, self.max].map(|rank| Key::Rank(rank).value(output.input));
-        output.computed(difference(&min, &max));
+        output.checked(difference(&min, &max, "spread()"));
     }
 }
 

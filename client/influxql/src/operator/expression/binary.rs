@@ -1,7 +1,7 @@
 //! Arithmetic and comparisons between two columns. Arithmetic has a loop for each type and operator.
 //!
 //! Invariants: the types are those of InfluxDB 1.8. A float on either side makes both sides floats, and so does the
-//! division of two signed integers. Division by zero gives 0.
+//! division of two signed integers. Division by zero gives 0. Integers never wrap around.
 
 use std::borrow::Cow;
 
@@ -11,7 +11,7 @@ use super::TypeError;
 use crate::{
     ast::Operator,
     column::{Column, Slot},
-    operator::is_number,
+    operator::{Overflow, is_number},
 };
 
 /// The type in which an arithmetic operator computes, which is also the type of its result.
@@ -34,7 +34,7 @@ pub(super) fn result(
     }
 }
 
-pub(super) fn apply(operator: Operator, left: &Column, right: &Column) -> Column {
+pub(super) fn apply(operator: Operator, left: &Column, right: &Column) -> Result<Column, Overflow> {
     let comparison = match operator {
         Operator::Equal => Comparison::Equal,
         Operator::NotEqual => Comparison::NotEqual,
@@ -42,9 +42,32 @@ pub(super) fn apply(operator: Operator, left: &Column, right: &Column) -> Column
         Operator::AtMost => Comparison::LessOrEqual,
         Operator::Greater => Comparison::Greater,
         Operator::AtLeast => Comparison::GreaterOrEqual,
-        _ => return compute(operator, left, right),
+        _ => {
+            return checked(operator, left, right)
+                .unwrap_or_else(|| Ok(compute(operator, left, right)));
+        }
     };
-    compare(comparison, left, right)
+    Ok(compare(comparison, left, right))
+}
+
+/// Adds, subtracts or multiplies two columns of integers. Returns `None` for all other operators and types.
+fn checked(operator: Operator, left: &Column, right: &Column) -> Option<Result<Column, Overflow>> {
+    use Values::{Integer, Unsigned};
+    let (operation, exact): (_, fn(i128, i128) -> Option<i128>) = match operator {
+        Operator::Add => ("an addition", i128::checked_add),
+        Operator::Subtract => ("a subtraction", i128::checked_sub),
+        Operator::Multiply => ("a multiplication", i128::checked_mul),
+        _ => return None,
+    };
+    let sides = Sides(left, right);
+    let (column, fits) = match (&left.values, &right.values) {
+        (Integer(a), Integer(b)) => sides.exact::<_, _, i64>(a, b, exact),
+        (Integer(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
+        (Unsigned(a), Integer(b)) => sides.exact::<_, _, u64>(a, b, exact),
+        (Unsigned(a), Unsigned(b)) => sides.exact::<_, _, u64>(a, b, exact),
+        _ => return None,
+    };
+    Some(if fits { Ok(column) } else { Err(Overflow { operation, kind: column.kind() }) })
 }
 
 fn compute(operator: Operator, left: &Column, right: &Column) -> Column {
@@ -54,9 +77,6 @@ fn compute(operator: Operator, left: &Column, right: &Column) -> Column {
     macro_rules! integers {
         ($a:ident, $b:ident) => {
             match operator {
-                Operator::Add => sides.map($a, $b, |a, b| Some(a.wrapping_add(b))),
-                Operator::Subtract => sides.map($a, $b, |a, b| Some(a.wrapping_sub(b))),
-                Operator::Multiply => sides.map($a, $b, |a, b| Some(a.wrapping_mul(b))),
                 Operator::Divide => sides.map($a, $b, |a, b| a.checked_div(b).or(Some(0))),
                 Operator::Modulo => sides.map($a, $b, |a, b| a.checked_rem(b).or(Some(0))),
                 _ => bits!($a, $b),
@@ -99,13 +119,35 @@ fn compare(comparison: Comparison, left: &Column, right: &Column) -> Column {
     Values::Boolean((0..left.len()).map(holds).collect()).into()
 }
 
-/// The two sides of an operator. Its method takes their slots, whose type only the caller knows.
+/// The two sides of an operator. Its methods take their slots, whose type only the caller knows.
 struct Sides<'a>(&'a Column, &'a Column);
 
 impl Sides<'_> {
     fn map<T: Slot + Copy>(&self, a: &[T], b: &[T], compute: impl Fn(T, T) -> Option<T>) -> Column {
-        let has_both = |row| self.0.present.get(row) && self.1.present.get(row);
         let rows = a.iter().zip(b).enumerate();
-        Column::collect(rows.map(|(row, (a, b))| compute(*a, *b).filter(|_| has_both(row))))
+        Column::collect(rows.map(|(row, (a, b))| compute(*a, *b).filter(|_| self.has_both(row))))
+    }
+
+    /// Computes with wide integers, and also says whether all results fit the type `T`.
+    fn exact<A: Copy + Into<i128>, B: Copy + Into<i128>, T: Slot + TryFrom<i128>>(
+        &self,
+        a: &[A],
+        b: &[B],
+        compute: fn(i128, i128) -> Option<i128>,
+    ) -> (Column, bool) {
+        let mut fits = true;
+        let column = Column::collect(a.iter().zip(b).enumerate().map(|(row, (a, b))| {
+            if !self.has_both(row) {
+                return None;
+            }
+            let result = compute((*a).into(), (*b).into()).and_then(|it| T::try_from(it).ok());
+            fits &= result.is_some();
+            result
+        }));
+        (column, fits)
+    }
+
+    fn has_both(&self, row: usize) -> bool {
+        self.0.present.get(row) && self.1.present.get(row)
     }
 }

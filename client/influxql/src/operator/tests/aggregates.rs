@@ -16,7 +16,7 @@ const GRID: Grid = Grid::new(10, 0);
 fn whole(aggregate: Aggregate, times: &[i64], column: &Column, beside: &[&Column]) -> Frame {
     let mut aggregator = Aggregator::new(aggregate, column.kind(), None, beside.len());
     aggregator.push(times, column, beside);
-    aggregator.finish(Stamp::Point)
+    aggregator.finish(Stamp::Point).unwrap()
 }
 
 fn value_of(aggregate: Aggregate, column: &Column) -> Option<Value> {
@@ -83,8 +83,8 @@ proptest! {
                 let (times, values): (Vec<_>, Vec<_>) = rows.iter().copied().unzip();
                 aggregator.push(&times, &sparse(&values).cast(kind), &[]);
             }
-            let mut result = aggregator.take_before(5, Stamp::Window(0));
-            result.append(aggregator.finish(Stamp::Window(0)));
+            let mut result = aggregator.take_before(5, Stamp::Window(0)).unwrap();
+            result.append(aggregator.finish(Stamp::Window(0)).unwrap());
             let expected = windows.iter().flat_map(|(start, points)| {
                 model(aggregate, points.clone()).into_iter().map(move |value| (*start, value))
             });
@@ -102,19 +102,22 @@ proptest! {
                         aggregator.push_partial(*start, &Partial::one(*time, typed(*value)));
                     }
                 }
-                prop_assert_eq!(aggregator.finish(Stamp::Window(0)), result);
+                prop_assert_eq!(aggregator.finish(Stamp::Window(0)).unwrap(), result);
             }
         }
     }
 }
 
 #[test]
-fn integers_stay_exact_beyond_the_range_of_floats_and_wrap_at_their_own() {
+fn integers_stay_exact_beyond_the_range_of_floats() {
     let big = (1_i64 << 53) + 1;
     assert_eq!(value_of(Aggregate::Sum, &full(&[big, 2])), Some(Value::Integer(big + 2)));
     assert_eq!(value_of(Aggregate::Spread, &full(&[big, big + 2])), Some(Value::Integer(2)));
     assert_eq!(value_of(Aggregate::Max, &full(&[1, u64::MAX])), Some(Value::Unsigned(u64::MAX)));
-    assert_eq!(value_of(Aggregate::Sum, &full(&[i64::MAX, 1])), Some(Value::Integer(i64::MIN)));
+    assert_eq!(
+        value_of(Aggregate::Sum, &full(&[i64::MAX, 9, -10])),
+        Some(Value::Integer(i64::MAX - 1))
+    );
     assert_eq!(value_of(Aggregate::Median, &full(&[i64::MIN, i64::MAX])), Some(Value::Float(0.0)));
     assert_eq!(value_of(Aggregate::Sum, &full(&[1e100, 1.0, -1e100])), Some(Value::Float(1.0)));
     assert_eq!(value_of(Aggregate::Sum, &full(&[f64::MAX, f64::MAX])), None);
@@ -175,7 +178,7 @@ fn an_integral_is_cut_at_the_ends_of_windows_and_loses_no_area() {
     let mut aggregator = Aggregator::new(integral, values.kind(), Some(GRID.into()), 0);
     aggregator.push(&times, &values, &[]);
     let expected = frame(&[0, 10, 30], [full(&[17.5, 37.5, 70.0])]);
-    assert_eq!(aggregator.finish(Stamp::Window(0)), expected);
+    assert_eq!(aggregator.finish(Stamp::Window(0)).unwrap(), expected);
     assert_eq!(whole(integral, &times, &values, &[]).columns, [full(&[125.0])]);
     assert_eq!(value_of(integral, &full(&[3.0])), Some(Value::Float(0.0)));
 }
@@ -189,7 +192,7 @@ fn memory_is_reported_while_values_are_kept() {
             Aggregator::new(aggregate, column.kind(), Some(Grid::new(1 << 20, 0).into()), 0);
         aggregator.push(&times, &column, &[]);
         let open = aggregator.bytes();
-        aggregator.take_before(1 << 20, Stamp::Point);
+        aggregator.take_before(1 << 20, Stamp::Point).unwrap();
         assert!(aggregator.bytes() < 2000, "{aggregate:?}");
         open
     };

@@ -16,7 +16,7 @@ fn binary(operator: Operator) -> Expression {
 /// Evaluates an expression, and checks that the result has the type that was announced.
 fn evaluated(expression: &Expression, columns: &[Column]) -> Column {
     let kinds: Vec<_> = columns.iter().map(|column| Some(column.kind())).collect();
-    let result = expression.evaluate(&frame(&vec![0; columns[0].len()], columns));
+    let result = expression.evaluate(&frame(&vec![0; columns[0].len()], columns)).unwrap();
     assert_eq!(expression.kind(&kinds), Ok(Some(result.kind())));
     result
 }
@@ -29,7 +29,8 @@ fn arithmetic_has_the_types_of_influxdb_and_never_panics() {
         (full(&[3_u64, 1]), Divide, full(&[2_u64, 0]), full(&[1_u64, 0])),
         (full(&[-7, 1, min]), Modulo, full(&[4_i64, 0, -1]), full(&[-3_i64, 0, 0])),
         (full(&[7.5, 1.0]), Modulo, full(&[2_i64, 0]), sparse(&[Some(1.5), None])),
-        (full(&[max - 2, max]), Add, full(&[1_i64, 1]), full(&[max - 1, min])),
+        (full(&[max - 2, max]), Add, full(&[1_i64, min]), full(&[max - 1, -1])),
+        (sparse(&[None, Some(7_u64)]), Subtract, full(&[5_u64, 5]), sparse(&[None, Some(2_u64)])),
         (full(&[f64::MAX, 2.0]), Multiply, full(&[2_u64, 2]), sparse(&[None, Some(4.0)])),
         (sparse(&[None, Some(6_i64)]), BitXor, full(&[1_i64, 3]), sparse(&[None, Some(5_i64)])),
         (full(&[true, true]), BitAnd, full(&[true, false]), full(&[true, false])),

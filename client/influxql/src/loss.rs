@@ -1,0 +1,21 @@
+//! What a statement would destroy.
+//!
+//! Invariant: a statement that can remove stored points has a loss. `INTO` has none, because it only writes.
+
+use quorate_client::admin::{Database, DeleteQuery, Policy};
+
+/// The data that a statement destroys; see [`Engine::loss`](crate::Engine::loss).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub enum Loss {
+    /// The values that these queries select. [`Client::preview_delete`](quorate_client::Client::preview_delete) counts them.
+    Values(Vec<DeleteQuery>),
+    /// Whole measurements with the types of their fields. Each query selects all values of one.
+    Measurements(Vec<DeleteQuery>),
+    /// A database with all its policies.
+    Database(Box<Database>),
+    /// A retention policy with all its points.
+    Policy(Box<Policy>),
+    /// The points that are too old for a shortened retention. The policy has its new duration.
+    Expired(Box<Policy>),
+}

@@ -1,0 +1,96 @@
+//! Finds the fields that have different types in the measurements of a statement.
+//!
+//! An answer has one type for each column, so such a field is rounded or left out in some measurements. `INTO` avoids
+//! that by planning the statement again for each combination of types.
+//!
+//! Invariant: only types differ between those plans. A name is a field or a tag in all of them, so a condition on a field
+//! never turns into one on a missing tag.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use quorate_protocol::{map::Measurement, schema::FieldType};
+
+use super::{
+    resolve::Plan,
+    scope::{Origin, Role},
+};
+
+/// The types of fields, by name.
+pub(crate) type Kinds = BTreeMap<String, FieldType>;
+
+impl Plan {
+    /// Divides the measurements by their fields that this plan reads in another type. Each part comes with the stored
+    /// types of those fields.
+    pub(crate) fn by_stored_kinds(&self) -> BTreeMap<Kinds, BTreeSet<Bytes>> {
+        let stored = self.stored();
+        let winners = winners(&stored);
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        stored.into_iter().for_each(|it| by_name.entry(&it.name).or_default().push(it));
+        let mut parts = BTreeMap::<_, BTreeSet<_>>::new();
+        for (name, measurements) in by_name {
+            let mut own = self::winners(&measurements);
+            own.retain(|field, kind| winners.get(field) != Some(kind));
+            parts.entry(own).or_default().insert(name.clone());
+        }
+        parts
+    }
+
+    /// A raw column that is stored in another type in one of these measurements: that measurement, the column, and the
+    /// stored type.
+    pub(crate) fn converted_column(
+        &self,
+        measurements: &BTreeSet<Bytes>,
+    ) -> Option<(&Bytes, &String, FieldType)> {
+        if self.has_calls() {
+            return None;
+        }
+        let columns: BTreeMap<_, _> = self.names.iter().zip(&self.outputs.roles).collect();
+        let stored = self.scope.origins.iter().flat_map(|origin| match origin {
+            Origin::Stored(_, measurements) => &measurements[..],
+            Origin::Subquery(_) => &[],
+        });
+        stored.filter(|it| measurements.contains(&it.name)).find_map(|measurement| {
+            measurement.fields.iter().find_map(|field| {
+                let (name, role) = columns.get_key_value(&text(&field.name))?;
+                let differs = matches!(role, Role::Field(kind) if *kind != field.kind);
+                differs.then_some((&measurement.name, *name, field.kind))
+            })
+        })
+    }
+
+    /// Whether the statement or one of its subqueries computes aggregates, selectors or transformations.
+    pub(crate) fn has_calls(&self) -> bool {
+        let computes = |it: &Origin| matches!(it, Origin::Subquery(inner) if inner.has_calls());
+        !self.outputs.calls.is_empty() || self.scope.origins.iter().any(computes)
+    }
+
+    /// The names of the columns that have floats.
+    pub(crate) fn float_columns(&self) -> BTreeSet<&String> {
+        let columns = self.names.iter().zip(&self.outputs.roles);
+        columns.filter(|(_, role)| **role == Role::Field(FieldType::Float)).map(|it| it.0).collect()
+    }
+
+    /// The stored measurements of the statement and of its subqueries.
+    fn stored(&self) -> Vec<&Measurement> {
+        let each = self.scope.origins.iter().flat_map(|origin| match origin {
+            Origin::Stored(_, measurements) => measurements.iter().map(|it| &**it).collect(),
+            Origin::Subquery(inner) => inner.stored(),
+        });
+        each.collect()
+    }
+}
+
+/// The type in which each field of these measurements is read if they are read together.
+fn winners(measurements: &[&Measurement]) -> Kinds {
+    let mut kinds = Kinds::new();
+    for field in measurements.iter().flat_map(|measurement| &measurement.fields) {
+        let known = kinds.entry(text(&field.name)).or_insert(field.kind);
+        *known = field.kind.min(*known);
+    }
+    kinds
+}
+
+fn text(name: &[u8]) -> String {
+    String::from_utf8_lossy(name).into_owned()
+}
