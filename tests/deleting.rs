@@ -1,6 +1,7 @@
 //! Commands that delete data say how much, and ask on a terminal. Reads name the other policies that have points.
 
 mod commands;
+mod slips;
 mod writes;
 
 use std::{fs::File, io::Write};
@@ -29,10 +30,15 @@ async fn script(cluster: &Processes, words: &str) -> (String, String) {
 
 /// Runs a command on a terminal at which `answer` is typed. Returns whether it succeeded, and standard error.
 async fn terminal(cluster: &Processes, words: &str, answer: &str) -> (bool, String) {
+    terminal_with(cluster, &words.split(' ').collect::<Vec<_>>(), answer).await
+}
+
+/// Like [`terminal`], for arguments that contain spaces.
+async fn terminal_with(cluster: &Processes, arguments: &[&str], answer: &str) -> (bool, String) {
     // A pseudo-terminal echoes what is written to it, so the command reads the answer from the same end.
     let mut terminal = File::options().read(true).write(true).open("/dev/ptmx").unwrap();
     writeln!(terminal, "{answer}").unwrap();
-    let child = cluster.spawn_quorate(&words.split(' ').collect::<Vec<_>>(), terminal.into());
+    let child = cluster.spawn_quorate(arguments, terminal.into());
     let ended = child.wait_with_output().await.unwrap();
     (ended.status.success(), String::from_utf8(ended.stderr).unwrap())
 }

@@ -96,6 +96,15 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         typed(&mut terminal, "use nowhere\r", &["not found", "db> "]).await;
         // The up arrow, twice.
         typed(&mut terminal, "\u{1b}[A\u{1b}[A\r", &["14.5", "db> "]).await;
+        // The second half of a statement is no agreement to its first half, and neither is Ctrl-C.
+        for answer in ["WHERE host = 'a';\r", "\u{3}"] {
+            typed(&mut terminal, "DELETE FROM cpu\r", &["measurement \"cpu\"", "to confirm: "])
+                .await;
+            typed(&mut terminal, answer, &["nothing was changed", "db> "]).await;
+        }
+        typed(&mut terminal, "DELETE FROM cpu WHERE host = 'b'\r", &["to confirm: "]).await;
+        typed(&mut terminal, "yes\r", &["db> "]).await;
+        typed(&mut terminal, "SELECT sum(v) FROM cpu\r", &["11.5", "db> "]).await;
         typed(&mut terminal, "exit\r", &[]).await;
         assert!(terminal.wait().await.unwrap().success());
         let history = fs::read_to_string(cluster.root().join("quorate/history")).unwrap();

@@ -6,14 +6,14 @@ use quorate_tests::harness::{limit::real, process::Processes};
 
 use super::{script, terminal};
 
-async fn start() -> Processes {
+pub(super) async fn start() -> Processes {
     let cluster = Processes::start(env!("CARGO_BIN_EXE_quorate-under-test"), 1).await;
     script(&cluster, "db create m").await;
     cluster
 }
 
 /// Writes lines with the command. Returns what it said if it failed.
-async fn write(cluster: &Processes, lines: &str) -> Result<(), String> {
+pub(super) async fn write(cluster: &Processes, lines: &str) -> Result<(), String> {
     let file = cluster.root().join("lines.lp");
     fs::write(&file, lines).unwrap();
     let ended = cluster.quorate(&["write", "m", file.to_str().unwrap()]).await;

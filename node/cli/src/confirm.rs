@@ -9,11 +9,21 @@ pub(crate) fn confirm(word: &str) -> Result<(), Fail> {
     if !std::io::stdin().is_terminal() {
         return Err(Fail::failed("nothing was changed; confirm with --yes"));
     }
-    eprint!("Type '{word}' to confirm: ");
+    eprint!("{}", question(word));
     // Nobody would see the question.
     std::io::stderr().flush().map_err(Fail::output)?;
     let mut answer = String::new();
     std::io::stdin().read_line(&mut answer).map_err(Fail::failed)?;
+    check_answer(&answer, word)
+}
+
+/// The question that asks for this word.
+pub(crate) fn question(word: &str) -> String {
+    format!("Type '{word}' to confirm: ")
+}
+
+/// Goes on only if the answer is this word.
+pub(crate) fn check_answer(answer: &str, word: &str) -> Result<(), Fail> {
     if answer.trim() == word {
         return Ok(());
     }

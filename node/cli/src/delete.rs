@@ -1,10 +1,10 @@
 //! `quorate delete`, and the commands that drop fields and measurements and that list deletions.
 //!
 //! Invariants: a name that the database lacks is an error, so that a typing mistake does not look like a success. A
-//! terminal is shown what would go, and is asked, unless `--yes` is given. A script is not asked and nothing is read for
-//! it, but it needs `--yes` to delete a whole database's points.
+//! terminal is shown what would go, and is asked, unless `--yes` is given. A script is not asked, but it needs `--yes` to
+//! delete a whole database's points. `--yes` skips the question, and never the checks for slips.
 
-mod describe;
+pub(crate) mod describe;
 mod drop;
 mod list;
 
@@ -31,6 +31,7 @@ use crate::{
     query::filter::{NO_NEGATION, Scope, measurement},
     table::{Table, grouped},
     tell,
+    time::format_time,
 };
 
 const EXAMPLES: &str = "\
@@ -42,8 +43,11 @@ Examples:
 Deleting cannot be undone, and needs the role admin. Points that are written afterwards are kept. Fields
 keep their types; see 'quorate drop-field' and 'quorate drop-measurement'.
 
---json: database, deletion (its id) and version. With --dry-run, one object for each policy and
-measurement: policy, measurement, series, values.";
+A field in --tag or --not-tag is refused. So is a tag that no series has if its condition selects series,
+and a --from such as 2024 that means 1970. If nothing matches, the command says so and succeeds.
+
+--json: database, deletion (its id), version and matched. With --dry-run, one object for each policy
+and measurement: policy, measurement, series, values.";
 
 /// Delete points by measurement, tags and time
 #[derive(Args, Debug)]
@@ -107,32 +111,53 @@ impl Delete {
 
 pub(crate) async fn run(args: Delete, env: Env) -> Result<(), Fail> {
     let query = args.query(env.clock.wall_ns())?;
-    let what = describe::values(&query);
-    args.procedure
-        .run(&env, &query, &what, async |client: &Client| client.admin().delete(&query).await)
-        .await
+    let start = args.scope.numeric_start().filter(|number| *number != 0);
+    let work = async |client: &Client| client.admin().delete(&query).await;
+    args.procedure.run(&env, &query, Removal::Values { start }, work).await
+}
+
+/// What a command does with the values that it selects.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Removal {
+    /// It deletes them. `start` is the first time, if that was given as a bare number other than zero.
+    Values { start: Option<i64> },
+    /// It also drops the types of their fields, which has an effect even without values.
+    Drop,
 }
 
 impl Procedure {
-    /// Removes the values of `query` with `work`, or only counts them. `what` says in words what goes.
+    /// Removes the values of `query` with `work`, or only counts them.
     async fn run(
         &self,
         env: &Env,
         query: &DeleteQuery,
-        what: &str,
+        removal: Removal,
         work: impl AsyncFnOnce(&Client) -> Result<Deleted, quorate_client::Error>,
     ) -> Result<(), Fail> {
+        let is_drop = removal == Removal::Drop;
+        let what = if is_drop { describe::dropped(query) } else { describe::values(query) };
         let all = async |client: &Client| {
             resolve(client, &query.database, Level::Quorum, |map| check_names(map, query)).await?;
+            if let Removal::Values { start } = removal {
+                check_slips(client, query, start).await?;
+            }
             if self.dry_run {
-                return self.show_dry_run(&client.preview_delete(query).await?, what);
+                return self.show_dry_run(&client.preview_delete(query).await?, &what);
             }
+            // Damaged data can be deleted too, so a failed read is no error.
+            let matched = is_drop || query.selects_values(client).await.unwrap_or(true);
             if !self.yes && std::io::stdin().is_terminal() {
-                ask(client, query, what).await?;
+                if !matched {
+                    return self.show_done(&query.database, None, false, &what);
+                }
+                tell(&format!("this deletes {what}, and cannot be undone"));
+                show_counts(client, std::slice::from_ref(query)).await?;
+                confirm("yes")?;
             }
-            // The error has its own advice, and the usual advice about levels does not apply.
+            // A deletion without a match still covers writes below quorum, which the read may not have seen. Its error has
+            // its own advice, and the usual advice about levels does not apply.
             let deleted = work(client).await.map_err(Fail::failed)?;
-            self.show_done(&query.database, deleted, what)
+            self.show_done(&query.database, Some(deleted), matched, &what)
         };
         self.connect.with(env, all).await
     }
@@ -148,11 +173,19 @@ impl Procedure {
         out.flush()
     }
 
-    fn show_done(&self, database: &str, deleted: Deleted, what: &str) -> Result<(), Fail> {
+    fn show_done(
+        &self,
+        database: &str,
+        deleted: Option<Deleted>,
+        matched: bool,
+        what: &str,
+    ) -> Result<(), Fail> {
         let mut out = Output::new();
         if self.connect.json {
-            let Deleted { id, version, .. } = deleted;
-            out.json(&json!({"database": database, "deletion": id, "version": version}))?;
+            let (id, version) = deleted.map(|it| (it.id, it.version)).unzip();
+            out.json(&json!({"database": database, "deletion": id, "version": version, "matched": matched}))?;
+        } else if !matched {
+            out.line(&format!("nothing matches: no stored value is among {what}"))?;
         } else {
             out.line(&format!("deleted {what}"))?;
             out.line(&format!(
@@ -176,18 +209,36 @@ fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
     }
 }
 
-/// Shows what would go, and goes on only if the user agrees. Damaged data can be deleted too, so a failed count is no
-/// error.
-async fn ask(client: &Client, query: &DeleteQuery, what: &str) -> Result<(), Fail> {
-    tell(&format!("this deletes {what}, and cannot be undone"));
-    match client.preview_delete(query).await {
-        Ok(affected) => tell(&counts(&affected)),
-        Err(error) if error.retryable() => {
-            tell(&format!("warning: the values cannot be counted now: {error}"));
-        }
-        Err(error) => return Err(error.into()),
+/// Refuses tags and a start that the user cannot have meant.
+async fn check_slips(client: &Client, query: &DeleteQuery, start: Option<i64>) -> Result<(), Fail> {
+    query.check_tag_keys(client).await.map_err(Fail::failed)?;
+    if let Some(start) = start
+        && query.reaches_from_epoch_beyond_1970(client).await.map_err(Fail::failed)?
+    {
+        return Err(Fail::failed(format!(
+            "--from {start} counts nanoseconds and means {}, so all later points would be deleted; write a date \
+             (2024-01-01), RFC 3339 (2024-01-01T12:00:00Z) or now-1h, or add --to 1971-01-01 to delete only the points of 1970",
+            format_time(start)
+        )));
     }
-    confirm("yes")
+    Ok(())
+}
+
+/// Shows how much these queries select. Damaged data can be deleted too, so a failed count is no error.
+pub(crate) async fn show_counts(client: &Client, queries: &[DeleteQuery]) -> Result<(), Fail> {
+    let mut affected = Vec::new();
+    for query in queries {
+        match client.preview_delete(query).await {
+            Ok(more) => affected.extend(more),
+            Err(error) if error.retryable() => {
+                tell(&format!("warning: the values cannot be counted now: {error}"));
+                return Ok(());
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    tell(&counts(&affected));
+    Ok(())
 }
 
 /// A table of the counts, without a final newline.

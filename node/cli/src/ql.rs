@@ -1,10 +1,12 @@
 //! `quorate ql`: runs InfluxQL from the command line, from standard input, or at a prompt.
 //!
 //! Invariants: no statement of a text runs unless all of it parses, and none runs after one has failed. Rows are printed
-//! as they arrive, so the exit code says whether the answer is complete.
+//! as they arrive, so the exit code says whether the answer is complete. On a terminal, no statement destroys data
+//! unless the user has seen what would go and has agreed, or has given `--yes`.
 
 mod printer;
 mod prompt;
+mod warning;
 
 use std::io::{IsTerminal, Read, stdin};
 
@@ -17,6 +19,7 @@ use serde_json::Value;
 
 use self::printer::{Format, Look, Printer};
 use crate::{
+    confirm::confirm,
     connect::Connect,
     fail::{Fail, with_advice},
     tell,
@@ -29,6 +32,8 @@ Examples:
   quorate ql metrics 'SELECT * FROM cpu WHERE host = $h' --params '{\"h\": \"web1\"}' --format csv
   quorate ql metrics < downsample.sql
   quorate ql metrics                  a prompt, with history
+
+On a terminal, a statement that destroys data shows what would go and asks first.
 
 CSV and JSON are those of the gateway's /query. The limits of a query are the gateway's defaults, except that
 it may take a day and return any number of rows. --set changes one, such as --set query.max_windows=5000000.";
@@ -46,7 +51,7 @@ pub(crate) struct Ql {
     /// Statements, separated by semicolons [default: standard input, or a prompt on a terminal]
     #[arg(value_name = "INFLUXQL")]
     text: Option<String>,
-    /// The retention policy of statements that name none [default: the database's default one]
+    /// The retention policy of statements that name none [default: the database's default one; all for deletions]
     #[arg(long, value_name = "POLICY")]
     rp: Option<String>,
     /// How many owners of each shard must be read: one, quorum or all
@@ -67,6 +72,9 @@ pub(crate) struct Ql {
     /// Change a limit of queries; may repeat
     #[arg(long, value_name = "query.NAME=N")]
     set: Vec<String>,
+    /// Do not ask on a terminal before a statement destroys data
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     connect: Connect,
 }
@@ -106,11 +114,19 @@ pub(crate) async fn run(args: Ql, env: Env) -> Result<(), Fail> {
         ..Context::default()
     };
     let work = async |client: &Client| {
-        let engine = Engine::new(client.clone(), limits);
-        let mut session =
-            Session { client: client.clone(), engine, context, bound, look, env: env.clone() };
+        let engine = Engine::new(client.clone(), limits).deleting_in_policy();
+        let asks = !args.yes && stdin().is_terminal();
+        let mut session = Session {
+            client: client.clone(),
+            engine,
+            context,
+            bound,
+            look,
+            asks,
+            env: env.clone(),
+        };
         match statements {
-            Some(statements) => session.run(&statements).await,
+            Some(statements) => session.run(&statements, || confirm("yes")).await,
             None => prompt::run(&mut session).await,
         }
     };
@@ -167,15 +183,32 @@ struct Session {
     context: Context,
     bound: Bound,
     look: Look,
+    /// Whether the user must agree before a statement destroys data.
+    asks: bool,
     env: Env,
 }
 
 impl Session {
-    /// Runs statements in order, and prints their answers.
-    async fn run(&mut self, statements: &[Statement]) -> Result<(), Fail> {
+    /// Runs statements in order, and prints their answers. `confirm` asks the user to agree to a loss.
+    async fn run(
+        &mut self,
+        statements: &[Statement],
+        mut confirm: impl FnMut() -> Result<(), Fail>,
+    ) -> Result<(), Fail> {
         self.context.now = self.env.clock.wall_ns().try_into().unwrap_or(i64::MAX);
         let mut printer = Printer::new(self.look);
-        for statement in statements {
+        for (number, statement) in statements.iter().enumerate() {
+            if let Err(mut fail) = self.agree(statement, &mut confirm).await {
+                if let Fail::Failed(text) = &mut fail {
+                    if number > 0 {
+                        *text =
+                            format!("statement {}: {text}; those before it have run", number + 1);
+                    }
+                    printer.end_statement(Some(&Error::statement(text.clone())))?;
+                }
+                printer.finish()?;
+                return Err(fail);
+            }
             let mut chunks = self.engine.run(statement, &self.context);
             let error = loop {
                 match chunks.next().await {
@@ -194,6 +227,21 @@ impl Session {
             }
         }
         printer.finish()
+    }
+
+    /// Goes on only if the statement destroys nothing, or if the user agrees or need not be asked.
+    async fn agree(
+        &self,
+        statement: &Statement,
+        confirm: impl FnOnce() -> Result<(), Fail>,
+    ) -> Result<(), Fail> {
+        if !self.asks {
+            return Ok(());
+        }
+        let loss = self.engine.loss(statement, &self.context).await;
+        let Some(loss) = loss.map_err(|error| explain(error, false))? else { return Ok(()) };
+        warning::show(&self.client, &loss, self.env.clock.wall_ns()).await?;
+        confirm()
     }
 }
 

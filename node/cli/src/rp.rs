@@ -16,6 +16,7 @@ use quorate_protocol::{
 };
 use serde_json::{Value, json};
 
+pub(crate) use self::alter::effect as retention_effect;
 use super::{
     connect::{self, Connect, map_with},
     fail::Fail,

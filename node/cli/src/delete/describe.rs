@@ -8,7 +8,7 @@ use quorate_client::{admin::DeleteQuery, read::Condition};
 use crate::time::format_time;
 
 /// Such as `the points of "cpu" where "host" = "a" before 2024-05-01T00:00:00Z`.
-pub(super) fn values(query: &DeleteQuery) -> String {
+pub(crate) fn values(query: &DeleteQuery) -> String {
     let DeleteQuery { policy, measurement, field, from, to, .. } = query;
     let field = field.as_deref().map(|field| format!("the values of field {}", quoted(field)));
     let measurement = measurement.as_deref().map_or_else(|| "all measurements".to_owned(), quoted);
@@ -23,7 +23,7 @@ pub(super) fn values(query: &DeleteQuery) -> String {
 }
 
 /// The same for a drop of the query's field or measurement.
-pub(super) fn dropped(query: &DeleteQuery) -> String {
+pub(crate) fn dropped(query: &DeleteQuery) -> String {
     let measurement = quoted(query.measurement.as_deref().unwrap_or_default());
     match &query.field {
         Some(field) => format!("field {} of {measurement} with its type", quoted(field)),

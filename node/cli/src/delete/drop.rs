@@ -5,7 +5,7 @@
 use clap::Args;
 use quorate_client::{Client, Env, admin::DeleteQuery};
 
-use super::{Procedure, describe};
+use super::{Procedure, Removal};
 use crate::fail::Fail;
 
 const HELP: &str = "\
@@ -45,12 +45,12 @@ pub(crate) async fn drop_field(args: DropField, env: Env) -> Result<(), Fail> {
     let query = DeleteQuery::all(database).measurement(measurement).field(field);
     let work =
         async |client: &Client| client.admin().drop_field(database, measurement, field).await;
-    procedure.run(&env, &query, &describe::dropped(&query), work).await
+    procedure.run(&env, &query, Removal::Drop, work).await
 }
 
 pub(crate) async fn drop_measurement(args: DropMeasurement, env: Env) -> Result<(), Fail> {
     let DropMeasurement { database, measurement, procedure } = &args;
     let query = DeleteQuery::all(database).measurement(measurement);
     let work = async |client: &Client| client.admin().drop_measurement(database, measurement).await;
-    procedure.run(&env, &query, &describe::dropped(&query), work).await
+    procedure.run(&env, &query, Removal::Drop, work).await
 }

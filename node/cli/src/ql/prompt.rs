@@ -9,16 +9,23 @@ use clap::ValueEnum;
 use rustyline::{Config, DefaultEditor, error::ReadlineError};
 
 use super::{Session, printer::Format, read};
-use crate::{connect::map_with, fail::Fail, table::printable, tell};
+use crate::{
+    confirm::{check_answer, question},
+    connect::map_with,
+    fail::Fail,
+    table::printable,
+    tell,
+};
 
 const HELP: &str = "\
 Type InfluxQL, for example:
   SHOW MEASUREMENTS
   SELECT * FROM cpu ORDER BY time DESC LIMIT 5
 Other commands:
-  use DB[.POLICY]         read another database
+  use DB[.POLICY]         use another database, or one policy of it
   format table|csv|json   show rows in another way
-  exit                    leave, as Ctrl-D does; Ctrl-C stops a query";
+  exit                    leave, as Ctrl-D does; Ctrl-C stops a query
+Enter runs the line. A statement that destroys data asks first.";
 
 /// The number of lines that the history keeps.
 const HISTORY_LINES: usize = 1_000;
@@ -61,7 +68,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
             }
             "use" => choose_database(session, argument.trim()).await,
             "format" => choose_format(session, argument.trim()),
-            _ => run_until_interrupted(session, &line).await,
+            _ => run_until_interrupted(session, &line, &mut editor).await,
         };
         match done {
             Err(Fail::Usage(text) | Fail::Failed(text)) => tell(&format!("quorate: {text}")),
@@ -70,10 +77,19 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
     }
 }
 
-async fn run_until_interrupted(session: &mut Session, line: &str) -> Result<(), Fail> {
+async fn run_until_interrupted(
+    session: &mut Session,
+    line: &str,
+    editor: &mut DefaultEditor,
+) -> Result<(), Fail> {
     let statements = read(line, &session.bound)?;
+    // The editor reads the answer, so that Ctrl-C and Ctrl-D mean no.
+    let confirm = || {
+        let answer = tokio::task::block_in_place(|| editor.readline(&question("yes")));
+        check_answer(&answer.unwrap_or_default(), "yes")
+    };
     tokio::select! {
-        done = session.run(&statements) => done,
+        done = session.run(&statements, confirm) => done,
         Ok(()) = tokio::signal::ctrl_c() => Err(Fail::failed("interrupted")),
     }
 }

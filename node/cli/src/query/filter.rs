@@ -50,6 +50,11 @@ impl Scope {
         self.tag.iter().chain(&self.not_tag).any(|tag| tag.key.ends_with(b"!"))
     }
 
+    /// The start of the time range, if it was given as a bare number.
+    pub(crate) fn numeric_start(&self) -> Option<i64> {
+        self.from?.number
+    }
+
     /// The query for these series and times.
     pub(crate) fn query(&self, database: &str, now: u64) -> Query {
         let excluded = self.not_tag.iter().map(|tag| !Condition::from(tag.clone()));

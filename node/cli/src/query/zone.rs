@@ -19,6 +19,8 @@ pub(crate) struct Zone(Tz);
 pub(super) struct Moment {
     in_utc: Time,
     date: Option<NaiveDate>,
+    /// The number, if the time was given as one.
+    pub(super) number: Option<i64>,
 }
 
 pub(super) fn parse_zone(text: &str) -> Result<Zone, String> {
@@ -27,7 +29,7 @@ pub(super) fn parse_zone(text: &str) -> Result<Zone, String> {
 }
 
 pub(super) fn parse_moment(text: &str) -> Result<Moment, String> {
-    Ok(Moment { in_utc: parse_time(text)?, date: text.parse().ok() })
+    Ok(Moment { in_utc: parse_time(text)?, date: text.parse().ok(), number: text.parse().ok() })
 }
 
 impl Zone {

@@ -106,7 +106,7 @@ async fn apply(
 }
 
 /// Describes the data that the retention of a policy deletes. Nodes delete whole groups, so some old points outlive it for a while.
-fn effect(policy: &Policy, sizes: &Sizes, now_ns: u64) -> String {
+pub(crate) fn effect(policy: &Policy, sizes: &Sizes, now_ns: u64) -> String {
     let horizon = i128::from(now_ns) - i128::from(policy.duration);
     let old = policy.groups.iter().filter(|group| i128::from(group.start) < horizon);
     let (over, partly): (Vec<_>, Vec<_>) = old.partition(|group| policy.is_over(group, now_ns, 0));

@@ -1,0 +1,56 @@
+//! Shows on a terminal what a statement would destroy.
+//!
+//! Invariant: the words and the counts are those of the commands that do the same, such as `quorate delete`.
+
+use quorate_client::{Client, admin::DeleteQuery};
+use quorate_influxql::Loss;
+
+use crate::{
+    delete::{describe, show_counts},
+    deletion::Sizes,
+    fail::Fail,
+    rp::retention_effect,
+    tell,
+};
+
+/// How many measurements are described in words. The table of counts has all that would lose values.
+const DESCRIBED: usize = 5;
+
+/// Tells the user about a loss. `now_ns` decides which points are too old for a retention.
+pub(super) async fn show(client: &Client, loss: &Loss, now_ns: u64) -> Result<(), Fail> {
+    let effect = match loss {
+        Loss::Values(queries) => return show_values(client, queries, describe::values).await,
+        Loss::Measurements(queries) => {
+            return show_values(client, queries, describe::dropped).await;
+        }
+        Loss::Database(database) => {
+            let groups = database.policies.iter().flat_map(|policy| &policy.groups);
+            let data = Sizes::ask(client).await.describe(groups);
+            format!("dropping database '{}' deletes {data}", database.name)
+        }
+        Loss::Policy(policy) => {
+            let data = Sizes::ask(client).await.describe(&policy.groups);
+            format!("dropping policy '{}' deletes {data}", policy.name)
+        }
+        Loss::Expired(policy) => {
+            let effect = retention_effect(policy, &Sizes::ask(client).await, now_ns);
+            format!("in policy '{}', {effect}", policy.name)
+        }
+        _ => "this statement deletes data, and cannot be undone".to_owned(),
+    };
+    tell(&effect);
+    Ok(())
+}
+
+async fn show_values(
+    client: &Client,
+    queries: &[DeleteQuery],
+    describe: fn(&DeleteQuery) -> String,
+) -> Result<(), Fail> {
+    let mut parts: Vec<String> = queries.iter().take(DESCRIBED).map(describe).collect();
+    if queries.len() > DESCRIBED {
+        parts.push(format!("the same in {} more", queries.len() - DESCRIBED));
+    }
+    tell(&format!("this deletes {}, and cannot be undone", parts.join(" and ")));
+    show_counts(client, queries).await
+}
