@@ -16,6 +16,7 @@ pub(crate) mod disowned;
 pub(crate) mod duplicates;
 pub(crate) mod freshness;
 pub(crate) mod joiners;
+mod log_order;
 pub(crate) mod new_id;
 pub(crate) mod recovery;
 pub(crate) mod second_cluster;

@@ -16,7 +16,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::{Instant, sleep};
 
-use super::Membership;
+use super::{Membership, log_order::Report};
 use crate::{context::Context, members::recovery::standing_of, notice::notice};
 
 /// How often the node checks the leader's log.
@@ -41,7 +41,9 @@ pub(crate) async fn run(membership: Arc<Membership>) {
         let standings = join_all(members.values().map(|it| standing_of(it, deadline()))).await;
         let lead = standings.iter().find(|it| it.node == leader && it.failure.is_none());
         let (Some(lead), Some(own)) = (lead, membership.cx.meta.end()) else { continue };
-        if (own.term, own.last) < (lead.term, lead.last) {
+        // An earlier release does not name the author of its last entry, but a leader has written that entry itself.
+        let author = lead.author.unwrap_or(leader);
+        if (own.term, own.author, own.last) < (lead.term, author, lead.last) {
             let now = Some((leader, own.last));
             let is_stuck = std::mem::replace(&mut seen, now) == now && asked != now;
             if is_stuck && ask_for_command(&membership.cx, &members[&leader]).await {
@@ -71,7 +73,7 @@ async fn ask_for_command(cx: &Context, leader: &Arc<Connection>) -> bool {
 
 /// Whether no other leader can have been elected, and nothing else committed, with the vote that `own` has forgotten.
 /// If all other voters have answered, nobody has a better log, even if some of them have lost theirs too.
-fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Standing]) -> bool {
+fn is_confirmed(own: NodeId, lead: &Standing, standings: &[Report]) -> bool {
     let said = |voter: &NodeId| standings.iter().find(|it| it.node == *voter && it.alive);
     let follows = |voter: &NodeId| said(voter).is_some_and(|it| it.leader == Some(lead.node));
     let cannot_tell = |voter: &NodeId| said(voter).is_some_and(|it| it.failure.is_some());
@@ -106,7 +108,7 @@ mod tests {
         let lost = |node| Standing { failure: Some("lost".to_owned()), ..up(node) };
         let all = following.iter().map(follower).chain(without_a_log.iter().map(lost));
         let lead = Standing { voters: vec![(1..=voters).map(NodeId).collect()], ..up(&2) };
-        is_confirmed(NodeId(1), &lead, &all.collect::<Vec<_>>())
+        is_confirmed(NodeId(1), &lead, &all.map(Report::from).collect::<Vec<_>>())
     }
 
     #[test]

@@ -25,7 +25,10 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::Membership;
+use super::{
+    Membership,
+    log_order::{self, Report},
+};
 use crate::{
     context::{Context, reach},
     notice::notice,
@@ -68,13 +71,13 @@ impl Membership {
                 refused = Some(format!("{} has newer metadata: ask that node", name(&map, newest)));
             }
         }
-        let list = postcard::to_stdvec(&standings);
+        let list = log_order::encode(&standings);
         let list = list.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((Recovery { newest, refused, cluster }, list.into()))
     }
 
     /// The names and standings of the nodes of this cluster that answer at a known address and are no members by `map`.
-    async fn strangers(&self, map: &ClusterMap, deadline: Instant) -> Vec<(String, Standing)> {
+    async fn strangers(&self, map: &ClusterMap, deadline: Instant) -> Vec<(String, Report)> {
         let mut addresses: BTreeSet<String> =
             self.freshness.places(Vec::new()).into_iter().collect();
         addresses.extend(
@@ -101,7 +104,7 @@ impl Membership {
     }
 
     /// The state of this node's own metadata log.
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> Report {
         if self.cx.meta.has_forgotten() {
             return mute(
                 self.cx.node,
@@ -116,15 +119,18 @@ impl Membership {
         let leader = self.cx.meta.leader().filter(|_| self.cx.meta.leaderless().is_none());
         let leader = leader.map(|peer| peer.id);
         match self.cx.meta.end() {
-            Some(end) => Standing {
-                node: self.cx.node,
-                alive: true,
-                failure: None,
-                term: end.term,
-                last: end.last,
-                applied: end.applied,
-                voters: end.voters,
-                leader,
+            Some(end) => Report {
+                author: Some(end.author),
+                standing: Standing {
+                    node: self.cx.node,
+                    alive: true,
+                    failure: None,
+                    term: end.term,
+                    last: end.last,
+                    applied: end.applied,
+                    voters: end.voters,
+                    leader,
+                },
             },
             None => mute(
                 self.cx.node,
@@ -174,17 +180,16 @@ impl Membership {
 }
 
 /// The state of a member's log, or the reason why it is unknown.
-async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Standing {
-    let silent = |why: String| Standing { node, failure: Some(why), ..Standing::default() };
-    let Some(peer) = peer else { return silent("it is not dialled yet".to_owned()) };
+async fn ask(peer: Option<PeerHandle>, node: NodeId, deadline: Instant) -> Report {
+    let Some(peer) = peer else { return silent(node, "it is not dialled yet".to_owned()) };
     match reach(&peer, deadline).await {
         Ok(connection) => standing_of(&connection, deadline).await,
-        Err(why) => silent(why),
+        Err(why) => silent(node, why),
     }
 }
 
 /// The state of the log at the other end of a connection, or the reason why it is unknown.
-pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> Standing {
+pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant) -> Report {
     let node = connection.node();
     if connection.welcome().minor < MIN_MINOR {
         return mute(node, "it runs an earlier version: upgrade it first");
@@ -194,13 +199,10 @@ pub(super) async fn standing_of(connection: &Arc<Connection>, deadline: Instant)
     let request = Recover { deadline_ms, step: RecoverStep::Tell };
     let most = connection.welcome().max_frame as usize;
     match connection.exchange(&request, Bytes::new(), deadline, most).await {
-        Ok((_, list)) => {
-            let told: Result<Vec<Standing>, _> = postcard::from_bytes(&list);
-            let own = told.ok().and_then(|all| all.into_iter().find(|one| one.node == node));
-            own.unwrap_or_else(|| mute(node, "its answer cannot be read"))
-        }
+        Ok((_, list)) => log_order::decode(&list, node)
+            .unwrap_or_else(|| mute(node, "its answer cannot be read")),
         // The node accepted the connection, but may have failed since.
-        Err(error) => Standing { node, failure: Some(error.to_string()), ..Standing::default() },
+        Err(error) => silent(node, error.to_string()),
     }
 }
 
@@ -223,8 +225,13 @@ pub(super) async fn are_all_voters(cx: &Context, other: NodeId) -> bool {
 }
 
 /// The standing of a member that is up but cannot report its log.
-fn mute(node: NodeId, why: &str) -> Standing {
-    Standing { node, alive: true, failure: Some(why.to_owned()), ..Standing::default() }
+fn mute(node: NodeId, why: &str) -> Report {
+    Standing { node, alive: true, failure: Some(why.to_owned()), ..Standing::default() }.into()
+}
+
+/// The standing of a member that does not answer.
+fn silent(node: NodeId, why: String) -> Report {
+    Standing { node, failure: Some(why), ..Standing::default() }.into()
 }
 
 fn name(map: &ClusterMap, node: NodeId) -> String {
@@ -232,8 +239,8 @@ fn name(map: &ClusterMap, node: NodeId) -> String {
 }
 
 /// Returns the reason for a refusal if a node outside this node's map has a leader or newer metadata.
-fn outdone(members: &[Standing], strangers: &[(String, Standing)]) -> Option<String> {
-    let end = |it: &Standing| (it.term, it.last);
+fn outdone(members: &[Report], strangers: &[(String, Report)]) -> Option<String> {
+    let end = |it: &Report| it.rank(members.iter().chain(strangers.iter().map(|(_, it)| it)));
     let newest = members.iter().map(end).max();
     let (who, it) =
         strangers.iter().find(|(_, it)| it.leader.is_some() || Some(end(it)) > newest)?;
@@ -245,13 +252,14 @@ fn outdone(members: &[Standing], strangers: &[(String, Standing)]) -> Option<Str
 }
 
 /// Returns the node with the newest metadata, and the reason for refusing a recovery if there is one.
-fn judge(standings: &[Standing], map: &ClusterMap) -> (NodeId, Option<String>) {
+fn judge(standings: &[Report], map: &ClusterMap) -> (NodeId, Option<String>) {
     let names = |nodes: &[NodeId]| {
         let names: Vec<String> = nodes.iter().map(|node| name(map, *node)).collect();
         names.join(", ")
     };
     let said = standings.iter().filter(|standing| standing.failure.is_none());
-    let newest = said.clone().max_by_key(|it| (it.term, it.last, it.applied, u64::MAX - it.node.0));
+    let newest =
+        said.clone().max_by_key(|it| (it.rank(standings), it.applied, u64::MAX - it.node.0));
     let Some(newest) = newest else {
         return (NodeId(0), Some("no member says how far its metadata is".to_owned()));
     };
@@ -287,7 +295,7 @@ fn judge(standings: &[Standing], map: &ClusterMap) -> (NodeId, Option<String>) {
 mod tests {
     use super::*;
 
-    fn standing(node: u64, term: u64, last: u64, voters: &[&[u64]]) -> Standing {
+    fn standing(node: u64, term: u64, last: u64, voters: &[&[u64]]) -> Report {
         let of = |ids: &&[u64]| ids.iter().copied().map(NodeId).collect();
         Standing {
             node: NodeId(node),
@@ -298,14 +306,14 @@ mod tests {
             voters: voters.iter().map(of).collect(),
             ..Standing::default()
         }
+        .into()
     }
 
-    fn down(node: u64) -> Standing {
-        let failure = Some("no answer".to_owned());
-        Standing { node: NodeId(node), failure, ..Standing::default() }
+    fn down(node: u64) -> Report {
+        silent(NodeId(node), "no answer".to_owned())
     }
 
-    fn judged(standings: &[Standing]) -> (u64, Option<String>) {
+    fn judged(standings: &[Report]) -> (u64, Option<String>) {
         let (newest, refused) = judge(standings, &ClusterMap::default());
         (newest.0, refused)
     }
@@ -324,6 +332,18 @@ mod tests {
     }
 
     #[test]
+    fn the_second_leader_of_a_term_outweighs_a_longer_log_of_the_first() {
+        let five: &[&[u64]] = &[&[1, 2, 3, 4, 5]];
+        let by = |author, report| Report { author: Some(NodeId(author)), ..report };
+        let (first, second) = (by(1, standing(1, 4, 90, five)), by(2, standing(5, 4, 8, five)));
+        let all = [first.clone(), down(2), down(3), down(4), second.clone()];
+        assert_eq!(judged(&all), (5, None));
+        let stranger = |report: &Report| [("n9".to_owned(), report.clone())];
+        assert!(outdone(&all[..1], &stranger(&second)).unwrap().contains("newer metadata"));
+        assert_eq!(outdone(&all[4..], &stranger(&first)), None);
+    }
+
+    #[test]
     fn both_sides_of_a_change_of_voters_need_a_majority() {
         let joint: &[&[u64]] = &[&[1, 2, 3], &[2, 3]];
         let up = [down(1), down(2), standing(3, 1, 5, joint)];
@@ -337,7 +357,7 @@ mod tests {
     #[test]
     fn a_leader_or_a_member_that_cannot_tell_holds_it_up() {
         let three: &[&[u64]] = &[&[1, 2, 3]];
-        let led = Standing { leader: Some(NodeId(1)), ..standing(3, 1, 5, three) };
+        let led = Standing { leader: Some(NodeId(1)), ..standing(3, 1, 5, three).standing }.into();
         assert!(judged(&[down(1), down(2), led]).1.unwrap().contains("node 1 leads"));
         let all = [down(1), mute(NodeId(2), "it is old"), standing(3, 1, 5, three)];
         assert_eq!(judged(&all), (3, Some("node 2 is up, but it is old".to_owned())));

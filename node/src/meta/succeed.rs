@@ -67,6 +67,8 @@ impl Gap {
 pub(crate) struct End {
     /// The term of the last entry of its log.
     pub(crate) term: u64,
+    /// The leader that wrote the last entry.
+    pub(crate) author: NodeId,
     /// The last entry.
     pub(crate) last: u64,
     /// The last entry that the map includes.
@@ -84,6 +86,7 @@ impl Meta {
         let last = Log::new(self.store().ok()?, 0).last().ok()?.last_log_id;
         Some(End {
             term: last.map_or(0, |id| id.leader_id.term),
+            author: NodeId(last.map_or(0, |id| id.leader_id.node_id)),
             last: last.map_or(0, |id| id.index),
             applied: now.last_applied.map_or(0, |id| id.index),
             voters: self.electorate(),

@@ -1,0 +1,99 @@
+//! Compares the metadata logs of members in the order that Raft uses.
+//!
+//! Invariant: the order is that of openraft's log ids: term, then the id of the leader that wrote the entry, then index. One
+//! term can have two leaders, of which the later has the higher id, and the longer log of the earlier one may lack
+//! committed entries. A node of an earlier release does not name that leader, so its term is ordered by index alone.
+
+use std::ops::Deref;
+
+use quorate_protocol::{id::NodeId, message::Standing};
+
+/// The standing of a member, with the leader that wrote its last log entry if the member has named it.
+#[derive(Clone, Debug)]
+pub(super) struct Report {
+    pub(super) standing: Standing,
+    pub(super) author: Option<NodeId>,
+}
+
+impl Deref for Report {
+    type Target = Standing;
+
+    fn deref(&self) -> &Standing {
+        &self.standing
+    }
+}
+
+impl From<Standing> for Report {
+    fn from(standing: Standing) -> Self {
+        Self { standing, author: None }
+    }
+}
+
+impl Report {
+    /// A key that orders this log among all that are compared, which must include it.
+    pub(super) fn rank<'r>(
+        &self,
+        all: impl IntoIterator<Item = &'r Self>,
+    ) -> (u64, Option<NodeId>, u64) {
+        let mut same_term =
+            all.into_iter().filter(|it| it.failure.is_none() && it.term == self.term);
+        (self.term, self.author.filter(|_| same_term.all(|it| it.author.is_some())), self.last)
+    }
+}
+
+/// The payload of `Recovery`. The authors follow the standings, where earlier releases do not look.
+pub(super) fn encode(reports: &[Report]) -> postcard::Result<Vec<u8>> {
+    let (standings, authors): (Vec<&Standing>, Vec<Option<NodeId>>) =
+        reports.iter().map(|it| (&it.standing, it.author)).unzip();
+    postcard::to_stdvec(&(standings, authors))
+}
+
+/// What such a payload says of one node.
+pub(super) fn decode(payload: &[u8], node: NodeId) -> Option<Report> {
+    let (standings, rest): (Vec<Standing>, _) = postcard::take_from_bytes(payload).ok()?;
+    let authors: Vec<Option<NodeId>> = postcard::from_bytes(rest).unwrap_or_default();
+    let (at, standing) = standings.into_iter().enumerate().find(|(_, it)| it.node == node)?;
+    Some(Report { standing, author: authors.get(at).copied().flatten() })
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{CommittedLeaderId, LogId, Vote};
+
+    use super::*;
+
+    fn report(term: u64, author: u64, last: u64) -> Report {
+        let standing = Standing { node: NodeId(7), term, last, ..Standing::default() };
+        Report { standing, author: Some(NodeId(author)) }
+    }
+
+    #[test]
+    fn logs_are_ordered_as_openraft_orders_them() {
+        assert!(
+            Vote::<u64>::new(4, 2) > Vote::new_committed(4, 1),
+            "a term can get a second leader"
+        );
+        let ends = || (0..27).map(|n| (n / 9, n / 3 % 3, n % 3));
+        let id =
+            |(term, author, last)| LogId::<u64>::new(CommittedLeaderId::new(term, author), last);
+        for (a, b) in ends().flat_map(|a| ends().map(move |b| (a, b))) {
+            let both = [report(a.0, a.1, a.2), report(b.0, b.1, b.2)];
+            assert_eq!(
+                both[0].rank(&both).cmp(&both[1].rank(&both)),
+                id(a).cmp(&id(b)),
+                "{a:?} {b:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn earlier_releases_read_the_payload_and_are_ordered_by_index() {
+        let new = report(4, 2, 10);
+        let payload = encode(std::slice::from_ref(&new)).unwrap();
+        assert_eq!(decode(&payload, NodeId(7)).unwrap().author, Some(NodeId(2)));
+        assert_eq!(postcard::from_bytes::<Vec<Standing>>(&payload).unwrap()[0], new.standing);
+        let released = postcard::to_stdvec(&vec![report(4, 1, 11).standing]).unwrap();
+        let both = [new, decode(&released, NodeId(7)).unwrap()];
+        assert!(both[0].rank(&both) < both[1].rank(&both));
+    }
+}
