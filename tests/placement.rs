@@ -2,16 +2,17 @@
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
-use quorate_client::{Batch, Client, Point};
+use quorate_client::{Batch, Client, Level, Point, WriteOptions};
 use quorate_node::NodeConfig;
 use quorate_protocol::{
     id::NodeId,
     map::{Group, Wish},
+    message::{HintAction, HintsDo},
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,
-    observe::{create_database, wait_healthy},
+    observe::{TIME_LIMIT, create_database, export, wait_drained, wait_for, wait_healthy},
 };
 use tokio::time::{advance, sleep};
 
@@ -36,12 +37,16 @@ fn now(cluster: &mut Cluster) -> i64 {
 
 /// Writes at quorum to all shards of the group of this time, and returns that group.
 async fn write(client: &Client, time: i64) -> Arc<Group> {
+    write_at(client, time, Level::Quorum).await
+}
+
+async fn write_at(client: &Client, time: i64, level: Level) -> Arc<Group> {
     let mut batch = Batch::new();
     for series in 0..40 {
         let point = Point::builder("m").tag("s", series.to_string());
         batch.push(&point.field("v", 1.0).at(time).unwrap());
     }
-    client.write("db", &batch, client.options()).await.unwrap();
+    client.write("db", &batch, &WriteOptions::at(level)).await.unwrap();
     let map = client.map();
     let groups = &map.policies().next().unwrap().groups;
     Arc::clone(groups.iter().find(|group| (group.start..group.end).contains(&time)).unwrap())
@@ -80,6 +85,81 @@ fn groups_leave_a_node_that_fills_up_and_return_when_it_has_room() {
             let later = write(&client, first - weeks * WEEK).await;
             assert_eq!(owned(&later, 1..2) > 0, is_owner, "{room}: {later:?}");
         }
+    });
+}
+
+/// The member that is down has the only copies of some later points: in its shards, and as hints.
+#[test]
+fn a_group_leaves_a_full_node_while_a_member_is_down_and_loses_no_point_of_it() {
+    for keeps_hints in [true, false] {
+        simulated(async {
+            let (mut cluster, client) = start(4, 3, 4055).await;
+            let (first, down, others) = (now(&mut cluster), NodeId(4), [1, 2, 3].map(NodeId));
+            let (group, late) = (write_at(&client, first, Level::All).await, first + WEEK / 168);
+            assert!(late < group.end);
+            for node in others {
+                cluster.stop(node).await;
+            }
+            cluster.wait_up(&client, &[down]).await;
+            write_at(&client, late, Level::Any).await;
+            let count =
+                |lines: String| lines.lines().filter(|it| it.ends_with(&late.to_string())).count();
+            let stored = count(export(&client, "db", Some(down)).await.unwrap());
+            assert!((1..40).contains(&stored), "{stored}");
+            client.close().await;
+            let client = cluster.client().await;
+            for target in others.into_iter().filter(|_| !keeps_hints) {
+                let drop =
+                    HintsDo { target, action: HintAction::Drop, shard: None, force_any: true };
+                client.hints_do(down, drop, TIME_LIMIT).await.unwrap();
+            }
+            cluster.stop(down).await;
+            for node in others {
+                cluster.restart(node).await;
+            }
+            cluster.wait_up(&client, &others).await;
+
+            cluster.disk(NodeId(1)).set_room(Some(LOW - 1));
+            for _ in 0..25 {
+                sleep(Duration::from_secs(1)).await;
+                write(&client, now(&mut cluster)).await;
+            }
+            let present = write(&client, now(&mut cluster)).await;
+            assert!(present.start > first && owned(&present, 1..2) == 0, "{present:?}");
+
+            cluster.restart(down).await;
+            let wanted = if keeps_hints { 40 } else { stored };
+            wait_for("the late points, once each", TIME_LIMIT, async || {
+                let mut found = Vec::new();
+                for node in [NodeId(2), down] {
+                    found.push(count(
+                        export(&client, "db", Some(node)).await.map_err(|it| it.to_string())?,
+                    ));
+                }
+                let health = cluster.node(down).view().health().to_json();
+                let is_done = found == [wanted; 2] && !health.contains("stray_points");
+                is_done.then_some(()).ok_or(format!("{found:?} {health}"))
+            })
+            .await;
+            assert_eq!(wait_drained(&client, &cluster.ids()).await.quarantined, 0);
+        });
+    }
+}
+
+#[test]
+fn a_group_waits_for_a_member_that_may_have_the_only_copy_and_says_so() {
+    simulated(async {
+        let (mut cluster, client) = start(3, 1, 4056).await;
+        let group = write(&client, now(&mut cluster)).await;
+        cluster.stop(NodeId(3)).await;
+        cluster.disk(NodeId(1)).set_room(Some(LOW - 1));
+        sleep(3 * NOTICED).await;
+        let end = || client.map().group(group.id).unwrap().1.end;
+        let health = cluster.node(NodeId(1)).view().health().to_json();
+        assert!(end() == group.end && health.contains("while node n3 is down"), "{health}");
+        cluster.restart(NodeId(3)).await;
+        sleep(NOTICED).await;
+        assert!(end() < group.end);
     });
 }
 

@@ -1,12 +1,12 @@
 //! Nodes free what deletions cover, and repair brings none of it back, however far each owner has got with that.
 
 use quorate_client::{Batch, Client, Level, Point, RepairRange, WriteOptions, admin::DeleteQuery};
-use quorate_protocol::{code::Code, id::NodeId};
+use quorate_protocol::{change::Change, code::Code, id::NodeId};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     limit::simulated,
     load::EPOCH,
-    observe::{TIME_LIMIT, create_database, equal, exports, wait_for, wait_until},
+    observe::{TIME_LIMIT, create_database, equal, export, exports, wait_for, wait_until},
 };
 
 const ONE: NodeId = NodeId(1);
@@ -107,6 +107,75 @@ fn an_owner_that_has_not_purged_agrees_with_the_others_and_refills_no_deleted_va
         for text in ["accident", "typo"] {
             assert!(holds(&cluster, &client, THREE, text) && !holds(&cluster, &client, new, text));
         }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn deleted_points_after_the_end_of_a_truncated_group_do_not_return_with_an_old_directory() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.shard.fold_age_ms = 1_000);
+        let (mut cluster, client) = begin(plan, 3913, &["kept"]).await;
+        let (kept, nodes) = (export(&client, "db", None).await.unwrap(), cluster.ids());
+        let end = || client.map().shards().next().unwrap().group.end;
+        let (late, mut batch) = (end() - 1, Batch::new());
+        batch.push(&Point::builder("cpu").tag("host", "late").field("n", 1_i64).at(late).unwrap());
+        client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
+        cluster.node(THREE).fold().await;
+        cluster.stop(THREE).await;
+        let copy = cluster.image(THREE);
+        cluster.restart(THREE).await;
+        cluster.wait_healthy(&client, &nodes).await;
+        client.admin().delete(&DeleteQuery::all("db").range(late..)).await.unwrap();
+        for node in cluster.ids() {
+            wait_until("a purge", async || !holds(&cluster, &client, node, "host=late")).await;
+            // A running node remembers the latest time that it has accepted.
+            cluster.stop(node).await;
+            cluster.restart(node).await;
+            cluster.wait_healthy(&client, &nodes).await;
+        }
+        let (database, name) = ("db".to_owned(), "default".to_owned());
+        let truncate = Change::TruncateGroups { database, name, at: EPOCH + 1 };
+        client.admin().change_metadata(truncate).await.unwrap();
+        wait_until("the truncation", async || end() < late).await;
+
+        cluster.stop(THREE).await;
+        cluster.put_back(THREE, &copy).await;
+        cluster.restart(THREE).await;
+        cluster.wait_healthy(&client, &nodes).await;
+        for node in nodes {
+            let lines =
+                async || export(&client, "db", Some(node)).await.map_err(|it| it.to_string());
+            assert_eq!(wait_for("a read", TIME_LIMIT, lines).await, kept, "node {node}");
+            wait_until("a purge", async || !holds(&cluster, &client, node, "host=late")).await;
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_purge_that_fails_has_a_notice_until_it_succeeds() {
+    simulated(async {
+        let plan = Plan::of(3).configured(|_, config| config.shard.fold_age_ms = 1_000);
+        let (cluster, client) = begin(plan, 3914, &["kept", "accident"]).await;
+        let shard = client.map().shards().next().unwrap().shard.id;
+        // A purge needs this name for a directory.
+        let obstacle = cluster.data(ONE).join(format!("shards/{shard}/dense.new"));
+        std::os::unix::fs::symlink("nowhere", &obstacle).unwrap();
+        delete(&client, "accident").await;
+        let notice = async || {
+            let report = client.admin().cluster_status(TIME_LIMIT).await.unwrap();
+            let mut notices = report.members[0].1.clone().unwrap().notices.unwrap().into_iter();
+            notices.find(|it| it.kind == "purges_failing").ok_or("there is none".to_owned())
+        };
+        let detail = wait_for("the notice", TIME_LIMIT, notice).await.detail;
+        assert!(
+            detail.contains(&format!("shard {shard}")) && detail.contains("dense.new"),
+            "{detail}"
+        );
+        std::fs::remove_file(obstacle).unwrap();
+        tokio::time::sleep(std::time::Duration::from_secs(65)).await;
+        assert!(notice().await.is_err() && !holds(&cluster, &client, ONE, "accident"));
         cluster.finish().await;
     });
 }

@@ -7,13 +7,15 @@
 //! at once when the node stops.
 //!
 //! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message. `aside.rs` has
-//! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves.
+//! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves. `strays.rs`
+//! saves hints whose group has ended before them.
 
 mod aside;
 mod hand_on;
 mod pace;
 mod retarget;
 mod send;
+mod strays;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,6 +35,7 @@ use self::{aside::Aside, pace::Pace, send::Sent};
 use crate::{
     context::Context,
     handoff::{DrainConfig, Handoff, HintRecord},
+    members::Membership,
     replica::Replicas,
 };
 
@@ -45,13 +48,25 @@ pub(crate) struct Drains {
     handoff: Arc<Handoff>,
     /// Stores the hints whose shard this node owns by now.
     replicas: Arc<Replicas>,
+    /// Writes the hints again that their shard can no longer take.
+    membership: Arc<Membership>,
     config: watch::Sender<DrainConfig>,
 }
 
 impl Drains {
-    pub(crate) fn new(replicas: Arc<Replicas>, handoff: Arc<Handoff>) -> Self {
+    pub(crate) fn new(
+        replicas: Arc<Replicas>,
+        handoff: Arc<Handoff>,
+        membership: Arc<Membership>,
+    ) -> Self {
         let cx = Arc::clone(&replicas.cx);
-        Self { config: watch::Sender::new(cx.config.drain.clone()), cx, handoff, replicas }
+        Self {
+            config: watch::Sender::new(cx.config.drain.clone()),
+            cx,
+            handoff,
+            replicas,
+            membership,
+        }
     }
 
     /// Applies new settings to all drains.

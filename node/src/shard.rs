@@ -71,6 +71,7 @@ mod image;
 mod read;
 pub mod retention;
 mod store;
+mod strays;
 mod verify;
 mod write;
 

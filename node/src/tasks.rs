@@ -6,6 +6,7 @@ mod cardinality;
 pub(crate) mod checksums;
 pub(crate) mod large_groups;
 pub(crate) mod lifecycle;
+pub(crate) mod strays;
 pub(crate) mod truncate;
 pub(crate) mod verify;
 

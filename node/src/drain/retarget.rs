@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
 };
 
-use super::{Drains, send::finish};
+use super::{Drains, send::finish, strays};
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
     routing::Snapshot,
@@ -77,10 +77,10 @@ pub(super) async fn sort(
     let is_lost = |shard: ShardId| gaps.iter().any(|gap| gap.shards().contains(&shard.0));
     let mut sorted = Sorted { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
     let (mut ends, mut whole) = (Vec::new(), true);
-    for record in records {
-        let end = match destination(&snapshot, target, &record) {
+    for record in &records {
+        let end = match destination(&snapshot, target, record) {
             Destination::Deliver => {
-                sorted.left.push(record);
+                sorted.left.push(record.clone());
                 continue;
             }
             // The write was acknowledged by nodes whose metadata was lost, so this hint may be its only copy.
@@ -89,7 +89,7 @@ pub(super) async fn sort(
             }
             Destination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
             Destination::Retarget(batch, owners) => {
-                match retarget(drains, &snapshot, &owners, &record, &batch).await {
+                match retarget(drains, &snapshot, &owners, record, &batch).await {
                     Some(end) => end,
                     // The following hints may belong to a shard without this problem.
                     None => {
@@ -102,6 +102,7 @@ pub(super) async fn sort(
         sorted.ended.insert(record.shard);
         ends.push((record.sequence, end));
     }
+    strays::save(drains, &records, &mut ends).await;
     // The finished hints are recorded even if others failed.
     (finish(drains, target, ends).await && whole).then_some(sorted)
 }

@@ -18,7 +18,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::Instant;
 
-use super::{Drains, aside::Refused};
+use super::{Drains, aside::Refused, strays};
 use crate::handoff::{DiscardReason, HandoffError, HintRecord, QuarantineReason, Terminal};
 
 /// The result of one message.
@@ -96,6 +96,7 @@ pub(super) async fn send(
             Verdict::Stop => sent.stop = true,
         }
     }
+    strays::save(&drains, &records, &mut ends).await;
     if !finish(&drains, target, ends).await {
         sent.stop = true;
     }

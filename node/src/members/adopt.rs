@@ -77,7 +77,9 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
         tracing::warn!(%error, "deletions that only lost nodes knew are not recorded again yet");
         sleep(POLL_INTERVAL).await;
     }
-    let Some(writers) = membership.writers.clone() else { return };
+    if membership.writers.is_none() {
+        return;
+    }
     let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
@@ -86,7 +88,7 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
         if kept.is_empty() || membership.cx.meta.leaderless().is_some() {
             continue;
         }
-        match adopt(&membership, &*writers, &kept).await {
+        match adopt(&membership, &kept).await {
             Ok(()) => {
                 tracing::info!(shards = kept.len(), "what only lost nodes knew is written again")
             }
@@ -98,6 +100,33 @@ pub(crate) async fn watch(membership: Arc<Membership>) {
 }
 
 impl Membership {
+    /// Connects a client of this node's own cluster. The caller closes it.
+    pub(crate) async fn connect_writer(&self) -> Result<Box<dyn Writer>, WriterError> {
+        let writers =
+            self.writers.as_ref().ok_or("the node has no client: run it with 'quorate node'")?;
+        let seeds = self.cx.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
+        writers.connect(seeds, self.cx.pool.dialer().credentials(), self.cx.env.clone()).await
+    }
+
+    /// Writes rows of a shard of the map `former` at quorum, each with its version, and without deleted values.
+    pub(crate) async fn write_again(
+        &self,
+        client: &dyn Writer,
+        (former, place): (&ClusterMap, &ShardPlace<'_>),
+        rows: Vec<SeriesRows>,
+    ) -> Result<(), WriterError> {
+        let (current, mut batches) = (self.cx.meta.map(), BTreeMap::new());
+        for mut series in rows {
+            strip(former, place, &mut series);
+            strip(&current, place, &mut series);
+            add(&mut batches, &series)?;
+        }
+        for (version, batch) in batches {
+            client.write(place, version, &batch).await?;
+        }
+        Ok(())
+    }
+
     /// The shards on this node that lost nodes created and that the map never had.
     pub(crate) fn kept_shards(&self) -> Vec<ShardId> {
         let gaps = self.cx.meta.gaps();
@@ -168,15 +197,9 @@ fn is_missing(map: &ClusterMap, deletion: &Deletion) -> bool {
     map.database(database).is_some() && !map.deletions_in(database).any(includes)
 }
 
-async fn adopt(
-    membership: &Membership,
-    writers: &dyn Writers,
-    kept: &[ShardId],
-) -> Result<(), WriterError> {
+async fn adopt(membership: &Membership, kept: &[ShardId]) -> Result<(), WriterError> {
     let former = former_maps(membership)?;
-    let seeds = membership.cx.meta.map().active_nodes().map(|node| node.addr.clone()).collect();
-    let credentials = membership.cx.pool.dialer().credentials();
-    let client = writers.connect(seeds, credentials, membership.cx.env.clone()).await?;
+    let client = membership.connect_writer().await?;
     let adopted = write_all(membership, &*client, &former, kept).await;
     client.close().await;
     adopted
@@ -237,7 +260,6 @@ async fn write(
     former: &ClusterMap,
     place: &ShardPlace<'_>,
 ) -> Result<(), WriterError> {
-    let current = membership.cx.meta.map();
     let mut scan = membership.shards.scan_begin(place.shard.id, ScanFilter::default()).await?;
     loop {
         let (rest, page) = membership.shards.scan_page(scan).await?;
@@ -245,16 +267,8 @@ async fn write(
         if page.is_empty() {
             return Ok(());
         }
-        let mut batches: BTreeMap<Version, Batch> = BTreeMap::new();
-        for series in page {
-            let mut series = series?;
-            strip(former, place, &mut series);
-            strip(&current, place, &mut series);
-            add(&mut batches, &series)?;
-        }
-        for (version, batch) in batches {
-            client.write(place, version, &batch).await?;
-        }
+        let rows = page.into_iter().collect::<Result<_, _>>()?;
+        membership.write_again(client, (former, place), rows).await?;
     }
 }
 

@@ -6,7 +6,8 @@
 //! Invariants: no live run of a shard has a value that a deletion up to the shard's [`Mark`] covers. Reads filter stored
 //! rows by the later deletions, and fresh rows by all. Folds and ingests leave covered values out, and lower the mark
 //! first if they know less than it says. A purge ([`super::compact::purge`]) raises the mark. A mark belongs to one file,
-//! and losing it is harmless, so only the summary of a closed shard saves it.
+//! and losing it is harmless, so only the summary of a closed shard saves it. A mark passes a deletion without a purge only
+//! by the times that the shard really holds, which may lie after the end of its group ([`super::strays`]).
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +20,7 @@ use quorate_protocol::{
     id::{DeletionId, PolicyId, ShardId},
 };
 
-use super::{Inner, ShardGone, ShardStore, format::summary::Mark};
+use super::{Inner, ShardGone, ShardStore, format::summary::Mark, store::slot::Slot};
 
 /// Finds the deletions of a shard's database, if it has any. It fails for a shard that is no longer in the map, because
 /// the deletions of such a shard may be forgotten.
@@ -31,7 +32,7 @@ pub(crate) type DeletionSource =
 pub(crate) struct ShardDeletions {
     pub(crate) set: Arc<Deletions>,
     pub(crate) policy: PolicyId,
-    /// The times of the shard's group.
+    /// The times at which the shard may have rows. The source gives those of the group, and the store widens them.
     pub(crate) times: Range<i64>,
 }
 
@@ -163,10 +164,14 @@ impl ShardStore {
         self.inner.open.marks.has_pending(shard, &deletions).then(|| slot.unpurged())
     }
 
-    /// The shards that still hold deleted values because their last purge has failed, each with the cause.
+    /// The shards that still hold deleted values because their purge has failed or cannot begin, each with the cause.
     pub(crate) fn failed_purges(&self) -> Vec<(ShardId, String)> {
         let slots = self.inner.slots_snapshot();
-        let failed = slots.iter().filter_map(|slot| Some((slot.id, slot.purge_failure().clone()?)));
+        let cause = |slot: &Slot| match slot.has_damaged_blocks() {
+            true => Some("it has damaged blocks, which must be repaired first".to_owned()),
+            false => slot.purge_failure().clone(),
+        };
+        let failed = slots.iter().filter_map(|slot| Some((slot.id, cause(slot)?)));
         failed.filter(|(shard, _)| self.unpurged(*shard).is_some()).collect()
     }
 }
@@ -174,12 +179,21 @@ impl ShardStore {
 impl Inner {
     /// The deletions of a shard's database, if it has any.
     pub(super) fn deletions(&self, shard: ShardId) -> Result<Option<ShardDeletions>, ShardGone> {
-        self.deletion_source.get().map_or(Ok(None), |source| source(shard))
+        let mut found = self.deletion_source.get().map_or(Ok(None), |source| source(shard))?;
+        // The map is read first. A run that begins too late to be counted here then knows all of its deletions.
+        if let Some(ShardDeletions { times, .. }) = &mut found
+            && let Some(slot) = self.slot(shard)
+        {
+            times.end = times.end.max(slot.latest_possible().saturating_add(1));
+        }
+        Ok(found)
     }
 
-    /// The deletions that a new run must leave out. The caller holds the shard's write lock. After a start the map may be
-    /// behind the mark, which then falls back to the last deletion that the run respects.
-    pub(super) fn deletions_for_run(&self, shard: ShardId) -> Option<ShardDeletions> {
+    /// The deletions that a new run with rows up to the time `latest` must leave out. The caller holds the shard's write
+    /// lock. After a start the map may be behind the mark, which then falls back to the last deletion that the run respects.
+    pub(super) fn deletions_for_run(&self, slot: &Slot, latest: i64) -> Option<ShardDeletions> {
+        let shard = slot.id;
+        slot.note_begun(latest);
         // The lock comes first, so that no read confirms the mark by a newer map than this one.
         let mut marks = self.open.marks.lock();
         let deletions = self.deletions(shard).ok().flatten();

@@ -224,7 +224,8 @@ fn assemble(
 ) -> Core {
     let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
     let intake = Arc::new(Intake::new(&cx.config));
-    let drains = Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff)));
+    let drains =
+        Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff), Arc::clone(&membership)));
     let pace = Pace::new(Arc::clone(&intake), cx.config.transfer_bytes_per_s);
     let repairs = Arc::new(Repairs::new(
         Arc::clone(&replicas),

@@ -4,7 +4,8 @@
 //! this node stores, keeps as hints, or may just be accepting by an older map. From then on
 //! [`crate::replica::store`] refuses later points. If something cannot be determined, it counts up to the
 //! group's end. The node repeats its answer until the map has it; repeated and late answers change nothing. The
-//! leader gives up if a node does not answer. Format and rules: `SPEC.md`, section 12.
+//! leader answers for a silent node if the group can end without it, and gives up otherwise. Format and
+//! rules: `SPEC.md`, section 12.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -62,7 +63,7 @@ pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: A
     }
 }
 
-/// Cancels the truncations that some member does not answer.
+/// Finishes or cancels the truncations that some member does not answer.
 pub(crate) async fn reopen(cx: Arc<Context>) {
     let mut timer = interval(POLL_INTERVAL);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -72,6 +73,7 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
         if cx.meta.role() != RaftRole::Leader {
             continue;
         }
+        answer_for_silent(&cx, older_ns).await;
         let (map, now) = (cx.meta.map(), cx.clocks.now());
         let is_old = |group: &&Arc<Group>| {
             group.closing().is_some_and(|it| it.since_ns.saturating_add(older_ns) <= now)
@@ -86,6 +88,37 @@ pub(crate) async fn reopen(cx: Arc<Context>) {
             let what = "shard groups could not be opened again";
             if propose(&cx, Change::ReopenGroups { older_ns }, what).await.is_some() {
                 tracing::warn!(groups, nodes = ?silent, "not truncated: nodes did not answer");
+            }
+        }
+    }
+}
+
+/// Answers for the members that a group can end without, if they are down or have used up half of the patience.
+async fn answer_for_silent(cx: &Context, patience_ns: u64) {
+    let (map, now) = (cx.meta.map(), cx.clocks.now());
+    let mut answers: BTreeMap<NodeId, Vec<Consent>> = BTreeMap::new();
+    for group in map.policies().flat_map(|policy| &policy.groups) {
+        let Some(closing) = group.closing() else { continue };
+        let silent = group.unanswered(&map);
+        let is_due = closing.since_ns.saturating_add(patience_ns / 2) <= now
+            || silent.iter().all(|node| !cx.is_up(*node));
+        if is_due && cx.needed_to_end(&map, group, &silent).is_none() {
+            // An empty group would be deleted, and the points of the silent member with it.
+            let highest = Some(group.start);
+            let answer = Consent { group: group.id, truncation: closing.index, highest };
+            silent.into_iter().for_each(|node| answers.entry(node).or_default().push(answer));
+        }
+    }
+    for (node, groups) in answers {
+        for some in groups.chunks(GROUPS) {
+            let change = Change::ConsentGroups { node, groups: some.to_vec() };
+            if propose(cx, change, "shard groups could not end without a node").await.is_some() {
+                let (groups, node) = (some.len(), map.name_of(node));
+                tracing::info!(
+                    groups,
+                    node,
+                    "groups on a nearly full disk end without a silent node"
+                );
             }
         }
     }

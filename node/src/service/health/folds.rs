@@ -1,4 +1,4 @@
-//! The notices for shards whose folds or purges fail.
+//! The notices for shards whose folds or purges fail, or that hold points after the end of their group.
 //!
 //! Invariant: a notice begins with the first failure, while the shard still takes writes, and ends with the next success.
 
@@ -35,6 +35,19 @@ impl Core {
              and the node keeps trying; a purge needs room for a copy of the shard"
         );
         Some(notice("purges_failing", false, detail))
+    }
+
+    pub(crate) fn strays_notice(&self) -> Option<Notice> {
+        let (snapshot, mut shards) = (self.cx.routing.current(), self.shards.shards());
+        shards
+            .retain(|it| snapshot.shard(*it).is_some_and(|at| self.shards.has_strays(*it, at.end)));
+        let (shard, others) = (shards.first()?, others(shards.len()));
+        let detail = format!(
+            "shard {shard}{others} holds points after the end of its group, and this node moves them to their present \
+             groups. That needs a quorum of their owners, and room for a copy of the shard: start the nodes that \
+             'quorate status' shows as down; the log has the cause of each failure"
+        );
+        Some(notice("stray_points", false, detail))
     }
 }
 

@@ -30,6 +30,8 @@ impl Core {
         all.extend(self.growth_notice());
         all.extend(self.folds_notice());
         all.extend(self.purges_notice());
+        all.extend(self.strays_notice());
+        all.extend(self.repairs.kept_copy_notice());
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());
         all.extend(self.restore_notice());

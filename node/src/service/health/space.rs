@@ -3,7 +3,7 @@
 //! Invariant: the warning comes before the disk is full, while everything still works. Each store handles a full
 //! disk by itself.
 
-use quorate_protocol::message::Notice;
+use quorate_protocol::{id::NodeId, map::ClusterMap, message::Notice};
 
 use crate::{notice::notice, service::Core};
 
@@ -54,13 +54,27 @@ impl Core {
         Some(notice("disk_filling", false, detail))
     }
 
+    /// Names a member that is down, and without which a present group of this node cannot end.
+    fn held_up_end(&self, map: &ClusterMap) -> Option<String> {
+        let members = map.active_nodes().map(|node| node.id);
+        let down: Vec<NodeId> = members.filter(|node| !self.cx.is_up(*node)).collect();
+        let now = i64::try_from(self.cx.clocks.now()).ok()?;
+        let mut own = map
+            .policies()
+            .filter_map(|policy| policy.group_at(now))
+            .filter(|group| group.shards.iter().any(|shard| shard.owners.contains(&self.cx.node)));
+        let node = map.name_of(own.find_map(|group| self.cx.needed_to_end(map, group, &down))?);
+        Some(format!(". A group that grows here cannot end while node {node} is down: start it"))
+    }
+
     fn space_remedy(&self) -> String {
         const LOCAL: &str =
             "make room there, or have old data go with 'quorate rp alter DB POLICY --retention D'";
         let map = self.cx.meta.map();
         if map.is_nearly_full(self.cx.node) && map.nodes_with_room().next().is_some() {
             format!(
-                "new groups avoid this node, and 'quorate node-ctl rebalance' moves shards to nodes with room; or {LOCAL}"
+                "new groups avoid this node, and 'quorate node-ctl rebalance' moves shards to nodes with room; or {LOCAL}{}",
+                self.held_up_end(&map).unwrap_or_default()
             )
         } else {
             format!("add a node, {LOCAL}")

@@ -66,14 +66,18 @@ async fn end_growing_groups(core: &Core, map: &ClusterMap) -> Result<(), Failure
     let sizes = core.shards.sizes().into_iter();
     let written = sizes.filter(|size| size.fresh_bytes > 0).map(|size| size.shard).collect();
     let (now_ns, margin_ns) = (core.cx.clocks.now(), core.cx.config.truncate_patience_ns());
+    let mut result = Ok(());
     for (group, at) in wanted_ends(map, core.cx.node, &written, (now_ns, margin_ns)) {
         let Some((_, group)) = map.group(group) else { continue };
-        if let Some(end_ns) = large_groups::end(&core.cx, group, at).await? {
+        // A group that waits for a silent owner must not hold up the others.
+        let ended = large_groups::end(&core.cx, group, at).await;
+        if let Ok(Some(end_ns)) = ended {
             tracing::info!(group = %group.id, end_ns, "a group ends early, because this node is nearly full");
             metrics::counter!("quorate_groups_ended_early_total").increment(1);
         }
+        result = result.and(ended.map(drop));
     }
-    Ok(())
+    result
 }
 
 /// The groups that grow on a nearly full node although other nodes could take its place, each with the end to ask for.

@@ -25,8 +25,8 @@ use crate::shard::{
     build::work::Work,
     deletions::{HeldMark, ShardDeletions, Unpurged},
     error::ShardError,
-    format::series,
-    store::{outline::Outline, slot::Slot},
+    format::series::{self, SeriesId},
+    store::{handle::OpenShard, outline::Outline, slot::Slot},
 };
 
 /// The most rounds in which a purge copies runs while folds add new ones. It copies the rest while folds wait.
@@ -87,10 +87,7 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
         store.open.marks.set(slot.id, mark);
         return Ok(false);
     };
-    let runs = shard.state()?.runs;
-    let next = shard
-        .env
-        .read(|txn, tables| series::next_id(txn, tables).map_err(|error| shard.env.wrap(error)))?;
+    let (runs, next) = (shard.state()?.runs, next_series(&shard)?);
     drop(writer);
 
     let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
@@ -107,6 +104,28 @@ fn purge(store: &Inner, slot: &Slot, deletions: &ShardDeletions) -> Result<bool,
         }
         Err(error) => draft::abandon(work, error).map(|()| false),
     }
+}
+
+/// Rewrites a shard without the values that `unwanted` covers, and keeps its mark. Returns false if that must be repeated.
+pub(in crate::shard) fn rewrite_without(
+    store: &Inner,
+    slot: &Slot,
+    unwanted: &ShardDeletions,
+) -> Result<bool, ShardError> {
+    let _right = slot.begin_merge()?;
+    let Some(shard) = store.open.pin(slot.id)? else { return Ok(true) };
+    let (runs, next) = (shard.state()?.runs, next_series(&shard)?);
+    let work = Work { long: Some(&runs), ..Work::new(store, slot, &shard) };
+    let sieve = Sieve::new(work, unwanted, next)?;
+    match write(work, slot, &sieve) {
+        Ok(writer) => draft::install((store, slot), (shard, writer), store.open.marks.get(slot.id)),
+        Err(error) => draft::abandon(work, error).map(|()| false),
+    }
+}
+
+fn next_series(shard: &OpenShard) -> Result<SeriesId, ShardError> {
+    let env = &shard.env;
+    Ok(env.read(|txn, tables| series::next_id(txn, tables).map_err(|error| env.wrap(error)))?)
 }
 
 /// The deletions that a shard is not purged of, without those that its outline rules out.

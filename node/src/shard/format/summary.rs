@@ -106,6 +106,7 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
     out.extend(stamp.len.to_le_bytes());
     out.extend(stamp.changed.to_le_bytes());
     // Earlier releases ignore a summary that is longer than they know, and open the shard instead.
+    out.extend(summary.stored.latest.unwrap_or_default().to_le_bytes());
     if let Some(Mark { id, at_ns }) = summary.purged {
         out.extend(id.0.to_le_bytes());
         out.extend(at_ns.to_le_bytes());
@@ -118,16 +119,26 @@ fn encode(summary: Summary, stamp: FileStamp) -> Vec<u8> {
 
 fn decode(mut bytes: &[u8]) -> Option<(Summary, FileStamp)> {
     let crc = bytes.try_get_u32_le().ok()?;
-    if !matches!(bytes.len(), 64 | 65 | 80 | 81) || crc32fast::hash(bytes) != crc {
+    if !matches!(bytes.len(), 64 | 65 | 72 | 73 | 80 | 81 | 88 | 89)
+        || crc32fast::hash(bytes) != crc
+    {
         return None;
     }
     let (mut rest, has_checksum) = (bytes, bytes.len() % 8 == 1);
     let mut next = || rest.try_get_u64_le().ok();
     let (applied, highest_version) = (Sequence(next()?), Version(next()?));
     let (series, runs, bytes, damaged) = (next()?, next()?, next()?, next()? != 0);
-    let stored = StoredSize { series, runs, bytes, damaged, has_checksum };
     let stamp = FileStamp { len: next()?, changed: next()? };
-    let purged = next().zip(next()).map(|(id, at_ns)| Mark { id: DeletionId(id), at_ns });
+    let (latest, purged) = match (next(), next(), next()) {
+        (Some(latest), Some(id), Some(at_ns)) => {
+            (Some(latest), Some(Mark { id: DeletionId(id), at_ns }))
+        }
+        (Some(latest), None, _) => (Some(latest), None),
+        // The mark of an earlier release may have passed deletions of rows after the end of the shard's group.
+        _ => (None, None),
+    };
+    let latest = latest.filter(|_| runs > 0).map(u64::cast_signed);
+    let stored = StoredSize { series, runs, bytes, damaged, has_checksum, latest };
     Some((Summary { applied, highest_version, stored, purged }, stamp))
 }
 
@@ -141,8 +152,8 @@ mod tests {
         let shard = dir.path();
         let data = shard.join("data.mdb");
         fs::write(&data, "rows").unwrap();
-        let stored =
-            StoredSize { series: 3, runs: 2, bytes: 99, damaged: true, has_checksum: true };
+        let (damaged, has_checksum, latest) = (true, true, Some(-4));
+        let stored = StoredSize { series: 3, runs: 2, bytes: 99, damaged, has_checksum, latest };
         let purged = Some(Mark { id: DeletionId(5), at_ns: 6 });
         let summary = Summary { applied: Sequence(7), highest_version: Version(9), stored, purged };
         assert_eq!(read(shard), None);

@@ -207,6 +207,7 @@ impl Inner {
         }
         markers::note_stored(&self.open.marker(shard))?;
         self.highest_version.fetch_max(image.highest.0, Ordering::Relaxed);
+        slot.note_begun(image.times.1);
         let path = self.open.path(shard);
         let replaced = self.open.replace(shard, || self.move_file(directory, &path));
         // The rename may have happened in spite of an error.

@@ -208,6 +208,7 @@ impl OpenShard {
                 has_checksum: checksum::stored(txn, tables)
                     .map_err(|e| self.env.wrap(e))?
                     .is_some(),
+                latest: state.runs.iter().map(|run| run.max_time).max(),
             })
         })
     }

@@ -8,7 +8,7 @@
 
 use std::sync::{
     Arc, Condvar, Mutex, MutexGuard, PoisonError,
-    atomic::{AtomicBool, AtomicU32, AtomicU64, AtomicUsize, Ordering},
+    atomic::{AtomicBool, AtomicI64, AtomicU32, AtomicU64, AtomicUsize, Ordering},
 };
 
 use quorate_protocol::id::ShardId;
@@ -16,6 +16,7 @@ use quorate_protocol::id::ShardId;
 use crate::shard::{
     deletions::Unpurged,
     error::ShardError,
+    verify::proof::Proof,
     write::{
         cardinality::FreshHashes,
         fresh::{Budget, Fresh},
@@ -35,6 +36,8 @@ pub(crate) struct StoredSize {
     pub(crate) damaged: bool,
     /// Whether the tables have a checksum.
     pub(crate) has_checksum: bool,
+    /// The latest time in the runs. It is `None` without runs, and if the summary of an earlier release did not say.
+    pub(crate) latest: Option<i64>,
 }
 
 /// A shard's state in memory.
@@ -85,6 +88,10 @@ pub(crate) struct Slot {
     pub(crate) is_overdue: AtomicBool,
     /// The size of the stored data, as of the last write to the file.
     stored: Mutex<StoredSize>,
+    /// The latest time of any run that was begun since the start.
+    latest_begun: AtomicI64,
+    /// The last verification that found the shard intact, if a member asked for it.
+    proof: Mutex<Option<Proof>>,
     /// The bytes of the files, as they were with that stored data; see [`super::disk_usage`].
     on_disk: Mutex<Option<(StoredSize, u64)>>,
     /// What the last purge has found, until it has freed that.
@@ -145,6 +152,8 @@ impl Slot {
             is_overwritten: AtomicBool::new(false),
             is_overdue: AtomicBool::new(false),
             stored: Mutex::default(),
+            latest_begun: AtomicI64::new(i64::MIN),
+            proof: Mutex::default(),
             on_disk: Mutex::default(),
             unpurged: Mutex::default(),
             purge_failure: Mutex::default(),
@@ -396,6 +405,22 @@ impl Slot {
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> StoredSize {
         *self.stored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Records the latest time of a run before it is written.
+    pub(crate) fn note_begun(&self, latest: i64) {
+        self.latest_begun.fetch_max(latest, Ordering::SeqCst);
+    }
+
+    /// A time that no row exceeds, in any run that is live or being written.
+    pub(crate) fn latest_possible(&self) -> i64 {
+        let (is_unread, stored) = (self.is_unread(), self.stored());
+        let unknown = if is_unread || stored.runs > 0 { i64::MAX } else { i64::MIN };
+        stored.latest.unwrap_or(unknown).max(self.latest_begun.load(Ordering::SeqCst))
+    }
+
+    pub(in crate::shard) fn proof(&self) -> MutexGuard<'_, Option<Proof>> {
+        self.proof.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) fn on_disk(&self) -> MutexGuard<'_, Option<(StoredSize, u64)>> {

@@ -351,3 +351,53 @@ fn statistics_answer_for_other_series_at_once_and_for_all_after_the_purge() {
     assert!(purge(&store, SHARD).unwrap());
     assert_eq!(decoded(), 0);
 }
+
+/// The group of the tests' map ends at 1,000,000.
+fn with_a_stray_row(store: &ShardStore) -> Journal {
+    let mut journal = fill(store);
+    journal.append(store, SHARD, batch(SHARD, 2, &[cell(2, 2_500_000, 0, 1)]));
+    fold(store, SHARD).unwrap();
+    journal
+}
+
+#[test]
+fn a_deletion_reaches_rows_after_the_end_of_the_group_whatever_an_earlier_release_has_marked() {
+    for is_marked in [false, true] {
+        let (dir, map) = (scratch(), Map::default());
+        let store = open(tiny(), dir.path());
+        let journal = with_a_stray_row(&store);
+        now(store.close());
+        let rule = Rule { times: 2_000_000..3_000_000, ..Rule::up_to(2) };
+        map.delete(&rule);
+        if is_marked {
+            // That release saved the id and the time of the deletion, and not the latest time.
+            let path = dir.path().join(SHARD.to_string()).join("summary");
+            let mark = [1_u64.to_le_bytes(), 2_u64.to_le_bytes()].concat();
+            let body = [&fs::read(&path).unwrap()[4..68], &mark, &[1]].concat();
+            fs::write(path, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat()).unwrap();
+        }
+        let (store, model) =
+            (map.serve(open(tiny(), dir.path())), without(journal.content(SHARD), &rule));
+        assert!(store.unpurged(SHARD).is_some());
+        assert_eq!(scan(&store, SHARD), model);
+        assert!(purge(&store, SHARD).unwrap());
+        assert_eq!((scan(&store, SHARD), store.has_strays(SHARD, 1_000_000)), (model, false));
+    }
+}
+
+#[test]
+fn stray_rows_go_alone_and_leave_deletions_pending() {
+    let (dir, map) = (scratch(), Map::default());
+    let store = map.serve(open(tiny(), dir.path()));
+    let mut journal = with_a_stray_row(&store);
+    let cells = [cell(3, 999_999, 0, 1), cell(40, 1_000_000, 0, 1)];
+    journal.append(&store, SHARD, batch(SHARD, 3, &cells));
+    map.delete(&of_series(&[4]));
+    assert!(now(store.find_strays(SHARD, 1_000_000)).unwrap());
+    assert!(now(store.remove_strays(SHARD, 1_000_000)).unwrap());
+    assert!(!now(store.find_strays(SHARD, 1_000_000)).unwrap());
+    let strays = Rule { times: 1_000_000..i64::MAX, ..Rule::up_to(3) };
+    let model = without(without(journal.content(SHARD), &strays), &of_series(&[4]));
+    assert_eq!(scan(&store, SHARD), model);
+    assert!(store.verify(SHARD).unwrap().is_good() && purge(&store, SHARD).unwrap());
+}

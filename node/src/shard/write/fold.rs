@@ -82,7 +82,8 @@ fn take<'a>(
     threads: usize,
 ) -> Result<(Gathered, Sequence), ShardError> {
     let limit = work.store.config.fold_cells;
-    let deletions = work.store.deletions_for_run(work.slot.id).map(|it| it.set);
+    let latest = entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
+    let deletions = work.store.deletions_for_run(work.slot, latest).map(|it| it.set);
     let (cells, bytes) = (AtomicU64::new(0), AtomicU64::new(0));
     let has_room = || {
         cells.load(Relaxed) < limit

@@ -91,7 +91,9 @@ impl Inner {
             let work = Work::new(self, &slot, &open).urgently();
             let mut series = begin(work)?;
             let (mut gathered, identifier) = (Gathered::default(), Identifier::new(&series));
-            let deletions = self.deletions_for_run(shard);
+            let latest =
+                rows.iter().flat_map(|one| &one.rows.times).copied().fold(i64::MIN, i64::max);
+            let deletions = self.deletions_for_run(&slot, latest);
             for mut one in rows {
                 work.check_cancelled()?;
                 if let Some(deletions) = &deletions {

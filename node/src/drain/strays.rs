@@ -1,0 +1,55 @@
+//! Saves the hints whose group has ended before their points, as it can while their holder is silent.
+//!
+//! Invariant: such a hint ends only once its rows are stored at quorum with their version, in the groups that have their
+//! times now. Otherwise it goes to quarantine, like any hint that is refused for good.
+
+use quorate_protocol::{batch::EncodedBatch, code::Code, id::Sequence, map::ClusterMap};
+
+use super::Drains;
+use crate::{
+    handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
+    members::adopt::{Writer, WriterError},
+    shard::SeriesRows,
+};
+
+/// Writes the rows of the records that were refused with `OutOfGroup` again, and changes their ends accordingly.
+pub(super) async fn save(
+    drains: &Drains,
+    records: &[HintRecord],
+    ends: &mut [(Sequence, Terminal)],
+) {
+    let refused = Terminal::Quarantined(QuarantineReason::Refused(Code::OutOfGroup.number()));
+    if ends.iter().all(|(_, end)| *end != refused) {
+        return;
+    }
+    let saved = async {
+        let (client, map) = (drains.membership.connect_writer().await?, drains.cx.meta.map());
+        let mut result = Ok(());
+        for (sequence, end) in ends.iter_mut().filter(|(_, end)| *end == refused) {
+            let Some(record) = records.iter().find(|it| it.sequence == *sequence) else { continue };
+            match write(drains, &*client, &map, record).await {
+                Ok(()) => *end = Terminal::Discarded(DiscardReason::Retargeted),
+                Err(error) => result = Err(error),
+            }
+        }
+        client.close().await;
+        result
+    };
+    if let Err(error) = saved.await {
+        tracing::warn!(%error, "hints after the end of their group could not be written again");
+    }
+}
+
+async fn write(
+    drains: &Drains,
+    client: &dyn Writer,
+    map: &ClusterMap,
+    record: &HintRecord,
+) -> Result<(), WriterError> {
+    let batch = EncodedBatch::parse(record.bytes.clone())?;
+    // The start of a group never changes, so a hint before it was never valid.
+    let place = map.shard(record.shard).filter(|it| it.group.start <= batch.header().min_time);
+    let place = place.ok_or("a hint does not belong to its shard")?;
+    let rows = batch.decode()?.into_rows().map(|(key, _, rows)| SeriesRows { key, rows }).collect();
+    drains.membership.write_again(client, (map, &place), rows).await
+}

@@ -1,0 +1,87 @@
+//! Finds and removes stray rows: those that a shard holds after the end of its group.
+//!
+//! A group can end before rows of this node if the node was silent at the time, or if its directory is an old copy.
+//! Invariants: the removal touches no earlier row, and does not raise the purge mark. The caller must first have written the
+//! rows to their present groups ([`crate::tasks::strays`]).
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    deletion::{Deletion, DeletionRequest, Deletions, Predicate},
+    id::{DatabaseId, DeletionId, GroupId, MetaIndex, PolicyId, Sequence, ShardId, Version},
+    select::Condition,
+};
+
+use super::{Inner, ShardDeletions, ShardError, ShardStore, compact::purge, store::slot::Slot};
+
+impl ShardStore {
+    /// Whether a shard is known to have stored rows at or after `end`. It does no I/O.
+    pub(crate) fn has_strays(&self, shard: ShardId, end: i64) -> bool {
+        self.inner.slot(shard).is_some_and(|slot| slot.stored().latest >= Some(end))
+    }
+
+    /// Like [`Self::has_strays`], but it first folds such rows, and opens a shard whose latest time is unknown.
+    pub(crate) async fn find_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
+        let Some(slot) = self.inner.slot(shard) else { return Ok(false) };
+        if is_unknown(&slot) || has_fresh_strays(&slot, end) {
+            let inner = Arc::clone(&self.inner);
+            self.inner.executor.run(move || inner.store_strays(&slot, end)).await??;
+        }
+        Ok(self.has_strays(shard, end))
+    }
+
+    /// Rewrites a shard without its rows at or after `end`. Returns false if that must be repeated.
+    pub(crate) async fn remove_strays(&self, shard: ShardId, end: i64) -> Result<bool, ShardError> {
+        let inner = Arc::clone(&self.inner);
+        let slot = inner.slot(shard).ok_or(ShardError::Gone(shard))?;
+        let Some(strays) = everything_from(end) else { return Ok(false) };
+        let remove = move || {
+            let is_removed = purge::rewrite_without(&inner, &slot, &strays)?;
+            slot.set_unmerged();
+            let _writer = slot.lock_writes()?;
+            inner.note_changed(&slot).map(|()| is_removed)
+        };
+        self.run_repair(remove).await?
+    }
+}
+
+impl Inner {
+    fn store_strays(&self, slot: &Slot, end: i64) -> Result<(), ShardError> {
+        let was_open = self.open.is_open(slot.id);
+        while (slot.is_unread() || has_fresh_strays(slot, end)) && self.fold(slot)? {}
+        let writer = slot.lock_writes()?;
+        self.note_changed(slot)?;
+        drop(writer);
+        if !was_open {
+            self.close_unwritten(slot);
+        }
+        Ok(())
+    }
+}
+
+fn is_unknown(slot: &Slot) -> bool {
+    let stored = slot.stored();
+    slot.is_unread() || stored.runs > 0 && stored.latest.is_none()
+}
+
+fn has_fresh_strays(slot: &Slot, end: i64) -> bool {
+    !slot.fresh().within(end, i64::MAX, Sequence(u64::MAX)).is_empty()
+}
+
+/// A deletion of all values from this time on. It is never recorded.
+fn everything_from(from: i64) -> Option<ShardDeletions> {
+    let (tags, to) = (Condition::default(), i64::MAX);
+    let predicate = Predicate { policy: None, measurement: None, field: None, tags, from, to };
+    let deletion = Deletion {
+        id: DeletionId(1),
+        request: DeletionRequest { nonce: 0, database: DatabaseId(0), predicate, drops: false },
+        version: Version(u64::MAX),
+        retired: Vec::new(),
+        index: MetaIndex(0),
+        at_ns: 0,
+        next_group: GroupId(u64::MAX),
+    };
+    let mut set = Deletions::default();
+    set.insert(deletion).ok()?;
+    Some(ShardDeletions { set: set.into(), policy: PolicyId::default(), times: from..to })
+}

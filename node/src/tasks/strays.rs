@@ -1,0 +1,114 @@
+//! Moves stray rows, which a shard holds after the end of its group, into the groups that have their times now.
+//!
+//! A node has such rows if the group ended while the node was silent ([`super::truncate`]), or if it started on an old copy
+//! of its directory. No repair compares them, so the node writes them again as a client would.
+//!
+//! Invariants: rows keep their versions, so they overwrite no later write and stay covered by deletions. They leave the
+//! shard only once all of them are stored at quorum. No row enters a shard after its end once the fence has passed, so a
+//! shard is examined once for each end of its group.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use quorate_protocol::{
+    id::ShardId,
+    map::{ClusterMap, ShardPlace},
+};
+use tokio::time::sleep;
+
+use crate::{
+    members::{
+        Membership,
+        adopt::{Writer, WriterError},
+    },
+    replica::Replicas,
+    shard::ScanFilter,
+};
+
+/// The pause after a failure doubles from the first value to the second.
+const MIN_PAUSE: Duration = Duration::from_secs(1);
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
+    let (routing, shards) = (&replicas.cx.routing, &replicas.shards);
+    let (mut maps, mut pause) = (routing.changes(), MIN_PAUSE);
+    // The end after which each shard is known to have no rows.
+    let mut examined: BTreeMap<ShardId, i64> = BTreeMap::new();
+    loop {
+        maps.borrow_and_update();
+        let (snapshot, mut has_failed) = (routing.current(), false);
+        examined.retain(|shard, end| snapshot.shard(*shard).is_some_and(|it| it.end == *end));
+        for shard in shards.shards() {
+            let route = snapshot.shard(shard).filter(|_| !examined.contains_key(&shard));
+            let Some(end) = route.map(|route| route.end) else { continue };
+            replicas.fences.pass(snapshot.map.index, || routing.index()).await;
+            match settle(&replicas, &membership, &snapshot.map, shard, end).await {
+                Ok(()) => drop(examined.insert(shard, end)),
+                Err(error) => {
+                    has_failed = true;
+                    // A shard that cannot be read at all has a notice of its own.
+                    if shards.has_strays(shard, end) {
+                        tracing::warn!(%shard, %error, "points after the end of a group are not moved yet");
+                    }
+                }
+            }
+        }
+        if has_failed {
+            sleep(pause).await;
+            pause = (pause * 2).min(MAX_PAUSE);
+        } else if maps.changed().await.is_ok() {
+            pause = MIN_PAUSE;
+        } else {
+            return;
+        }
+    }
+}
+
+/// Leaves a shard without rows at or after `end`.
+async fn settle(
+    replicas: &Replicas,
+    membership: &Membership,
+    map: &ClusterMap,
+    shard: ShardId,
+    end: i64,
+) -> Result<(), WriterError> {
+    if !replicas.shards.find_strays(shard, end).await? {
+        return Ok(());
+    }
+    let Some(place) = map.shard(shard) else { return Ok(()) };
+    let mut client = None;
+    let written = write(replicas, membership, (map, &place), &mut client).await;
+    if let Some(client) = client {
+        client.close().await;
+    }
+    written?;
+    if !replicas.shards.remove_strays(shard, end).await? {
+        return Err("the shard is busy or has damaged blocks".into());
+    }
+    tracing::info!(%shard, "points after the end of a group were moved to their present groups");
+    Ok(())
+}
+
+/// Writes the stray rows again. It connects a client only if some are not deleted.
+async fn write(
+    replicas: &Replicas,
+    membership: &Membership,
+    (map, place): (&ClusterMap, &ShardPlace<'_>),
+    client: &mut Option<Box<dyn Writer>>,
+) -> Result<(), WriterError> {
+    let filter = ScanFilter { from: place.group.end, ..ScanFilter::default() };
+    let mut scan = replicas.shards.scan_begin(place.shard.id, filter).await?;
+    loop {
+        let page;
+        (scan, page) = replicas.shards.scan_page(scan).await?;
+        if page.is_empty() {
+            return Ok(());
+        }
+        let client = match client {
+            Some(client) => client,
+            None => client.insert(membership.connect_writer().await?),
+        };
+        let rows = page.into_iter().collect::<Result<_, _>>()?;
+        membership.write_again(&**client, (map, place), rows).await?;
+    }
+}
