@@ -102,6 +102,7 @@ mod shard_total;
 mod spool;
 mod starting;
 mod status;
+mod staying;
 mod strangers;
 mod subscriptions;
 mod surveys;

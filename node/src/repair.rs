@@ -16,6 +16,7 @@
 //! - [`spread`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
 //! - [`surplus`] deletes copies that have moved, after [`offer`] has sent the owners whatever only they have.
+//! - [`staying`] reads the copies that stay, before any copy goes.
 //! - [`ingest`] takes in those rows, and the rows of a restore.
 
 mod agree;
@@ -36,6 +37,7 @@ mod priority;
 mod refill;
 pub(crate) mod reset;
 mod spread;
+mod staying;
 pub(crate) mod surplus;
 pub(crate) mod whole;
 
@@ -57,7 +59,9 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-use self::{moves::Fills, narrow::Region, refill::Refill, spread::Spreads};
+use self::{
+    moves::Fills, narrow::Region, refill::Refill, spread::Spreads, staying::Readings, surplus::Kept,
+};
 use crate::{
     context::Context,
     marks::{Mark, MarkReason, Marks},
@@ -104,6 +108,8 @@ pub(crate) struct Repairs {
     refill: Refill,
     fills: Fills,
     spreads: Spreads,
+    readings: Readings,
+    kept: Kept,
     /// The number of losses of shard files that the cluster knows, or need not know. Those found at the start count as one.
     reported_losses: AtomicU64,
 }
@@ -161,6 +167,8 @@ impl Repairs {
             refill: Refill::default(),
             fills: Fills::default(),
             spreads: Spreads::default(),
+            readings: Readings::default(),
+            kept: Kept::default(),
             reported_losses: AtomicU64::new(0),
         }
     }

@@ -379,7 +379,10 @@ async fn dispatch(
             })
         }
         Verify::OP => {
-            answer!(Verify, |body| async move { Ok((work.verify(body).await?, Bytes::new())) })
+            answer!(
+                Verify,
+                |body| async move { Ok((work.verify(asker, body).await?, Bytes::new())) }
+            )
         }
         Shards::OP => answer!(Shards, |_body| async move {
             let list = postcard::to_stdvec(&work.shard_states().await);

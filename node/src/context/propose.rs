@@ -2,7 +2,7 @@
 //!
 //! Invariants: a forwarded request is never forwarded again. While the lead is being handed over, a proposal waits for
 //! the successor. The caller has checked that the change is allowed. The leader ends no group early while a member is
-//! silent.
+//! silent, unless the group can end without it.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::Change,
     code::Code,
-    id::NodeId,
+    id::{GroupId, NodeId},
     message::{Failure, Ping, Propose, Proposed, Request},
 };
 use tokio::{task::JoinSet, time::Instant};
@@ -47,8 +47,10 @@ impl Context {
         deadline: Instant,
     ) -> Result<(Proposed, Option<Bytes>), Failure> {
         loop {
-            if matches!(change, Change::EndGroup { .. }) && self.meta.leads().is_some() {
-                self.check_all_answer().await?;
+            if let Change::EndGroup { group, .. } = change
+                && self.meta.leads().is_some()
+            {
+                self.check_all_answer(group).await?;
             }
             let at_ns = self.time_for(&change)?;
             // A known leader may still be unusable: it may be this node, whose disk is full, or this node's log may not
@@ -81,18 +83,20 @@ impl Context {
         }
     }
 
-    /// Fails unless every member answers now. A truncation needs them all, and holds up writes until it is given up.
-    async fn check_all_answer(&self) -> Result<(), Failure> {
+    /// Fails unless the members that a truncation needs answer now. Otherwise it would hold up writes until it is given up.
+    async fn check_all_answer(&self, group: GroupId) -> Result<(), Failure> {
         let (map, deadline) = (self.meta.map(), Instant::now() + ROLL_CALL);
         let mut asked = JoinSet::new();
         for member in map.nodes.iter().filter(|node| node.is_member() && node.id != self.node) {
-            let (name, connection) = (member.name.clone(), self.connection(member.id));
+            let (id, connection) = (member.id, self.connection(member.id));
             asked.spawn(async move {
-                let Some(connection) = connection else { return Some(name) };
-                connection.request(&Ping {}, Bytes::new(), deadline).await.is_err().then_some(name)
+                let Some(connection) = connection else { return Some(id) };
+                connection.request(&Ping {}, Bytes::new(), deadline).await.is_err().then_some(id)
             });
         }
-        asked.join_all().await.into_iter().flatten().min().map_or(Ok(()), |silent| {
+        let silent: Vec<NodeId> = asked.join_all().await.into_iter().flatten().collect();
+        let needed = map.group(group).and_then(|(_, it)| self.needed_to_end(&map, it, &silent));
+        needed.map(|node| map.name_of(node)).map_or(Ok(()), |silent| {
             let detail = format!("node {silent} does not answer; see 'quorate status'");
             Err(self.failure(Code::NotReady, detail))
         })

@@ -40,7 +40,8 @@ impl Plan<'_> {
             copying.map(|it| it.bytes_per_second).fold(0, u64::saturating_add).max(fastest)
         };
         let rate = self.loads.values().map(rate_of).max().filter(|rate| *rate > 0);
-        let planned = self.planned.iter().map(|planned| describe(planned, self.delay(planned)));
+        let wait = |it: &Planned<'_>| self.delay(it).or_else(|| self.hold_up(it, &progress));
+        let planned = self.planned.iter().map(|planned| describe(planned, wait(planned)));
         MovePlan {
             draining: self.map.wishes.draining.clone(),
             rebalance: self.map.wishes.rebalance,

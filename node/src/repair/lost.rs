@@ -97,14 +97,28 @@ async fn follow(repairs: &Repairs, index: MetaIndex, losses: u64) {
     // The context holds the sender, so the channel cannot close.
     let _ = maps.wait_for(|current| *current >= index).await;
     repairs.reported_losses.store(losses, Ordering::Release);
+    let (node, mut refilling) = (repairs.cx.node, Vec::new());
     loop {
         maps.borrow_and_update();
         let snapshot = repairs.cx.routing.current();
+        // A refill from the only other owner has done all that the mark asks for. That owner may be about to go, or may have
+        // gone with the command that ended the refill, and then no comparison could end the mark.
+        for shard in refilling {
+            if snapshot.shard(shard).is_some_and(|place| place.owners.len() <= 2)
+                && !snapshot.map.is_lacking(shard, node)
+                && !repairs.has_unreported_losses()
+                && !repairs.shards.with_damaged_blocks().contains(&shard)
+                && let Some(mark) = repairs.own_damage(shard)
+            {
+                repairs.end_damage(mark).await;
+            }
+        }
         let lost = lost(repairs, &snapshot);
+        refilling = lost.iter().copied().filter(|it| snapshot.map.is_lacking(*it, node)).collect();
         if lost.is_empty() {
             return;
         }
-        for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, repairs.cx.node)) {
+        for shard in lost.into_iter().filter(|it| !snapshot.map.is_lacking(*it, node)) {
             if !repairs.has_unreported_losses() {
                 repairs.has_all_back(shard).await;
             }

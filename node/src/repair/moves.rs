@@ -93,7 +93,7 @@ impl Fills {
 }
 
 impl Repairs {
-    /// How far the moves are that this node drives.
+    /// How far the moves are that this node drives, or is about to begin as the leader.
     pub(crate) fn move_progress(&self) -> Vec<MoveProgress> {
         let (snapshot, fills) = (self.cx.routing.current(), self.fills.lock());
         let report = |(shard, fill): (&ShardId, &Fill)| {
@@ -106,7 +106,7 @@ impl Repairs {
             let waits_for = fill.waits_for.clone().filter(|_| is_current);
             Some(MoveProgress { shard: *shard, copied_bytes, bytes_per_second, waits_for })
         };
-        fills.iter().filter_map(report).collect()
+        fills.iter().filter_map(report).chain(self.readings.waits(&snapshot.map)).collect()
     }
 }
 

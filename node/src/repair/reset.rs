@@ -3,22 +3,25 @@
 //! Invariants: the node moves damaged files away only once every other owner has confirmed that it owns the shard, and
 //! one of them can read it. An only owner keeps its files, and the shard stays stopped. A shard that was reset refuses
 //! reads that another owner can answer, until a repair mark for all of it has ended ([`super::marks`]). Damaged blocks
-//! are removed under the same conditions, and their shard then counts as reset.
+//! are removed under the same conditions, and their shard then counts as reset. The former owner of a move counts as
+//! another owner until it is released.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    hash::Slice,
     id::{NodeId, ShardId, Version},
-    message::{Digest, Failure, Notice},
+    map::MoveStep,
+    message::{Compare, Digest, Failure, Notice},
 };
 use tokio::time::{Instant, sleep};
 
 use super::Repairs;
 use crate::{
     context::Context,
-    marks::{Mark, MarkReason},
+    marks::{Mark, MarkReason, SeenMark},
     notice::notice,
 };
 
@@ -109,13 +112,24 @@ async fn have_others(cx: &Context, shard: ShardId) -> bool {
             Err(_) => return false,
         }
     }
+    let former = snapshot.map.releasing(shard).filter(|_| place.owners == [cx.node]);
+    if let Some(connection) = former.and_then(|former| cx.connection(former)) {
+        // Only owners answer `Digest`.
+        let Digest { meta_index, from, to, bucket, up_to, .. } = request;
+        let request =
+            Compare { shard, meta_index, from, to, bucket, up_to, slice: Slice::ALL, parts: 1 };
+        let deadline = Instant::now() + ANSWER_TIMEOUT;
+        return connection.exchange(&request, Bytes::new(), deadline, ANSWER_BYTES).await.is_ok();
+    }
     can_read
 }
 
 impl Repairs {
     /// Refuses a read of a shard that was reset and is not refilled yet, if another owner can answer it.
     pub(crate) fn has_back(&self, shard: ShardId, owners: &[NodeId]) -> Result<(), Failure> {
-        if owners.len() < 2 || !self.shards.lacks(shard) {
+        let is_alone =
+            || owners.len() < 2 && self.cx.routing.current().map.releasing(shard).is_none();
+        if !self.shards.lacks(shard) || is_alone() {
             return Ok(());
         }
         let detail = format!(
@@ -134,6 +148,32 @@ impl Repairs {
             return;
         }
         self.has_all_back(mark.shard).await;
+    }
+
+    /// The mark for lost files or blocks of a shard that this node owns alone, if its former owner has what was lost. No
+    /// comparison between owners can end that mark. It stays if the group was still being written when that owner went.
+    pub(super) fn damage_of_only_owner(&self, shard: ShardId) -> Option<SeenMark> {
+        let snapshot = self.cx.routing.current();
+        let released = snapshot.map.move_at(shard, MoveStep::Releasing)?.since_ns.cast_signed();
+        let place = snapshot.shard(shard).filter(|_| self.shards.lacks(shard))?;
+        self.own_damage(shard).filter(|_| place.owners == [self.cx.node] && place.end <= released)
+    }
+
+    /// The mark for damage to this node's copy of a shard.
+    pub(super) fn own_damage(&self, shard: ShardId) -> Option<SeenMark> {
+        let key = (shard, self.cx.node, MarkReason::Damaged);
+        self.marks.seen().into_iter().find(|seen| seen.mark.key() == key)
+    }
+
+    /// Ends such a mark after this node has pulled all rows of the only other copy. Returns false if it has grown meanwhile.
+    pub(super) async fn end_damage(&self, seen: SeenMark) -> bool {
+        let mark = seen.mark;
+        let is_over = self.marks.end(seen).await.is_ok() && self.marks.get(mark.key()).is_none();
+        if is_over {
+            tracing::info!(shard = %mark.shard, "a damaged copy was repaired from the only other one");
+            self.mark_ended(&mark).await;
+        }
+        is_over
     }
 
     /// Records that a shard is refilled.

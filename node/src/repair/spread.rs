@@ -1,6 +1,7 @@
 //! Before a running node leaves, the other owners of its shards pull the rows that only this node has.
 //!
 //! Invariants: each shard is spread once at least one other owner has everything, because the others get it from there.
+//! Before that, the other owners read their copies, and a damaged one is repaired while the leaving node can still help.
 //! The work runs as a task of the node that was asked, so a large node may take many requests. A result answers one request,
 //! and only while it is recent. A node that is down is not waited for: removing it gives up what only it had.
 
@@ -10,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::future::join_all;
 use quorate_protocol::{
     code::Code,
     id::{NodeId, ShardId, Version},
@@ -20,12 +22,14 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Repairs, Task, ask_for_repair};
+use super::{Repairs, Task, ask_for_repair, staying::Unsound};
 use crate::{context::reach, members::duplicates::answers_late};
 
 /// How often the other owners of a shard are asked, and the pause in between.
 const TRIES: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the work waits for the repair of a damaged copy.
+const REPAIR_PATIENCE: Duration = Duration::from_secs(120);
 /// The time for dialling an owner that has come up a moment ago.
 const REACH_TIMEOUT: Duration = Duration::from_secs(2);
 /// An older result is not used, because the leaving node has taken writes since.
@@ -36,6 +40,8 @@ const MAX_AGE: Duration = Duration::from_secs(30);
 struct Progress {
     shards_done: usize,
     shards: usize,
+    /// What the work waits for, if it does.
+    waits_for: Option<String>,
     /// When the work ended, and why it failed if it did.
     end: Option<(Instant, Result<(), String>)>,
 }
@@ -62,12 +68,13 @@ impl Repairs {
     ) -> Result<(), (Code, String)> {
         let mut progress = self.begin_spread(node);
         let _ = timeout_at(deadline, progress.wait_for(|it| it.end.is_some())).await;
-        let Progress { shards_done, shards, end } = progress.borrow().clone();
+        let Progress { shards_done, shards, waits_for, end } = progress.borrow().clone();
         let Some((_, result)) = end else {
             let name = self.cx.name_of(node);
-            let detail = format!(
-                "the other owners are still copying what only {name} has: {shards_done} of {shards} shards are done; ask again"
-            );
+            let doing = waits_for.unwrap_or_else(|| {
+                format!("the other owners are still copying what only {name} has")
+            });
+            let detail = format!("{doing}: {shards_done} of {shards} shards are done; ask again");
             return Err((Code::NotReady, detail));
         };
         self.spreads.lock().remove(&node);
@@ -113,7 +120,11 @@ impl Repairs {
         for shard in shards {
             let others: Vec<NodeId> =
                 shard.owners.iter().copied().filter(|it| up.contains(it)).collect();
-            self.spread_shard(shard.id, node, &others).await.map_err(|why| {
+            let spread = async {
+                let sound = self.sound_copies(shard.id, &others, progress).await?;
+                self.spread_shard(shard.id, node, &sound).await
+            };
+            spread.await.map_err(|why| {
                 let (name, shard) = (map.name_of(node), shard.id);
                 format!(
                     "{name} may be the only node that has some points of shard {shard}: {why}. Start its other owners \
@@ -123,6 +134,54 @@ impl Repairs {
             progress.send_modify(|it| it.shards_done += 1);
         }
         Ok(())
+    }
+
+    /// Has `others` read their copies, and waits for the repair of damaged ones. Returns the owners that could read theirs.
+    async fn sound_copies(
+        self: &Arc<Self>,
+        shard: ShardId,
+        others: &[NodeId],
+        progress: &watch::Sender<Progress>,
+    ) -> Result<Vec<NodeId>, String> {
+        let checks = others.iter().map(|owner| self.await_sound(shard, *owner, progress));
+        let results = join_all(Vec::from_iter(checks)).await;
+        progress.send_modify(|it| it.waits_for = None);
+        let (mut sound, mut unread) = (Vec::new(), None);
+        for (owner, result) in others.iter().zip(results) {
+            match result {
+                Ok(()) => sound.push(*owner),
+                Err(why @ Unsound::Damaged(_)) => return Err(why.to_string()),
+                Err(why) => unread = Some(why.to_string()),
+            }
+        }
+        unread.filter(|_| sound.is_empty()).map_or(Ok(sound), Err)
+    }
+
+    /// Returns once an owner's copy is intact, and has the rows of its damaged blocks back.
+    async fn await_sound(
+        self: &Arc<Self>,
+        shard: ShardId,
+        owner: NodeId,
+        progress: &watch::Sender<Progress>,
+    ) -> Result<(), Unsound> {
+        let damage = match self.check_copy(shard, owner).await {
+            // A shard that was dropped meanwhile needs no copy.
+            _ if self.cx.meta.map().shard(shard).is_none() => return Ok(()),
+            Err(damage @ Unsound::Damaged(_)) => damage,
+            other => return other,
+        };
+        progress.send_modify(|it| {
+            it.waits_for = Some(format!("shard {shard} waits, because {damage}"))
+        });
+        let (began, mut pause) = (Instant::now(), RETRY_PAUSE);
+        while began.elapsed() < REPAIR_PATIENCE {
+            sleep(pause).await;
+            pause += RETRY_PAUSE;
+            if self.check_copy(shard, owner).await.is_ok() {
+                return Ok(());
+            }
+        }
+        Err(damage)
     }
 
     /// Whether a member answers now. An open connection is not enough, because it outlasts a killed process.

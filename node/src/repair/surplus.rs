@@ -1,20 +1,59 @@
 //! Deletes this node's copies of live shards that it no longer holds, after a move or a cancelled one.
 //!
-//! Invariants: a copy is deleted only after every owner has been shown to have all of its values ([`super::offer`]). The
+//! Invariants: a copy is deleted only after every owner has read its own ([`super::staying`]), and has been shown to have all
+//! values of this one ([`super::offer`]). If the only owner is damaged, this node becomes an owner again. The
 //! map that calls it surplus is at least as new as the start of this process: a node that replays its log sees maps from
 //! before it got its shards. A node that is no member, or whose data directory is an old copy, deletes nothing.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
-use quorate_protocol::{change::Change, id::ShardId, map::Node, restore::is_restoring};
+use quorate_protocol::{
+    change::Change,
+    id::{NodeId, ShardId},
+    map::{MoveReason, NewMove, Node},
+    message::Notice,
+    restore::is_restoring,
+};
 use tokio::time::timeout;
 
-use super::{Repairs, offer::offer, pause::Pause, whole::propose};
-use crate::context::Context;
+use super::{
+    Repairs,
+    offer::offer,
+    pause::Pause,
+    staying::Unsound,
+    whole::{fence, propose},
+};
+use crate::{context::Context, notice::notice, routing::Snapshot};
 
 /// How often the node looks again at copies that it could not delete, and for copies without a change of the map.
 const RETRY: Duration = Duration::from_secs(1);
 const IDLE: Duration = Duration::from_secs(60);
+
+/// The surplus copies that are kept because an owner's copy is damaged, each with that reason.
+#[derive(Debug, Default)]
+pub(super) struct Kept(Mutex<BTreeMap<ShardId, String>>);
+
+impl Kept {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<ShardId, String>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Repairs {
+    pub(crate) fn kept_copy_notice(&self) -> Option<Notice> {
+        let kept = self.kept.lock();
+        let (shard, why) = kept.first_key_value()?;
+        let more =
+            if kept.len() > 1 { format!(" (and {} more)", kept.len() - 1) } else { String::new() };
+        let detail =
+            format!("this node keeps its copy of shard {shard}{more}, which has moved: {why}");
+        Some(notice("copy_kept", false, detail))
+    }
+}
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(repairs: Arc<Repairs>) {
@@ -26,6 +65,7 @@ pub(crate) async fn run(repairs: Arc<Repairs>) {
         surplus.retain(|shard| is_surplus(&repairs.cx, *shard));
         metrics::gauge!("quorate_moves_surplus_shards").set(surplus.len() as f64);
         pauses.retain(|shard, _| surplus.binary_search(shard).is_ok());
+        repairs.kept.lock().retain(|shard, _| pauses.contains_key(shard));
         if !surplus.is_empty() && !is_current {
             is_current = catch_up(&repairs.cx).await;
         }
@@ -63,7 +103,7 @@ async fn catch_up(cx: &Context) -> bool {
     }
 }
 
-/// Whether all owners are up, and none of them is being refilled or restored.
+/// Whether all owners are up, and none of them is being refilled or restored. An offer would leave stray rows out.
 fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
     let snapshot = repairs.cx.routing.current();
     let is_ready = |owner| repairs.cx.is_up(owner) && !snapshot.map.is_lacking(shard, owner);
@@ -71,6 +111,7 @@ fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
         && !repairs.membership.freshness.is_old()
         && snapshot.shard(shard).is_some_and(|place| {
             place.owners.iter().copied().all(is_ready)
+                && !repairs.shards.has_strays(shard, place.end)
                 && !is_restoring(&snapshot.map, place.database)
         })
 }
@@ -78,6 +119,15 @@ fn may_offer(repairs: &Repairs, shard: ShardId) -> bool {
 async fn give_up(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
     let (snapshot, last) = (repairs.cx.routing.current(), repairs.shards.last_record(shard));
     let Some(place) = snapshot.shard(shard) else { return Ok(()) };
+    let read = repairs.read_copies(shard, &place.owners).await;
+    if let Err(why @ Unsound::Damaged(_)) = &read {
+        repairs.kept.lock().insert(shard, why.to_string());
+        if let [only] = place.owners[..] {
+            own_again(repairs, &snapshot, shard, only).await?;
+        }
+    }
+    read.map_err(|why| why.to_string())?;
+    repairs.kept.lock().remove(&shard);
     for owner in &place.owners {
         let offered = offer(repairs, shard, *owner).await;
         offered.map_err(|error| format!("node {}: {error}", snapshot.map.name_of(*owner)))?;
@@ -87,5 +137,22 @@ async fn give_up(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
     if forgotten.map_err(|error| error.to_string())? {
         tracing::info!(%shard, "the copy of a shard that has moved is deleted");
     }
+    Ok(())
+}
+
+/// Makes this node an owner again, because an only owner is never repaired, and nobody reads a surplus copy.
+async fn own_again(
+    repairs: &Arc<Repairs>,
+    snapshot: &Snapshot,
+    shard: ShardId,
+    only: NodeId,
+) -> Result<(), String> {
+    let Some(epoch) = snapshot.shard(shard).map(|place| place.epoch) else { return Ok(()) };
+    // A new owner may count at once only after a fence.
+    fence(repairs, only, snapshot.map.index).await?;
+    let (to, reason) = (Some(repairs.cx.node), MoveReason::LostCopy);
+    let moves = vec![NewMove { shard, epoch, from: None, to, reason, counts_at_once: true }];
+    propose(&repairs.cx, Change::BeginMoves { moves }).await.map_err(|failure| failure.detail)?;
+    tracing::warn!(%shard, "the only copy of a shard is damaged, so its former owner owns it again");
     Ok(())
 }

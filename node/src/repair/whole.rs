@@ -6,7 +6,8 @@
 //!
 //! The search in `tests/owner_changes.rs` shows that each of these invariants is needed. Every owner first ends the
 //! writes that older maps admitted ([`crate::replica::fence`]), and is compared only then. An agreement in one epoch
-//! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing.
+//! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing. A round
+//! that lets a copy go first has the others read ([`super::staying`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +21,7 @@ use quorate_protocol::{
     change::{Change, Outcome},
     code::Code,
     id::{Epoch, MetaIndex, NodeId, ShardId, Version},
-    map::{ClusterMap, NotWhole, Shard, ShardPlace},
+    map::{ClusterMap, MoveStep, NotWhole, Shard, ShardPlace},
     message::{Failure, Fence, Repaired},
 };
 use tokio::{
@@ -263,6 +264,8 @@ impl Round<'_> {
         }
         let owners = std::iter::once(repairs.cx.node).chain(work.others.iter().copied());
         let mut agreed = self.fence(owners.chain(work.former).collect()).await?;
+        self.read_staying(&agreed).await?;
+        let refilled = repairs.damage_of_only_owner(work.shard);
         for times in self.fetch_bulk(&agreed).await {
             let gathered = self.gather(agreed, &times).await?;
             agreed = self.give(gathered, &times).await?;
@@ -278,6 +281,12 @@ impl Round<'_> {
             return Err(Unready::Failed(format!(
                 "the copy of node {node} cannot be compared{why}"
             )));
+        }
+        if let Some(damage) =
+            refilled.filter(|_| work.former.is_some_and(|it| agreed.contains(&it)))
+            && !repairs.end_damage(damage).await
+        {
+            return Err(Unready::Failed("the copy that stays is still being repaired".to_owned()));
         }
         self.mark_others(&agreed).await?;
         let shards = vec![(work.shard, work.epoch)];
@@ -300,6 +309,17 @@ impl Round<'_> {
             }
         }
         self.if_enough(there)
+    }
+
+    /// Has the owners among these nodes read their copies, if the round lets a move take a copy away.
+    async fn read_staying(&self, nodes: &[NodeId]) -> Result<(), Unready> {
+        let known = self.map.move_of(self.work.shard).filter(|it| it.step != MoveStep::Filling);
+        let Some(from) = known.and_then(|it| it.from).filter(|it| nodes.contains(it)) else {
+            return Ok(());
+        };
+        let staying: Vec<NodeId> = nodes.iter().copied().filter(|it| *it != from).collect();
+        let read = self.repairs.read_copies(self.work.shard, &staying).await;
+        read.map_err(|why| Unready::Failed(why.to_string()))
     }
 
     /// Fetches most of the missing rows. Returns the times at which the owners may still differ.

@@ -7,7 +7,7 @@
 //!
 //! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the cheap checks before a
 //! shard is used, [`certify`] handles shards without a checksum, and [`background`] verifies all shards regularly.
-//! [`image`] checks a file that travels to another shard.
+//! [`image`] checks a file that travels to another shard, and [`proof`] a copy that stays when another one goes.
 
 use std::path::Path;
 
@@ -29,6 +29,7 @@ pub(super) mod background;
 mod certify;
 pub(super) mod image;
 mod precheck;
+pub(super) mod proof;
 pub(super) mod report;
 mod runs;
 mod tables;

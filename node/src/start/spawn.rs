@@ -42,6 +42,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(lifecycle::expire(Arc::clone(cx)));
     cx.spawn(lifecycle::precreate(Arc::clone(cx), shards.clone()));
     cx.spawn(truncate::answer(Arc::clone(cx), Arc::clone(replicas), Arc::clone(handoff)));
+    cx.spawn(tasks::strays::run(Arc::clone(replicas), Arc::clone(membership)));
     cx.spawn(truncate::reopen(Arc::clone(cx)));
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
     cx.spawn(moves::lead::run(Arc::clone(core)));

@@ -96,6 +96,7 @@ async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result
             "moves that are stuck or no longer wanted are cancelled"
         );
     }
+    let next = core.repairs.after_reading(map, next).await;
     for moves in after_fence(core, map, next).await.chunks(MOVES) {
         propose(&core.cx, Change::BeginMoves { moves: moves.to_vec() }).await?;
         *foreseen = foreseen.map(|left| left.saturating_sub(moves.len()));

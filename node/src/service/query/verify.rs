@@ -2,7 +2,10 @@
 //!
 //! Invariant: damage is reported, neither served nor repaired. The size of the answer is bounded.
 
-use quorate_protocol::message::{Failure, ShardProblem, Verified, Verify};
+use quorate_protocol::{
+    id::NodeId,
+    message::{Failure, ShardProblem, Verified, Verify},
+};
 
 use crate::{service::Core, shard::VerifyReport};
 
@@ -10,9 +13,13 @@ use crate::{service::Core, shard::VerifyReport};
 const MAX_DETAIL: usize = 400;
 
 impl Core {
-    /// Verifies a shard that this node owns.
-    pub(crate) async fn verify(&self, request: Verify) -> Result<Verified, Failure> {
+    /// Verifies a shard that this node owns. `asker` is 0 for a client, which always gets a new verification.
+    pub(crate) async fn verify(&self, asker: NodeId, request: Verify) -> Result<Verified, Failure> {
         self.cx.owned(request.shard, request.meta_index).await?;
+        if asker != NodeId(0) {
+            let report = self.shards.prove(request.shard).await;
+            return report.map(verified).map_err(|error| self.replicas.shard_failure(&error));
+        }
         let mut verification = self.shards.verify_begin(request.shard);
         loop {
             let page = self.shards.verify_page(verification).await;

@@ -1,0 +1,190 @@
+//! Reads the copies of a shard that stay, before another copy goes.
+//!
+//! Digests cannot do that, because a finished shard answers with the digest that it stored when it was written. So each
+//! owner is asked to verify its copy, which owners of every release can do. An owner that finds damage begins its own repair
+//! ([`super::reset`]), and the caller tries again.
+//!
+//! Invariants: the copies are read before a shard loses an owner, because an only owner cannot be repaired like the others.
+//! They are read again before a move ends and before a copy is deleted, because much time may lie in between. A caller
+//! compares or fences after the reading: a copy that has just removed its damaged blocks is intact, but lacks their rows.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use quorate_protocol::{
+    code::Code,
+    id::{Epoch, NodeId, ShardId},
+    map::{ClusterMap, NewMove},
+    message::{MarkInfo, Marks, MoveProgress, Verify},
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, timeout_at},
+};
+
+use super::{Repairs, whole::fence};
+use crate::marks::MarkReason;
+
+/// How long an owner may take to read its copy. It reads at a low priority, and a shard may have many gigabytes.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
+/// The timeout and the largest size of an owner's list of repair marks.
+const MARKS_TIMEOUT: Duration = Duration::from_secs(10);
+const MARKS_BYTES: usize = 16 << 20;
+/// How long the leader waits for readings before it goes on with the other moves.
+const BRIEFLY: Duration = Duration::from_secs(1);
+/// How long the result of a reading answers the leader. A failed reading is repeated after that.
+const MAX_AGE: Duration = Duration::from_secs(5);
+
+/// Why a copy does not count as sound.
+#[derive(Clone, Debug, thiserror::Error)]
+pub(super) enum Unsound {
+    #[error(
+        "the copy that stays on node {0} is damaged, and has to be repaired first; 'quorate status' shows how far that is"
+    )]
+    Damaged(String),
+    #[error("the copy that stays on node {0} cannot be read: {1}")]
+    Unread(String, String),
+}
+
+/// When a reading ended, and its result.
+type Ended = Option<(Instant, Result<(), Unsound>)>;
+
+/// The readings for the moves that the leader wants to begin, by shard, epoch and the owner that is to go.
+#[derive(Debug, Default)]
+pub(super) struct Readings(Mutex<BTreeMap<Key, watch::Receiver<Ended>>>);
+
+type Key = (ShardId, Epoch, NodeId);
+
+impl Readings {
+    /// The readings that are running or recent.
+    fn current(&self) -> MutexGuard<'_, BTreeMap<Key, watch::Receiver<Ended>>> {
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.retain(|_, it| it.borrow().as_ref().is_none_or(|(at, _)| at.elapsed() < MAX_AGE));
+        all
+    }
+
+    /// What the planned moves wait for.
+    pub(super) fn waits(&self, map: &ClusterMap) -> Vec<MoveProgress> {
+        let wait = |((shard, ..), ended): (&Key, &watch::Receiver<Ended>)| {
+            let why = match &*ended.borrow() {
+                None => "the copies that stay are being read".to_owned(),
+                Some((_, result)) => result.as_ref().err()?.to_string(),
+            };
+            let (shard, waits_for) = (*shard, Some(why));
+            let wait = MoveProgress { shard, copied_bytes: 0, bytes_per_second: 0, waits_for };
+            map.move_of(shard).is_none().then_some(wait)
+        };
+        self.current().iter().filter_map(wait).collect()
+    }
+}
+
+impl Repairs {
+    /// Has these owners read their copies, all at once. Damage is reported before other failures.
+    pub(super) async fn read_copies(
+        &self,
+        shard: ShardId,
+        owners: &[NodeId],
+    ) -> Result<(), Unsound> {
+        let readings = Vec::from_iter(owners.iter().map(|owner| self.read_copy(shard, *owner)));
+        let failures = join_all(readings).await.into_iter().filter_map(Result::err);
+        failures.min_by_key(|it| matches!(it, Unsound::Unread(..))).map_or(Ok(()), Err)
+    }
+
+    async fn read_copy(&self, shard: ShardId, owner: NodeId) -> Result<(), Unsound> {
+        let name = self.cx.name_of(owner);
+        let found = if owner == self.cx.node {
+            let report = self.shards.prove(shard).await;
+            let failure = |error| self.replicas.shard_failure(&error);
+            report.map(|it| it.found).map_err(failure).map_err(|it| (it.code, it.detail))
+        } else if let Some(connection) = self.cx.connection(owner) {
+            let request = Verify { shard, meta_index: self.cx.routing.index() };
+            let answer =
+                connection.request(&request, Bytes::new(), Instant::now() + VERIFY_TIMEOUT);
+            answer.await.map(|(it, _)| it.found).map_err(|error| (error.code(), error.to_string()))
+        } else {
+            Err((Code::Unavailable, "it is down; start it".to_owned()))
+        };
+        match found {
+            Ok(0) => Ok(()),
+            Ok(_) | Err((Code::Io | Code::Poisoned, _)) => Err(Unsound::Damaged(name)),
+            Err((_, why)) => Err(Unsound::Unread(name, why)),
+        }
+    }
+
+    /// Has an owner read its copy, and checks that no repair of earlier damage is still under way. That repair could not end
+    /// without the other owners.
+    pub(super) async fn check_copy(
+        self: &Arc<Self>,
+        shard: ShardId,
+        owner: NodeId,
+    ) -> Result<(), Unsound> {
+        self.read_copy(shard, owner).await?;
+        let unread = |why| Unsound::Unread(self.cx.name_of(owner), why);
+        if self.is_marked_damaged(shard, owner).await.map_err(unread)? {
+            return Err(Unsound::Damaged(self.cx.name_of(owner)));
+        }
+        // An owner refuses the fence if its directory is an old copy, or if it has not reported a loss yet.
+        fence(self, owner, self.cx.routing.index()).await.map_err(unread)
+    }
+
+    async fn is_marked_damaged(&self, shard: ShardId, owner: NodeId) -> Result<bool, String> {
+        if owner == self.cx.node {
+            return Ok(self.has_damage(shard, (i64::MIN, i64::MAX)));
+        }
+        let connection = self.cx.connection(owner).ok_or("it is down; start it")?;
+        let deadline = Instant::now() + MARKS_TIMEOUT;
+        let answer = connection.exchange(&Marks {}, Bytes::new(), deadline, MARKS_BYTES).await;
+        let (_, list) = answer.map_err(|error| error.to_string())?;
+        let marks: Vec<MarkInfo> =
+            postcard::from_bytes(&list).map_err(|error| error.to_string())?;
+        let damaged = (shard, owner, MarkReason::Damaged.code() as u32);
+        Ok(marks.iter().any(|mark| (mark.shard, mark.owner, mark.reason) == damaged))
+    }
+
+    /// Leaves out the moves that would take an owner away at once, until the other copies were read. The readings run in the
+    /// background, so a large shard holds up no other move.
+    pub(crate) async fn after_reading(
+        self: &Arc<Self>,
+        map: &ClusterMap,
+        moves: Vec<NewMove>,
+    ) -> Vec<NewMove> {
+        let begin = |new: NewMove| {
+            let goes = new.from.filter(|_| new.to.is_none());
+            (new, goes.map(|from| self.begin_reading(map, (new.shard, new.epoch, from))))
+        };
+        let (begun, deadline) =
+            (Vec::from_iter(moves.into_iter().map(begin)), Instant::now() + BRIEFLY);
+        let mut ready = Vec::new();
+        for (new, reading) in begun {
+            if let Some(mut reading) = reading {
+                let _ = timeout_at(deadline, reading.wait_for(Option::is_some)).await;
+                if !matches!(*reading.borrow(), Some((_, Ok(())))) {
+                    continue;
+                }
+            }
+            ready.push(new);
+        }
+        ready
+    }
+
+    fn begin_reading(self: &Arc<Self>, map: &ClusterMap, key: Key) -> watch::Receiver<Ended> {
+        let begin = || {
+            let (shard, _, from) = key;
+            let mut staying = map.shard(shard).map_or(Vec::new(), |it| it.shard.owners.clone());
+            staying.retain(|owner| *owner != from);
+            let (repairs, (ended, seen)) = (Arc::clone(self), watch::channel(None));
+            self.cx.spawn(async move {
+                let checks = staying.iter().map(|owner| repairs.check_copy(shard, *owner));
+                let result = join_all(Vec::from_iter(checks)).await.into_iter().collect();
+                ended.send_replace(Some((Instant::now(), result)));
+            });
+            seen
+        };
+        self.readings.current().entry(key).or_insert_with(begin).clone()
+    }
+}

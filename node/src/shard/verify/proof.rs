@@ -1,0 +1,61 @@
+//! Verifies a copy that is to stay, before another copy of its shard goes.
+//!
+//! Invariants: a good report comes from reading every block, never from a stored digest. The steps of one move ask in quick
+//! succession, so a good report is used again for [`VALID_FOR`], as long as the file is unchanged and no damage is known.
+//! Damage that is found starts its repair. The work has the priority of repairs.
+
+use std::time::Duration;
+
+use quorate_protocol::id::ShardId;
+use tokio::time::Instant;
+
+use super::{ProblemKind, VerifyReport};
+use crate::shard::{ShardStore, error::ShardError, format::summary::FileStamp};
+
+const VALID_FOR: Duration = Duration::from_secs(30);
+
+/// A good report, the file that it speaks of, and when the verification ended.
+#[derive(Debug)]
+pub(in crate::shard) struct Proof {
+    report: VerifyReport,
+    stamp: FileStamp,
+    ended: Instant,
+}
+
+impl ShardStore {
+    /// Verifies a shard for a member, unless the result is known. A shard that was closed is closed again.
+    ///
+    /// # Errors
+    /// The shard has stopped, or cannot be read.
+    pub(crate) async fn prove(&self, shard: ShardId) -> Result<VerifyReport, ShardError> {
+        let Some(slot) = self.inner.slot(shard) else { return Ok(VerifyReport::default()) };
+        slot.poisoned().map_or(Ok(()), Err)?;
+        if slot.has_damaged_blocks() {
+            let mut report = VerifyReport::default();
+            report.problem(ProblemKind::Block, || "damaged blocks wait for their repair".into());
+            return Ok(report);
+        }
+        let (path, was_open) = (self.inner.open.path(shard), self.inner.open.is_open(shard));
+        let stamp = self.inner.executor.run(move || FileStamp::of(&path).ok()).await?;
+        let is_valid = |it: &&Proof| Some(it.stamp) == stamp && it.ended.elapsed() < VALID_FOR;
+        if let Some(proof) = slot.proof().as_ref().filter(is_valid) {
+            return Ok(proof.report.clone());
+        }
+        let mut verification = self.verify_begin(shard);
+        let report = loop {
+            let store = self.clone();
+            let step = move || (verification.step_and_act(&store), verification);
+            let (done, rest) = self.run_repair(step).await?;
+            verification = rest;
+            if let Some(report) = done? {
+                break report;
+            }
+        };
+        let proof = |stamp| Proof { report: report.clone(), stamp, ended: Instant::now() };
+        *slot.proof() = stamp.filter(|_| report.is_good()).map(proof);
+        if !was_open {
+            self.close_unwritten(shard).await?;
+        }
+        Ok(report)
+    }
+}

@@ -1,0 +1,201 @@
+//! Before a copy goes, the copies that stay are read. A damaged one is repaired from the others, and the change then ends.
+
+use std::{fs, os::unix::fs::FileExt, time::Duration};
+
+use quorate_client::{Client, ClientConfig, RepairRange, WriteOptions};
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    consistency::Level,
+    id::{NodeId, ShardId},
+    map::{MoveReason, NewMove, Wish},
+    message::RepairMode,
+    point::Point,
+};
+use quorate_tests::harness::{
+    cluster::{Cluster, Plan},
+    history::Ledger,
+    limit::simulated,
+    load::{EPOCH, write},
+    moves::settled,
+    observe::{TIME_LIMIT, create_database, export, wait_for, wait_until},
+};
+use tokio::time::sleep;
+
+const PAST: i64 = EPOCH - 30 * 86_400_000_000_000;
+const TEXT: &str = "in a block";
+
+/// A cluster with one point, whose shard is finished if its time is `PAST`.
+struct Scene {
+    cluster: Cluster,
+    client: Client,
+    shard: ShardId,
+    written: String,
+}
+
+impl Scene {
+    async fn begin(copies: u32, time: i64, seed: u64) -> Self {
+        let plan = Plan::of(copies.into()).configured(|_, config| {
+            (config.housekeeping_s, config.shard.fold_age_ms) = (1, 500);
+            (config.shard.dense_after_ms, config.shard.dense_idle_ms) = (0, 1_000);
+        });
+        let mut cluster = Cluster::simulated_with(plan, seed).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", copies).await;
+        let point = Point::builder("m").field("text", TEXT).at(time).unwrap();
+        write(&client, "db", &[point], &WriteOptions::at(Level::All), &Ledger::new())
+            .await
+            .unwrap();
+        sleep(Duration::from_secs(6)).await;
+        let written = export(&client, "db", None).await.unwrap();
+        assert!(written.contains(TEXT));
+        let shard = client.map().shards().next().unwrap().shard.id;
+        Self { cluster, client, shard, written }
+    }
+
+    /// Flips a bit in the block of a running node, which does not notice.
+    fn rot(&self, node: NodeId) {
+        let path = self.cluster.data(node).join(format!("shards/{}/data.mdb", self.shard));
+        let (bytes, file) = (fs::read(&path).unwrap(), fs::File::options().write(true).open(path));
+        let mut places =
+            (0..bytes.len()).filter(|at| bytes[*at..].starts_with(TEXT.as_bytes())).peekable();
+        assert!(places.peek().is_some(), "the text is not stored as it is");
+        places.for_each(|at| {
+            file.as_ref().unwrap().write_all_at(&[bytes[at] ^ 1], at as u64).unwrap()
+        });
+    }
+
+    fn one_copy(&self) -> Wish {
+        Wish::Copies { policy: self.client.map().policies().next().unwrap().id, copies: 1 }
+    }
+
+    /// Takes an owner away without a reading, as a leader of an earlier release does. With `ends`, the move also ends so.
+    async fn release_unread(&mut self, from: NodeId, ends: bool) {
+        let credentials = self.cluster.node_credentials("n1");
+        let node = self.cluster.client_as(credentials, ClientConfig::default()).await.unwrap();
+        let (shard, epoch) = (self.shard, || node.map().shard(self.shard).unwrap().shard.epoch);
+        let (from, reason) = (Some(from), MoveReason::Surplus);
+        let moves =
+            vec![NewMove { shard, epoch: epoch(), from, to: None, reason, counts_at_once: false }];
+        self.client.admin().wish(self.one_copy()).await.unwrap();
+        node.admin().change_metadata(Change::BeginMoves { moves }).await.unwrap();
+        if ends {
+            let (shards, agreed) = (vec![(shard, epoch())], self.cluster.ids());
+            node.admin()
+                .change_metadata(Change::Whole { shards, agreed, confirmed: false })
+                .await
+                .unwrap();
+        }
+        node.close().await;
+    }
+
+    async fn notices(&self) -> String {
+        let report = self.client.survey(TIME_LIMIT).await.unwrap();
+        let notices = report.members.into_iter().flat_map(|(_, said)| said.ok()?.notices);
+        format!("{:?}", notices.flatten().collect::<Vec<_>>())
+    }
+
+    async fn a_move_waits_for(&self, words: &str) {
+        wait_for(words, TIME_LIMIT, async || {
+            let plan = format!("{:?}", self.client.admin().moves(TIME_LIMIT).await.unwrap());
+            if plan.contains(words) { Ok(()) } else { Err(plan) }
+        })
+        .await;
+    }
+
+    /// Waits until all moves have ended. The shard must then have this many copies, all of them sound.
+    async fn ends_with(self, copies: usize) {
+        let Self { cluster, client, shard, written } = &self;
+        let data = |node: &quorate_protocol::map::Node| cluster.data(node.id).to_owned();
+        wait_for("the moves", 2 * TIME_LIMIT, async || settled(client, data).await).await;
+        let owners = client.map().shard(*shard).unwrap().shard.owners.clone();
+        assert_eq!(owners.len(), copies);
+        for owner in owners {
+            assert_eq!(client.shard_verify(*shard, owner, TIME_LIMIT).await.unwrap().found, 0);
+            assert_eq!(&export(client, "db", Some(owner)).await.unwrap(), written);
+        }
+        wait_until("the end of the notices", async || !self.notices().await.contains("damaged"))
+            .await;
+        self.cluster.finish().await;
+    }
+}
+
+#[test]
+fn fewer_copies_keep_no_damaged_one() {
+    for (copies, time) in [(3, PAST), (2, PAST), (2, EPOCH)] {
+        simulated(async {
+            let scene = Scene::begin(copies, time, 4801).await;
+            let (admin, wish) = (scene.client.admin(), scene.one_copy());
+            let plan = admin.preview_wish(wish).await.unwrap();
+            let stays = |node: &NodeId| plan.moves.iter().all(|it| it.from != Some(*node));
+            scene.rot(scene.cluster.ids().into_iter().find(stays).unwrap());
+            admin.wish(wish).await.unwrap();
+            scene.a_move_waits_for("is damaged").await;
+            assert_eq!(
+                export(&scene.client, "db", Some(plan.moves[0].from.unwrap())).await.unwrap(),
+                scene.written
+            );
+            scene.ends_with(1).await;
+        });
+    }
+}
+
+#[test]
+fn a_drain_repairs_the_copy_that_does_not_move() {
+    simulated(async {
+        let mut scene = Scene::begin(2, PAST, 4802).await;
+        scene.cluster.join().await;
+        let nodes = scene.cluster.ids();
+        scene.cluster.wait_healthy(&scene.client, &nodes).await;
+        scene.rot(NodeId(1));
+        scene.client.admin().wish(Wish::Drain { node: NodeId(2), leave: false }).await.unwrap();
+        scene.a_move_waits_for("n1 is damaged").await;
+        scene.ends_with(2).await;
+    });
+}
+
+#[test]
+fn a_node_leaves_only_after_the_other_copy_is_repaired() {
+    simulated(async {
+        let mut scene = Scene::begin(2, PAST, 4803).await;
+        scene.rot(NodeId(1));
+        let (node, admin) = (NodeId(2), scene.client.admin());
+        while let Err(error) = admin.change_metadata(Change::LeaveNode { node }).await {
+            assert!(
+                error.code() == Code::NotReady && error.to_string().contains("n1 is damaged"),
+                "{error}"
+            );
+        }
+        scene.cluster.retire(node).await;
+        scene.ends_with(1).await;
+    });
+}
+
+#[test]
+fn an_only_owner_is_repaired_from_the_owner_that_is_being_released() {
+    simulated(async {
+        let mut scene = Scene::begin(2, PAST, 4804).await;
+        scene.rot(NodeId(1));
+        scene.release_unread(NodeId(2), false).await;
+        scene.a_move_waits_for("n1 is damaged").await;
+        assert_eq!(scene.client.map().shard(scene.shard).unwrap().shard.owners, [NodeId(1)]);
+        scene.ends_with(1).await;
+    });
+}
+
+#[test]
+fn a_surplus_copy_counts_again_if_the_only_owner_is_damaged() {
+    simulated(async {
+        let mut scene = Scene::begin(2, PAST, 4805).await;
+        scene.rot(NodeId(1));
+        scene.release_unread(NodeId(2), true).await;
+        let advice = async || {
+            let notices = scene.notices().await;
+            if notices.contains("--accept-loss") { Ok(()) } else { Err(notices) }
+        };
+        wait_for("the advice", 3 * TIME_LIMIT, advice).await;
+        let range = RepairRange { mode: RepairMode::Accept, ..RepairRange::default() };
+        scene.client.repair(scene.shard, NodeId(1), range, |_| {}).await.unwrap();
+        scene.ends_with(1).await;
+    });
+}
