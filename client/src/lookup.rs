@@ -7,6 +7,7 @@ use std::ops::{Bound, RangeBounds};
 use quorate_protocol::{
     code::Code,
     map::{ClusterMap, Database, Policy},
+    restore::Unfinished,
 };
 
 use crate::error::Error;
@@ -16,6 +17,11 @@ pub(crate) fn database<'m>(map: &'m ClusterMap, name: &str) -> Result<&'m Databa
         let detail = format!("{name:?}; 'quorate db ls' lists what there is");
         Error::refused(Code::DatabaseNotFound, detail)
     })
+}
+
+/// Refuses to write to a database that is being restored, or to delete from it. Nodes of earlier versions would allow that.
+pub(crate) fn check_changeable(database: &Database) -> Result<(), Error> {
+    Unfinished::of(database).map_or(Ok(()), |it| Err(Error::refused(Code::Invalid, it.advice())))
 }
 
 /// The policy with this name, or the default policy.

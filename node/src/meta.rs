@@ -12,6 +12,8 @@
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
 //!   confirms. `succeed` founds a new group after the majority is lost.
+//! - `restoring` refuses changes of a database that is being restored, `inherited` remembers the drain of a node that has
+//!   got a new id, and `remedy` says what to do about a member that is gone.
 //! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
 //!
 //! Invariants: a map that a node has published is committed and never taken back. A cluster is bootstrapped once, by
@@ -27,6 +29,7 @@ mod feed;
 mod gate;
 mod handover;
 mod helm;
+mod inherited;
 mod inspect;
 mod lease;
 mod log;
@@ -36,6 +39,8 @@ mod network;
 mod position;
 mod quorum;
 pub(crate) mod raft;
+mod remedy;
+mod restoring;
 mod rows;
 mod serve;
 mod stall;
@@ -82,6 +87,8 @@ pub use error::{MetaError, StoreError};
 pub use feed::News;
 pub(crate) use inspect::{Intact, Stored, inspect};
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
+pub(crate) use remedy::if_gone_for_good;
+pub(crate) use restoring::unfinished_restore;
 pub use stall::Trouble;
 pub(crate) use state::with_wish;
 pub(crate) use succeed::{Gap, former_map};

@@ -2,12 +2,13 @@
 //!
 //! Invariants: a plan is a pure function of the map and of what the members have reported. No plan is stored. The leader
 //! plans again whenever a move ends, and begins only the first few moves ([`admit`]), so a new leader needs no handover.
-//! Dry runs and reports show the same plan ([`report`]).
+//! Dry runs and reports show the same plan ([`report`]), and what holds it up ([`obstacles`]).
 
 pub(crate) mod admit;
 mod balance;
 mod copies;
 mod layout;
+mod obstacles;
 mod report;
 
 #[cfg(test)]
@@ -39,15 +40,23 @@ pub(crate) struct Planned<'m> {
     copied_bytes: u64,
 }
 
-/// Why a shard cannot get the owners that it should have.
+/// Why a shard cannot get the owners that it should have, or a wish cannot be fulfilled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     /// Every other node that takes shards has a copy of a shard of this drained node.
     TooFewNodes(NodeId),
     /// No node has room for a shard of this drained node, at least not in a zone that keeps the copies apart.
     NoRoomForDrain(NodeId),
-    /// No node has room for a missing copy.
-    NoRoomForCopy,
+    /// No node has room for a missing copy of a shard that has, or will have, this many.
+    NoRoomForCopy { copies: usize },
+    /// A restore has not finished loading a shard into this drained node.
+    Uploading(NodeId),
+    /// This member does not answer.
+    Silent(NodeId),
+    /// So many owners of a shard have lost their copies that an operator must accept the loss.
+    CopiesLost,
+    /// This drained node is to leave, and no other member may vote.
+    LastVoter(NodeId),
 }
 
 /// All moves that it takes to fulfil the wishes of a map.
@@ -58,7 +67,7 @@ pub struct Plan<'m> {
     running: Vec<Planned<'m>>,
     /// The moves that have not begun, the most urgent first. A shard may have several, which run in this order.
     planned: Vec<Planned<'m>>,
-    /// The shards that each obstacle holds up.
+    /// The shards for which an obstacle has prevented a move from being planned.
     obstacles: BTreeMap<Obstacle, Vec<ShardId>>,
     nodes: Vec<NodeForecast>,
     /// Whether the running moves make the nodes as even as a rebalance promises, and nothing but balance is planned.

@@ -85,6 +85,17 @@ impl<'a> Unfinished<'a> {
     pub fn working_name(&self) -> String {
         format!("{}{RESTORING}{:016x}", self.name, self.origin)
     }
+
+    /// Tells a person that the database cannot be used yet, and how to finish or give up its restore.
+    #[must_use]
+    pub fn advice(&self) -> String {
+        format!(
+            "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
+             up with 'quorate db drop {}'",
+            self.name,
+            self.working_name()
+        )
+    }
 }
 
 /// Whether a database is being restored.

@@ -8,6 +8,7 @@ use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     map::Database,
     placement::default_group_duration,
+    restore::Unfinished,
 };
 use serde_json::json;
 
@@ -17,7 +18,7 @@ use super::{
     fail::Fail,
     output::Output,
     rp,
-    table::Table,
+    table::{Table, WIDTH},
     time::{format_duration, format_retention, parse_positive, parse_retention},
 };
 
@@ -134,7 +135,10 @@ async fn list(connect: Connect, env: Env) -> Result<(), Fail> {
     client.close().await;
     let mut out = Output::new();
     let header = ["name", "policy", "retention", "shard duration", ">replication", ">shards"];
-    let mut table = Table::new(&header);
+    // An operator needs the whole name of an unfinished restore to drop it.
+    let is_restoring = map.databases.iter().any(|it| Unfinished::of(it).is_some());
+    let mut table =
+        Table::new(&header).with_max_width(if is_restoring { usize::MAX } else { WIDTH });
     for database in &map.databases {
         if connect.json {
             out.json(&describe(database))?;

@@ -12,6 +12,7 @@ use tokio::{sync::RwLock, time::Instant};
 
 use super::{
     Meta, MetaConfig, MetaError, RaftTransport, command::Raft, handover, network::Network, quorum,
+    remedy,
 };
 
 /// A node's handle for controlling its Raft instance.
@@ -49,9 +50,19 @@ impl Helm {
 }
 
 impl Meta {
+    /// The reason, if any, why this leader refuses a change that the state machine would accept.
+    pub(super) async fn refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
+        self.leads()?;
+        let why = self.restore_refusal(change, deadline).await;
+        match why.or_else(|| remedy::last_taker(&self.map(), change)) {
+            None => self.vote_refusal(change, deadline).await,
+            why => why,
+        }
+    }
+
     /// The reason, if any, why this leader refuses a change that removes a voter. A member that seems to be down gets a
     /// moment to answer, because it may have just started.
-    pub(super) async fn refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
+    async fn vote_refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
         let node = quorum::loses_vote(change)?;
         let (id, raft) = self.raft.get()?;
         let helm = self.helm(id.0, raft.clone());

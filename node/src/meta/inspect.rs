@@ -12,6 +12,7 @@ use super::{
     command::{LogId, Membership},
     error::StoreError,
     gate::SPOKEN,
+    inherited::INHERITED,
     log::{PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP},
     rows,
@@ -22,8 +23,9 @@ use super::{
 use crate::lmdb::{Audit, EnvError, is_uninitialized};
 
 /// The keys of the table `state`.
-const RECORDS: [&str; 10] =
-    [FORMAT_KEY, IDENTITY, VOTE, PURGED, APPLIED, MEMBERSHIP, LEVEL, GAPS, SPOKEN, FORGOT];
+const RECORDS: [&str; 11] = [
+    FORMAT_KEY, IDENTITY, VOTE, PURGED, APPLIED, MEMBERSHIP, LEVEL, GAPS, SPOKEN, FORGOT, INHERITED,
+];
 
 /// What a metadata directory holds.
 #[derive(Debug)]

@@ -22,6 +22,7 @@ use super::{
     error::StoreError,
     feed::Feed,
     gate::Gate,
+    inherited::{self, INHERITED, Inherited},
     rows, state,
     store::{Store, seal, unseal_part},
     succeed::{GAPS, Gap},
@@ -41,6 +42,8 @@ pub(super) struct View {
     level: u16,
     /// Ids that lost nodes may have assigned; see [`super::succeed`].
     gaps: Arc<[Gap]>,
+    /// Drains that have passed to new ids; see [`super::inherited`]. Snapshots do not have them.
+    inherited: Vec<Inherited>,
 }
 
 /// The machine.
@@ -60,6 +63,7 @@ impl View {
                 membership: store.get_in(txn, MEMBERSHIP)?.unwrap_or_default(),
                 level: store.get_in(txn, LEVEL)?.unwrap_or_default(),
                 gaps: store.get_in::<Vec<Gap>>(txn, GAPS)?.unwrap_or_default().into(),
+                inherited: store.get_in(txn, INHERITED)?.unwrap_or_default(),
             })
         })
     }
@@ -161,6 +165,7 @@ impl Machine {
     ) -> Result<(), StoreError> {
         let steps = Arc::new(steps);
         let (new, saved) = (next.clone(), Arc::clone(&steps));
+        let inherited_differs = next.inherited != self.view.inherited;
         let written = self.store.persist(move |store, txn| {
             match &*saved {
                 Some(steps) => rows::save(store, txn, steps)?,
@@ -170,6 +175,9 @@ impl Machine {
             store.put(txn, MEMBERSHIP, &new.membership)?;
             if !new.gaps.is_empty() {
                 store.put(txn, GAPS, &&new.gaps[..])?;
+            }
+            if inherited_differs {
+                store.put(txn, INHERITED, &new.inherited)?;
             }
             if new.level > 0 {
                 store.put(txn, LEVEL, &new.level)?;
@@ -213,6 +221,7 @@ impl RaftStateMachine<Types> for Machine {
                     next.level = next.level.max(command.change.minor());
                     let before = Arc::clone(&next.map);
                     let outcome = state::apply(Arc::make_mut(&mut next.map), index, &command);
+                    inherited::note(&mut next.inherited, (&before, &next.map), &command);
                     steps.push(MapDelta::between(&before, &next.map));
                     outcome
                 }
@@ -250,6 +259,8 @@ impl RaftStateMachine<Types> for Machine {
             level,
             // A leader of an earlier version sends no gaps.
             gaps: if gaps.is_empty() { Arc::clone(&self.view.gaps) } else { gaps.into() },
+            // The commands that the snapshot replaces may have ended them.
+            inherited: Vec::new(),
         };
         let installed = self.install(next, None).await;
         installed

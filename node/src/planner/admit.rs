@@ -80,26 +80,29 @@ impl Plan<'_> {
         let must_heal = known.is_some_and(|known| !is_lost || !known.lacking.is_empty());
         let healing =
             must_heal.then(|| "the owners of the shard are still being compared".to_owned());
-        self.absentee(planned).or(healing)
+        self.absence(planned).or(healing)
     }
 
     /// What keeps a move that has begun from advancing.
     pub(super) fn hold_up(&self, running: &Planned<'_>, progress: &Progress<'_>) -> Option<String> {
         let reported = || progress.get(&running.place.shard.id)?.waits_for.clone();
-        self.absentee(running).or_else(reported)
+        self.absence(running).or_else(reported)
     }
 
-    /// Names a silent node that a move needs. Only a missing copy is made while an owner is silent, because a further
+    fn absence(&self, planned: &Planned<'_>) -> Option<String> {
+        Some(format!("node {} does not answer", self.map.name_of(self.absentee(planned)?)))
+    }
+
+    /// A silent node that a move needs. Only a missing copy is made while an owner is silent, because a further
     /// owner raises the quorum, and the shard could then take no writes.
-    fn absentee(&self, planned: &Planned<'_>) -> Option<String> {
+    pub(super) fn absentee(&self, planned: &Planned<'_>) -> Option<NodeId> {
         let (shard, is_silent) =
             (planned.place.shard, |node: &NodeId| !self.loads.contains_key(node));
         let heard: Vec<NodeId> = shard.owners.iter().copied().filter(|it| !is_silent(it)).collect();
         let are_enough =
             planned.reason == MoveReason::LostCopy && self.map.is_enough(shard, &heard);
         let owners = shard.owners.iter().copied().filter(|_| !are_enough);
-        let silent = planned.to.into_iter().chain(planned.from).chain(owners).find(is_silent)?;
-        Some(format!("node {} does not answer", self.map.name_of(silent)))
+        planned.to.into_iter().chain(planned.from).chain(owners).find(is_silent)
     }
 
     pub(super) fn progress(&self) -> Progress<'_> {

@@ -10,13 +10,19 @@ use quorate_protocol::{
     map::{ClusterMap, MoveReason},
 };
 
-use super::{Obstacle, layout::Layout, wanted};
+use super::{Obstacle, is_uploading, layout::Layout, wanted};
 
 /// Returns the shards that each obstacle holds up.
 pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstacle, Vec<ShardId>> {
     let mut due: Vec<(usize, usize)> = Vec::new();
+    let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
     for (at, piece) in layout.pieces.iter().enumerate() {
-        let is_drained = piece.owners.iter().any(|owner| layout.hosts[*owner].is_draining);
+        let drained = piece.owners.iter().map(|it| &layout.hosts[*it]).find(|it| it.is_draining);
+        if let Some(host) = drained.filter(|_| is_uploading(&piece.place)) {
+            let obstacle = Obstacle::Uploading(host.node.id);
+            obstacles.entry(obstacle).or_default().push(piece.place.shard.id);
+        }
+        let is_drained = drained.is_some();
         let wanted = wanted(map, &piece.place);
         due.extend(wanted.filter(|it| is_drained || *it != piece.owners.len()).map(|it| (at, it)));
     }
@@ -25,7 +31,6 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
         let piece = &layout.pieces[*at];
         (piece.owners.len(), Reverse(piece.place.group.start))
     });
-    let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
     for step in [make_up, drain, trim] {
         for &(piece, wanted) in &due {
             if let Err(obstacle) = step(layout, piece, wanted) {
@@ -45,7 +50,8 @@ fn make_up(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), O
             (host.is_silent, layout.in_zone(piece, *to, None), in_group[*to], host.bytes)
         };
         let roomy = layout.candidates(piece).filter(|to| layout.has_room(*to, piece));
-        let to = roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForCopy)?;
+        let copies = layout.pieces[piece].owners.len();
+        let to = roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForCopy { copies })?;
         layout.plan(piece, None, Some(to), MoveReason::LostCopy);
     }
     Ok(())

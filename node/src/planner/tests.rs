@@ -262,6 +262,26 @@ fn a_drain_that_can_never_finish_is_refused_with_the_reason() {
 }
 
 #[test]
+fn a_dead_sole_owner_can_always_be_kept_from_new_shards() {
+    let mut world = World::new(&[""; 2], 1, 2);
+    world.disks.insert(NodeId(1), world.bytes()[0]);
+    assert!(world.drain(2).is_err(), "the other node is full");
+    world.silent.push(NodeId(2));
+    world.drain(2).unwrap();
+    let obstacles = Plan::new(&world.map, &world.loads()).report().obstacles;
+    assert!(obstacles[0].contains("free some space on n1"), "{obstacles:?}");
+}
+
+#[test]
+fn the_last_voter_is_told_who_can_take_its_vote() {
+    let mut world = World::new(&[""; 2], 1, 0);
+    world.drain(1).unwrap();
+    world.map.nodes[1].state = NodeState::NonVoter;
+    let obstacles = Plan::new(&world.map, &world.loads()).report().obstacles;
+    assert!(obstacles[0].contains("'quorate node-ctl promote n2'"), "{obstacles:?}");
+}
+
+#[test]
 fn the_time_left_counts_the_rates_of_moves_together_only_while_they_copy() {
     const RATE: u64 = 1 << 20;
     for (step, rate) in [(MoveStep::Filling, 2 * RATE), (MoveStep::Counting, RATE)] {

@@ -18,12 +18,12 @@ use quorate_protocol::{
         ImageRead, ImageWritten, Ingest, Ingested, InstallImage, MetaExport, MetaExported, Notice,
         RaftRole, ReadImage, UploadBegun, WriteImage,
     },
-    restore::{Metadata, Unfinished},
+    restore::Metadata,
 };
 use tokio::time::{Instant, sleep};
 
 use super::Core;
-use crate::{notice::notice, session::ReplySink, shard::Incoming};
+use crate::{meta::unfinished_restore, notice::notice, session::ReplySink, shard::Incoming};
 
 /// The most uploads that hold disk space at once.
 const MAX_UPLOADS: usize = 64;
@@ -179,13 +179,7 @@ impl Core {
     /// Reports an unfinished restore, which holds disk space and a name. Only the leader does, so that it shows once.
     pub(crate) fn restore_notice(&self) -> Option<Notice> {
         let map = self.cx.meta.map();
-        let restore = map.databases.iter().find_map(|database| Unfinished::of(database))?;
-        let detail = format!(
-            "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
-             up with 'quorate db drop {}'",
-            restore.name,
-            restore.working_name()
-        );
+        let detail = map.databases.iter().find_map(|it| unfinished_restore(&map, it.id))?;
         (self.cx.meta.role() == RaftRole::Leader).then(|| notice("restoring", false, detail))
     }
 }

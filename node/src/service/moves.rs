@@ -4,6 +4,7 @@
 //! when the wish would be. What the groups want is recorded before any change that would make it unknown, but never by an
 //! upgrade alone, because a cluster cannot go back to a released version afterwards. [`lead`] carries the plans out.
 
+pub(crate) mod inherit;
 pub(crate) mod lead;
 pub(crate) mod room;
 
@@ -60,7 +61,11 @@ impl Core {
     }
 
     pub(crate) async fn move_list(&self, request: ListMoves) -> Result<(MoveList, Bytes), Failure> {
-        let map = self.map_at(request.meta_index).await?;
+        let mut map = self.map_at(request.meta_index).await?;
+        // Without these, the plan would look settled for a moment after a drained node has got a new id.
+        for wish in self.cx.meta.inherited_drains(&map) {
+            map = meta::with_wish(&map, wish).map_or(map, Arc::new);
+        }
         let (index, loads) = (map.index, self.loads(&map, half_of(request.deadline_ms)).await);
         let plan = self.with_plan(map, loads, |plan| plan.report()).await?;
         Ok((MoveList { index }, self.encoded(&plan)?))

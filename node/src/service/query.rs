@@ -25,11 +25,13 @@ use quorate_protocol::{
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, TagMatch},
     pattern::{PatternError, compile},
-    restore::is_restoring,
 };
 
 use super::Core;
-use crate::shard::{TagFilter, TagTest};
+use crate::{
+    meta::unfinished_restore,
+    shard::{TagFilter, TagTest},
+};
 
 /// The unescaped measurement of a read, if it has one, its first time, and the end of its times.
 type Wanted<'a> = (Option<&'a [u8]>, i64, i64);
@@ -64,16 +66,12 @@ impl Core {
             );
             return Err(self.cx.failure(Code::Io, detail));
         }
-        match newest.shard(shard) {
-            Some(place) if is_restoring(&newest.map, place.database) => {
-                Err(self.cx.failure(Code::Invalid, "its database is being restored"))
-            }
-            Some(place) => {
-                self.repairs.has_back(shard, &place.owners)?;
-                self.membership.is_whole(shard, &place.owners)
-            }
-            None => Ok(()),
+        let Some(place) = newest.shard(shard) else { return Ok(()) };
+        if let Some(why) = unfinished_restore(&newest.map, place.database) {
+            return Err(self.cx.failure(Code::Invalid, why));
         }
+        self.repairs.has_back(shard, &place.owners)?;
+        self.membership.is_whole(shard, &place.owners)
     }
 
     /// Like [`Self::readable`], for a read of some times that may count towards a quorum. `minor` is the reader's.

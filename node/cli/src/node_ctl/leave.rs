@@ -132,13 +132,12 @@ async fn drain(client: &Client, node: NodeId, timeout: Duration) -> Result<(), S
         if let (0, Some(obstacle)) = (plan.count, plan.obstacles.first()) {
             break Some(obstacle.clone());
         }
+        let obstacle = plan.obstacles.first().map(|it| format!("; {it}")).unwrap_or_default();
+        let state = plan::summary(&plan) + &obstacle;
         if begun.elapsed() >= timeout {
-            break Some(format!(
-                "--timeout has passed, and there are still {}",
-                plan::summary(&plan)
-            ));
+            break Some(format!("--timeout has passed, and there are still {state}"));
         }
-        bar.set_message(format!("draining: {}", plan::summary(&plan)));
+        bar.set_message(format!("draining: {state}"));
         sleep(POLL).await;
         // A node that fails to answer does not stop the moves.
         plan = client.admin().moves(PLAN_TIMEOUT).await.unwrap_or(plan);

@@ -71,7 +71,8 @@ pub(super) fn text(plan: &MovePlan, map: &ClusterMap, shown: Shown<'_>) -> Strin
 /// What is left to do, in a few words.
 pub(crate) fn summary(plan: &MovePlan) -> String {
     if plan.count == 0 {
-        return "no shard is to move".to_owned();
+        let text = if plan.obstacles.is_empty() { "is to move" } else { "can move at present" };
+        return format!("no shard {text}");
     }
     let moves = count(usize::try_from(plan.count).unwrap_or(usize::MAX), "move", "moves");
     let time = format_duration(plan.seconds.max(1).saturating_mul(1_000_000_000));

@@ -22,7 +22,7 @@ If only its disk is lost, or another machine takes its place, do not remove it: 
 --data directory, and it gets back what the others have.
 
 The command is refused:
-- if the node is the only owner of a shard;
+- if the node is the only owner of a shard. The message says how to give that shard up;
 - while the node answers. Use 'quorate node-ctl leave' then;
 - while another node that has left still needs this one, for a moment. Ask again.
 

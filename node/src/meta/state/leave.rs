@@ -20,6 +20,7 @@ use super::{
     nodes::{active, keep_a_voter, not_found},
     refuse, truncate, whole,
 };
+use crate::meta::if_gone_for_good;
 
 /// Shards that a refusal names.
 const NAMED: usize = 8;
@@ -45,7 +46,7 @@ fn go(map: &mut ClusterMap, id: NodeId, counts: bool) -> Result<Outcome, Refusal
     }
     let only: Vec<String> = map.sole_shards(id).map(|place| whole::name(&place)).collect();
     if !only.is_empty() {
-        return Err(refuse(Code::Invalid, sole_owner(&map.name_of(id), &only)));
+        return Err(refuse(Code::Invalid, sole_owner(map, id, &only)));
     }
     if counts {
         spare(map, id)?;
@@ -108,13 +109,15 @@ fn spare(map: &ClusterMap, id: NodeId) -> Result<(), Refusal> {
     ))
 }
 
-fn sole_owner(name: &str, only: &[String]) -> String {
+fn sole_owner(map: &ClusterMap, id: NodeId, only: &[String]) -> String {
+    let name = map.name_of(id);
     let more = only.len().saturating_sub(NAMED);
     let named: Vec<&str> = only.iter().take(NAMED).map(String::as_str).collect();
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
     format!(
-        "node {name} is the only owner of {} shards: {}{more}; 'quorate node-ctl drain {name}' moves them",
+        "node {name} is the only owner of {} shards: {}{more}. While it runs, 'quorate node-ctl drain {name}' moves them. {}",
         only.len(),
-        named.join(", ")
+        named.join(", "),
+        if_gone_for_good(map, id)
     )
 }

@@ -106,12 +106,16 @@ async fn lead(core: &Core, map: &Arc<ClusterMap>, memory: &mut Memory) -> Result
         propose(&core.cx, Change::Wish { wish: Wish::StopRebalance }).await?;
         tracing::info!("the rebalance is complete");
     }
-    let emptied = admit::emptied_nodes(map).next();
-    if let Some(node) = emptied {
-        propose(&core.cx, Change::Leave { node }).await?;
-        tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");
+    // A node whose vote is still needed must not keep the others from leaving.
+    let mut result = Ok(());
+    for node in Vec::from_iter(admit::emptied_nodes(map)) {
+        result = propose(&core.cx, Change::Leave { node }).await.map(drop);
+        if result.is_ok() {
+            tracing::info!(node = map.name_of(node), "a drained node leaves the cluster");
+            break;
+        }
     }
-    Ok(())
+    result
 }
 
 /// Leaves out the moves that would count at once although too few owners have answered a fence.

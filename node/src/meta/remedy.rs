@@ -1,0 +1,97 @@
+//! Says how a cluster gets rid of a member that is gone for good, and when a member must not go.
+//!
+//! Invariant: the advice is a pure function of the map, and names only steps that work without the member. It follows the
+//! rules of `state/leave.rs`, so it names `remove` alone only if that command would be accepted.
+
+use std::collections::BTreeMap;
+
+use quorate_protocol::{
+    change::Change,
+    id::{NodeId, PolicyId},
+    map::{ClusterMap, ShardPlace},
+    restore::Unfinished,
+};
+
+/// The advice names the groups of a policy one by one up to this number, and the whole policy beyond it.
+const NAMED_GROUPS: usize = 8;
+/// The most commands that the advice names.
+const NAMED_COMMANDS: usize = 12;
+
+/// What to do about a member that will not return, as a sentence without its full stop.
+pub(crate) fn if_gone_for_good(map: &ClusterMap, node: NodeId) -> String {
+    let name = map.name_of(node);
+    let remove = format!("'quorate node-ctl remove {name} --yes'");
+    let start_empty = format!("run 'quorate node' as {name} with an empty data directory");
+    let is_needed = |place: &ShardPlace<'_>| {
+        place.shard.owners.contains(&node) && !map.can_spare(place.shard, node)
+    };
+    let needed: Vec<ShardPlace<'_>> = map.shards().filter(is_needed).collect();
+    if needed.is_empty() {
+        return format!("If it is gone for good, run {remove}");
+    }
+    // Other owners still have points of such a shard, so it must not be deleted.
+    if needed.iter().any(|place| place.shard.owners.len() > 1) {
+        return format!(
+            "If it is gone for good, {start_empty}, because its shards have too few complete copies to remove it"
+        );
+    }
+    let mut commands = deletions(&needed);
+    let more = match commands.len().saturating_sub(NAMED_COMMANDS) {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    commands.truncate(NAMED_COMMANDS);
+    // Writers create a deleted group again at once, and the node must get no shard of that one.
+    let has_taker = map.active_nodes().any(|it| it.id != node && !map.is_draining(it.id));
+    let keep_off = if has_taker && !map.is_draining(node) {
+        format!("keep new shards off it with 'quorate node-ctl drain {name}', ")
+    } else {
+        String::new()
+    };
+    format!(
+        "If it is gone for good, so are the shards that only it had: {keep_off}delete the data that the lost shards are \
+         part of, on all nodes, with {}{more}, and then run {remove}. To keep the rest of that data, {start_empty} \
+         instead",
+        commands.join(" and ")
+    )
+}
+
+/// Refuses to let the last member go that is not being drained. The state machine would end all drains without a word.
+pub(super) fn last_taker(map: &ClusterMap, change: &Change) -> Option<String> {
+    let (Change::Leave { node } | Change::LeaveNode { node } | Change::RemoveNode { node }) =
+        change
+    else {
+        return None;
+    };
+    let mut takers = map.active_nodes().filter(|it| !map.is_draining(it.id));
+    let drained = map.wishes.draining.first().filter(|_| takers.all(|it| it.id == *node))?;
+    Some(format!(
+        "all members but {} are being drained, so none could take shards: add a node, or end a drain with 'quorate \
+         node-ctl drain {} --stop'",
+        map.name_of(*node),
+        map.name_of(drained.node)
+    ))
+}
+
+/// The commands that delete these shards.
+fn deletions(places: &[ShardPlace<'_>]) -> Vec<String> {
+    let mut by_policy: BTreeMap<PolicyId, Vec<ShardPlace<'_>>> = BTreeMap::new();
+    places.iter().for_each(|place| by_policy.entry(place.policy.id).or_default().push(*place));
+    let mut commands = Vec::new();
+    for mut places in by_policy.into_values() {
+        places.dedup_by_key(|place| place.group.id);
+        let Some(&ShardPlace { database, policy, .. }) = places.first() else { continue };
+        let (name, is_many) = (&database.name, places.len() > NAMED_GROUPS);
+        if Unfinished::of(database).is_some() || is_many && database.policies.len() == 1 {
+            commands.push(format!("'quorate db drop {name}'"));
+        } else if is_many && policy.id != database.default_policy {
+            commands.push(format!("'quorate rp drop {name} {} --yes'", policy.name));
+        } else {
+            let groups = places.iter().map(|place| place.group.id);
+            commands
+                .extend(groups.map(|id| format!("'quorate rp delete-group {name} {id} --yes'")));
+        }
+    }
+    commands.dedup();
+    commands
+}

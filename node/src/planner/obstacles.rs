@@ -1,0 +1,208 @@
+//! Says what keeps the wishes from being fulfilled, and finds the wishes that can never be.
+//!
+//! Invariants: whatever only an operator can end has a line here, and each line names a command that ends it or leads to
+//! the next line. `tests/dead_ends.rs` runs these commands. A wish is refused only for what time does not mend: a node that
+//! is down only makes the moves wait.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_protocol::{
+    id::{NodeId, ShardId},
+    map::{NodeState, Wish},
+};
+
+use super::{Obstacle, Plan, Planned, admit};
+use crate::meta::{if_gone_for_good, unfinished_restore};
+
+/// The number of shards that a message names.
+const NAMED: usize = 5;
+
+impl Plan<'_> {
+    /// One line for each obstacle.
+    pub(super) fn obstacle_lines(&self) -> Vec<String> {
+        let mut all = self.obstacles.clone();
+        for planned in self.running.iter().chain(&self.planned) {
+            if let Some(obstacle) = self.obstacle_of(planned) {
+                all.entry(obstacle).or_default().push(planned.place.shard.id);
+            }
+        }
+        let failing = self.failing_move(&all);
+        for obstacle in self.obstacles_without_shards() {
+            all.entry(obstacle).or_default();
+        }
+        let line = |(obstacle, mut shards): (Obstacle, Vec<ShardId>)| {
+            shards.sort_unstable();
+            shards.dedup();
+            let text = self.explain(obstacle, &shards);
+            let Some(node) = obstacle.drained() else { return text };
+            format!(
+                "{text}. 'quorate node-ctl drain {} --stop' ends the drain",
+                self.map.name_of(node)
+            )
+        };
+        all.into_iter().map(line).chain(failing).collect()
+    }
+
+    /// What keeps a move waiting until an operator acts.
+    fn obstacle_of(&self, planned: &Planned<'_>) -> Option<Obstacle> {
+        if let Some(node) = self.absentee(planned) {
+            return Some(Obstacle::Silent(node));
+        }
+        let shard = planned.place.shard;
+        let known = self.map.not_whole_of(shard.id)?;
+        if let Some(node) = known.lacking.iter().find(|node| !self.loads.contains_key(node)) {
+            return Some(Obstacle::Silent(*node));
+        }
+        let members: Vec<NodeId> = self.map.active_nodes().map(|node| node.id).collect();
+        (!self.map.is_enough(shard, &members)).then_some(Obstacle::CopiesLost)
+    }
+
+    /// What holds up a rebalance, or a node that is empty and is to leave.
+    fn obstacles_without_shards(&self) -> Vec<Obstacle> {
+        let votes = |node| self.map.node(node).is_some_and(|it| it.state == NodeState::Active);
+        let mut obstacles = Vec::new();
+        let mut is_leaving = false;
+        for node in admit::emptied_nodes(self.map) {
+            is_leaving = true;
+            if self.map.active_nodes().all(|other| other.id == node || !votes(other.id)) {
+                obstacles.push(Obstacle::LastVoter(node));
+            }
+        }
+        // The leader lets a node go only while most of the other voters are up.
+        let is_needed = |node: &NodeId| self.map.wishes.rebalance || is_leaving && votes(*node);
+        obstacles.extend(self.silent_members().filter(is_needed).map(Obstacle::Silent));
+        obstacles
+    }
+
+    /// A line for the first move that fails for a reason which only its nodes know, such as a damaged copy.
+    fn failing_move(&self, explained: &BTreeMap<Obstacle, Vec<ShardId>>) -> Option<String> {
+        let (progress, explained) =
+            (self.progress(), BTreeSet::from_iter(explained.values().flatten()));
+        let mut shards = self.running.iter().map(|running| running.place.shard.id);
+        shards.find_map(|shard| {
+            let why = progress.get(&shard)?.waits_for.as_ref();
+            let why = why.filter(|_| !explained.contains(&shard))?;
+            Some(format!(
+                "the move of shard {shard} is tried again, because {why}. If that lasts, 'quorate repair {shard}' shows \
+                 which copy is at fault, and 'quorate node-ctl moves --cancel' ends all drains and the rebalance"
+            ))
+        })
+    }
+
+    fn explain(&self, obstacle: Obstacle, ids: &[ShardId]) -> String {
+        let (map, shards) = (self.map, name(ids));
+        let first = ids.first().and_then(|shard| map.shard(*shard));
+        let restore = first.and_then(|place| unfinished_restore(map, place.database.id));
+        let takers = || map.active_nodes().filter(|node| !map.is_draining(node.id));
+        let fewer_copies = |copies: usize| {
+            let policy = first.map(|it| format!("{} {}", it.database.name, it.policy.name));
+            format!(
+                "keep fewer copies of the whole policy with 'quorate rp alter {} --replication {} --existing'",
+                policy.unwrap_or_default(),
+                copies.min(takers().count())
+            )
+        };
+        let more_room = || {
+            let others =
+                takers().filter(|it| first.is_none_or(|at| !at.shard.owners.contains(&it.id)));
+            let others: Vec<&str> = others.map(|node| node.name.as_str()).take(NAMED).collect();
+            format!("add a node, or free some space on {}", others.join(" or "))
+        };
+        match obstacle {
+            Obstacle::TooFewNodes(node) => format!(
+                "node {} cannot be drained, because too few other nodes are left for the copies of {shards}: add a \
+                 node, or {}",
+                map.name_of(node),
+                fewer_copies(usize::MAX)
+            ),
+            Obstacle::NoRoomForDrain(node) => {
+                let staying = first.map_or(0, |place| place.shard.owners.len().saturating_sub(1));
+                let fewer = (staying > 0).then(|| format!(", or {}", fewer_copies(staying)));
+                format!(
+                    "node {} cannot be drained, because no node in a suitable zone has room for {shards}: {}{}",
+                    map.name_of(node),
+                    more_room(),
+                    fewer.unwrap_or_default()
+                )
+            }
+            Obstacle::NoRoomForCopy { copies } => format!(
+                "no node has room for another copy of {shards}: {}, or {}",
+                more_room(),
+                fewer_copies(copies)
+            ),
+            Obstacle::Uploading(node) => format!(
+                "the drain of node {} waits for {shards}, because {}",
+                map.name_of(node),
+                restore.unwrap_or_default()
+            ),
+            Obstacle::Silent(node) => {
+                let held = match ids {
+                    [] if map.wishes.rebalance => "the rebalance",
+                    [] => "a node that is to leave",
+                    _ => &shards,
+                };
+                let (name, remedy) = (map.name_of(node), if_gone_for_good(map, node));
+                format!("node {name} does not answer, which holds up {held}: start it. {remedy}")
+            }
+            Obstacle::CopiesLost => {
+                let remedy = restore.unwrap_or_else(|| {
+                    let shard = first.map(|place| place.shard.id.to_string()).unwrap_or_default();
+                    format!("'quorate repair {shard} --accept-loss' goes on with what is left of shard {shard}")
+                });
+                format!("{shards} cannot move, because too many copies were lost: {remedy}")
+            }
+            Obstacle::LastVoter(node) => format!(
+                "node {} cannot leave, because no other node may vote: run 'quorate node-ctl promote {}'",
+                map.name_of(node),
+                takers().next().map_or("NODE", |other| &other.name)
+            ),
+        }
+    }
+
+    /// Why a wish, which the map of this plan includes, can never be fulfilled by the present members.
+    pub(crate) fn refusal(&self, wish: Wish) -> Option<String> {
+        // Such a drain is the first step of removing a dead node; see `if_gone_for_good`.
+        if let Wish::Drain { node, .. } = wish
+            && !self.loads.contains_key(&node)
+            && self.map.sole_shards(node).next().is_some()
+        {
+            return None;
+        }
+        self.obstacles.iter().find_map(|(obstacle, shards)| {
+            let mut shards = shards.clone();
+            match (wish, obstacle) {
+                // A further drain may also take away the node that an earlier one counts on.
+                (Wish::Drain { .. }, Obstacle::TooFewNodes(_) | Obstacle::NoRoomForDrain(_)) => {}
+                (Wish::Copies { policy, .. }, Obstacle::NoRoomForCopy { .. }) => {
+                    let own = self.map.shards().filter(|place| place.policy.id == policy);
+                    let own: BTreeSet<ShardId> = own.map(|place| place.shard.id).collect();
+                    shards.retain(|shard| own.contains(shard));
+                }
+                _ => return None,
+            }
+            (!shards.is_empty()).then(|| self.explain(*obstacle, &shards))
+        })
+    }
+}
+
+impl Obstacle {
+    /// The node whose drain this obstacle holds up, if it belongs to one drain.
+    const fn drained(self) -> Option<NodeId> {
+        match self {
+            Self::TooFewNodes(node)
+            | Self::NoRoomForDrain(node)
+            | Self::Uploading(node)
+            | Self::LastVoter(node) => Some(node),
+            Self::NoRoomForCopy { .. } | Self::Silent(_) | Self::CopiesLost => None,
+        }
+    }
+}
+
+fn name(shards: &[ShardId]) -> String {
+    let named: Vec<String> = shards.iter().take(NAMED).map(ShardId::to_string).collect();
+    match shards.len() {
+        1 => format!("shard {}", named.concat()),
+        count if count <= NAMED => format!("shards {}", named.join(", ")),
+        count => format!("shards {} and {} more", named.join(", "), count - NAMED),
+    }
+}
