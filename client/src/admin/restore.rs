@@ -3,7 +3,10 @@
 //! Invariant: the cluster map holds all progress of a restore. Beginning it again repeats steps that change nothing, and
 //! finds the shards that are still to be loaded.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
@@ -12,8 +15,8 @@ use quorate_protocol::{
     deletion::Deletion,
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, NodeId, PolicyId, ShardId},
-    map::{Database, Policy, Shard, ShardPlace},
-    message::MovePlan,
+    map::{ClusterMap, Database, Policy, Shard, ShardPlace},
+    message::{MovePlan, PlannedMove},
     restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
     token::Token,
 };
@@ -21,7 +24,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::error::Error;
+use crate::{cluster, error::Error};
 
 /// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
 const COMMAND_BYTES: usize = 256 << 10;
@@ -105,18 +108,20 @@ impl Admin<'_> {
     }
 
     /// Counts the shards of these restores that cannot be read at quorum yet, or will get another copy on a node that is
-    /// up.
+    /// up. A copy that the cluster does not plan, for example for lack of room, is not waited for.
     ///
     /// # Errors
-    /// [`Code::Unavailable`] if all of these shards wait for owners that are down. [`Code::ShardGone`] if a shard has lost
-    /// its only copy, so that it has to be loaded again.
+    /// [`Code::Unavailable`] with the reason if all of these shards wait, for example for owners that are down.
+    /// [`Code::ShardGone`] if a shard has lost its only copy, so that it has to be loaded again.
     pub async fn unreplicated_shards(
         self,
         restores: &[Restore],
         timeout: Duration,
     ) -> Result<usize, Error> {
-        // The map comes first, because a new owner is lacking from the moment at which a map names it.
-        let map = self.core.topology.map();
+        // The map follows the plan, so that it has the owners of the moves that the plan no longer lists. The export comes
+        // last, because a new owner is lacking from the moment at which a map names it.
+        let plan = self.moves(timeout).await?;
+        let map = cluster::current::current_map(self.core, timeout).await?;
         let (_, not_whole) = self.export(timeout).await?;
         let lacking: BTreeMap<_, _> = not_whole.iter().map(|it| (it.shard, &it.lacking)).collect();
         let up = self.members_up();
@@ -125,6 +130,11 @@ impl Admin<'_> {
         }
         let is_restored =
             |place: &ShardPlace<'_>| restores.iter().any(|it| it.database == place.database.id);
+        // The first move of a shard is the one that runs, or is next.
+        let next: BTreeMap<_, _> = plan.moves.iter().rev().map(|it| (it.shard, it)).collect();
+        let to_live = plan.moves.iter().filter(|it| it.to.is_some_and(|to| up.contains(&to)));
+        let growing: BTreeSet<ShardId> = to_live.map(|it| it.shard).collect();
+        let is_cut_short = plan.count > plan.moves.len() as u64;
         let (mut count, mut waiting) = (0, Vec::new());
         for ShardPlace { database, policy, shard, .. } in map.shards().filter(is_restored) {
             let lacking = lacking.get(&shard.id).map_or(&[][..], |nodes| &nodes[..]);
@@ -136,17 +146,20 @@ impl Admin<'_> {
                 let detail = format!("shard {} has lost its only copy; {advice}", shard.id);
                 return Err(Error::refused(Code::ShardGone, detail));
             }
-            if !is_replicated(policy, shard, lacking, &up) {
-                let down = shard.owners.iter().find(|owner| !up.contains(owner));
+            let may_grow = policy.missing_copies(shard) > 0
+                && up.iter().any(|node| !shard.owners.contains(node));
+            let grows = may_grow && (is_cut_short || growing.contains(&shard.id));
+            if grows || !is_filled(shard, lacking, &up) {
                 count += 1;
-                waiting.extend(down.map(|node| (shard.id, *node)));
+                let why = hold_up(&map, shard, (lacking, &up), next.get(&shard.id).copied());
+                waiting.extend(why.map(|why| (shard.id, why, &database.name)));
             }
         }
         match waiting.first().filter(|_| waiting.len() == count) {
-            Some((shard, node)) => {
-                let node = map.name_of(*node);
-                let detail =
-                    format!("restored shard {shard} waits for node {node}; start that node");
+            Some((shard, why, database)) => {
+                let detail = format!(
+                    "restored shard {shard} waits{why}, or give the restore up with 'quorate db drop {database}'"
+                );
                 Err(Error::refused(Code::Unavailable, detail))
             }
             None => Ok(count),
@@ -227,13 +240,27 @@ fn changed() -> Error {
     Error::refused(Code::DatabaseNotFound, detail)
 }
 
-/// Whether a quorum of a shard's owners is up and has its rows, and no node that is `up` is still to get them.
-fn is_replicated(policy: &Policy, shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
-    let owners = &shard.owners;
-    let has_room = policy.missing_copies(shard) > 0;
-    let is_due = |node: &NodeId| lacking.contains(node) || has_room && !owners.contains(node);
-    let answering = owners.iter().filter(|owner| up.contains(owner)).count();
-    is_loaded(shard) && !up.iter().any(is_due) && answering >= Level::Quorum.required(owners.len())
+/// Whether a quorum of a shard's owners is up, and all owners that are up have its rows.
+fn is_filled(shard: &Shard, lacking: &[NodeId], up: &[NodeId]) -> bool {
+    let answering = shard.owners.iter().filter(|owner| up.contains(owner)).count();
+    is_loaded(shard)
+        && !up.iter().any(|node| lacking.contains(node))
+        && answering >= Level::Quorum.required(shard.owners.len())
+}
+
+/// Why the copies of a shard do not advance, in words that follow "waits". `next` is its next move.
+fn hold_up(
+    map: &ClusterMap,
+    shard: &Shard,
+    (lacking, up): (&[NodeId], &[NodeId]),
+    next: Option<&PlannedMove>,
+) -> Option<String> {
+    if let Some(node) = shard.owners.iter().find(|owner| !up.contains(owner)) {
+        return Some(format!(" for node {}; start that node", map.name_of(*node)));
+    }
+    // A move that has not begun waits for a lacking owner as a matter of course.
+    let why = next.filter(|it| it.step.is_some() || lacking.is_empty())?.waits_for.as_ref()?;
+    Some(format!(": {why}; do what 'quorate node-ctl moves' says"))
 }
 
 /// The nodes that are not being drained, and have at least a quarter of the free space that the emptiest of them has. It
@@ -328,25 +355,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shard_is_replicated_when_it_can_be_read_and_nothing_is_left_to_copy() {
+    fn a_shard_is_filled_when_it_can_be_read_and_nothing_is_left_to_copy() {
         let ids = |nodes: &[u64]| Vec::from_iter(nodes.iter().copied().map(NodeId));
-        let policy = Policy {
-            id: PolicyId(1),
-            name: String::new(),
-            duration: 0,
-            group_duration: 0,
-            replication: 3,
-            groups: Vec::new(),
-            deleted: Vec::new(),
-        };
         let judge = |epoch: u32, owners: &[u64], lacking: &[u64], up: &[u64]| {
             let shard = Shard { id: ShardId(1), epoch: epoch.into(), owners: ids(owners) };
-            is_replicated(&policy, &shard, &ids(lacking), &ids(up))
+            is_filled(&shard, &ids(lacking), &ids(up))
         };
         assert!(judge(2, &[1], &[], &[1]), "the cluster has one node");
         assert!(judge(4, &[1, 2, 3], &[3], &[1, 2, 4]), "the last owner is filled when it returns");
         assert!(!judge(1, &[1], &[], &[1]), "the shard is not loaded");
-        assert!(!judge(2, &[1], &[], &[1, 2]), "node 2 will become an owner");
         assert!(!judge(3, &[1, 2], &[2], &[1]), "a read at quorum needs node 2");
         assert!(!judge(4, &[1, 2, 3], &[3], &[1, 3]), "node 3 is not filled");
     }
