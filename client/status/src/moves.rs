@@ -1,20 +1,75 @@
-//! The moves of shards in a status, and whether a rebalance would help.
+//! The moves of shards in a status: which drains and copies are unfinished, and whether a rebalance would help.
 //!
 //! Invariant: a rebalance is suggested only if some shard could go from the fullest node to the emptiest and narrow the gap.
 
 use quorate_protocol::{
     id::NodeId,
-    map::{ClusterMap, MoveStep},
+    map::{ClusterMap, MoveReason, MoveStep},
     message::{MovePlan, NodeForecast, PlannedMove},
 };
 use serde_json::{Value, json};
 
-use crate::Snapshot;
+use crate::{Snapshot, words::count};
 
 /// A smaller gap between two nodes is not worth a suggestion, in bytes.
 const LEAST_GAP: u64 = 1 << 30;
 
 impl Snapshot {
+    /// The reasons why the cluster does not count as drained: hints are pending, or the drain of a node has not ended.
+    pub fn undrained(&self) -> Vec<String> {
+        let mut drains = Vec::new();
+        let Some(plan) = &self.moves else { return self.survey.undrained() };
+        for draining in &plan.draining {
+            let (node, name) = (draining.node, self.survey.name(draining.node));
+            let owned = self.survey.map.shards().filter(|it| it.shard.owners.contains(&node));
+            // A former owner keeps its copy until the move has ended.
+            let moving =
+                plan.moves.iter().filter(|it| it.from == Some(node) || it.to == Some(node));
+            match owned.count().max(moving.count()) {
+                0 if draining.leave => drains.push(format!("node {name} has not left yet")),
+                0 => {}
+                left => {
+                    let left = count(left, "shard", "shards");
+                    drains.push(format!("node {name} is being drained and still has {left}"));
+                }
+            }
+        }
+        [self.with_obstacles(drains), self.survey.undrained()].concat()
+    }
+
+    /// The reasons why some shard does not have all the copies that its policy wants, complete and on healthy nodes.
+    pub fn unreplicated(&self) -> Vec<String> {
+        let map = &self.survey.map;
+        let moves = self.moves.iter().flat_map(|plan| &plan.moves);
+        let making = moves.filter(|it| it.reason == MoveReason::LostCopy).count();
+        let short = || map.shards().filter(|place| place.policy.missing_copies(place.shard) > 0);
+        let mut all = Vec::new();
+        if making > 0 {
+            all.push(format!("{} still to be made", count(making, "copy is", "copies are")));
+        } else if let Some(first) = short().next() {
+            let (database, policy, wanted) =
+                (&first.database.name, &first.policy.name, first.policy.replication);
+            let remedy = if map.active_nodes().count() < wanted as usize {
+                format!("{database}.{policy} needs {wanted} nodes")
+            } else {
+                format!(
+                    "'quorate rp alter {database} {policy} --replication {wanted} --existing' asks for them"
+                )
+            };
+            let shards = count(short().count(), "shard has", "shards have");
+            all.push(format!("{shards} fewer copies than the policy wants ({remedy})"));
+        }
+        [self.with_obstacles(all), self.complaints()].concat()
+    }
+
+    /// Adds what holds up the moves, if something waits for them.
+    fn with_obstacles(&self, mut waiting: Vec<String>) -> Vec<String> {
+        if let Some(plan) = self.moves.as_ref().filter(|_| !waiting.is_empty()) {
+            waiting.extend(plan.obstacles.iter().cloned());
+        }
+        waiting
+    }
+
     /// Suggests a rebalance if two nodes differ by more than a fifth, and none is under way.
     pub fn rebalance_advice(&self) -> Option<String> {
         let plan = self.moves.as_ref().filter(|plan| plan.count == 0 && !plan.rebalance)?;

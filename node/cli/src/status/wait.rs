@@ -6,12 +6,12 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use quorate_client::{Client, Env};
+use quorate_client::{Client, Env, Error, admin::MovePlan, error::Code};
 use quorate_status::STATUS_TIMEOUT;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Snapshot, Status, show};
-use crate::{fail::Fail, output::Output, table::first_few, time::format_duration};
+use crate::{fail::Fail, output::Output, table::first_few, tell, time::format_duration};
 
 /// Time between two snapshots.
 const POLL: Duration = Duration::from_millis(200);
@@ -19,20 +19,41 @@ const POLL: Duration = Duration::from_millis(200);
 const DEV_GRACE: Duration = Duration::from_secs(3);
 /// Maximum number of unmet conditions that an error lists.
 const LISTED: usize = 5;
+/// A wait says this often what it waits for, if that has changed.
+const TELL_EVERY: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Wait {
     Healthy,
+    Replicated,
     Drained,
 }
 
 impl Wait {
-    /// The conditions of this state that are not met yet.
-    fn missing(self, status: &Snapshot) -> Vec<String> {
-        match self {
+    /// Takes a snapshot, and returns it with the conditions of this state that are not met yet.
+    async fn look(self, client: &Client, timeout: Duration) -> (Snapshot, Vec<String>) {
+        let moves = async {
+            if self == Self::Healthy { Ok(None) } else { current_moves(client, timeout).await }
+        };
+        let (status, moves) = tokio::join!(Snapshot::within(client, timeout), moves);
+        let unknown = moves.as_ref().err().map(|why| format!("the moves are unknown: {why}"));
+        let status = Snapshot { moves: moves.ok().flatten(), ..status };
+        let mut unmet = match self {
             Self::Healthy => status.complaints(),
-            Self::Drained => status.survey.undrained(),
-        }
+            Self::Replicated => status.unreplicated(),
+            Self::Drained => status.undrained(),
+        };
+        unmet.extend(unknown);
+        (status, unmet)
+    }
+}
+
+/// The moves by a current map, which has the wish that another command has just made. Earlier versions move no shards.
+async fn current_moves(client: &Client, timeout: Duration) -> Result<Option<MovePlan>, Error> {
+    client.current_map(timeout).await?;
+    match client.admin().moves(timeout).await {
+        Err(error) if error.code() == Code::Unsupported => Ok(None),
+        moves => moves.map(Some),
     }
 }
 
@@ -71,9 +92,9 @@ async fn reach(
     };
     // A snapshot must finish even within a short --timeout, so that the error can name the node that did not answer.
     let timeout = STATUS_TIMEOUT.min(Duration::from_nanos(args.timeout) / 4);
+    let (mut told, mut told_at) = (String::new(), Instant::now());
     loop {
-        let status = Snapshot::within(&client, timeout).await;
-        let mut unmet = wait.missing(&status);
+        let (status, mut unmet) = wait.look(&client, timeout).await;
         let up = status.survey.answers().count();
         if let Some(members) = args.members.filter(|members| up < *members) {
             unmet.insert(0, format!("{up} of {members} members answer"));
@@ -82,6 +103,10 @@ async fn reach(
             return Ok((client, status));
         }
         *missing = first_few(&unmet, LISTED);
+        if told_at.elapsed() >= TELL_EVERY && told != *missing {
+            tell(&format!("note: still waiting: {missing}"));
+            (told, told_at) = (missing.clone(), Instant::now());
+        }
         sleep(POLL).await;
     }
 }
