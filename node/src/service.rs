@@ -39,8 +39,8 @@ use quorate_protocol::{
         MetaGet, MetaLog, MetaSync, MetaWatch, OrderedWrite, Ping, Pong, Propose, Pull, RaftAppend,
         RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
         RaftVoters, RaftVoting, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked,
-        Recover, Repair, Request, Scan, Select, ShardList, Shards, Span, Status, Survey, Surveyed,
-        Tokens, Verify, VersionRead, Write, WriteImage,
+        Recover, RecoverStep, Repair, Request, Scan, Select, ShardList, Shards, Span, Status,
+        Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;

@@ -160,6 +160,7 @@ impl Admin<'_> {
         let predicate = query.predicate()?;
         let map = self.fresh_map().await?;
         let database = lookup::database(&map, &query.database)?;
+        lookup::check_changeable(database)?;
         let policy = query.policy.as_deref().map(|name| lookup::policy(database, Some(name)));
         let predicate = Predicate { policy: policy.transpose()?.map(|it| it.id), ..predicate };
         let nonce = self.core.next_batch_id().0;

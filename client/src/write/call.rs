@@ -525,6 +525,7 @@ fn find(
         let detail = format!("{database:?}; create it with 'quorate db create {database}'");
         Error::refused(Code::DatabaseNotFound, detail)
     })?;
+    crate::lookup::check_changeable(found)?;
     let policy: &Policy = found.policy_named(policy).ok_or_else(|| {
         let name = policy.unwrap_or("the default one");
         Error::refused(Code::PolicyNotFound, format!("{name:?} in database {database:?}"))

@@ -27,6 +27,8 @@ mod hints;
 mod hints_import;
 mod http;
 mod import;
+#[doc(hidden)]
+pub mod in_process;
 mod legacy;
 mod manual;
 mod node;

@@ -129,6 +129,8 @@ impl Core {
         let change = match lost {
             Some(old) => {
                 self.check_silent(old).await.map_err(passing)?;
+                // The zone may have been set by an operator, and not on the node's command line.
+                let zone = zone.or_else(|| self.cx.meta.map().node(old)?.zone.clone());
                 Change::Replace { old, name: asker, addr, zone, instance }
             }
             None => Change::AddNode { name: asker, addr, zone, instance },

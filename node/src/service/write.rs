@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{Core, finish};
 use crate::{
     marks::{self, MarkReason},
+    meta::unfinished_restore,
     replica::{
         check::{Checked, CheckedPart},
         store::{Origin, Refusal, absent, fits},
@@ -98,6 +99,10 @@ impl Core {
         let index = request.meta_index.max(self.membership.forgotten_index());
         let snapshot = self.cx.snapshot_for(index).await;
         let snapshot = snapshot.map_err(|code| self.cx.failure(code, ""))?;
+        let database = snapshot.shard(request.shard).map(|place| place.database);
+        if let Some(why) = database.and_then(|it| unfinished_restore(&snapshot.map, it)) {
+            return Err(self.cx.failure(Code::Invalid, why));
+        }
         self.learn_versions_of_owners(&snapshot, request.shard).await;
         let (version, ahead) =
             (batch.header().part.version, self.replicas.ahead.for_session(session));
