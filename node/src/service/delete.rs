@@ -60,7 +60,6 @@ impl Core {
             return Err(self.cx.failure(Code::DatabaseNotFound, "the database was dropped"));
         };
         self.fence_owners(&map, &request, deadline).await?;
-        tracing::info!(database = %request.database, id = %deletion.id, predicate = ?request.predicate, "values are deleted");
         Ok(Deleted { id: deletion.id, version: deletion.version, index: map.index })
     }
 
