@@ -175,7 +175,7 @@ impl Scene {
         self.tell(&format!("round {round}"));
         self.load.progress(BUSY).await;
         // A truncation succeeds only while all members are up.
-        if round % 3 == 0 {
+        if round.is_multiple_of(3) {
             let truncation = self.load.operator.draw_truncation();
             self.load.operator.begin(truncation, &self.client);
         }
