@@ -29,10 +29,10 @@ use super::{connect::Connect, fail::Fail, output::Output, table::WIDTH, time::pa
 const EXAMPLES: &str = "\
 Examples:
   quorate status
-  quorate status --all | less                      every database, shard and queue
-  quorate status --wait healthy --members 3        after starting three nodes
-  quorate status --wait replicated --timeout 6h    after adding nodes, before stopping one
-  quorate status --wait drained                    after a drain; before comparing replicas
+  quorate status --all | less                    every database, shard and queue
+  quorate status --wait healthy --members 3      after starting three nodes
+  quorate status --wait replicated --timeout 6h  after adding nodes, before stopping one
+  quorate status --wait drained                  after a drain; before comparing replicas
   quorate status --watch --every 500ms
   quorate status --json | jq .hints.pending
 
@@ -50,12 +50,12 @@ another node is asked too.
 
 --wait exits with 0 when the cluster has reached the state. After --timeout it exits
 with 1 and says what was missing.
-  healthy    All nodes are up under one leader, none is still joining, and each node
-             that lost its disk has its data back. Replicas may be behind or missing. A node
-             that has not reached any member yet is unknown: use --members to wait for it.
-  replicated The cluster is healthy, and each shard has all the copies that its policy wants.
-  drained    No hint is pending, and each node of 'quorate node-ctl drain' is empty, or has
-             left if it was to leave.";
+  healthy     All nodes are up under one leader, none is still joining, and each node
+              that lost its disk has its data back. Replicas may be behind or missing.
+              A node that has not reached any member is unknown: --members waits for it.
+  replicated  The cluster is healthy, and each shard has the copies that its policy wants.
+  drained     No hint is pending, and each node of 'quorate node-ctl drain' is empty, or
+              has left if it was to leave.";
 
 /// The meaning of the keys of `--json`. A test checks that it covers every key of the output.
 const KEYS: &str = "\
