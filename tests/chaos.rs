@@ -45,7 +45,7 @@ use crate::{
 const SHORT: (u64, u64) = (39, 2);
 /// The rounds of a seed that was asked for.
 const ROUNDS: u64 = 8;
-/// Small files, and folds, dense passes and verifications that happen within a run. Folds and repairs have the usual
+/// Small files, and folds, dense passes and verifications that happen within a run. Folds, merges and repairs have the usual
 /// priority, or the other tests would starve them.
 const CONFIG: &str = "
 [journal]
@@ -56,6 +56,7 @@ segment_bytes = 262144
 [shard]
 fold_age_ms = 1000
 fold_nice = 0
+merge_nice = 0
 repair_nice = 0
 dense_idle_ms = 3000
 verify_interval_s = 4
