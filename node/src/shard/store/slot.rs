@@ -66,7 +66,7 @@ pub(crate) struct Slot {
     lacking: AtomicBool,
     /// The shard's files could not be opened since the start; see [`super::recovery`].
     unread: AtomicBool,
-    /// The shard's copy was deleted since the start; see [`super::forget`].
+    /// The shard's copy was deleted, and it has no new file; see [`super::forget`].
     forgotten: AtomicBool,
     /// Whether a compaction is running.
     merging: Mutex<bool>,
@@ -306,9 +306,7 @@ impl Slot {
 
     /// Whether the shard's copy was deleted, and the shard has got nothing since.
     pub(crate) fn is_vacant(&self) -> bool {
-        self.forgotten.load(Ordering::Acquire)
-            && self.fresh().first().is_none()
-            && self.stored().runs == 0
+        self.fresh().first().is_none() && self.forgotten.load(Ordering::Acquire)
     }
 
     pub(crate) fn set_damaged_blocks(&self, found: bool) {
@@ -450,6 +448,8 @@ impl Slot {
 
     pub(crate) fn set_stored(&self, stored: StoredSize) {
         *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
+        // The shard has a file again, which a purge may leave without runs.
+        self.forgotten.store(false, Ordering::Release);
     }
 }
 

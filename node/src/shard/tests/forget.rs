@@ -2,7 +2,10 @@
 
 use quorate_protocol::id::Sequence;
 
-use super::support::*;
+use super::{
+    rules::{Map, Rule, purge},
+    support::*,
+};
 use crate::shard::{ScanFilter, ShardStore};
 
 fn write(store: &ShardStore, journal: &mut Journal, time: i64) {
@@ -40,4 +43,18 @@ fn a_forgotten_shard_is_gone_from_the_disk_and_takes_rows_again() {
     assert!(!store.lacks(SHARD));
     assert_eq!(scan(&store, SHARD).len(), 20);
     assert_whole(&store);
+}
+
+#[test]
+fn a_shard_that_has_come_back_stays_listed_when_a_purge_empties_its_file() {
+    let (dir, mut journal, map) = (scratch(), Journal::default(), Map::default());
+    let store = map.serve(open(tiny(), dir.path()));
+    write(&store, &mut journal, 0);
+    assert!(now(store.forget(SHARD, store.last_record(SHARD), || true)).unwrap());
+    write(&store, &mut journal, 1);
+    fold(&store, SHARD).unwrap();
+    map.delete(&Rule::up_to(1));
+    assert!(purge(&store, SHARD).unwrap());
+    assert_eq!(store.series(SHARD), 0);
+    assert_eq!(store.shards(), [SHARD], "nothing would delete the file after the next move");
 }
