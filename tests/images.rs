@@ -243,3 +243,23 @@ fn a_file_travels_at_a_limited_rate_only_while_clients_write() {
         cluster.finish().await;
     });
 }
+
+#[test]
+fn the_upload_of_a_restore_that_is_given_up_frees_its_space_soon() {
+    simulated(async {
+        let scene = Scene::start(4).await;
+        let (to, admin) = (scene.begin().await.shards[0], scene.client.admin());
+        let _upload = admin.upload_image(to.id, to.owner, scene.file.len() as u64).await.unwrap();
+        let has_upload = || {
+            let entries = fs::read_dir(scene.cluster.data(to.owner).join("shards")).unwrap();
+            entries.flatten().any(|it| it.file_name().to_string_lossy().ends_with(".incoming"))
+        };
+        assert!(has_upload());
+        let map = scene.client.current_map(TIME_LIMIT).await.unwrap();
+        admin.drop_database(&map.shard(to.id).unwrap().database.name).await.unwrap();
+        let dropped = Instant::now();
+        wait_until("the end of the upload", async || !has_upload()).await;
+        assert!(dropped.elapsed() < Duration::from_secs(60));
+        scene.cluster.finish().await;
+    });
+}

@@ -27,7 +27,7 @@ use crate::{meta::unfinished_restore, notice::notice, session::ReplySink, shard:
 
 /// The most uploads that hold disk space at once.
 const MAX_UPLOADS: usize = 64;
-/// An upload that gets no piece for this long is deleted.
+/// An upload that gets no piece for this long is deleted. One whose shard was dropped goes within a tenth of that time.
 const UPLOAD_IDLE: Duration = Duration::from_secs(300);
 /// How long a request for an image waits for the purge of its shard. Most purges only find that there is nothing to do.
 const PURGE_WAIT: Duration = Duration::from_secs(10);
@@ -126,7 +126,11 @@ impl Core {
         uploads.insert(shard, Upload { number, incoming, used: Instant::now() });
         let core = Arc::clone(self);
         self.cx.spawn(async move {
-            while core.transfers.end_if(shard, number, |it| it.used.elapsed() >= UPLOAD_IDLE) {
+            let is_over = |upload: &Upload| {
+                upload.used.elapsed() >= UPLOAD_IDLE
+                    || core.cx.routing.current().shard(shard).is_none()
+            };
+            while core.transfers.end_if(shard, number, is_over) {
                 sleep(UPLOAD_IDLE / 10).await;
             }
         });
