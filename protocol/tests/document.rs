@@ -61,6 +61,8 @@ fn types() -> Types {
     let mut types = Types::default();
     messages(&mut types);
     types.add::<Introduction>();
+    types.add::<OrderedWrite>();
+    types.add::<OrderedWritten>();
     types.add::<Notice>();
     types.add::<ShardState>();
     types.add::<HintInfo>();
