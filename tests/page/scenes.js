@@ -52,6 +52,19 @@ async function press(page, ...keys) {
 }
 
 /**
+ * Closes the list of a filter's values. The browser reports that in a later task, and the page then moves the focus.
+ * @param {Page} page
+ */
+async function closeFilter(page) {
+  const picker = page.locator("#picker");
+  await picker.evaluate((dialog) => {
+    dialog.reported = new Promise((resolve) => dialog.addEventListener("close", () => resolve(), { once: true }));
+  });
+  await press(page, "Escape");
+  await picker.evaluate((dialog) => dialog.reported);
+}
+
+/**
  * @param {Page} page
  * @param {string} statement
  */
@@ -124,7 +137,7 @@ module.exports = {
     await sees(page, "#options li", "2");
     await press(page, "ArrowDown", "Enter");
     await sees(page, "#facts", "1 series · 10 rows");
-    await press(page, "Escape");
+    await closeFilter(page);
     await page.locator("#m").press("Enter");
     await page.keyboard.type("TOT\n");
     await sees(page, "#legend", "bytes");
@@ -181,8 +194,10 @@ module.exports = {
     for (const place of ["#m", "#field", "#tip"]) await sees(page, place, shown);
     await page.getByRole("button", { name: "Add a filter" }).click();
     await page.getByRole("option", { name: shown }).click();
+    await page.getByPlaceholder(`Search values of ${shown}`).waitFor();
+    await sees(page, "#options li", shown);
     await isPlain();
-    await press(page, "Escape");
+    await closeFilter(page);
     await run(page, `DROP MEASUREMENT "${turned}"`);
     await sees(page, "#change", shown);
     await press(page, "Enter");
