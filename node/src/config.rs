@@ -20,6 +20,7 @@ pub use crate::{
 mod feed;
 mod http;
 mod leaving;
+mod memory;
 
 pub use self::{feed::FeedConfig, http::HttpConfig, leaving::LeavingConfig};
 

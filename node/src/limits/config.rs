@@ -61,6 +61,9 @@ pub struct LimitsConfig {
     pub queries: u32,
     /// The share of `queries` that clients with one certificate may have. Default 32.
     pub peer_queries: u32,
+    /// Bytes of memory for all reads that the node works on. Default: derived from `memory`. More lets more reads
+    /// run at once, and larger ones.
+    pub query_bytes: u64,
     /// QUIC windows of all clients together, in bytes: for data that was received and not yet read, and as
     /// much again for data that was sent and not yet acknowledged. Default 512 MiB. Each connection gets a
     /// sixteenth of what is left, at most the windows of `[transport]` and at least 256 KiB.
@@ -101,6 +104,7 @@ impl Default for LimitsConfig {
             peer_answer_bytes: 32 << 20,
             queries: 128,
             peer_queries: 32,
+            query_bytes: 256 << 20,
             window_bytes: 512 << 20,
             stall_ms: 10_000,
             stall_bytes: 16 << 10,
