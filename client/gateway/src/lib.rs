@@ -46,6 +46,7 @@ mod health;
 mod intake;
 mod known_series;
 mod lines;
+mod memory;
 mod meter;
 mod otlp;
 mod overview;

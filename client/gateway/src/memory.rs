@@ -1,0 +1,52 @@
+//! Divides the memory of a gateway into parts.
+//!
+//! Invariant: the parts of a configuration from [`GatewayConfig::for_memory`] add up to at most the given bytes, if those
+//! are at least 16 MiB.
+
+use quorate_influxql::Limits;
+use quorate_memory::Part;
+
+use crate::config::GatewayConfig;
+
+/// The memory for connections, for each of `max_connections`. Idle ones need less, and leave the rest to busy ones.
+const CONNECTION_BYTES: u64 = 12 << 10;
+
+impl GatewayConfig {
+    /// The default settings of a gateway that may use `bytes` of memory.
+    #[must_use]
+    pub fn for_memory(bytes: u64) -> Self {
+        let default = Self::default();
+        let share = |thousandths: u64| bytes / 1_000 * thousandths;
+        let setting = |thousandths| u32::try_from(share(thousandths)).unwrap_or(u32::MAX);
+        let connections = (share(98) / CONNECTION_BYTES).min(default.max_connections.into());
+        let query = Limits {
+            total_memory_bytes: share(460),
+            memory_bytes: share(345),
+            // Waiting queries must leave connections for writes.
+            max_waiting: default.query.max_waiting.min(connections / 2),
+            ..Limits::default()
+        };
+        Self {
+            max_connections: connections as u32,
+            buffer_bytes: setting(196),
+            budget_bytes: setting(66),
+            known_series_bytes: setting(73),
+            query,
+            ..default
+        }
+    }
+
+    /// The most memory that each part of a gateway with these settings takes.
+    #[must_use]
+    pub fn memory_parts(&self) -> Vec<Part> {
+        let part = |name, bytes| Part { name, bytes };
+        vec![
+            part("queries", self.query.total_memory_bytes),
+            part("requests", self.buffer_bytes.into()),
+            // QUIC holds a copy of what the nodes have not acknowledged.
+            part("writes to nodes", u64::from(self.budget_bytes) * 3 / 2),
+            part("known series", 2 * u64::from(self.known_series_bytes)),
+            part("connections", u64::from(self.max_connections) * CONNECTION_BYTES),
+        ]
+    }
+}
