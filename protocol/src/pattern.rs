@@ -11,6 +11,9 @@ use crate::message::MAX_PATTERN_BYTES;
 /// Bytes of a compiled pattern at most. The time for a byte of a tag's value grows with it in the worst case: some
 /// 10 µs at this size.
 const MAX_COMPILED_BYTES: usize = 256 << 10;
+/// Bytes of the cache that a pattern fills while it matches. The library's default of 2 MiB would let the patterns of one
+/// condition take 512 MiB.
+const MAX_CACHE_BYTES: usize = 256 << 10;
 /// How deep groups may nest.
 const MAX_NESTING: u32 = 64;
 
@@ -49,7 +52,7 @@ pub fn compile(pattern: &str) -> Result<Regex, PatternError> {
         return Err(PatternError::TooLong { bytes: pattern.len() });
     }
     let mut builder = RegexBuilder::new(pattern);
-    builder.size_limit(MAX_COMPILED_BYTES).nest_limit(MAX_NESTING);
+    builder.size_limit(MAX_COMPILED_BYTES).dfa_size_limit(MAX_CACHE_BYTES).nest_limit(MAX_NESTING);
     builder.build().map_err(|error| {
         let pattern = pattern.to_owned();
         match error {

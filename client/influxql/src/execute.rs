@@ -185,7 +185,7 @@ fn setting<'a>(
 ) -> Setting<'a> {
     let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
     let Context { level, now, .. } = *context;
-    Setting { map, database, policy, level, now, limits: run.budget.limits(), kinds }
+    Setting { map, database, policy, level, now, budget: &run.budget, kinds }
 }
 
 /// Plans a statement, and fetches the tag keys that its wildcards need into `keys`, which must be empty.

@@ -30,7 +30,7 @@ use quorate_protocol::{map::ClusterMap, select::Condition};
 
 pub(crate) use self::{kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
 use self::{scope::Role, time::Clock};
-use crate::{ast::Expr, error::Error, limits::Limits};
+use crate::{ast::Expr, error::Error, limits::Budget};
 
 /// What a statement is planned against.
 #[derive(Clone, Copy)]
@@ -41,7 +41,7 @@ pub(crate) struct Setting<'a> {
     pub(crate) policy: Option<&'a str>,
     pub(crate) level: Level,
     pub(crate) now: i64,
-    pub(crate) limits: &'a Limits,
+    pub(crate) budget: &'a Budget,
     /// The types in which stored fields are read. Any other field has the type that wins among its measurements.
     pub(crate) kinds: &'a Kinds,
 }

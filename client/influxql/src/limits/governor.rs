@@ -67,6 +67,12 @@ impl Governor {
         &self.0.turns
     }
 
+    /// An account for memory that a query needs before its turn, such as that of its statements.
+    #[must_use]
+    pub fn budget(&self) -> Budget {
+        Budget::new(self.0.limits.clone(), Arc::clone(&self.0.bytes))
+    }
+
     /// Runs a query when its turn has come, and returns its items. The wait and the time limit begin when the returned
     /// stream is first polled. Dropping that stream drops the query's own.
     pub fn run<T, S>(&self, query: impl FnOnce(Budget) -> S + Send + 'static) -> Items<T>

@@ -10,11 +10,10 @@ use quorate_protocol::{
     point::{Value, ValueRef},
     schema::FieldType,
 };
-use regex::bytes::Regex;
 
 use super::{Math, Overflow, is_number};
 use crate::{
-    ast::Operator,
+    ast::{Operator, Pattern},
     column::{Column, Frame},
 };
 
@@ -42,7 +41,7 @@ pub(crate) enum Expression {
         /// The string.
         input: Box<Self>,
         /// The regular expression, which is not anchored.
-        regex: Regex,
+        regex: Pattern,
         /// Whether this asks for the strings that do not match.
         negated: bool,
     },
@@ -129,7 +128,7 @@ impl Expression {
             Self::Matches { input, regex, negated } => {
                 let input = input.column(frame)?;
                 let passes = |row| match input.get(row) {
-                    Some(ValueRef::String(text)) => regex.is_match(text) != *negated,
+                    Some(ValueRef::String(text)) => regex.finds(text) != *negated,
                     _ => false,
                 };
                 Values::Boolean((0..frame.len()).map(passes).collect()).into()

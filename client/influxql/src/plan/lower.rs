@@ -3,7 +3,6 @@
 //! Invariant: arithmetic and comparisons of constants become one literal, computed by the same code that runs on rows.
 
 use quorate_protocol::point::Value;
-use regex::bytes::Regex;
 
 use super::refuse;
 use crate::{
@@ -46,8 +45,7 @@ pub(super) fn lower(
         Expr::Binary { op, left, right } => match &**right {
             Expr::Regex(pattern) if op.compares() => Expression::Matches {
                 input: Box::new(lower(left, leaf)?),
-                regex: Regex::new(pattern.regex().as_str())
-                    .map_err(|error| Error::statement(error.to_string()))?,
+                regex: pattern.clone(),
                 negated: *op == Operator::MatchesNot,
             },
             _ => {

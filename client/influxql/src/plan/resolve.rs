@@ -107,7 +107,7 @@ impl Plan {
         if let Some(windows) =
             windows.filter(|_| outputs.calls.iter().any(|call| call.aggregate.is_some()))
         {
-            windows.check(&heritage.times, &scope, fill != Fill::None, setting.limits)?;
+            windows.check(&heritage.times, &scope, fill != Fill::None, setting.budget.limits())?;
         }
         let is_tag = |column: &usize| !matches!(outputs.roles.get(*column), Some(Role::Field(_)));
         Ok(Self {

@@ -14,7 +14,7 @@ use super::{
     tree::{Feed, Node, Scan, Stage},
     *,
 };
-use crate::{Bound, Statement, parse};
+use crate::{Bound, Governor, Limits, Statement, parse};
 
 const MINUTE: i64 = 60_000_000_000;
 const DAY: i64 = 1_440 * MINUTE;
@@ -59,7 +59,7 @@ fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
     let Statement::Select(select) = parse(text, &Bound::default()).unwrap().remove(0) else {
         panic!("{text}")
     };
-    let (map, limits) = (&map(), &Limits::default());
+    let (map, budget) = (&map(), &Governor::new(Limits::default()).budget());
     Plan::new(
         &select,
         Setting {
@@ -68,7 +68,7 @@ fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
             policy: None,
             level: Level::Quorum,
             now: NOW,
-            limits,
+            budget,
             kinds: &Kinds::new(),
         },
         keys,

@@ -96,6 +96,11 @@ impl Pattern {
     pub fn is_match(&self, text: &str) -> bool {
         self.regex().is_match(text)
     }
+
+    /// Like [`Self::is_match`], for a stored name or value, which may not be valid UTF-8.
+    pub fn finds(&self, text: &[u8]) -> bool {
+        self.is_match(&String::from_utf8_lossy(text))
+    }
 }
 
 impl PartialEq for Pattern {
