@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// The allocator of the real command, because tests measure the memory of this one.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     quorate::main()
 }

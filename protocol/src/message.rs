@@ -78,7 +78,7 @@ pub use self::{
     },
     select::{List, Names, Select, Selected},
     status::{NodeStatus, QueueStatus, RaftRole, Status},
-    survey::{Lacking, Member, MemberReport, Notice, Survey, Surveyed},
+    survey::{Lacking, Member, MemberReport, MemoryUse, Notice, Survey, Surveyed},
     tokens::{TokenList, Tokens},
     usage::{Measure, Measured, Measures},
     write::{

@@ -64,6 +64,7 @@ fn types() -> Types {
     types.add::<OrderedWrite>();
     types.add::<OrderedWritten>();
     types.add::<Notice>();
+    types.add::<MemoryUse>();
     types.add::<ShardState>();
     types.add::<HintInfo>();
     types.add::<MarkInfo>();

@@ -49,6 +49,8 @@ fn node(status: &Snapshot, node: &Node) -> Value {
         "fresh_bytes": answer.map(|answer| answer.fresh_bytes),
         "shard_bytes": status.replicas.bytes(node.id),
         "journal_bytes": answer.map(|answer| answer.journal_bytes),
+        "memory_limit_bytes": status.survey.memory.get(&node.id).map(|memory| memory.limit),
+        "memory_used_bytes": status.survey.memory.get(&node.id).map(|memory| memory.used),
         "sync_interval_ms": answer.map(|answer| answer.sync_interval_ms),
         "certificate_expires_s": answer.map(|answer| answer.certificate_expires_s),
         "notices": status.survey.notices.get(&node.id).map(|notices| {

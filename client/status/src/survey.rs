@@ -12,7 +12,7 @@ use quorate_client::{Client, ClusterReport};
 use quorate_protocol::{
     id::{MetaIndex, NodeId},
     map::ClusterMap,
-    message::{NodeStatus, Notice, QueueStatus, RaftRole},
+    message::{MemoryUse, NodeStatus, Notice, QueueStatus, RaftRole},
 };
 use tokio::{
     task::JoinSet,
@@ -39,6 +39,8 @@ pub struct Survey {
     pub notices: BTreeMap<NodeId, Vec<Notice>>,
     /// The names of nodes that are joining.
     pub joining: BTreeSet<String>,
+    /// The memory of each node that reports it.
+    pub memory: BTreeMap<NodeId, MemoryUse>,
 }
 
 /// Kinds of notices that would repeat a complaint about a node or a replica.
@@ -87,6 +89,7 @@ impl Survey {
                         replicas.add_comparisons(node, comparisons);
                     }
                     survey.joining.extend(answer.joining);
+                    survey.memory.extend(answer.memory.map(|memory| (node, memory)));
                     if let Some(notices) = answer.notices {
                         survey.notices.insert(node, notices);
                     }

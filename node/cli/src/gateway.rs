@@ -7,16 +7,19 @@ use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use clap::Args;
 use quorate_client::{Client, Env, Level};
-use quorate_gateway::{Gateway, GatewayConfig, GatewayError, Limits};
+use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
+use quorate_memory::Machine;
 use quorate_node::config::HttpConfig;
 use serde_json::json;
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use toml::{Table, Value};
 
 use crate::{
     connect::Seeds,
     fail::Fail,
     files,
     http::{self, Http, Subject},
+    memory::Memory,
     node::{notify, print::print_gateway, settings},
     output::{Output, announce},
     serving::Serving,
@@ -126,10 +129,10 @@ struct LimitArgs {
     /// Rows in one answer [default: 100000000]
     #[arg(long, value_name = "N")]
     query_max_rows: Option<u64>,
-    /// Memory for one query [default: 268435456]
+    /// Memory for one query [default: derived from --memory]
     #[arg(long, value_name = "N")]
     query_memory_bytes: Option<u64>,
-    /// Memory for all queries together [default: 1073741824]
+    /// Memory for all queries together [default: derived from --memory]
     #[arg(long, value_name = "N")]
     query_total_memory_bytes: Option<u64>,
     /// Queries that run at once [default: 32]
@@ -141,28 +144,29 @@ struct LimitArgs {
 }
 
 impl LimitArgs {
-    fn apply(&self, limits: &mut Limits) {
-        for (flag, setting) in [
-            (self.query_timeout.map(|ns| ns.div_ceil(1_000_000)), &mut limits.timeout_ms),
-            (self.query_max_windows, &mut limits.max_windows),
-            (self.query_max_series, &mut limits.max_series),
-            (self.query_max_rows, &mut limits.max_rows),
-            (self.query_memory_bytes, &mut limits.memory_bytes),
-            (self.query_total_memory_bytes, &mut limits.total_memory_bytes),
-            (self.query_max_running, &mut limits.max_running),
-            (self.query_max_waiting, &mut limits.max_waiting),
-        ] {
-            *setting = flag.unwrap_or(*setting);
-        }
+    /// The settings that the flags set, by name.
+    fn table(&self) -> Table {
+        let flags = [
+            ("timeout_ms", self.query_timeout.map(|ns| ns.div_ceil(1_000_000))),
+            ("max_windows", self.query_max_windows),
+            ("max_series", self.query_max_series),
+            ("max_rows", self.query_max_rows),
+            ("memory_bytes", self.query_memory_bytes),
+            ("total_memory_bytes", self.query_total_memory_bytes),
+            ("max_running", self.query_max_running),
+            ("max_waiting", self.query_max_waiting),
+        ];
+        let value = |number: u64| Value::Integer(number.try_into().unwrap_or(i64::MAX));
+        flags.into_iter().filter_map(|(name, flag)| Some((name.to_owned(), value(flag?)))).collect()
     }
 }
 
 impl GatewayArgs {
     /// The settings of the configuration file, overridden by the flags.
-    fn settings(&self) -> Result<GatewayConfig, Fail> {
-        let file =
-            self.serving.config.as_deref().map(|file| settings::open(file, settings::read_one));
-        let mut config: GatewayConfig = file.transpose()?.unwrap_or_default();
+    fn settings(&self) -> Result<(GatewayConfig, Memory), Fail> {
+        let memory = Memory::new(self.serving.memory, Machine::read());
+        let read = |text: &str| settings::read_gateway(text, memory, self.limits.table());
+        let (mut config, memory) = settings::open(self.serving.config.as_deref(), read)?;
         if self.tls_cert.is_some() {
             // A key in the file belongs to the certificate there.
             (config.tls_cert, config.tls_key) = (self.tls_cert.clone(), self.tls_key.clone());
@@ -176,22 +180,22 @@ impl GatewayArgs {
         config.database = self.database.clone().or(config.database);
         config.consistency = self.consistency.unwrap_or(config.consistency);
         config.allowed_hosts.extend_from_slice(&self.allowed_host);
-        self.limits.apply(&mut config.query);
-        Ok(config)
+        Ok((config, memory))
     }
 }
 
 pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
-    let mut config = args.settings()?;
+    let (mut config, memory) = args.settings()?;
     if args.serving.print_config {
         let mut out = Output::new();
-        out.line(print_gateway(&config)?.trim_end())?;
+        out.line(print_gateway(&config, memory)?.trim_end())?;
         return out.flush();
     }
     files::raise();
     config.max_connections = files::connections(config.max_connections);
     Gateway::check(args.listen, &config).map_err(refused)?;
     args.http.map_or(Ok(()), http::check)?;
+    memory.install(None, Some(&config));
     let hangups = signal(SignalKind::hangup());
     let mut hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
@@ -263,6 +267,7 @@ fn refused(error: GatewayError) -> Fail {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use quorate_gateway::Limits;
 
     use super::*;
 
@@ -292,7 +297,7 @@ mod tests {
         std::fs::write(&file, text).unwrap();
         let config = |words: &[&str]| {
             let all = [&["--config", file.to_str().unwrap()], words].concat();
-            args(&all).unwrap().settings().unwrap()
+            args(&all).unwrap().settings().unwrap().0
         };
         let kept = config(&[]);
         assert_eq!((kept.timeout_ms, kept.consistency), (2_000, Level::One));
@@ -302,7 +307,7 @@ mod tests {
         assert_eq!((other.tls_cert, other.tls_key), (Some("c".into()), None));
         assert_eq!((other.consistency, other.open), (Level::All, true));
         assert_eq!(other.database.as_deref(), Some("n"));
-        assert_eq!(other.query, Limits { timeout_ms: 9_000, max_rows: 7, ..Limits::default() });
+        assert_eq!((other.query.timeout_ms, other.query.max_rows), (9_000, 7));
         let limited = config(&["--query-timeout", "1m", "--query-max-series", "3"]).query;
         assert_eq!(limited, Limits { timeout_ms: 60_000, max_series: 3, ..other.query });
         let plain = config(&["--plain"]);
@@ -313,7 +318,7 @@ mod tests {
     fn an_address_that_others_reach_needs_tls_or_a_word() {
         let check = |words: &[&str]| {
             let args = args(&[&["--listen", "0.0.0.0:8086"], words].concat()).unwrap();
-            Gateway::check(args.listen, &args.settings().unwrap()).map_err(refused)
+            Gateway::check(args.listen, &args.settings().unwrap().0).map_err(refused)
         };
         let Err(Fail::Usage(why)) = check(&[]) else { panic!("it was taken") };
         assert!(why.contains("--tls-cert") && why.contains("--plain"), "{why}");

@@ -62,6 +62,7 @@ impl Source {
         if let Some(subject) = self.subject.load_full() {
             subject.publish();
         }
+        crate::memory::publish();
         self.metrics.run_upkeep();
         self.metrics.render() + &process::page()
     }

@@ -31,6 +31,7 @@ mod import;
 pub mod in_process;
 mod legacy;
 mod manual;
+mod memory;
 mod node;
 mod node_ctl;
 mod other_policies;

@@ -25,10 +25,12 @@ use super::{
 use crate::{
     files,
     http::{self, Http, Subject},
+    memory::Memory,
     serving::Serving,
     writers::Clients,
 };
 use quorate_gateway::Gateway;
+use quorate_memory::Machine;
 use quorate_node::{Node, NodeEnv, StartMode, tools::CLUSTER_FILE};
 use settings::Settings;
 
@@ -49,6 +51,7 @@ For example:
   data = \"/var/lib/quorate\"
   listen = \"10.0.0.1:7100\"
   http = \"127.0.0.1:7180\"
+  memory = \"4GiB\"
   [handoff]
   max_bytes = 10737418240
   [drain]
@@ -107,9 +110,11 @@ pub(crate) struct NodeArgs {
 
 impl NodeArgs {
     /// The settings of the configuration file, overridden by the flags.
-    fn settings(&self) -> Result<Settings, Fail> {
-        let file = self.serving.config.as_deref().map(|file| settings::open(file, settings::read));
-        let Settings { node: mut config, mut hosted } = file.transpose()?.unwrap_or_default();
+    fn settings_on(&self, machine: Option<Machine>) -> Result<Settings, Fail> {
+        let memory = Memory::new(self.serving.memory, machine);
+        let read = |text: &str| settings::read(text, memory, self.gateway.is_some());
+        let Settings { node: mut config, mut hosted, memory } =
+            settings::open(self.serving.config.as_deref(), read)?;
         if let Some(data) = &self.data {
             config.data.clone_from(data);
         }
@@ -145,7 +150,7 @@ impl NodeArgs {
         config.http = self.http.or(config.http);
         config.http.map_or(Ok(()), http::check)?;
         hosted.gateway = self.gateway.or(hosted.gateway);
-        Ok(Settings { node: config, hosted })
+        Ok(Settings { node: config, hosted, memory })
     }
 
     fn mode(&self) -> StartMode {
@@ -164,7 +169,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     let hangups = signal(SignalKind::hangup());
     let mut hangups =
         hangups.map_err(|error| Fail::failed(format!("cannot handle signals: {error}")))?;
-    let mut settings = args.settings()?;
+    let mut settings = args.settings_on(Machine::read())?;
     if args.serving.print_config {
         let mut out = Output::new();
         out.line(print::print(&settings)?.trim_end())?;
@@ -173,6 +178,8 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     files::raise();
     settings.hosted.check()?;
     settings.hosted.try_port()?;
+    let gateway = settings.hosted.gateway.map(|_| &settings.hosted.gateway_settings);
+    settings.memory.install(Some(&settings.node), gateway);
     let stop = stop_signal(args.serving.exit_with_stdin)?;
     tokio::pin!(stop);
     // The metrics recorder starts before the node, so that it counts from the beginning.
@@ -290,10 +297,13 @@ async fn reload(
         if let Some(gateway) = gateway {
             gateway.look_at_certificates();
         }
-        match args.settings() {
+        match args.settings_on(settings.memory.machine) {
             Ok(new) => {
                 let mut others = node.reload(&new.node);
                 others.extend(settings.hosted.differences(&new.hosted));
+                if settings.memory.setting != new.memory.setting {
+                    others.insert(0, "memory".to_owned());
+                }
                 if others.is_empty() {
                     tracing::info!("the configuration was read again");
                 } else {
@@ -327,7 +337,7 @@ mod tests {
     fn settings(extra: &[&str]) -> Result<Settings, Fail> {
         let base = ["node", "--data", "d", "--certs", "c"];
         let line = base.iter().chain(extra);
-        Line::try_parse_from(line).map_err(Fail::failed)?.args.settings()
+        Line::try_parse_from(line).map_err(Fail::failed)?.args.settings_on(None)
     }
 
     fn config(extra: &[&str]) -> Result<NodeConfig, Fail> {

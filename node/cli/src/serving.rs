@@ -4,12 +4,17 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-/// The flags for the configuration file and for stopping.
+use crate::memory::Size;
+
+/// The flags for the configuration file, for memory and for stopping.
 #[derive(Args, Debug)]
 pub(crate) struct Serving {
     /// Configuration file
     #[arg(long, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
+    /// Memory that the process may allocate, such as 256MiB [default: 5/8 of the cgroup's limit, or else 5/8 of the machine's memory and at most 1280MiB]
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) memory: Option<Size>,
     /// Print all settings with their meaning as a configuration file, and exit
     #[arg(long)]
     pub(crate) print_config: bool,

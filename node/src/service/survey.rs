@@ -16,7 +16,7 @@ use quorate_protocol::{
 use quorate_transport::pool::PeerHandle;
 use tokio::{task::JoinSet, time::Instant};
 
-use super::Core;
+use super::{Core, health::memory::memory_use};
 use crate::context::reach;
 
 /// The largest answer of one member, in bytes. A list of its shards has the same limit.
@@ -56,6 +56,7 @@ impl Core {
             notices: Some(self.notices()),
             joining: self.membership.joining(),
             comparisons: self.anti_entropy.comparisons(),
+            memory: memory_use(),
         }
     }
 

@@ -41,12 +41,7 @@ impl Gauge {
         bytes: u64,
         measure: impl Fn() -> Option<u64>,
     ) -> bool {
-        // The rest is for work that cannot be refused, such as a fold.
-        let (percent, name) = match purpose {
-            Purpose::Query => (75, "query"),
-            Purpose::Write => (88, "write"),
-        };
-        let fits = |used: u64| used.saturating_add(bytes) <= self.limit.bytes / 100 * percent;
+        let fits = |used: u64| used.saturating_add(bytes) <= purpose.threshold(self.limit.bytes);
         let now = Instant::now();
         let is_old = |then: Option<Instant>| then.is_none_or(|then| now - then >= PERIOD);
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -59,8 +54,40 @@ impl Gauge {
             (last.used, last.released) = (measure().unwrap_or(0), Some(Instant::now()));
         }
         if !fits(last.used) {
-            metrics::counter!("quorate_memory_short_total", "purpose" => name).increment(1);
+            metrics::counter!("quorate_memory_short_total", "purpose" => purpose.name())
+                .increment(1);
         }
         fits(last.used)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    thread_local! {
+        /// The MiB that are in use, and those that the allocator keeps although they are free.
+        static MEMORY: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
+    }
+
+    #[test]
+    fn queries_are_refused_before_writes_and_only_after_free_memory_is_released() {
+        let release = || MEMORY.set((MEMORY.get().0, 0));
+        let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release });
+        let measure = || Some((MEMORY.get().0 + MEMORY.get().1) << 20);
+        let room = |mib: u64| {
+            [Purpose::Query, Purpose::Write].map(|it| gauge.has_room(it, mib << 20, measure))
+        };
+        MEMORY.set((10, 40));
+        assert_eq!((room(1), MEMORY.get()), ([true, true], (10, 40)));
+        MEMORY.set((10, 65));
+        assert_eq!((room(1), MEMORY.get()), ([true, true], (10, 0)));
+        assert_eq!(room(55), [false, true]);
+        MEMORY.set((70, 0));
+        assert_eq!(room(1), [false, false]);
+        MEMORY.set((59, 0));
+        assert_eq!(room(1), [true, true]);
     }
 }

@@ -8,8 +8,6 @@
 
 use std::sync::OnceLock;
 
-pub use bytesize::ByteSize;
-
 mod gauge;
 mod machine;
 
@@ -32,6 +30,24 @@ pub enum Purpose {
     Query,
     /// A request that writes.
     Write,
+}
+
+impl Purpose {
+    /// The use of memory above which this purpose gets no more. The rest is for work that cannot be refused, such as a fold.
+    #[must_use]
+    pub const fn threshold(self, limit: u64) -> u64 {
+        match self {
+            Self::Query => limit / 4 * 3,
+            Self::Write => limit / 8 * 7,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Query => "query",
+            Self::Write => "write",
+        }
+    }
 }
 
 /// How much anonymous memory the process may use.
@@ -60,10 +76,10 @@ impl Limit {
     }
 
     fn advice(&self) -> String {
-        let now = format!("the setting `memory` is {}", ByteSize(self.bytes));
+        let now = format!("the setting `memory` is {}", format_size(self.bytes));
         match self.machine {
             Some(machine) if machine.share() > self.bytes => {
-                format!("{now}; {machine}, so it can be raised to {}", ByteSize(machine.share()))
+                format!("{now}; {machine}, so it can be raised to {}", format_size(machine.share()))
             }
             Some(machine) => format!("{now}, and {machine}"),
             None => now,
@@ -85,4 +101,31 @@ pub fn has_room(purpose: Purpose, bytes: u64) -> bool {
 #[must_use]
 pub fn advice() -> String {
     Limit::installed().map(|limit| format!("; {}", limit.advice())).unwrap_or_default()
+}
+
+/// An amount of memory in a form that the setting accepts: in whole MiB, or in whole GiB from 10 GiB on.
+#[must_use]
+pub fn format_size(bytes: u64) -> String {
+    if bytes < 10 << 30 { format!("{} MiB", bytes >> 20) } else { format!("{} GiB", bytes >> 30) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_advice_says_whether_the_machine_has_more() {
+        let advice = |bytes, is_cgroup| {
+            let machine = Some(Machine { bytes, is_cgroup });
+            Limit { bytes: 1_280 << 20, machine, release: || () }.advice()
+        };
+        assert_eq!(
+            advice(32 << 30, false),
+            "the setting `memory` is 1280 MiB; the machine has 32 GiB, so it can be raised to 20 GiB"
+        );
+        assert_eq!(
+            advice(2 << 30, true),
+            "the setting `memory` is 1280 MiB, and the cgroup allows 2048 MiB"
+        );
+    }
 }

@@ -39,6 +39,15 @@ pub struct Notice {
     pub stops: bool,
 }
 
+/// The anonymous memory of a node's process, in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemoryUse {
+    /// How much the process may use.
+    pub limit: u64,
+    /// How much it uses; 0 if the system does not say.
+    pub used: u64,
+}
+
 /// One member, and what it said.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
@@ -47,7 +56,7 @@ pub struct Member {
     /// Why it did not answer, if so, in one line for people; the rest is empty then.
     pub failure: Option<String>,
     /// The postcard of a [`NodeStatus`]; from minor version 1 on those of a list of [`Notice`] and of a list of
-    /// names of joining nodes stand behind it.
+    /// names of joining nodes stand behind it. From minor version 4 on, that of a [`MemoryUse`] may follow.
     pub status: Bytes,
     /// The postcard of a list of [`ShardState`], ascending by shard. From minor version 3 on, that of
     /// [`Comparisons`] may stand behind it.
@@ -84,6 +93,8 @@ pub struct MemberReport {
     pub joining: Vec<String>,
     /// How far the node's replicas are compared. It is `None` if the node does not compare them.
     pub comparisons: Option<Comparisons>,
+    /// The memory of the node's process. It is `None` if the process has no limit, and before minor version 4.
+    pub memory: Option<MemoryUse>,
 }
 
 impl Member {
@@ -95,6 +106,9 @@ impl Member {
         let mut status = postcard::to_allocvec(&report.status)?;
         if let Some(notices) = &report.notices {
             status = postcard::to_extend(&(notices, &report.joining), status)?;
+            if let Some(memory) = &report.memory {
+                status = postcard::to_extend(memory, status)?;
+            }
         }
         let mut shards = postcard::to_allocvec(&report.shards)?;
         if let Some(comparisons) = &report.comparisons {
@@ -130,7 +144,9 @@ impl Member {
             [] => (None, more),
             more => read("notices", more).map(|(notices, more)| (Some(notices), more))?,
         };
-        let joining = if more.is_empty() { Vec::new() } else { read("joining nodes", more)?.0 };
+        let (joining, more) =
+            if more.is_empty() { (Vec::new(), more) } else { read("joining nodes", more)? };
+        let memory = if more.is_empty() { None } else { Some(read("memory", more)?.0) };
         let (shards, more) = read("list of shards", &self.shards)?;
         let comparisons = if more.is_empty() { None } else { Some(read("comparisons", more)?.0) };
         Ok(MemberReport {
@@ -140,6 +156,7 @@ impl Member {
             lacking: read("list of what others lack", &self.lacking)?.0,
             notices,
             joining,
+            memory,
         })
     }
 }
@@ -180,6 +197,7 @@ mod tests {
             notices: Some(vec![notice]),
             joining: vec!["n9".to_owned()],
             comparisons: Some(Comparisons { unheard: vec![NodeId(2)], shards: Vec::new() }),
+            memory: Some(MemoryUse { limit: 256 << 20, used: 30 << 20 }),
         }
     }
 
@@ -195,10 +213,12 @@ mod tests {
 
     #[test]
     fn a_member_of_an_earlier_minor_tells_no_notices() {
-        let earlier =
-            MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..report() };
-        let member = Member::answered(&earlier).unwrap();
-        assert_eq!(member.report(), Ok(earlier));
+        let third = MemberReport { memory: None, ..report() };
+        let first =
+            MemberReport { notices: None, joining: Vec::new(), comparisons: None, ..third.clone() };
+        for earlier in [first, third] {
+            assert_eq!(Member::answered(&earlier).unwrap().report(), Ok(earlier));
+        }
     }
 
     /// A status of a later version: its entry does not spoil the ones behind it.

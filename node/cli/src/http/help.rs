@@ -78,7 +78,8 @@ mod tests {
         let root = Path::new(env!("CARGO_MANIFEST_DIR"));
         let mut counted = BTreeSet::new();
         let (client, gateway) = ("../../client/src", "../../client/gateway/src");
-        for sources in ["src", "../src", client, gateway, "../../protocol/transport/src"] {
+        let (memory, transport) = ("../../protocol/memory/src", "../../protocol/transport/src");
+        for sources in ["src", "../src", client, gateway, memory, transport] {
             names(&root.join(sources), &mut counted);
         }
         let table: BTreeSet<String> =

@@ -14,7 +14,10 @@ use super::{
     hosted::{self, Hosted},
     settings::Settings,
 };
-use crate::fail::Fail;
+use crate::{
+    fail::Fail,
+    memory::{self, Memory},
+};
 
 const HEAD: &str = "\
 # Settings of a Quorate node, for 'quorate node --config FILE'.
@@ -25,6 +28,9 @@ const HEAD: &str = "\
 #
 # A duration may have its unit in the name or in the value: meta.heartbeat_ms = 250 is the same as
 # meta.heartbeat = \"250ms\".
+#
+# A default that is derived from 'memory' is shown for the present value of that setting. It is
+# smaller for a node that shares its memory with a gateway.
 #
 # On SIGHUP a running node reads this file again. Changes of the drain settings take effect at
 # once, all others after a restart.
@@ -42,12 +48,13 @@ const GATEWAY_HEAD: &str = "\
 ";
 
 /// The settings that operators change, in this order.
-const COMMON: [&str; 22] = [
+const COMMON: [&str; 23] = [
     "data",
     "listen",
     "advertise",
     "members",
     "cluster_file",
+    "memory",
     "http",
     "gateway",
     "gateway_settings.tls_cert",
@@ -79,7 +86,8 @@ const RARE: &str = "
 const WIDTH: usize = 96;
 
 /// Examples for settings without a default.
-const EXAMPLES: [(&str, &str); 9] = [
+const EXAMPLES: [(&str, &str); 10] = [
+    ("memory", "\"1280MiB\""),
     ("advertise", "\"n1.example.org:7100\""),
     ("members", "\"10.0.0.2:7100,10.0.0.3:7100\""),
     ("cluster_file", "\"/var/lib/quorate-cluster/cluster.json\""),
@@ -92,10 +100,14 @@ const EXAMPLES: [(&str, &str); 9] = [
 ];
 
 /// The file for a gateway that runs by itself.
-pub(crate) fn print_gateway(config: &GatewayConfig) -> Result<String, Fail> {
+pub(crate) fn print_gateway(config: &GatewayConfig, memory: Memory) -> Result<String, Fail> {
     let table = |config: &GatewayConfig| Table::try_from(config).map_err(Fail::failed);
-    let (values, defaults) = (table(config)?, table(&GatewayConfig::default())?);
+    let (values, defaults) = (table(config)?, table(&memory.for_gateway(false))?);
     let mut out = GATEWAY_HEAD.to_owned();
+    let set = Table::try_from(memory.setting).map_err(Fail::failed)?;
+    for (name, docs) in fields(memory::SOURCE, "MemorySetting") {
+        setting(&mut out, name, &docs, set.get(name), None);
+    }
     for (name, docs) in rooms().iter().flat_map(|(_, all)| all) {
         if let Some(name) = name.strip_prefix("gateway_settings.") {
             setting(&mut out, name, docs, at(&values, name), at(&defaults, name));
@@ -107,7 +119,9 @@ pub(crate) fn print_gateway(config: &GatewayConfig) -> Result<String, Fail> {
 /// The file for a node: what differs from the defaults is set, the rest is said.
 pub(super) fn print(settings: &Settings) -> Result<String, Fail> {
     let table = |settings: &Settings| settings.table().map_err(Fail::failed);
-    let (values, defaults) = (table(settings)?, table(&Settings::default())?);
+    let derived = Settings::derived(settings.memory, settings.hosted.gateway.is_some());
+    let (values, mut defaults) = (table(settings)?, table(&derived)?);
+    defaults.remove("memory");
     let mut out = HEAD.to_owned();
     let rooms = rooms();
     let show = |out: &mut String, name: &str, docs: &str| {
@@ -155,7 +169,8 @@ fn rooms() -> Vec<(String, Vec<(String, String)>)> {
 /// What stands before the tables, tables included: the node's, and what the command adds.
 fn top() -> Vec<(&'static str, String)> {
     let (kind, source) = SETTINGS;
-    [fields(source, kind), fields(hosted::SOURCE, "Hosted")].concat()
+    let memory = fields(memory::SOURCE, "MemorySetting");
+    [fields(source, kind), memory, fields(hosted::SOURCE, "Hosted")].concat()
 }
 
 /// The tables: name, type, and the source that it stands in.

@@ -6,6 +6,7 @@
 
 use std::{fs, ops::Range, path::Path, time::Duration};
 
+use quorate_gateway::GatewayConfig;
 use quorate_node::NodeConfig;
 use serde::{Serialize, de::DeserializeOwned};
 use toml::{
@@ -14,20 +15,31 @@ use toml::{
 };
 
 use super::hosted::Hosted;
-use crate::fail::Fail;
+use crate::{
+    fail::Fail,
+    memory::{Memory, MemorySetting, overlay},
+};
 
 /// The content of a node's configuration file: the settings of the node's library, and those of the command.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct Settings {
     pub(crate) node: NodeConfig,
     pub(crate) hosted: Hosted,
+    pub(crate) memory: Memory,
 }
 
 impl Settings {
+    /// The settings of an empty file.
+    pub(super) fn derived(memory: Memory, has_gateway: bool) -> Self {
+        let hosted = Hosted { gateway: None, gateway_settings: memory.for_gateway(true) };
+        Self { node: memory.for_node(has_gateway), hosted, memory }
+    }
+
     /// All settings by name, as in the file.
     pub(super) fn table(&self) -> Result<Table, toml::ser::Error> {
         let mut all = Table::try_from(&self.node)?;
         all.extend(Table::try_from(&self.hosted)?);
+        all.extend(Table::try_from(self.memory.setting)?);
         Ok(all)
     }
 }
@@ -49,11 +61,12 @@ pub(crate) struct Problem {
 /// A range of the text, and its replacement.
 type Edit = (Range<usize>, String);
 
-/// Reads the file at this path, and parses it with `read`.
+/// Reads the file at this path, and parses it with `read`. Without a path, it parses an empty text.
 pub(crate) fn open<T>(
-    file: &Path,
+    file: Option<&Path>,
     read: impl FnOnce(&str) -> Result<T, Problem>,
 ) -> Result<T, Fail> {
+    let Some(file) = file else { return read("").map_err(|problem| Fail::usage(problem.message)) };
     let text = fs::read_to_string(file)
         .map_err(|error| Fail::failed(format!("cannot read {}: {error}", file.display())))?;
     read(&text).map_err(|Problem { line, message }| {
@@ -61,26 +74,52 @@ pub(crate) fn open<T>(
     })
 }
 
-/// Reads a node's file.
-pub(super) fn read(text: &str) -> Result<Settings, Problem> {
-    let known = Settings::default().table().unwrap_or_default();
-    let plain = with_units(text, &known)?;
+/// Reads a node's file. `memory` and `has_gateway` say what the flags have set.
+pub(crate) fn read(text: &str, memory: Memory, has_gateway: bool) -> Result<Settings, Problem> {
+    let plain = with_units(text, &Settings::derived(memory, true).table().unwrap_or_default())?;
     let mut node = DeTable::parse(&plain).map_err(|error| problem(&plain, &error))?;
-    let mut hosted = DeTable::new();
-    for name in Hosted::NAMES {
-        hosted.extend(node.get_mut().remove_entry(name));
-    }
-    let hosted = Spanned::new(node.span(), hosted);
-    Ok(Settings { node: take(&plain, node)?, hosted: take(&plain, hosted)? })
+    let memory = memory.or(take::<MemorySetting>(&plain, split_off(&mut node, &["memory"]))?);
+    let hosted = split_off(&mut node, &Hosted::NAMES);
+    let hosted = apply(&plain, hosted, &Settings::derived(memory, true).hosted, Table::new())?;
+    let derived = memory.for_node(has_gateway || hosted.gateway.is_some());
+    Ok(Settings { node: apply(&plain, node, &derived, Table::new())?, hosted, memory })
 }
 
-/// Reads a file that has one kind of settings.
-pub(crate) fn read_one<T: Default + Serialize + DeserializeOwned>(
+/// Reads the file of a gateway that runs by itself. `memory` and the settings of `query` come from its flags.
+pub(crate) fn read_gateway(
     text: &str,
+    memory: Memory,
+    query: Table,
+) -> Result<(GatewayConfig, Memory), Problem> {
+    let plain = with_units(text, &Table::try_from(GatewayConfig::default()).unwrap_or_default())?;
+    let mut all = DeTable::parse(&plain).map_err(|error| problem(&plain, &error))?;
+    let memory = memory.or(take::<MemorySetting>(&plain, split_off(&mut all, &["memory"]))?);
+    Ok((apply(&plain, all, &memory.for_gateway(false), query)?, memory))
+}
+
+/// Moves the settings with these names into a table of their own.
+fn split_off<'t>(table: &mut Spanned<DeTable<'t>>, names: &[&str]) -> Spanned<DeTable<'t>> {
+    let mut taken = DeTable::new();
+    taken.extend(names.iter().filter_map(|name| table.get_mut().remove_entry(*name)));
+    Spanned::new(table.span(), taken)
+}
+
+/// Overrides derived settings with those of a table, and those with the settings of `query`.
+fn apply<T: Serialize + DeserializeOwned>(
+    text: &str,
+    table: Spanned<DeTable<'_>>,
+    derived: &T,
+    query: Table,
 ) -> Result<T, Problem> {
-    let known = Table::try_from(T::default()).unwrap_or_default();
-    let plain = with_units(text, &known)?;
-    toml::from_str(&plain).map_err(|error| problem(&plain, &error))
+    // Only the table as it is written knows the lines of errors.
+    take::<T>(text, table.clone())?;
+    let mut written: Table = take(text, table)?;
+    if !query.is_empty()
+        && let Value::Table(all) = written.entry("query").or_insert(Table::new().into())
+    {
+        all.extend(query);
+    }
+    overlay(derived, written).map_err(|message| Problem { line: 1, message })
 }
 
 fn take<T: DeserializeOwned>(text: &str, table: Spanned<DeTable<'_>>) -> Result<T, Problem> {
@@ -155,9 +194,11 @@ fn line(text: &str, at: usize) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use quorate_gateway::GatewayConfig;
-
     use super::*;
+
+    fn read(text: &str) -> Result<Settings, Problem> {
+        super::read(text, Memory::default(), false)
+    }
 
     #[test]
     fn times_are_read_with_their_unit_in_the_name_or_beside_the_number() {
@@ -195,8 +236,9 @@ mod tests {
         assert_eq!(both.hosted.gateway_settings.timeout_ms, 2_000);
         let wrong = read("zone = \"a\"\n[gateway_settings]\n\ntimeuot_ms = 5\n").unwrap_err();
         assert_eq!((wrong.line, wrong.message.contains("timeuot_ms")), (4, true), "{wrong:?}");
-        let alone: GatewayConfig = read_one("timeout = \"2s\"\nopen = true\n").unwrap();
+        let read_alone = |text| read_gateway(text, Memory::default(), Table::new());
+        let (alone, _) = read_alone("timeout = \"2s\"\nopen = true\n").unwrap();
         assert_eq!((alone.timeout_ms, alone.open), (2_000, true));
-        assert!(read_one::<GatewayConfig>("zone = \"a\"").unwrap_err().message.contains("zone"));
+        assert!(read_alone("zone = \"a\"").unwrap_err().message.contains("zone"));
     }
 }

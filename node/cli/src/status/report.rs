@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use quorate_status::Snapshot;
 
 use super::tables::{
-    expiry_line, hints_line, late_syncs, move_lines, node_table, policy_table, queue_table, title,
-    wrap,
+    expiry_line, hints_line, late_syncs, memory_line, move_lines, node_table, policy_table,
+    queue_table, title, wrap,
 };
 use crate::table::{WIDTH, count, cut};
 
@@ -19,7 +19,8 @@ pub(super) fn report(status: &Snapshot) -> String {
     let late = late_syncs(status).map(|(node, ms)| {
         fit(&format!("note: {node} acknowledges before it syncs, which it does every {ms} ms"))
     });
-    let notes: String = late.chain(expiry_line(status).as_deref().map(fit)).collect();
+    let last = [memory_line(status), expiry_line(status)];
+    let notes: String = late.chain(last.iter().flatten().map(|line| fit(line))).collect();
     let (title, nodes, shards) = (title(status), nodes(status), shards(status));
     format!("{title}\n\n{nodes}\n{shards}\n{}{notes}", hints(status))
 }

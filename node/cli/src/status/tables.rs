@@ -2,6 +2,7 @@
 //!
 //! Invariant: scripts read the plain report, so these columns and words stay as they were released.
 
+use quorate_memory::format_size;
 use quorate_protocol::{id::NodeId, map::Node, message::QueueStatus};
 use quorate_status::{PolicyName, PolicyTotals, Snapshot};
 
@@ -98,6 +99,16 @@ pub(super) fn expiry_line(status: &Snapshot) -> Option<String> {
     let at = i64::try_from(seconds).unwrap_or(i64::MAX).saturating_mul(1_000_000_000);
     let name = status.survey.name(node);
     Some(format!("certificates: {name}'s ends first, on {}", format_time(at)))
+}
+
+/// Names the node that uses the largest share of its memory.
+pub(super) fn memory_line(status: &Snapshot) -> Option<String> {
+    let all = &status.survey.memory;
+    let (node, memory) =
+        all.iter().max_by_key(|(_, it)| it.used.saturating_mul(1_000) / it.limit.max(1))?;
+    let [used, limit] = [memory.used, memory.limit].map(format_size);
+    let others = if all.len() > 1 { "; no node uses a larger share" } else { "" };
+    Some(format!("memory: {} uses {used} of {limit}{others}", status.survey.name(*node)))
 }
 
 /// The table of these policies.

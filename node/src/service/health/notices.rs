@@ -9,6 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use quorate_protocol::message::Notice;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::memory::memory_notice;
 use crate::{notice::notice, service::Core};
 
 /// How often the node checks whether a notice has begun or ended.
@@ -28,6 +29,7 @@ impl Core {
         all.extend(self.certificate_notice());
         all.extend(self.space_notice());
         all.extend(self.growth_notice());
+        all.extend(memory_notice());
         all.extend(self.folds_notice());
         all.extend(self.purges_notice());
         all.extend(self.strays_notice());

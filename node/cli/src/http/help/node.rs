@@ -115,6 +115,13 @@ pub(super) const METRICS: &[Metric] = &[
         Gauge,
         "Repair marks on this node; each says that an owner may lack points of a shard.",
     ),
+    ("quorate_memory_limit_bytes", Gauge, "The anonymous memory that this process may use."),
+    (
+        "quorate_memory_short_total",
+        Counter,
+        "Times that the process was too full to give memory to a query or a write, by purpose.",
+    ),
+    ("quorate_memory_used_bytes", Gauge, "The anonymous memory that this process uses."),
     (
         "quorate_meta_applied_index",
         Gauge,

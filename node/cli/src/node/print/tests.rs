@@ -2,10 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use super::{
-    super::settings::{read, read_one},
-    *,
-};
+use super::{super::settings, *};
+
+fn read(text: &str) -> Result<Settings, settings::Problem> {
+    settings::read(text, Memory::default(), false)
+}
+
+fn read_gateway(text: &str) -> GatewayConfig {
+    settings::read_gateway(text, Memory::default(), Table::new()).unwrap().0
+}
+
+/// The settings of a machine with 2 GiB or more.
+fn defaults() -> Settings {
+    Settings::derived(Memory::default(), false)
+}
 
 fn keys(table: &Table) -> BTreeSet<&str> {
     table.keys().map(String::as_str).collect()
@@ -13,7 +23,7 @@ fn keys(table: &Table) -> BTreeSet<&str> {
 
 #[test]
 fn every_setting_has_a_meaning_and_nothing_else_is_printed() {
-    let all = Settings::default().table().unwrap();
+    let all = defaults().table().unwrap();
     // Those that are none by default are not in the table.
     let absent = |table: &str| -> BTreeSet<&str> {
         let of = |(name, _): &(&'static str, _)| name.rsplit_once('.').unwrap_or(("", name));
@@ -55,23 +65,23 @@ fn same(one: &Settings, other: &Settings) -> bool {
 
 #[test]
 fn what_is_printed_is_what_is_read() {
-    let default = Settings::default();
+    let default = defaults();
     let printed = print(&default).unwrap();
     for name in COMMON {
         let found = printed.matches(&format!("\n#{name} = ")).count();
         assert_eq!(found, 1, "{name}");
     }
     assert!(same(&read(&printed).unwrap(), &default));
-    let Settings { mut node, mut hosted } = read(&spelt_out(&printed)).unwrap();
+    let Settings { mut node, mut hosted, memory } = read(&spelt_out(&printed)).unwrap();
     assert_eq!(node.http.take().unwrap().port(), 7180);
     (node.advertise, node.zone, node.members, node.cluster_file) = (None, None, None, None);
     assert_eq!(hosted.gateway.take().unwrap().port(), 8086);
     let gateway = &mut hosted.gateway_settings;
     assert_eq!(gateway.database.take().as_deref(), Some("metrics"));
     assert!(gateway.tls_cert.take().is_some() && gateway.tls_key.take().is_some());
-    assert!(same(&Settings { node, hosted }, &default));
+    assert!(same(&Settings { node, hosted, memory }, &default));
 
-    let mut other = Settings::default();
+    let mut other = defaults();
     (other.node.zone, other.node.data) = (Some("a \"b\" \\".to_owned()), "/var/lib/quorate".into());
     (other.node.limits.queries, other.node.transport.max_mtu) = (7, 1_300);
     other.node.drain.rate_limit += 1;
@@ -85,12 +95,12 @@ fn what_is_printed_is_what_is_read() {
 
 #[test]
 fn the_file_of_a_gateway_is_read_back() {
-    let mut config = GatewayConfig { timeout_ms: 5, ..GatewayConfig::default() };
-    let printed = print_gateway(&config).unwrap();
+    let mut config = GatewayConfig { timeout_ms: 5, ..Memory::default().for_gateway(false) };
+    let printed = print_gateway(&config, Memory::default()).unwrap();
     assert!(printed.contains("\ntimeout_ms = 5\n"), "{printed}");
-    assert_eq!(read_one::<GatewayConfig>(&printed).unwrap(), config);
+    assert_eq!(read_gateway(&printed), config);
     config.database = Some("metrics".to_owned());
-    let spelt: GatewayConfig = read_one(&spelt_out(&printed)).unwrap();
+    let spelt = read_gateway(&spelt_out(&printed));
     config.tls_cert.clone_from(&spelt.tls_cert);
     config.tls_key.clone_from(&spelt.tls_key);
     assert!(config.tls_cert.is_some() && config.tls_key.is_some());
@@ -100,7 +110,7 @@ fn the_file_of_a_gateway_is_read_back() {
 #[test]
 fn the_file_in_the_repository_is_what_is_printed() {
     let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../node.toml");
-    let printed = print(&Settings::default()).unwrap();
+    let printed = print(&defaults()).unwrap();
     if std::env::var_os("QUORATE_UPDATE").is_some() {
         std::fs::write(&file, &printed).unwrap();
     }
