@@ -22,7 +22,7 @@ pub enum Error {
     #[error("retention policy not found: {0}")]
     PolicyNotFound(String),
     /// The statement needs more than one of the [`Limits`](crate::Limits) allows.
-    #[error("{} (limit {} = {most}); {}", .limit.cause(), .limit.setting(), .limit.advice())]
+    #[error("{} (limit {} = {most}); {}{}", .limit.cause(), .limit.setting(), .limit.advice(), .limit.more_memory())]
     Limit {
         /// Which limit it is.
         limit: Limit,
@@ -49,6 +49,11 @@ impl Error {
     /// An error in the statement itself.
     pub fn statement(text: impl Into<String>) -> Self {
         Self::Statement(text.into())
+    }
+
+    /// Whether other queries have the memory that the statement needs.
+    pub(crate) const fn is_crowded(&self) -> bool {
+        matches!(self, Self::Limit { limit: Limit::TotalMemory, .. })
     }
 
     /// Whether the same statement may succeed later.
@@ -113,9 +118,17 @@ impl Limit {
             Self::Memory => "the query needs too much memory",
             Self::TotalMemory => "all running queries together need too much memory",
             Self::Time => "the query took too long",
-            Self::Running => "other queries ran for all of the time that this one could wait",
+            Self::Running => {
+                "the query took too long, because it had to take turns with too many others"
+            }
             Self::Waiting => "too many queries are waiting for their turn",
         }
+    }
+
+    /// Says whether the machine has more memory, if the limit is derived from that.
+    fn more_memory(self) -> String {
+        let is_derived = matches!(self, Self::Memory | Self::TotalMemory | Self::Waiting);
+        if is_derived { quorate_memory::advice() } else { String::new() }
     }
 
     const fn advice(self) -> &'static str {

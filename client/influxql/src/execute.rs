@@ -56,10 +56,11 @@ const LISTS_AT_ONCE: usize = 8;
 /// Runs a statement, and writes its rows if it has `INTO`.
 pub(crate) fn select(
     source: Arc<dyn Source>,
-    select: Select,
+    select: impl Into<Arc<Select>>,
     context: Context,
     budget: Budget,
 ) -> Chunks {
+    let (select, source): (Arc<Select>, _) = (select.into(), budget.reading(source));
     let descending = select.order == Some(Order::Descending);
     let run = Arc::new(Run { source, budget, descending, has_read: AtomicBool::new(false) });
     let started = async move {

@@ -2,10 +2,15 @@
 //!
 //! Invariant: a query that reaches a limit ends with an error that names the setting. It is never cut short silently.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use serde::{Deserialize, Serialize};
 
+mod account;
 mod budget;
 mod governor;
+mod pool;
+mod reads;
 mod turns;
 
 pub use self::{
@@ -29,17 +34,20 @@ pub struct Limits {
     pub max_series: u64,
     /// How many rows a query may return. Default 100,000,000. Answers are streamed, so more rows cost no more memory.
     pub max_rows: u64,
-    /// How much memory one query may hold for sorting and aggregating, in bytes. Default 256 MiB. A query reads its
-    /// data in slices of an eighth of this, so with less, large queries need more reads.
+    /// How much memory one query may hold, in bytes, and at most three quarters of `total_memory_bytes`. Default:
+    /// derived from `memory`. A query reads its data in slices of up to a quarter of this, so with less, large queries
+    /// need more reads.
     pub memory_bytes: u64,
-    /// How much memory all queries together may hold for sorting and aggregating, in bytes. Default 1 GiB.
+    /// How much memory all queries together may hold, in bytes. Default: derived from `memory`. A quarter of it is kept
+    /// for cheap queries. Large queries wait for their share of the rest.
     pub total_memory_bytes: u64,
-    /// How long a query may take, in milliseconds, including its wait for a turn and the sending of its answer. Default
-    /// 120,000.
+    /// How long a query may take, in milliseconds, including its waits and the sending of its answer. Default 120,000.
     pub timeout_ms: u64,
-    /// How many queries run at once. Default 32. The others wait for their turn, in the order of their arrival.
+    /// How many queries that have taken more than a second run at once. Default 32. If there are more, they take turns.
+    /// A query whose client does not read its answer does not count.
     pub max_running: u64,
-    /// How many queries may wait for their turn. Default 1,024. Further ones are refused at once.
+    /// How many queries may be open beyond `max_running`. Default: derived from `memory`. Further ones are refused at
+    /// once.
     pub max_waiting: u64,
 }
 
@@ -84,3 +92,10 @@ impl Limits {
         }
     }
 }
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

@@ -43,7 +43,13 @@ type Row = [Bytes; 2];
 /// The rows of each measurement.
 type Lists = BTreeMap<Bytes, BTreeSet<Row>>;
 
-pub(crate) fn run(source: Arc<dyn Source>, show: Show, context: Context, budget: Budget) -> Chunks {
+pub(crate) fn run(
+    source: Arc<dyn Source>,
+    show: impl Into<Arc<Show>>,
+    context: Context,
+    budget: Budget,
+) -> Chunks {
+    let (show, source) = (show.into(), budget.reading(source));
     let chunks = confirmed(source, show, context, budget.clone()).try_flatten_stream();
     let counted = move |chunk: Chunk| {
         ready(budget.count(usize::from(!chunk.continues), chunk.len()).map(|()| chunk))
@@ -54,7 +60,7 @@ pub(crate) fn run(source: Arc<dyn Source>, show: Show, context: Context, budget:
 /// Starts with the map at hand while that is being confirmed, and starts again if it was out of date.
 async fn confirmed(
     source: Arc<dyn Source>,
-    show: Show,
+    show: Arc<Show>,
     context: Context,
     budget: Budget,
 ) -> Result<Chunks, Error> {

@@ -47,6 +47,12 @@ pub trait Source: Send + Sync + 'static {
     /// Names from the index of the series that a query selects, ascending and each once.
     fn list(&self, query: Query, listed: Listed) -> Items<Bytes>;
 
+    /// The same source with read buffers of about `bytes`, and the most that those take for this query. `None` if
+    /// reads have no buffers to speak of.
+    fn within(&self, _query: &Query, _bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        None
+    }
+
     /// Stores points. It is an error if some are too old for the policy.
     fn write<'a>(
         &'a self,

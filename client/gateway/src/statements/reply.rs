@@ -25,7 +25,6 @@ use crate::{
     content::HELD_BYTES,
     meter::metered,
     refusal::Refusal,
-    room::Share,
 };
 
 const LATE: &str = "the cluster took longer than timeout_ms; send the query again";
@@ -59,7 +58,7 @@ pub(super) struct Reply {
     /// The log entry of the running statement, if that manages or deletes.
     entry: Option<Entry>,
     /// The memory of the statements.
-    _share: Share,
+    _memory: Box<dyn Send>,
 }
 
 #[derive(Default)]
@@ -85,7 +84,7 @@ impl Reply {
         context: Context,
         statements: Vec<Statement>,
         options: Options,
-        share: Share,
+        memory: impl Send + 'static,
     ) -> Self {
         let (encoder, waiting) = (Encoder::new(options.style), statements.into_iter());
         Self {
@@ -98,7 +97,7 @@ impl Reply {
             sent: 0,
             has_written: false,
             entry: None,
-            _share: share,
+            _memory: Box::new(memory),
         }
     }
 

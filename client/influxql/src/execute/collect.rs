@@ -58,7 +58,7 @@ impl Collector {
 
     /// The size that the collector should keep to, if its input can be divided.
     pub(super) fn fair_bytes(&self) -> usize {
-        self.held.fair_bytes()
+        self.run.budget.fair_bytes()
     }
 
     /// Counts what was added against the limits.

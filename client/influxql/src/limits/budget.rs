@@ -5,30 +5,42 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
 
-use tokio::{task::yield_now, time::Instant};
+use tokio::{
+    task::yield_now,
+    time::{Instant, sleep},
+};
 
-use super::Limits;
+use super::{
+    Limits,
+    account::{Account, Phase},
+    lock,
+    pool::{Class, Pools},
+};
 use crate::error::{Error, Limit};
 
 /// How long a query may compute before it lets other tasks run. Writes share the runtime with it.
 const TURN: Duration = Duration::from_millis(1);
 
+/// How often a holder that waits for more memory asks again.
+const RETRY: Duration = Duration::from_millis(20);
+
+/// How many times in a row it asks although no running query can free any memory.
+const PATIENCE: u32 = 50;
+
 /// The account of one query. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Budget(Arc<Account>);
+pub struct Budget(Arc<Shared>);
 
 #[derive(Debug)]
-struct Account {
-    limits: Limits,
-    /// The bytes that all queries hold.
-    total: Arc<AtomicU64>,
-    bytes: AtomicU64,
+struct Shared {
+    pools: Arc<Pools>,
+    account: Mutex<Account>,
     series: AtomicU64,
     rows: AtomicU64,
     began: Instant,
@@ -37,30 +49,32 @@ struct Account {
 }
 
 impl Budget {
-    pub(super) fn new(limits: Limits, total: Arc<AtomicU64>) -> Self {
-        let [bytes, series, rows] = [0; 3].map(AtomicU64::new);
-        let turn_end = AtomicU64::new(TURN.as_micros() as u64);
-        Self(Arc::new(Account {
-            limits,
-            total,
-            bytes,
-            series,
-            rows,
-            began: Instant::now(),
-            turn_end,
-        }))
+    pub(super) fn new(pools: Arc<Pools>, account: Account) -> Self {
+        let [series, rows] = [0; 2].map(AtomicU64::new);
+        let (account, turn_end) = (Mutex::new(account), AtomicU64::new(TURN.as_micros() as u64));
+        Self(Arc::new(Shared { pools, account, series, rows, began: Instant::now(), turn_end }))
     }
 
     /// The limits of the query.
     #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.0.limits
+        &self.0.pools.limits
     }
 
     /// Opens an entry for the memory of one buffer, at first with no bytes.
     #[must_use]
     pub fn hold(&self) -> Held {
         Held { budget: self.clone(), bytes: 0 }
+    }
+
+    /// Opens an entry with `bytes`, as [`Held::reserve`] counts them.
+    ///
+    /// # Errors
+    /// As for [`Held::reserve`].
+    pub async fn reserve(&self, bytes: usize) -> Result<Held, Error> {
+        let mut held = self.hold();
+        held.reserve(bytes).await?;
+        Ok(held)
     }
 
     /// Counts further series and rows of the answer.
@@ -76,10 +90,51 @@ impl Budget {
     /// Lets other tasks run if the query has had a whole turn. Every long loop calls this, because a query can only
     /// be timed out or dropped while it waits.
     pub async fn pause(&self) {
-        if self.0.began.elapsed().as_micros() as u64 >= self.0.turn_end.load(Relaxed) {
+        if self.age().as_micros() as u64 >= self.0.turn_end.load(Relaxed) {
             yield_now().await;
-            self.0.turn_end.store((self.0.began.elapsed() + TURN).as_micros() as u64, Relaxed);
+            self.0.turn_end.store((self.age() + TURN).as_micros() as u64, Relaxed);
         }
+    }
+
+    /// The size that a buffer should keep to if its work can be divided. It shrinks when memory is scarce, so that
+    /// many large queries at once take more slices instead of waiting.
+    #[must_use]
+    pub fn fair_bytes(&self) -> usize {
+        let (pools, account) = (&self.0.pools, self.account());
+        let (most, share) = (pools.most(), pools.of(Class::Large).equal_share());
+        let fair = match account.bytes > most / 2 || account.is_short {
+            true => most / 32,
+            false => (share / 3).clamp(most / 32, most / 4),
+        };
+        fair as usize
+    }
+
+    /// Says that the query is about to have an effect, so that it cannot start again afterwards.
+    pub(super) fn commit(&self) -> Result<(), Error> {
+        let has_room = self.account().commit();
+        if has_room { Ok(()) } else { Err(self.limits().exceeded(Limit::TotalMemory)) }
+    }
+
+    /// Whether the query has ended. Work on another thread asks this, because it is not dropped with the query.
+    pub(crate) fn has_ended(&self) -> bool {
+        self.account().phase == Phase::Idle
+    }
+
+    /// The most that the query can hold.
+    pub(crate) fn most_bytes(&self) -> usize {
+        usize::try_from(self.0.pools.most()).unwrap_or(usize::MAX)
+    }
+
+    pub(super) fn age(&self) -> Duration {
+        self.0.began.elapsed()
+    }
+
+    pub(super) fn pools(&self) -> &Pools {
+        &self.0.pools
+    }
+
+    pub(super) fn account(&self) -> MutexGuard<'_, Account> {
+        lock(&self.0.account)
     }
 }
 
@@ -97,46 +152,68 @@ impl Held {
         self.bytes as usize
     }
 
-    /// Records the new size of the buffer.
+    /// Records the new size of the buffer, without waiting. After an error, the old size stays.
     ///
     /// # Errors
-    /// The buffer has grown, and the query or all queries together now hold too much.
+    /// The buffer grows, and the query or all queries together would hold too much.
     pub fn set(&mut self, bytes: usize) -> Result<(), Error> {
-        let Some(more) = (bytes as u64).checked_sub(self.bytes).filter(|more| *more > 0) else {
-            self.release(self.bytes - bytes as u64);
-            return Ok(());
-        };
-        let account = &self.budget.0;
-        self.bytes += more;
-        let own = account.bytes.fetch_add(more, Relaxed) + more;
-        let total = account.total.fetch_add(more, Relaxed) + more;
-        account.limits.check(Limit::Memory, own)?;
-        account.limits.check(Limit::TotalMemory, total)
+        let bytes = bytes as u64;
+        if bytes > self.bytes {
+            self.budget.account().add(bytes - self.bytes)?;
+        } else if bytes < self.bytes {
+            self.budget.account().remove(self.bytes - bytes);
+        }
+        self.bytes = bytes;
+        Ok(())
     }
 
-    /// The size that a buffer should keep to if its work can be divided. It shrinks when memory is scarce, so that
-    /// many large queries at once take more slices instead of failing.
-    pub(crate) fn fair_bytes(&self) -> usize {
-        let Account { limits, total, bytes, .. } = &*self.budget.0;
-        let mut fair = limits.memory_bytes / 8;
-        if bytes.load(Relaxed) > limits.memory_bytes / 2 {
-            fair /= 8;
+    /// Like [`Self::set`], for bytes that exist already and so count even beyond the limits.
+    pub fn force(&mut self, bytes: usize) {
+        match (bytes as u64).checked_sub(self.bytes) {
+            Some(more) => self.budget.account().force(more),
+            None => self.budget.account().remove(self.bytes - bytes as u64),
         }
-        if total.load(Relaxed) > limits.total_memory_bytes / 2 {
-            fair = fair.min(limits.total_memory_bytes / 4 / limits.max_running.max(1));
-        }
-        fair as usize
+        self.bytes = bytes as u64;
     }
 
-    fn release(&mut self, bytes: u64) {
-        self.bytes -= bytes;
-        self.budget.0.bytes.fetch_sub(bytes, Relaxed);
-        self.budget.0.total.fetch_sub(bytes, Relaxed);
+    /// Like [`Self::set`], but waits while other queries have the memory. A query that can start again does not wait
+    /// here: it must pass the error on, and then waits without holding anything.
+    ///
+    /// # Errors
+    /// The query would hold too much, or waiting does not help.
+    pub async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        match self.set(bytes) {
+            Err(error)
+                if error.is_crowded() && self.budget.account().phase != Phase::Repeatable =>
+            {
+                Box::pin(self.wait_for(bytes)).await
+            }
+            outcome => outcome,
+        }
+    }
+
+    async fn wait_for(&mut self, bytes: usize) -> Result<(), Error> {
+        let budget = self.budget.clone();
+        let pool = budget.pools().of(Class::Large);
+        let is_in_pool = !budget.has_ended() && budget.account().class == Class::Large;
+        let (_stalled, mut in_vain) = (pool.stall(is_in_pool), 0);
+        let (began, timeout) = (Instant::now(), Duration::from_millis(budget.limits().timeout_ms));
+        loop {
+            sleep(RETRY).await;
+            in_vain = if pool.is_stuck() { in_vain + 1 } else { 0 };
+            match self.set(bytes) {
+                Err(error)
+                    if error.is_crowded() && in_vain < PATIENCE && began.elapsed() < timeout => {}
+                outcome => return outcome,
+            }
+        }
     }
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.release(self.bytes);
+        if self.bytes > 0 {
+            self.budget.account().remove(self.bytes);
+        }
     }
 }

@@ -1,11 +1,17 @@
-//! Admits queries in turn, and ends them when their time is over or their reader has gone.
+//! Starts queries, shares memory and places among them, and ends them when their time is over or their reader has gone.
 //!
-//! Invariant: a query computes in the task of its reader, so its items cross no thread. A watchdog drops the query at its
-//! time limit. A reader that stops reading therefore keeps the query's turn and memory only until then.
+//! A query starts with a little memory from a pool in which no query stays long, and without a place. A cheap query
+//! needs no more, so it never waits for an expensive one. A query that lacks memory before it has had any effect is
+//! dropped, and starts again when the memory is free. A query that is older than [`CHEAP`] needs one of the
+//! `max_running` places. It gets one only when its reader asks for an item, and loses it after [`LEASE`].
+//!
+//! Invariant: a query computes in the task of its reader, so its items cross no thread. A watchdog ends its leases, and
+//! drops it at its time limit. A reader that stops reading therefore keeps only counted memory, and only until then.
 
 use std::{
+    future::{pending, poll_fn},
     pin::Pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
+    sync::{Arc, Mutex},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -14,14 +20,28 @@ use futures_util::{FutureExt, Stream, StreamExt, TryFutureExt, stream};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     task::JoinHandle,
-    time::sleep,
+    time::{Instant, sleep, timeout},
 };
 
-use super::{Budget, Limits, Turns};
+use super::{
+    Budget, Limits, Turns,
+    account::{Account, Need, Phase},
+    lock,
+    pool::{Class, Pools},
+};
 use crate::{
     error::{Error, Limit},
     source::Items,
 };
+
+/// How long a query counts as cheap.
+const CHEAP: Duration = Duration::from_secs(1);
+
+/// How long a query keeps a place at most before it queues for one again.
+const LEASE: Duration = Duration::from_millis(250);
+
+/// The memory with which a query starts, unless its allowance is very small.
+const FIRST_BYTES: u64 = 256 << 10;
 
 /// Enforces the [`Limits`] on all queries that run through it. Clones share the limits.
 #[derive(Clone, Debug)]
@@ -29,12 +49,11 @@ pub struct Governor(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
-    limits: Limits,
+    pools: Arc<Pools>,
     /// One permit for each query that runs or waits.
     admitted: Arc<Semaphore>,
-    running: Arc<Semaphore>,
+    places: Arc<Semaphore>,
     turns: Turns,
-    bytes: Arc<AtomicU64>,
 }
 
 impl Governor {
@@ -45,20 +64,18 @@ impl Governor {
             Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS as u64) as usize))
         };
         let running = limits.max_running.max(1);
-        let admitted = permits(running.saturating_add(limits.max_waiting));
         Self(Arc::new(Shared {
-            limits,
-            admitted,
-            running: permits(running),
+            admitted: permits(running.saturating_add(limits.max_waiting)),
+            places: permits(running),
             turns: Turns::new(),
-            bytes: Arc::default(),
+            pools: Arc::new(Pools::new(limits)),
         }))
     }
 
     /// The limits.
     #[must_use]
     pub fn limits(&self) -> &Limits {
-        &self.0.limits
+        &self.0.pools.limits
     }
 
     /// The turns in which a server reads and encodes the answers of its queries, so that they leave a thread to writes.
@@ -67,88 +84,232 @@ impl Governor {
         &self.0.turns
     }
 
-    /// An account for memory that a query needs before its turn, such as that of its statements.
+    /// An account for what a request holds outside its queries, such as its statements or its encoded answer. It has
+    /// the limit of one query, and counts towards the total. Small amounts fit even while large queries wait.
     #[must_use]
     pub fn budget(&self) -> Budget {
-        Budget::new(self.0.limits.clone(), Arc::clone(&self.0.bytes))
+        Budget::new(Arc::clone(&self.0.pools), Account::idle(Arc::clone(&self.0.pools)))
     }
 
-    /// Runs a query when its turn has come, and returns its items. The wait and the time limit begin when the returned
-    /// stream is first polled. Dropping that stream drops the query's own.
+    /// Runs a query, and returns its items. The time limit begins when the returned stream is first polled. Dropping
+    /// that stream drops the query's own.
+    ///
+    /// Several such queries that all need more memory can only wait for each other, and then one of them fails.
+    /// [`Self::run_repeatable`] avoids that.
     pub fn run<T, S>(&self, query: impl FnOnce(Budget) -> S + Send + 'static) -> Items<T>
     where
         T: Send + 'static,
         S: Stream<Item = Result<T, Error>> + Send + 'static,
     {
-        Arc::clone(&self.0).admit(query).try_flatten_stream().fuse().boxed()
+        let mut query = Some(query);
+        self.run_repeatable(move |budget| {
+            budget.account().phase = Phase::Committed;
+            stream::iter(query.take().map(|query| query(budget))).flatten()
+        })
+    }
+
+    /// Like [`Self::run`], for a query that has no effect before its first item. If other queries have the memory that
+    /// it needs until then, its stream is dropped, and `query` is called again when the memory is free.
+    pub fn run_repeatable<T, S>(
+        &self,
+        mut query: impl FnMut(Budget) -> S + Send + 'static,
+    ) -> Items<T>
+    where
+        T: Send + 'static,
+        S: Stream<Item = Result<T, Error>> + Send + 'static,
+    {
+        let shared = Arc::clone(&self.0);
+        let governed = async move { shared.govern(move |budget| query(budget).boxed()) };
+        governed.try_flatten_stream().fuse().boxed()
     }
 }
 
 impl Shared {
-    /// Waits until a query may run, and starts it.
-    async fn admit<T: Send + 'static, S: Stream<Item = Result<T, Error>> + Send + 'static>(
+    fn govern<T: Send + 'static>(
         self: Arc<Self>,
-        query: impl FnOnce(Budget) -> S,
+        query: impl FnMut(Budget) -> Items<T> + Send + 'static,
     ) -> Result<Governed<T>, Error> {
-        let limits = &self.limits;
-        let place = Arc::clone(&self.admitted).try_acquire_owned();
-        let place = place.map_err(|_| limits.exceeded(Limit::Waiting))?;
-        let mut late = Box::pin(sleep(Duration::from_millis(limits.timeout_ms)));
-        let turn = tokio::select! {
-            biased;
-            () = &mut late => return Err(limits.exceeded(Limit::Running)),
-            turn = Arc::clone(&self.running).acquire_owned() => turn.ok(),
-        };
-        let budget = Budget::new(limits.clone(), Arc::clone(&self.bytes));
-        let items =
-            stream::unfold((query(budget.clone()).boxed(), budget), |(mut items, budget)| async {
-                budget.pause().await;
-                Some((items.next().await?, (items, budget)))
-            });
-        let running = Running { items: items.boxed(), _permits: (place, turn) };
-        let query = Arc::new(Mutex::new(Some(running)));
+        let limits = self.pools.limits.clone();
+        let admission = Arc::clone(&self.admitted).try_acquire_owned();
+        let admission = admission.map_err(|_| limits.exceeded(Limit::Waiting))?;
+        let standing = Arc::<Mutex<Standing>>::default();
+        let items = self.start(query, Arc::clone(&standing)).flatten_stream().boxed();
+        let query = Arc::new(Mutex::new(Query::Open { items, _admission: admission }));
         let watched = Arc::clone(&query);
-        let watchdog = tokio::spawn(late.map(move |()| drop(lock(&watched).take())));
-        Ok(Governed { query, watchdog, late: Some(limits.exceeded(Limit::Time)) })
+        let watchdog = tokio::spawn(async move {
+            let _ = timeout(Duration::from_millis(limits.timeout_ms), end_leases(&standing)).await;
+            let late = limits.exceeded(lock(&standing).limit());
+            if let query @ Query::Open { .. } = &mut *lock(&watched) {
+                *query = Query::Ended(Some(late));
+            }
+        });
+        Ok(Governed { query, watchdog })
+    }
+
+    /// Starts a query as often as it takes to get its first item, and returns all its items.
+    async fn start<T: Send + 'static>(
+        self: Arc<Self>,
+        mut query: impl FnMut(Budget) -> Items<T>,
+        standing: Arc<Mutex<Standing>>,
+    ) -> Items<T> {
+        let (arrival, pools) = (Instant::now(), &self.pools);
+        let bytes = FIRST_BYTES.min(pools.allowance() / 4);
+        let mut need = Need { class: Class::Starting, bytes, is_short: false };
+        loop {
+            let account = Account::admitted(Arc::clone(pools), need, arrival).await;
+            let budget = Budget::new(Arc::clone(pools), account);
+            lock(&standing).budget = Some(budget.clone());
+            let mut attempt = Attempt {
+                items: stream::empty().boxed(),
+                budget: budget.clone(),
+                places: Arc::clone(&self.places),
+                standing: Arc::clone(&standing),
+            };
+            attempt.items = query(budget.clone());
+            let first = tokio::select! {
+                biased;
+                first = attempt.next() => match first {
+                    Some(Ok(item)) => Some(budget.commit().map(|()| item)),
+                    first => first,
+                },
+                () = is_in_the_way(&budget) => Some(Err(pools.limits.exceeded(Limit::TotalMemory))),
+            };
+            let lacks_memory = matches!(&first, Some(Err(error)) if error.is_crowded());
+            let Some(next) = budget.account().next_need().filter(|_| lacks_memory) else {
+                let Some(first) = first else { return stream::empty().boxed() };
+                let next = |mut rest: Attempt<T>| async { Some((rest.next().await?, rest)) };
+                return stream::iter([first]).chain(stream::unfold(attempt, next)).boxed();
+            };
+            drop(attempt);
+            need = next;
+            // No queue tells when the process has room again.
+            if need.is_short {
+                sleep(LEASE).await;
+            }
+        }
     }
 }
 
-/// A query with its place among the admitted and the running ones.
-struct Running<T> {
+/// Returns when a query that is no longer cheap keeps new queries from starting, and can start again itself.
+async fn is_in_the_way(budget: &Budget) {
+    sleep(CHEAP).await;
+    while !budget.account().make_way() && budget.account().phase == Phase::Repeatable {
+        if budget.pools().of(Class::Starting).has_queue() {
+            return;
+        }
+        sleep(LEASE).await;
+    }
+    pending().await
+}
+
+/// Takes the place from a query again and again, once it is no longer cheap.
+async fn end_leases(standing: &Mutex<Standing>) {
+    sleep(CHEAP).await;
+    loop {
+        lock(standing).end_lease();
+        sleep(LEASE).await;
+    }
+}
+
+/// What a query shares with its watchdog.
+#[derive(Default)]
+struct Standing {
+    /// `None` while the query waits for the memory to start.
+    budget: Option<Budget>,
+    place: Option<OwnedSemaphorePermit>,
+    needs_place: bool,
+    waits_for_place: bool,
+}
+
+impl Standing {
+    fn end_lease(&mut self) {
+        if let Some(budget) = self.budget.as_ref().filter(|budget| budget.age() >= CHEAP) {
+            budget.account().make_way();
+            (self.place, self.needs_place) = (None, true);
+        }
+    }
+
+    /// The limit to name if the query's time is over now.
+    const fn limit(&self) -> Limit {
+        match self.budget {
+            None => Limit::TotalMemory,
+            Some(_) if self.waits_for_place => Limit::Running,
+            Some(_) => Limit::Time,
+        }
+    }
+}
+
+/// One run of a query.
+struct Attempt<T> {
     items: Items<T>,
-    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    budget: Budget,
+    places: Arc<Semaphore>,
+    standing: Arc<Mutex<Standing>>,
 }
 
-/// The items of a running query.
+impl<T> Attempt<T> {
+    async fn next(&mut self) -> Option<Result<T, Error>> {
+        self.budget.pause().await;
+        loop {
+            let step = poll_fn(|context| {
+                if lock(&self.standing).needs_place {
+                    return Poll::Ready(None);
+                }
+                self.items.poll_next_unpin(context).map(Some)
+            });
+            if let Some(item) = step.await {
+                return item;
+            }
+            lock(&self.standing).waits_for_place = true;
+            let place = Arc::clone(&self.places).acquire_owned().await.ok();
+            let mut standing = lock(&self.standing);
+            (standing.place, standing.needs_place, standing.waits_for_place) =
+                (place, false, false);
+        }
+    }
+}
+
+impl<T> Drop for Attempt<T> {
+    fn drop(&mut self) {
+        *lock(&self.standing) = Standing::default();
+        self.budget.account().close();
+    }
+}
+
+enum Query<T> {
+    Open {
+        items: Items<T>,
+        _admission: OwnedSemaphorePermit,
+    },
+    /// With the error for a query that the watchdog has dropped, until that was returned.
+    Ended(Option<Error>),
+}
+
+/// The items of a query.
 struct Governed<T> {
-    /// `None` once the query has ended or was dropped.
-    query: Arc<Mutex<Option<Running<T>>>>,
+    query: Arc<Mutex<Query<T>>>,
     watchdog: JoinHandle<()>,
-    /// The error for a query that the watchdog has dropped; `None` once the last item was returned.
-    late: Option<Error>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<T> Stream for Governed<T> {
     type Item = Result<T, Error>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { query, watchdog, late } = self.get_mut();
+        let Self { query, watchdog } = self.get_mut();
         let mut query = lock(query);
-        let Some(running) = &mut *query else { return Poll::Ready(late.take().map(Err)) };
-        let last = match running.items.poll_next_unpin(context) {
-            Poll::Ready(Some(Ok(item))) => return Poll::Ready(Some(Ok(item))),
-            Poll::Ready(last) => last,
-            // The watchdog needs the lock, so it can have ended only because its runtime is shutting down.
-            Poll::Pending => {
-                let _ = ready!(watchdog.poll_unpin(context));
-                Some(Err(Error::Interrupted))
-            }
+        let last = match &mut *query {
+            Query::Ended(late) => late.take().map(Err),
+            Query::Open { items, .. } => match items.poll_next_unpin(context) {
+                Poll::Ready(Some(Ok(item))) => return Poll::Ready(Some(Ok(item))),
+                Poll::Ready(last) => last,
+                // The watchdog needs the lock, so it can have ended only because its runtime is shutting down.
+                Poll::Pending => {
+                    let _ = ready!(watchdog.poll_unpin(context));
+                    Some(Err(Error::Interrupted))
+                }
+            },
         };
-        (*query, *late) = (None, None);
+        *query = Query::Ended(None);
         Poll::Ready(last)
     }
 }
@@ -156,70 +317,6 @@ impl<T> Stream for Governed<T> {
 impl<T> Drop for Governed<T> {
     fn drop(&mut self) {
         self.watchdog.abort();
-        *lock(&self.query) = None;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures_util::{TryStreamExt, future::join_all};
-
-    use super::*;
-
-    fn limit_of<T>(outcome: Result<T, Error>) -> Option<Limit> {
-        if let Err(Error::Limit { limit, .. }) = outcome { Some(limit) } else { None }
-    }
-
-    /// A query that holds some memory for some seconds.
-    async fn hold(governor: &Governor, bytes: usize, seconds: u64) -> Option<Limit> {
-        let query = move |budget: Budget| {
-            stream::once(async move {
-                let mut held = budget.hold();
-                held.set(bytes)?;
-                sleep(Duration::from_secs(seconds)).await;
-                Ok(())
-            })
-        };
-        limit_of(governor.run(query).try_collect::<Vec<()>>().await)
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn two_hundred_panels_wait_for_their_turn() {
-        let governor = Governor::new(Limits::default());
-        let outcomes = join_all((0..200).map(|_| hold(&governor, 16 << 20, 1))).await;
-        assert_eq!(outcomes, [None; 200]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn queries_beyond_the_queue_or_the_time_are_refused() {
-        let governor =
-            Governor::new(Limits { max_running: 1, max_waiting: 1, ..Limits::default() });
-        let outcomes = join_all((0..3).map(|_| hold(&governor, 0, 1_000))).await;
-        assert_eq!(outcomes, [Limit::Time, Limit::Running, Limit::Waiting].map(Some));
-        assert_eq!(hold(&governor, 0, 1).await, None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn memory_is_limited_and_given_back() {
-        let limits = Limits { memory_bytes: 100, total_memory_bytes: 150, ..Limits::default() };
-        let governor = Governor::new(limits);
-        let outcomes = join_all([101, 100, 51, 50].map(|bytes| hold(&governor, bytes, 1))).await;
-        assert_eq!(outcomes, [Some(Limit::Memory), None, Some(Limit::TotalMemory), None]);
-        assert_eq!(hold(&governor, 100, 1).await, None);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn a_reader_that_stalls_or_leaves_gives_up_its_turn() {
-        let governor = Governor::new(Limits { max_running: 1, ..Limits::default() });
-        let mut stalled = governor.run(|_| stream::repeat_with(|| Ok(())));
-        assert!(stalled.next().await.unwrap().is_ok());
-        sleep(Duration::from_secs(100)).await;
-        assert_eq!(hold(&governor, 0, 1).await, None);
-        assert_eq!(limit_of(stalled.try_collect::<Vec<()>>().await), Some(Limit::Time));
-
-        let mut left = governor.run(|_| stream::iter([Ok(())]).chain(stream::pending()));
-        assert!(left.next().await.unwrap().is_ok());
-        drop(left);
-        assert_eq!(hold(&governor, 0, 100).await, None);
+        *lock(&self.query) = Query::Ended(None);
     }
 }

@@ -1,0 +1,200 @@
+//! The memory of one query, and the pool that grants it.
+//!
+//! Invariants: an account has a grant from one pool, and never holds more than that. A running query keeps its highest
+//! grant, so what it needed for one slice is there for the next. Every other account gives back at once what it frees.
+
+use std::sync::Arc;
+
+use quorate_memory::{Purpose, has_room};
+use tokio::time::Instant;
+
+use super::pool::{Class, Pool, Pools};
+use crate::error::{Error, Limit};
+
+/// A query that starts again gets this many times the memory that it lacked, so it starts only a few times.
+const GROWTH: u64 = 3;
+
+/// How far the holder of an account has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The query has had no effect yet, so it can be dropped and started again.
+    Repeatable,
+    /// The query may have returned an item or written points, so it cannot start again.
+    Committed,
+    /// No query runs: the memory is that of a request, or is left over from a query that has ended.
+    Idle,
+}
+
+/// The memory with which a query starts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Need {
+    pub(super) class: Class,
+    pub(super) bytes: u64,
+    /// Whether the process as a whole was short of memory.
+    pub(super) is_short: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Account {
+    pools: Arc<Pools>,
+    /// When the query was first asked for an item.
+    arrival: Instant,
+    pub(super) phase: Phase,
+    pub(super) class: Class,
+    pub(super) bytes: u64,
+    peak: u64,
+    grant: u64,
+    /// The most that was asked for in vain.
+    lacked: u64,
+    /// Whether the query has started with all that it can get.
+    had_all: bool,
+    pub(super) is_short: bool,
+}
+
+impl Account {
+    /// An account outside any query.
+    pub(super) fn idle(pools: Arc<Pools>) -> Self {
+        Self {
+            pools,
+            arrival: Instant::now(),
+            phase: Phase::Idle,
+            class: Class::Small,
+            bytes: 0,
+            peak: 0,
+            grant: 0,
+            lacked: 0,
+            had_all: false,
+            is_short: false,
+        }
+    }
+
+    /// Waits until a query gets the memory with which it starts.
+    pub(super) async fn admitted(pools: Arc<Pools>, need: Need, arrival: Instant) -> Self {
+        let Need { class, bytes, is_short } = need;
+        let grant = pools.of(class).admit(bytes, arrival).await;
+        let had_all = class == Class::Large && (grant < bytes || grant == pools.most());
+        Self {
+            arrival,
+            phase: Phase::Repeatable,
+            class,
+            grant,
+            had_all,
+            is_short,
+            ..Self::idle(pools)
+        }
+    }
+
+    pub(super) fn add(&mut self, more: u64) -> Result<(), Error> {
+        let (bytes, most) = (self.bytes.saturating_add(more), self.pools.most());
+        if bytes > most {
+            return Err(Error::Limit { limit: Limit::Memory, most });
+        }
+        let is_large = bytes > self.peak.max(self.pools.allowance());
+        let is_short = is_large && !has_room(Purpose::Query, bytes - self.peak);
+        if is_short || (bytes > self.grant && !self.cover(bytes)) {
+            (self.lacked, self.is_short) = (self.lacked.max(bytes), self.is_short || is_short);
+            return Err(self.pools.limits.exceeded(Limit::TotalMemory));
+        }
+        (self.bytes, self.peak) = (bytes, self.peak.max(bytes));
+        Ok(())
+    }
+
+    /// Adds bytes that are in use already. If they are not free, large queries wait until they are.
+    pub(super) fn force(&mut self, more: u64) {
+        if self.add(more).is_err() {
+            let is_query = self.phase != Phase::Idle;
+            self.bytes += more;
+            self.pools.of(Class::Large).overdraw(self.bytes, is_query);
+            self.pool().take_back(self.grant, is_query);
+            (self.class, self.grant, self.peak) = (Class::Large, self.bytes, self.bytes);
+        }
+    }
+
+    pub(super) fn remove(&mut self, bytes: u64) {
+        self.bytes -= bytes;
+        if self.phase == Phase::Idle {
+            self.trim(self.bytes);
+            if self.class == Class::Large {
+                self.move_to(Class::Small, self.bytes);
+            }
+        }
+    }
+
+    /// What the query can still take without asking a pool.
+    pub(super) const fn spare(&self) -> u64 {
+        self.grant - self.bytes
+    }
+
+    /// Moves a query that has run for a while out of the pool in which queries start. Returns whether it is out.
+    pub(super) fn make_way(&mut self) -> bool {
+        self.class != Class::Starting
+            || self.move_to(Class::Small, self.bytes)
+            || self.move_to(Class::Large, self.peak)
+    }
+
+    /// Prepares for the first item or write, after which the query can take long. Returns false if the query has no room
+    /// for that, and has to start again.
+    pub(super) fn commit(&mut self) -> bool {
+        if self.phase == Phase::Repeatable && self.make_way() {
+            self.phase = Phase::Committed;
+            self.trim(self.peak);
+        }
+        self.phase != Phase::Repeatable
+    }
+
+    /// With what the query should start again after it has lacked memory, if that can help.
+    pub(super) fn next_need(&self) -> Option<Need> {
+        let (lacked, allowance) = (self.lacked.max(self.peak), self.pools.allowance());
+        // A query that lacked nothing has stayed too long in the pool in which it started.
+        let (class, most) = match self.class {
+            Class::Starting if self.lacked > 0 && lacked <= allowance => {
+                (Class::Starting, allowance)
+            }
+            _ => (Class::Large, self.pools.most()),
+        };
+        let bytes = lacked.max(self.grant).saturating_mul(GROWTH).min(most);
+        let helps = self.phase == Phase::Repeatable && !self.had_all;
+        helps.then_some(Need { class, bytes, is_short: self.is_short })
+    }
+
+    /// The query has ended. What it has handed on stays counted until it is dropped.
+    pub(super) fn close(&mut self) {
+        if self.phase != Phase::Idle {
+            self.phase = Phase::Idle;
+            self.pool().take_back(0, true);
+            self.trim(self.bytes);
+        }
+    }
+
+    /// Raises the grant, in the account's pool or in one for larger things.
+    fn cover(&mut self, bytes: u64) -> bool {
+        let may_stay = self.class != Class::Starting || bytes <= self.pools.allowance();
+        if may_stay && self.pool().raise(self.grant, bytes) {
+            self.grant = bytes;
+            return true;
+        }
+        self.class != Class::Large && self.move_to(Class::Large, bytes)
+    }
+
+    fn move_to(&mut self, class: Class, grant: u64) -> bool {
+        let (pool, is_query) = (self.pools.of(class), self.phase != Phase::Idle);
+        let rank = (self.phase == Phase::Repeatable).then(|| pool.rank(self.arrival, grant));
+        let has_moved = pool.enter(grant, is_query, rank);
+        if has_moved {
+            self.pool().take_back(self.grant, is_query);
+            (self.class, self.grant) = (class, grant);
+        }
+        has_moved
+    }
+
+    fn trim(&mut self, grant: u64) {
+        if grant < self.grant {
+            self.pool().take_back(self.grant - grant, false);
+            (self.grant, self.peak) = (grant, self.peak.min(grant));
+        }
+    }
+
+    fn pool(&self) -> &Pool {
+        self.pools.of(self.class)
+    }
+}

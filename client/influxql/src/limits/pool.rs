@@ -1,0 +1,211 @@
+//! The memory of all queries, divided so that no kind of work can take what another kind needs.
+//!
+//! Invariants: a pool grants more than its size only for memory that exists already. A query in a pool's queue holds nothing of any pool, so the queue
+//! cannot deadlock.
+
+use std::{
+    collections::BTreeMap,
+    future::poll_fn,
+    sync::{Mutex, MutexGuard},
+    task::{Poll, Waker},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use super::{Limits, lock};
+
+/// A query that needs all of a pool lets smaller ones pass that arrive up to this much later.
+const COURTESY: Duration = Duration::from_secs(10);
+
+/// A holder in the small pool leaves this many times its size free, so that a smaller one always finds room.
+const HEADROOM: u64 = 4;
+
+/// Names a pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Class {
+    /// An eighth, in which every query starts. A query leaves it with its first item, or after a short time.
+    Starting,
+    /// An eighth for small things that may stay long: the statements of requests, and answers that wait for a reader.
+    Small,
+    /// Three quarters for whatever does not fit into the others.
+    Large,
+}
+
+/// The pools of a governor.
+#[derive(Debug)]
+pub(super) struct Pools {
+    pub(super) limits: Limits,
+    pools: [Pool; 3],
+}
+
+impl Pools {
+    pub(super) fn new(limits: Limits) -> Self {
+        let eighth = limits.total_memory_bytes / 8;
+        let large = limits.total_memory_bytes - 2 * eighth;
+        let pool = |size, headroom| Pool { size, headroom, state: Mutex::default() };
+        Self { limits, pools: [pool(eighth, 0), pool(eighth, HEADROOM), pool(large, 0)] }
+    }
+
+    pub(super) const fn of(&self, class: Class) -> &Pool {
+        &self.pools[class as usize]
+    }
+
+    /// The most that one query can hold.
+    pub(super) fn most(&self) -> u64 {
+        self.limits.memory_bytes.min(self.of(Class::Large).size)
+    }
+
+    /// The most that a query can hold in the pool in which it starts.
+    pub(super) fn allowance(&self) -> u64 {
+        (self.of(Class::Starting).size / 2).min(self.most())
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Pool {
+    size: u64,
+    /// How many times its own size a holder must leave free.
+    headroom: u64,
+    state: Mutex<State>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    granted: u64,
+    /// The running queries that have a grant. The other holders cannot give their memory back by themselves.
+    queries: u64,
+    /// How many holders of any pool wait for more of this one, and how many of them are among `queries`.
+    stalled: (u64, u64),
+    /// The queries that wait to start, by their rank and then by their arrival.
+    queue: BTreeMap<(Instant, u64), Option<Waker>>,
+    arrivals: u64,
+}
+
+impl Pool {
+    /// Where a query stands among those that wait for this pool. The lowest rank is served first.
+    pub(super) fn rank(&self, arrival: Instant, bytes: u64) -> Instant {
+        arrival + COURTESY.mul_f64(bytes.min(self.size) as f64 / self.size.max(1) as f64)
+    }
+
+    /// Waits in the queue, and returns the grant of a query. That is less than `bytes` only if no running query could
+    /// free more.
+    pub(super) async fn admit(&self, bytes: u64, arrival: Instant) -> u64 {
+        let key = {
+            let mut state = self.state();
+            state.arrivals += 1;
+            let key = (self.rank(arrival, bytes), state.arrivals);
+            state.queue.insert(key, None);
+            key
+        };
+        let _leaves = Undo(|| self.change(|state| drop(state.queue.remove(&key))));
+        poll_fn(|context| {
+            let mut state = self.state();
+            let free = self.size.saturating_sub(state.granted);
+            let is_next = state.stalled.0 == 0 && state.queue.keys().next() == Some(&key);
+            if !is_next || !self.welcomes(&state, bytes) {
+                state.queue.insert(key, Some(context.waker().clone()));
+                return Poll::Pending;
+            }
+            state.granted += bytes.min(free);
+            state.queries += 1;
+            Poll::Ready(bytes.min(free))
+        })
+        .await
+    }
+
+    /// Grants `bytes` to a new holder if they are free. With a rank, the holder does not pass those that wait before it.
+    pub(super) fn enter(&self, bytes: u64, is_query: bool, rank: Option<Instant>) -> bool {
+        let mut state = self.state();
+        let passes = |rank| {
+            state.stalled.0 > 0 || state.queue.keys().next().is_some_and(|(next, _)| *next < rank)
+        };
+        let must_wait = rank.is_some_and(|rank| passes(rank) || !self.welcomes(&state, bytes));
+        let enters = !must_wait && self.grant(&mut state, 0, bytes);
+        state.queries += u64::from(enters && is_query);
+        enters
+    }
+
+    /// Raises a holder's grant if the bytes are free.
+    pub(super) fn raise(&self, from: u64, to: u64) -> bool {
+        self.grant(&mut self.state(), from, to)
+    }
+
+    /// Grants bytes whether they are free or not.
+    pub(super) fn overdraw(&self, bytes: u64, query_enters: bool) {
+        let mut state = self.state();
+        state.granted += bytes;
+        state.queries += u64::from(query_enters);
+    }
+
+    /// Takes back some of a grant, and notes if a running query has left the pool with that.
+    pub(super) fn take_back(&self, bytes: u64, query_leaves: bool) {
+        self.change(|state| {
+            state.granted -= bytes;
+            state.queries -= u64::from(query_leaves);
+        });
+    }
+
+    /// Keeps new queries out while a holder waits for more, until the result is dropped.
+    pub(super) fn stall(&self, is_own_query: bool) -> impl Sized + Send {
+        let own = u64::from(is_own_query);
+        self.change(|State { stalled, .. }| *stalled = (stalled.0 + 1, stalled.1 + own));
+        Undo(move || {
+            self.change(|State { stalled, .. }| *stalled = (stalled.0 - 1, stalled.1 - own))
+        })
+    }
+
+    /// Whether all running queries of the pool wait for more of it.
+    pub(super) fn is_stuck(&self) -> bool {
+        let state = self.state();
+        state.stalled.1 >= state.queries
+    }
+
+    pub(super) fn free(&self) -> u64 {
+        self.size.saturating_sub(self.state().granted)
+    }
+
+    pub(super) fn has_queue(&self) -> bool {
+        !self.state().queue.is_empty()
+    }
+
+    /// The bytes that each query would get if all that run or wait here got the same.
+    pub(super) fn equal_share(&self) -> u64 {
+        let state = self.state();
+        self.size / (state.queries + state.queue.len() as u64).max(1)
+    }
+
+    /// Whether a further query may come in. A quarter stays free, so that the queries in the pool can grow.
+    fn welcomes(&self, state: &State, bytes: u64) -> bool {
+        state.queries == 0 || state.granted.saturating_add(bytes) <= self.size / 4 * 3
+    }
+
+    fn grant(&self, state: &mut State, from: u64, to: u64) -> bool {
+        let needed = (to - from).saturating_add(to.saturating_mul(self.headroom));
+        let fits = needed <= self.size.saturating_sub(state.granted);
+        state.granted += if fits { to - from } else { 0 };
+        fits
+    }
+
+    /// Changes the state, and lets the first of the queue look at it.
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.state();
+        change(&mut state);
+        let next = state.queue.values_mut().next().and_then(Option::take);
+        drop(state);
+        next.into_iter().for_each(Waker::wake);
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        lock(&self.state)
+    }
+}
+
+/// Calls a function when it is dropped.
+pub(super) struct Undo<F: FnMut()>(pub(super) F);
+
+impl<F: FnMut()> Drop for Undo<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}

@@ -1,0 +1,102 @@
+//! Counts the buffers of a query's reads as memory of the query.
+//!
+//! Invariant: a read begins only once its buffers are counted, and they stay counted until it ends or is dropped. A read
+//! gets large buffers, which save round trips, only while much memory is free.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryFutureExt, future::BoxFuture, stream};
+use quorate_client::{
+    Batch, ClusterMap, Level, Query,
+    read::{Grid, Listed, Rows, SeriesWindows},
+};
+
+use super::{Budget, pool::Class};
+use crate::{
+    error::Error,
+    source::{Items, Source},
+};
+
+impl Budget {
+    /// The source for this query. It counts the buffers of each read, and its first write ends the time in which the
+    /// query can start again.
+    #[must_use]
+    pub fn reading(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+        Arc::new(Counted { source, budget: self.clone() })
+    }
+
+    fn read_bytes(&self) -> usize {
+        let (pools, account) = (self.pools(), self.account());
+        let free = |class| pools.of(class).free().saturating_add(account.spare());
+        let bytes = match account.class {
+            Class::Large => free(Class::Large) / 16,
+            own => (free(own) / 6).min(free(Class::Large) / 32),
+        };
+        let left = pools.most().saturating_sub(account.bytes);
+        bytes.min(left / 8) as usize
+    }
+}
+
+struct Counted {
+    source: Arc<dyn Source>,
+    budget: Budget,
+}
+
+impl Counted {
+    fn read<T: Send + 'static>(
+        &self,
+        query: Query,
+        start: impl FnOnce(&dyn Source, Query) -> Items<T> + Send + 'static,
+    ) -> Items<T> {
+        let (source, budget) = (Arc::clone(&self.source), self.budget.clone());
+        let started = async move {
+            let Some((bounded, bytes)) = source.within(&query, budget.read_bytes()) else {
+                return Ok(start(&*source, query));
+            };
+            let held = budget.reserve(bytes).await?;
+            let mut items = start(&*bounded, query);
+            let counted = stream::poll_fn(move |context| {
+                let _counted = &held;
+                items.poll_next_unpin(context)
+            });
+            Ok::<_, Error>(counted.boxed())
+        };
+        started.try_flatten_stream().boxed()
+    }
+}
+
+impl Source for Counted {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.source.map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.source.confirm(level)
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        self.read(query, |source, query| source.rows(query))
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        self.read(query, |source, query| source.windows(query, grid))
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        self.read(query, |source, query| source.list(query, listed))
+    }
+
+    fn write<'a>(
+        &'a self,
+        database: &'a str,
+        policy: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        Box::pin(async move {
+            self.budget.commit()?;
+            self.source.write(database, policy, level, batch).await
+        })
+    }
+}
