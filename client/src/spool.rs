@@ -33,6 +33,8 @@ mod catalog;
 mod directory;
 mod drain;
 mod entry;
+#[doc(hidden)]
+pub mod fuzzing;
 mod log;
 mod store;
 #[cfg(test)]

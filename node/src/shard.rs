@@ -66,6 +66,8 @@ mod deletions;
 mod error;
 pub mod fault;
 mod format;
+#[doc(hidden)]
+pub mod fuzzing;
 pub(crate) mod healing;
 mod image;
 mod read;

@@ -31,6 +31,8 @@ mod backup;
 mod directory;
 mod error;
 mod format;
+#[doc(hidden)]
+pub mod fuzzing;
 mod prune;
 mod restore;
 mod snapshot;
