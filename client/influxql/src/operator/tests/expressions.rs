@@ -54,7 +54,7 @@ fn a_comparison_is_exact_and_false_for_null_and_for_other_types() {
 #[test]
 fn null_is_false_in_lists_and_patterns() {
     let columns = [sparse(&[None, Some(true), Some(true)]), texts(&["a", "b"]).take(&[1, 0, 2])];
-    let (input, regex) = (Box::new(Expression::Column(1)), "a".parse().unwrap());
+    let (input, regex) = (Box::new(Expression::Column(1)), crate::Pattern::new("a").unwrap());
     let parts = vec![Expression::Column(0), Expression::Matches { input, regex, negated: true }];
     assert_eq!(evaluated(&Expression::All(parts.clone()), &columns), full(&[false; 3]));
     assert_eq!(evaluated(&Expression::Any(parts), &columns), full(&[true; 3]));
