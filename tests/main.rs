@@ -68,6 +68,7 @@ mod manual;
 mod membership;
 mod meta;
 mod missing;
+mod mixed_load;
 mod move_readers;
 mod mover;
 mod moving;

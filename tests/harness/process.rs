@@ -64,6 +64,7 @@ struct Member {
     addr: String,
     /// Where it serves HTTP, if it does.
     http: Option<SocketAddr>,
+    gateway: Option<SocketAddr>,
     process: Option<Process>,
 }
 
@@ -134,7 +135,7 @@ impl Processes {
             let name = format!("n{id}");
             cluster.issue_node(&name);
             let addr = "127.0.0.1:0".to_owned();
-            cluster.members.push(Member { name, addr, http: None, process: None });
+            cluster.members.push(Member { name, addr, http: None, gateway: None, process: None });
             cluster.launch(NodeId(id), &[]).await;
         }
         let client = cluster.client().await;
@@ -153,7 +154,7 @@ impl Processes {
         let mut cluster = Self { members: Vec::new(), authority, binary, root, config: Some(file) };
         for id in 1..=nodes {
             let (name, addr) = (format!("n{id}"), "127.0.0.1:0".to_owned());
-            cluster.members.push(Member { name, addr, http: None, process: None });
+            cluster.members.push(Member { name, addr, http: None, gateway: None, process: None });
         }
         for id in 1..=nodes {
             cluster.launch(NodeId(id), &[]).await;
@@ -216,6 +217,12 @@ impl Processes {
         self.member(id).http.unwrap()
     }
 
+    /// As [`Self::http`], for the gateway in a node's process.
+    #[must_use]
+    pub fn gateway(&self, id: NodeId) -> SocketAddr {
+        self.member(id).gateway.unwrap()
+    }
+
     fn member(&self, id: NodeId) -> &Member {
         &self.members[usize::try_from(id.0).unwrap() - 1]
     }
@@ -249,6 +256,7 @@ impl Processes {
             name,
             addr: "127.0.0.1:0".to_owned(),
             http: None,
+            gateway: None,
             process: None,
         });
         self.spawn(id, &[]);
@@ -319,6 +327,7 @@ impl Processes {
         let member = self.member_mut(id);
         member.addr = addr.to_string();
         member.http = ready["http"].as_str().map(|addr| addr.parse().unwrap());
+        member.gateway = ready["gateway"].as_str().map(|addr| addr.parse().unwrap());
         if wrapped {
             member.process.as_mut().unwrap().node = only_child(own);
         }
