@@ -9,7 +9,7 @@ mod variables;
 
 use std::{
     fmt,
-    ops::Range,
+    ops::{Range, RangeInclusive},
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
@@ -51,6 +51,8 @@ pub struct Client {
     /// Cancels the background tasks when its last holder is dropped, without waiting for them.
     alive: Arc<DropGuard>,
     writers: Arc<Writers>,
+    /// The memory of each read, if [`Self::with_read_bytes`] has set it.
+    read_bytes: Option<usize>,
 }
 
 /// # Connecting
@@ -58,7 +60,7 @@ impl Client {
     fn new(core: Arc<Core>) -> Self {
         let alive = Arc::new(core.cancel.clone().drop_guard());
         let writers = Arc::new(Writers::new(Arc::clone(&core), Arc::clone(&alive)));
-        Self { core, alive, writers }
+        Self { core, alive, writers, read_bytes: None }
     }
 
     /// Returns a builder for the settings of a client. [`ClientBuilder::connect`] then creates the client.
@@ -284,7 +286,7 @@ impl Client {
     /// [`Error::Query`] if the query is invalid; nothing is sent then. [`Error::Refused`] if the database, policy or
     /// node does not exist. Failures to read come through the stream.
     pub async fn query(&self, query: Query) -> Result<RowStream, Error> {
-        read::query(&self.core, &query).await
+        read::query(&self.core, &query, self.read_bytes).await
     }
 
     /// Reads rows as values of your own type; see [`FromRow`]. If the query names no measurement, the type's
@@ -293,7 +295,7 @@ impl Client {
     /// # Errors
     /// As [`Self::query`]. A row that does not fit the type comes through the stream as [`Error::Row`].
     pub async fn query_as<T: FromRow>(&self, query: Query) -> Result<TypedStream<T>, Error> {
-        read::query_as(&self.core, query).await
+        read::query_as(&self.core, query, self.read_bytes).await
     }
 
     /// Aggregates the rows of a query over windows of length `every`, which are aligned like shard groups. A length of
@@ -325,7 +327,7 @@ impl Client {
     /// # Errors
     /// As [`Self::query`]. [`Error::Query`] if the query has a pick, or reads newest first.
     pub async fn aggregate_by(&self, query: Query, grid: Grid) -> Result<WindowStream, Error> {
-        read::aggregate(&self.core, &query, grid).await
+        read::aggregate(&self.core, &query, grid, self.read_bytes).await
     }
 
     /// Lists the keys of the series that a query selects. This is [`Self::list`] with [`Listed::Series`].
@@ -344,7 +346,25 @@ impl Client {
     /// # Errors
     /// As [`Self::aggregate_by`].
     pub async fn list(&self, query: Query, listed: Listed) -> Result<NameStream, Error> {
-        read::list(&self.core, &query, &listed).await
+        read::list(&self.core, &query, &listed, self.read_bytes).await
+    }
+
+    /// Returns a clone whose queries, aggregates and lists each keep all their buffers within `bytes`, in place of
+    /// [`query_bytes`](crate::config::ClientConfig::query_bytes) and
+    /// [`read_ahead_bytes`](crate::config::ClientConfig::read_ahead_bytes). [`Self::read_bytes`] tells which sizes make sense.
+    ///
+    /// A long series then always comes in pieces, and rows have no versions. A read takes more than `bytes` only if a single
+    /// row or window is larger than its share, or if a node speaks a protocol before 1.4 and so sends pieces of 1 MiB.
+    #[must_use]
+    pub fn with_read_bytes(&self, bytes: usize) -> Self {
+        Self { read_bytes: Some(bytes), ..self.clone() }
+    }
+
+    /// The sizes for [`Self::with_read_bytes`] that suit a query: from the least that it can keep to, which grows with the
+    /// number of its shards, to the size above which it gets no faster.
+    #[must_use]
+    pub fn read_bytes(&self, query: &Query) -> RangeInclusive<usize> {
+        read::useful_bytes(&self.core, query)
     }
 
     /// The dry run of [`Admin::delete`]: counts the series and values that it would remove now, for each policy and

@@ -62,7 +62,7 @@ mod tags;
 mod typed;
 mod value;
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::select::{Output, Selection};
@@ -90,32 +90,48 @@ pub use self::{
     typed::TypedStream,
     value::FromValue,
 };
-use self::{prepare::prepared, query::compile};
+use self::{owners::budget::Budget, prepare::prepared, query::compile};
 use crate::{core::Core, error::Error};
 
-pub(crate) async fn query(core: &Arc<Core>, query: &Query) -> Result<RowStream, Error> {
-    let evaluator = query.check_rows()?;
-    let start = |unconfirmed| rows::start(core, query, evaluator.as_ref(), unconfirmed);
+/// The sizes to which the memory of a query may be limited.
+pub(crate) fn useful_bytes(core: &Core, query: &Query) -> RangeInclusive<usize> {
+    Budget::useful(plan::replicas(&core.topology.map(), query), core.config.query_bytes)
+}
+
+/// Reads rows. Here and below, `bytes` limits all memory of the read; without it, the client's settings apply.
+pub(crate) async fn query(
+    core: &Arc<Core>,
+    query: &Query,
+    bytes: Option<usize>,
+) -> Result<RowStream, Error> {
+    let evaluator = match query.check_rows()? {
+        // A scan delivers each series of a shard whole, however large it is.
+        None if bytes.is_some() => Some(compile(query.selection(query.output()), 0)?),
+        evaluator => evaluator,
+    };
+    let start = |unconfirmed| rows::start(core, query, evaluator.as_ref(), bytes, unconfirmed);
     prepared(core, query, "rows", start).await
 }
 
 pub(crate) async fn query_as<T: FromRow>(
     core: &Arc<Core>,
     mut selected: Query,
+    bytes: Option<usize>,
 ) -> Result<TypedStream<T>, Error> {
     let measurement = T::MEASUREMENT.map(|name| Bytes::from_static(name.as_bytes()));
     selected.measurement = selected.measurement.or(measurement);
-    Ok(TypedStream::new(query(core, &selected).await?, selected.newest_first))
+    Ok(TypedStream::new(query(core, &selected, bytes).await?, selected.newest_first))
 }
 
 pub(crate) async fn aggregate(
     core: &Arc<Core>,
     query: &Query,
     grid: Grid,
+    bytes: Option<usize>,
 ) -> Result<WindowStream, Error> {
     query.check_without_rows()?;
     let evaluator = compile(query.selection(Output::Windows(grid)), 0)?;
-    let start = |unconfirmed| aggregate::start(core, query, &evaluator, unconfirmed);
+    let start = |unconfirmed| aggregate::start(core, query, &evaluator, bytes, unconfirmed);
     prepared(core, query, "windows", start).await
 }
 
@@ -123,12 +139,13 @@ pub(crate) async fn list(
     core: &Arc<Core>,
     query: &Query,
     listed: &Listed,
+    bytes: Option<usize>,
 ) -> Result<NameStream, Error> {
     query.check_without_rows()?;
     // The index knows neither times nor fields, and a scan in its place must give the same names.
     let Selection { measurement, condition, .. } = query.selection(query.output());
     let all_rows = Selection { measurement, condition, ..Selection::default() };
     let evaluator = compile(all_rows, query::encoded_bytes(listed))?;
-    let start = |unconfirmed| names::start(core, query, &evaluator, listed, unconfirmed);
+    let start = |unconfirmed| names::start(core, query, &evaluator, listed, bytes, unconfirmed);
     prepared(core, query, "names", start).await
 }

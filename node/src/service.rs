@@ -214,9 +214,21 @@ impl Service for NodeService {
             }
             match request.op {
                 Scan::OP => return stream_in_epoch!(Scan, scan),
-                Select::OP => return stream_in_epoch!(Select, select),
+                Select::OP => {
+                    return match query::select::decode(&request) {
+                        Ok((body, epoch, cut)) => {
+                            core.select(body, (epoch, cut), peer.minor, reply).await
+                        }
+                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                    };
+                }
                 List::OP => return stream_in_epoch!(List, names),
-                Gather::OP => return stream!(Gather, gather, &peer),
+                Gather::OP => {
+                    return match request.message_with_more::<Gather, u32>() {
+                        Ok((body, cut)) => core.gather(&peer, body, cut, reply).await,
+                        Err(error) => reply.fail(malformed(&core, &error)).await,
+                    };
+                }
                 Measure::OP => return stream!(Measure, measure),
                 Aggregate::OP => return stream!(Aggregate, aggregate),
                 Digest::OP => return stream_in_epoch!(Digest, digest),

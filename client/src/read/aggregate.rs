@@ -47,9 +47,10 @@ pub(super) fn start(
     core: &Arc<Core>,
     query: &Query,
     evaluator: &Evaluator,
+    bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<WindowStream, Error> {
-    let reading = select::reading(core, query, evaluator)?;
+    let reading = select::reading(core, query, evaluator, bytes)?;
     Ok(WindowStream { items: merged(core, query, reading, OpenWindows::default(), unconfirmed) })
 }
 

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, mem::take, sync::Arc};
 use bytes::{Buf, Bytes};
 use quorate_protocol::{
     id::{Epoch, MetaIndex, NodeId, ShardId},
-    message::{Gather, Gathered, Question},
+    message::{Gather, Gathered, Question, Select},
 };
 use tokio::{sync::oneshot, time::Instant};
 use tokio_util::task::AbortOnDropHandle;
@@ -37,6 +37,7 @@ pub(super) struct Gathering {
     meta_index: MetaIndex,
     question: Question,
     limit: u32,
+    cut: Option<u32>,
     unsent: BTreeMap<NodeId, Vec<Wanted>>,
     requests: Vec<AbortOnDropHandle<Option<()>>>,
 }
@@ -49,6 +50,7 @@ impl Gathering {
             meta_index: shard.index,
             question,
             limit: shard.budget.first(),
+            cut: shard.budget.cut(),
             unsent: BTreeMap::new(),
             requests: Vec::new(),
         }
@@ -69,7 +71,7 @@ impl Gathering {
                 let (shards, senders) = wanted.by_ref().take(Gather::MAX_SHARDS).unzip();
                 let Self { meta_index, limit, .. } = *self;
                 let request = Gather { meta_index, shards, question: self.question.clone(), limit };
-                let fetch = fetch(Arc::clone(&self.core), node, request, senders);
+                let fetch = fetch(Arc::clone(&self.core), node, (request, self.cut), senders);
                 self.requests.push(AbortOnDropHandle::new(self.core.tasks.spawn(fetch)));
             }
         }
@@ -80,13 +82,18 @@ impl Gathering {
 async fn fetch(
     core: Arc<Core>,
     node: NodeId,
-    request: Gather,
+    (request, cut): (Gather, Option<u32>),
     senders: Vec<oneshot::Sender<Section>>,
 ) -> Option<()> {
     let connection = core.connection(node).filter(|it| it.welcome().minor >= Gather::MINOR)?;
     metrics::counter!("quorate_client_query_pages_total").increment(1);
     let deadline = Instant::now() + STREAM_TIMEOUT;
-    let mut stream = connection.open_stream(&request, Bytes::new(), deadline).await.ok()?;
+    let stream = match cut.filter(|_| connection.welcome().minor >= Select::CUT_MINOR) {
+        Some(cut) => connection.open_stream_with(&request, &cut, deadline).await,
+        None => connection.open_stream(&request, Bytes::new(), deadline).await,
+    };
+    drop(request);
+    let mut stream = stream.ok()?;
     let (mut senders, mut unread) = (senders.into_iter(), Bytes::new());
     while let Some((_, payload)) = stream.next().await.ok()? {
         unread = joined(unread, payload);

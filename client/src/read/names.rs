@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use futures_core::Stream;
 use quorate_protocol::{
-    id::MetaIndex,
+    id::{MetaIndex, ShardId},
     message::{List, Names, Question, Scan},
     select::{Evaluator, Listed},
 };
@@ -25,10 +25,11 @@ use super::{
     owners::{
         Owners,
         budget::Budget,
+        fetch::Page,
         needs_scan,
         pages::{Paged, piece},
     },
-    plan::{Shard, plan},
+    plan::plan,
     query::Query,
     scan,
     series::{Paging, Reader, Reading, merged},
@@ -63,9 +64,12 @@ pub(super) fn start(
     query: &Query,
     evaluator: &Evaluator,
     listed: &Listed,
+    bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<NameStream, Error> {
-    let budget = |owners| Budget::new(core.config.query_bytes / 2, owners).for_limit(query.limit);
+    let budget = |owners| {
+        Budget::within(bytes, core.config.query_bytes, owners, false).for_limit(query.limit)
+    };
     let shards = plan(core, query, budget)?;
     let (evaluator, listed) = (evaluator.clone(), listed.clone());
     let first_pages = (shards.len() >= MANY).then(|| Question::List {
@@ -73,7 +77,22 @@ pub(super) fn start(
         condition: evaluator.selection().condition.clone(),
         listed: listed.clone(),
     });
-    let open = move |shard| Listing::new(shard, evaluator.clone(), listed.clone());
+    // Each page names its shard and its map.
+    let request = Arc::new(List {
+        shard: ShardId(0),
+        meta_index: MetaIndex(0),
+        measurement: evaluator.selection().measurement.clone(),
+        condition: evaluator.selection().condition.clone(),
+        listed,
+        after: None,
+        limit: 0,
+    });
+    let open = move |shard| Listing {
+        evaluator: evaluator.clone(),
+        request: Arc::clone(&request),
+        index: Owners::new(shard, Arc::clone(&request), None),
+        scan: None,
+    };
     let reading = Reading { shards, outline: None, first_pages, open };
     Ok(NameStream { items: merged(core, query, reading, Distinct, unconfirmed) })
 }
@@ -81,28 +100,16 @@ pub(super) fn start(
 /// Reads the names of one shard.
 struct Listing {
     evaluator: Evaluator,
-    listed: Listed,
+    request: Arc<List>,
     index: Owners<List>,
     /// The scan that replaces the index if the owners are too old, and its names that were not delivered yet.
     scan: Option<(Owners<Scan>, BTreeSet<Bytes>)>,
 }
 
 impl Listing {
-    fn new(shard: Shard, evaluator: Evaluator, listed: Listed) -> Self {
-        let request = List {
-            shard: shard.id,
-            meta_index: shard.index,
-            measurement: evaluator.selection().measurement.clone(),
-            condition: evaluator.selection().condition.clone(),
-            listed: listed.clone(),
-            after: None,
-            limit: 0,
-        };
-        Self { evaluator, listed, index: Owners::new(shard, request, None), scan: None }
-    }
-
     async fn next_scanned(&mut self) -> Result<Option<Bytes>, Error> {
-        let Self { evaluator, listed, index, scan: scanned } = self;
+        let Self { evaluator, request, index, scan: scanned } = self;
+        let listed = &request.listed;
         let last = index.last_key().map(|name| &name[..]);
         let start =
             || (scan::for_evaluator(index.shard().clone(), evaluator, None), BTreeSet::new());
@@ -156,8 +163,9 @@ impl Paged for List {
     const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
 
-    fn page(&mut self, index: MetaIndex, after: Option<&Bytes>, bytes: u32) {
-        (self.meta_index, self.after, self.limit) = (index, after.cloned(), bytes);
+    fn for_page(&self, page: &Page) -> Self {
+        let (shard, meta_index, after) = (page.shard, page.index, page.after.clone());
+        Self { shard, meta_index, after, limit: page.bytes, ..self.clone() }
     }
 
     fn is_complete(reply: &Names) -> bool {

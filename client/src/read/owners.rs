@@ -1,6 +1,7 @@
 //! Sends one request to as many owners of a shard as the level requires, and pairs their answers by series.
 //!
-//! `pages` fetches one owner's answer, `budget` limits the memory of pages, and `failure` handles an owner that fails.
+//! `pages` reads one owner's answer, `fetch` gets each of its pages, `budget` limits their memory, and `failure` handles an
+//! owner that fails.
 //!
 //! Invariants: the required number of owners has answered for every series, or the read fails. If an owner fails,
 //! another owner continues after the last delivered series. At quorum and all, the paired answers come from owners of the
@@ -8,7 +9,10 @@
 
 pub(super) mod budget;
 mod failure;
+pub(super) mod fetch;
 pub(super) mod pages;
+
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -33,7 +37,7 @@ pub(super) type Combine<E, T> = fn(&[Option<&E>]) -> Result<T, (usize, BlockErro
 /// The answers of a shard's owners to one request.
 pub(super) struct Owners<R: Paged> {
     shard: Shard,
-    request: R,
+    request: Arc<R>,
     /// Owners that were not tried yet.
     unused: Vec<NodeId>,
     sources: Vec<Pages<R>>,
@@ -50,7 +54,7 @@ pub(super) const fn needs_scan(error: &Error) -> bool {
 
 impl<R: Paged> Owners<R> {
     /// Reads the series after `after`, or all series.
-    pub(super) fn new(shard: Shard, request: R, after: Option<Bytes>) -> Self {
+    pub(super) fn new(shard: Shard, request: Arc<R>, after: Option<Bytes>) -> Self {
         Self {
             unused: shard.owners.clone(),
             shard,
@@ -133,7 +137,7 @@ impl<R: Paged> Owners<R> {
         while self.sources.len() < required && !self.unused.is_empty() {
             // Owners that are up come first, so that a node that is down costs nothing.
             self.unused.sort_by_key(|node| self.shard.core.rank(*node));
-            let (node, request) = (self.unused.remove(0), self.request.clone());
+            let (node, request) = (self.unused.remove(0), Arc::clone(&self.request));
             self.sources.push(Pages::new(&self.shard, node, request, self.last_key.as_ref()));
         }
         self.sources.len() >= required
@@ -215,7 +219,7 @@ impl<R: Paged> Owners<R> {
         let (index, owners) = (map.index, now.owners.clone());
         let epoch = self.shard.epoch.map(|_| now.epoch);
         let shard = Shard { index, owners, epoch, has_equal_copies: false, ..self.shard.clone() };
-        *self = Self::new(shard, self.request.clone(), self.last_key.take());
+        *self = Self::new(shard, Arc::clone(&self.request), self.last_key.take());
         self.choose();
         true
     }

@@ -75,6 +75,13 @@ pub(super) fn plan(
     Ok(shards.collect())
 }
 
+/// The number of replicas that a query reads, by this map.
+pub(super) fn replicas(map: &ClusterMap, query: &Query) -> usize {
+    let Ok(policy) = policy(map, query) else { return 0 };
+    let shards = groups(policy, query).flat_map(|group| &group.shards);
+    shards.map(|shard| query.node.map_or(query.level.required(shard.owners.len()), |_| 1)).sum()
+}
+
 /// Whether the client is connected to all owners of a query's shards, as this map has them.
 pub(super) fn is_connected(core: &Core, map: &ClusterMap, query: &Query) -> bool {
     let (Ok(policy), live) = (policy(map, query), core.live()) else { return false };

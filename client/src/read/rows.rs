@@ -2,8 +2,8 @@
 //!
 //! Invariants: a stream that ends without an error is complete. A pick holds over all shards together. Memory is bounded,
 //! whether the application takes the rows or not: by `query_bytes` (`owners/budget.rs`), by the largest series of a shard
-//! times the number of owners read, and by `read_ahead_bytes`. A pick that is read newest first also holds the picked rows
-//! of one series.
+//! times the number of owners read, and by `read_ahead_bytes`. A read with a size of its own keeps to that instead. A pick
+//! that is read newest first also holds the picked rows of one series.
 
 use std::{
     future::poll_fn,
@@ -68,12 +68,13 @@ pub(super) fn start(
     core: &Arc<Core>,
     query: &Query,
     evaluator: Option<&Evaluator>,
+    bytes: Option<usize>,
     unconfirmed: Option<Error>,
 ) -> Result<RowStream, Error> {
     let join = JoinRows::new(query)?;
     let items = match evaluator {
         Some(evaluator) => {
-            merged(core, query, select::reading(core, query, evaluator)?, join, unconfirmed)
+            merged(core, query, select::reading(core, query, evaluator, bytes)?, join, unconfirmed)
         }
         None => {
             let shards = plan(core, query, |owners| Budget::new(core.config.query_bytes, owners))?;

@@ -5,11 +5,13 @@
 //!
 //! Invariant: a series is delivered whole or not at all, unless the scan has a limit of rows.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
-    id::MetaIndex,
     message::{self, Scan, TagMatch},
     point::key::SeriesName,
     rows::{BlockError, Rows},
@@ -19,6 +21,7 @@ use quorate_protocol::{
 use super::{
     owners::{
         Owners,
+        fetch::Page,
         pages::{Paged, piece},
     },
     plan::Shard,
@@ -41,7 +44,7 @@ pub(super) fn of_query(shard: Shard, query: &Query) -> Owners<Scan> {
         limit: 0,
         rows: query.limit.map_or(0, |rows| u32::try_from(rows).unwrap_or(u32::MAX)),
     };
-    Owners::new(shard, request, None)
+    Owners::new(shard, Arc::new(request), None)
 }
 
 /// Scans a shard whose owners are too old to evaluate, for all rows that an evaluator needs in the series after `after`.
@@ -77,7 +80,7 @@ pub(super) fn for_evaluator(
         limit: 0,
         rows: 0,
     };
-    Owners::new(shard, request, after)
+    Owners::new(shard, Arc::new(request), after)
 }
 
 /// The tests that a scan can express, and that every row which meets the condition passes.
@@ -139,8 +142,9 @@ impl Paged for Scan {
     const SINCE: u16 = 0;
     const HAS_WHOLE_ENTRIES: bool = false;
 
-    fn page(&mut self, index: MetaIndex, after: Option<&Bytes>, bytes: u32) {
-        (self.meta_index, self.after, self.limit) = (index, after.cloned(), bytes);
+    fn for_page(&self, page: &Page) -> Self {
+        let (shard, meta_index, after) = (page.shard, page.index, page.after.clone());
+        Self { shard, meta_index, after, limit: page.bytes, ..self.clone() }
     }
 
     fn is_complete(reply: &message::Rows) -> bool {

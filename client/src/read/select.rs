@@ -12,7 +12,7 @@ use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::{
-    id::MetaIndex,
+    id::{MetaIndex, ShardId},
     message::{Question, Scan, Select, Selected},
     select::{
         Condition, Content, EncodedAnswer, Evaluator, Matcher, Output, Selection, SeriesAnswer,
@@ -27,6 +27,7 @@ use super::{
     owners::{
         Owners,
         budget::Budget,
+        fetch::Page,
         needs_scan,
         pages::{Paged, piece},
     },
@@ -45,9 +46,12 @@ pub(super) fn reading(
     core: &Arc<Core>,
     query: &Query,
     evaluator: &Evaluator,
+    bytes: Option<usize>,
 ) -> Result<Reading<impl FnMut(Shard) -> Selecting + Send + use<>>, Error> {
-    // The other half is for the rows of series that differ.
-    let budget = |owners| Budget::new(core.config.query_bytes / 2, owners).for_limit(query.limit);
+    let has_windows = matches!(evaluator.selection().output, Output::Windows(_));
+    let budget = |owners| {
+        Budget::within(bytes, core.config.query_bytes, owners, has_windows).for_limit(query.limit)
+    };
     let mut shards = plan(core, query, budget)?;
     if evaluator.reads_newest_first() {
         shards.reverse();
@@ -55,7 +59,7 @@ pub(super) fn reading(
     let comparison = Comparison::new(core, &shards, evaluator.clone());
     let first_pages = (shards.len() >= MANY).then(|| Question::Select {
         selection: evaluator.selection().clone(),
-        digest: comparison.seed,
+        digest: comparison.request.digest,
     });
     let open = move |shard| Selecting { all: Answers::new(shard, comparison.clone()), rest: None };
     Ok(Reading { outline: outline::question(query, &shards), shards, first_pages, open })
@@ -170,10 +174,14 @@ impl Answers {
         {
             *limit = limit.saturating_sub(rows.len() as u64).max(1);
         }
-        let evaluator = Evaluator::new(selection)?;
-        let comparison = Comparison { evaluator, ..self.comparison.clone() };
-        let mut rest = Box::new(Self::new(self.shard(), comparison));
-        rest.paging().ask();
+        let comparison = self.comparison.with(Evaluator::new(selection)?);
+        let shard = self.shard();
+        let (has_room, budget) = (shard.budget.is_at_front(), shard.budget.at_front());
+        let mut rest = Box::new(Self::new(Shard { budget, ..shard }, comparison));
+        // Otherwise the request waits until the merge has reached this shard's part of the series.
+        if has_room {
+            rest.paging().ask();
+        }
         Ok(Some(rest))
     }
 }
@@ -195,17 +203,10 @@ fn without_tags(condition: &Condition, key: &[u8]) -> Result<Condition, QueryErr
     })
 }
 
-/// Asks the owners of a shard for a selection.
-fn ask(shard: Shard, selection: Selection, digest: Option<u64>) -> Owners<Select> {
-    let request = Select {
-        shard: shard.id,
-        meta_index: shard.index,
-        selection,
-        digest,
-        after: None,
-        limit: 0,
-    };
-    Owners::new(shard, request, None)
+/// The request for a selection. Each page names its shard and its map.
+fn request(selection: Selection, digest: Option<u64>) -> Arc<Select> {
+    let (shard, meta_index) = (ShardId(0), MetaIndex(0));
+    Arc::new(Select { shard, meta_index, selection, digest, after: None, limit: 0 })
 }
 
 impl Paged for Select {
@@ -213,13 +214,17 @@ impl Paged for Select {
 
     const SINCE: u16 = Self::MINOR;
     const HAS_WHOLE_ENTRIES: bool = true;
+    const IS_CUT: bool = true;
 
-    fn page(&mut self, index: MetaIndex, after: Option<&Bytes>, bytes: u32) {
-        (self.meta_index, self.after, self.limit) = (index, after.cloned(), bytes);
-    }
-
-    fn for_one_owner(&mut self) {
-        self.digest = None;
+    fn for_page(&self, page: &Page) -> Self {
+        Self {
+            shard: page.shard,
+            meta_index: page.index,
+            selection: self.selection.clone(),
+            digest: self.digest.filter(|_| page.is_compared),
+            after: page.after.clone(),
+            limit: page.bytes,
+        }
     }
 
     fn is_complete(reply: &Selected) -> bool {

@@ -72,7 +72,9 @@ pub(super) fn merged<R: Reader, J: Join<Piece = R::Piece>>(
     join: J,
     unconfirmed: Option<Error>,
 ) -> Items<J::Item> {
-    let (mut outlet, items) = Outlet::new(join, query, core.config.read_ahead_bytes);
+    let read_ahead = reading.shards.first().and_then(|shard| shard.budget.read_ahead());
+    let (mut outlet, items) =
+        Outlet::new(join, query, read_ahead.unwrap_or(core.config.read_ahead_bytes));
     if unconfirmed.is_some() {
         outlet.close();
     }

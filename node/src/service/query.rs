@@ -14,7 +14,7 @@ mod list;
 mod page;
 mod pull;
 mod scan;
-mod select;
+pub(crate) mod select;
 pub(crate) mod usage;
 mod verify;
 

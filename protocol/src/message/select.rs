@@ -8,7 +8,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    id::{MetaIndex, ShardId},
+    id::{Epoch, MetaIndex, ShardId},
     select::{Condition, Listed, Selection},
 };
 
@@ -32,6 +32,11 @@ pub struct Select {
 impl Select {
     /// The minor version that the op came with.
     pub const MINOR: u16 = 3;
+    /// The minor version from which on a reader may say after how many bytes the answer for a series is cut. That number
+    /// stands behind the epoch, or behind the fields of a [`Gather`](super::Gather).
+    pub const CUT_MINOR: u16 = 4;
+    /// Stands before the cut if the reader names no epoch.
+    pub const ANY_EPOCH: Epoch = Epoch(u32::MAX);
 }
 
 /// A frame of the answer to [`Select`]. Each entry is a [`crate::select::SeriesAnswer`]. Keys ascend, and each comes once.

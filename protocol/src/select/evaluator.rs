@@ -22,6 +22,9 @@ use crate::{
 /// The approximate size in bytes after which the answer for one series is cut.
 pub const ANSWER_BYTES: usize = 1 << 20;
 
+/// The number of simple tests of one value that take a few milliseconds.
+const TESTS_AT_ONCE: usize = 1 << 20;
+
 /// A compiled [`Selection`]. Cloning it is cheap.
 #[derive(Clone, Debug)]
 pub struct Evaluator {
@@ -40,6 +43,8 @@ struct Compiled {
     answered: Vec<Bytes>,
     /// Those and the fields that the condition tests, sorted; empty for all.
     read: Vec<Bytes>,
+    /// The number of tests in the condition, and how many of them match a field against a pattern.
+    tests: (usize, usize),
 }
 
 impl Evaluator {
@@ -64,7 +69,9 @@ impl Evaluator {
             escape_measurement(&mut escaped, name);
             escaped
         });
-        let compiled = Arc::new(Compiled { selection, matcher, measurement, answered, read });
+        let tests = tests_of(&matcher);
+        let compiled =
+            Arc::new(Compiled { selection, matcher, measurement, answered, read, tests });
         Ok(Self { compiled, seed: None, most_bytes: ANSWER_BYTES })
     }
 
@@ -144,12 +151,58 @@ impl Evaluator {
         })
     }
 
+    /// Divides a piece of a series into portions that are quick to evaluate, in the order in which they must be pushed. The
+    /// caller can yield or stop between them. Only a large condition or much text makes more than one portion.
+    pub fn portions(&self, rows: Rows) -> impl Iterator<Item = Rows> + use<> {
+        let (tests, patterns) = self.compiled.tests;
+        let mut cost = tests.saturating_mul(rows.len());
+        if patterns > 0 {
+            // A pattern may take as long for one byte as some simple tests do.
+            cost = cost.saturating_add(rows.approximate_bytes().saturating_mul(8 * patterns));
+        }
+        let size = rows.len().div_ceil(cost.div_ceil(TESTS_AT_ONCE).max(1));
+        let (newest_first, mut left, mut whole) =
+            (self.reads_newest_first(), 0..rows.len(), Some(rows));
+        std::iter::from_fn(move || {
+            let rows = whole.as_ref()?;
+            if size >= rows.len() {
+                return whole.take();
+            }
+            // Rows of one time stay together.
+            let times = &rows.times;
+            let portion = if left.is_empty() {
+                return None;
+            } else if newest_first {
+                let first = times[left.end.saturating_sub(size)];
+                let start = times.partition_point(|time| *time < first);
+                start..std::mem::replace(&mut left.end, start)
+            } else {
+                let last = times[left.end.min(left.start + size) - 1];
+                let end = times.partition_point(|time| *time <= last);
+                std::mem::replace(&mut left.start, end)..end
+            };
+            Some(rows.range(portion))
+        })
+    }
+
     fn verdict(&self, key: &[u8]) -> Option<bool> {
         let Compiled { selection: Selection { series, .. }, matcher, measurement, .. } =
             &*self.compiled;
         let is_named = measurement.as_ref().is_none_or(|name| name == measurement_of(key))
             && (series.is_empty() || series.binary_search_by(|known| known[..].cmp(key)).is_ok());
         if is_named { matcher.decide(key) } else { Some(false) }
+    }
+}
+
+/// Counts the tests of a condition, and those among them that match a field against a pattern.
+fn tests_of(matcher: &Matcher) -> (usize, usize) {
+    match matcher {
+        Matcher::All(parts) | Matcher::Any(parts) => {
+            parts.iter().map(tests_of).fold((0, 0), |sum, part| (sum.0 + part.0, sum.1 + part.1))
+        }
+        Matcher::Not(inner) => tests_of(inner),
+        Matcher::FieldMatches(..) => (1, 1),
+        _ => (1, 0),
     }
 }
 

@@ -12,6 +12,7 @@ mod dial;
 mod error;
 mod farewell;
 mod mute;
+mod slow;
 mod stream;
 mod trust;
 
@@ -43,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 
 pub use dial::{Dialer, Greeter, Local, client_config, peer_chain};
 pub use error::{ConnectError, Lost, NotSent, RequestError, alert, alert_text};
+pub use slow::{SlowPlace, Slowness};
 pub use stream::ReplyStream;
 
 use self::dial::Tls;
@@ -85,6 +87,8 @@ pub struct Connection {
     streams: Arc<Semaphore>,
     /// The share of the stream slots that queries may use. The rest is reserved for metadata, which writes wait for.
     queries: Arc<Semaphore>,
+    /// The places of slow queries, by [`Slowness`].
+    slow: [Arc<Semaphore>; 2],
     /// Total number of request slots and of stream slots.
     slots: (usize, usize),
     state: Arc<ConnectionState>,
@@ -148,6 +152,7 @@ impl Connection {
             config.max_requests.max(1) as usize,
             (config.max_streams() as usize).saturating_sub(LANES.len()).max(1),
         );
+        let query_streams = (slots.1 * 3 / 4).max(1);
         let connection = Self {
             quic,
             welcome,
@@ -159,7 +164,8 @@ impl Connection {
             limit,
             requests: Arc::new(Semaphore::new(slots.0)),
             streams: Arc::new(Semaphore::new(slots.1)),
-            queries: Arc::new(Semaphore::new((slots.1 * 3 / 4).max(1))),
+            queries: Arc::new(Semaphore::new(query_streams)),
+            slow: slow::places(query_streams),
             slots,
             state: Arc::default(),
         };

@@ -2,11 +2,13 @@
 //!
 //! Invariants: every owner that is read has one page, whatever the number of shards. A page that is read ahead needs a
 //! permit, so a query holds at most `query_bytes` in pages, or one page per owner plus a sixteenth if that is more.
+//! A query with a size of its own divides that among everything it holds, and has the nodes cut long series to fit.
 //! Pages are fetched in the order in which they were requested. All [`Pages`](super::pages::Pages) of a query share one
 //! budget.
 
-use std::sync::Arc;
+use std::{ops::RangeInclusive, sync::Arc};
 
+use quorate_protocol::select::ANSWER_BYTES;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 /// The range of page sizes, in encoded bytes.
@@ -20,6 +22,11 @@ const FEW: usize = 4 << 10;
 /// The factor by which each page is larger than the one before, up to the maximum size.
 const GROWTH: u32 = 4;
 
+/// The least size of a read is the first number, and the second for each replica that it reads.
+const LEAST: (usize, usize) = (256 << 10, 48 << 10);
+/// Likewise, the size at which larger pages and pieces gain nothing.
+const AMPLE: (usize, usize) = (24 << 20, 2 << 20);
+
 /// The page budget of one query.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
@@ -27,6 +34,12 @@ pub(crate) struct Budget {
     first: u32,
     /// The maximum size of a page, in bytes.
     page: u32,
+    /// The bytes after which the answer for a series is cut.
+    cut: u32,
+    /// The same for the series that is being delivered. It is larger, because only one shard has that turn at a time.
+    front_cut: u32,
+    /// The bytes that may wait for the application, if the query has a size of its own.
+    read_ahead: Option<usize>,
     ahead: Arc<Semaphore>,
     turns: Arc<Semaphore>,
 }
@@ -39,10 +52,66 @@ impl Budget {
         let page = (bytes / owners / 2).clamp(PAGE.start, PAGE.end);
         let left = bytes.saturating_sub(page.saturating_mul(owners)) / page;
         let ahead = left.max(owners / 16).min(owners);
-        // At most 8 MiB.
-        let page = page as u32;
+        Self::of(page, ahead)
+    }
+
+    fn of(page: usize, ahead: usize) -> Self {
+        // Pages have at most 8 MiB.
+        let (page, cut) = (page as u32, ANSWER_BYTES as u32);
         let [ahead, turns] = [ahead, AT_ONCE].map(|count| Arc::new(Semaphore::new(count)));
-        Self { first: page, page, ahead, turns }
+        Self { first: page, page, cut, front_cut: cut, read_ahead: None, ahead, turns }
+    }
+
+    /// The budget of a selection or a list. All its memory stays within `bytes`, or else its pages within `query_bytes`.
+    pub(crate) fn within(
+        bytes: Option<usize>,
+        query_bytes: usize,
+        owners: usize,
+        has_windows: bool,
+    ) -> Self {
+        // The other half is for the rows of series that differ.
+        let Some(bytes) = bytes else { return Self::new(query_bytes / 2, owners) };
+        let owners = owners.max(1);
+        let bytes = bytes.max(LEAST.0 + owners * LEAST.1);
+        // Half is for the owners. Each has a page, perhaps another one ahead, and the decoded answer for its next series.
+        // A page of tiny entries takes four times its bytes, and so do decoded windows.
+        let each = bytes / 2 / owners;
+        // An eighth waits for the application. The rest is for the pieces of the current series, of which about four are
+        // on their way at once.
+        let (in_each, in_all) = if has_windows { (7, 48) } else { (4, 21) };
+        let front_cut = (bytes / in_all).min(ANSWER_BYTES) as u32;
+        Self {
+            cut: u32::try_from(each / in_each).unwrap_or(u32::MAX).min(front_cut),
+            front_cut,
+            read_ahead: Some(bytes / 8),
+            ..Self::of((each / 6).min(PAGE.end), owners.div_ceil(2))
+        }
+    }
+
+    /// The sizes that make sense for a read from `owners` owners, by a client with this `query_bytes`.
+    pub(crate) fn useful(owners: usize, query_bytes: usize) -> RangeInclusive<usize> {
+        let [least, ample] = [LEAST, AMPLE].map(|(all, each)| all + owners.max(1) * each);
+        least..=ample.min(query_bytes).max(least)
+    }
+
+    /// The budget for further pieces of the series that is being delivered.
+    pub(crate) fn at_front(&self) -> Self {
+        Self { cut: self.front_cut, ..self.clone() }
+    }
+
+    /// Whether every shard has room for a piece of the largest size.
+    pub(crate) const fn is_at_front(&self) -> bool {
+        self.cut == self.front_cut
+    }
+
+    /// The bytes after which the answer for a series is cut, unless that is the usual size.
+    pub(crate) fn cut(&self) -> Option<u32> {
+        Some(self.cut).filter(|cut| (*cut as usize) < ANSWER_BYTES)
+    }
+
+    /// The bytes that may wait for the application, if the query has a size of its own.
+    pub(crate) const fn read_ahead(&self) -> Option<usize> {
+        self.read_ahead
     }
 
     /// Adapts the budget to a limit that the owners are not told. The bytes per item are unknown, so the first page is

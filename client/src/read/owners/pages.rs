@@ -5,25 +5,18 @@
 //! still on its way. The next page is fetched while the current one is read, if the budget has room. A failure is
 //! reported only when the reader reaches it. Dropping [`Pages`] cancels the node's work.
 
-use std::{
-    collections::VecDeque,
-    mem::{replace, take},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::VecDeque, mem::replace, sync::Arc, time::Duration};
 
 use bytes::{Buf, Bytes};
-use quorate_protocol::{
-    id::{Epoch, MetaIndex, NodeId},
-    message::Request,
-};
-use tokio::{
-    sync::{OwnedSemaphorePermit, mpsc, oneshot},
-    time::Instant,
-};
+use quorate_protocol::{id::NodeId, message::Request};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{budget::Budget, failure::OwnerFailure};
+use super::{
+    budget::Budget,
+    failure::OwnerFailure,
+    fetch::{Page, fetch},
+};
 use crate::{
     core::Core,
     read::{gather::Section, plan::Shard},
@@ -44,12 +37,11 @@ pub(in crate::read) trait Paged:
     const SINCE: u16;
     /// Whether an entry is final once it was taken. Otherwise the next frame may add to it.
     const HAS_WHOLE_ENTRIES: bool;
+    /// Whether a node cuts large entries.
+    const IS_CUT: bool = false;
 
-    /// Asks for about `bytes` bytes after the series `after`, or from the first series on, by the map with this index.
-    fn page(&mut self, index: MetaIndex, after: Option<&Bytes>, bytes: u32);
-
-    /// Leaves out what only a comparison of several owners needs.
-    fn for_one_owner(&mut self) {}
+    /// The request for one page of one shard.
+    fn for_page(&self, page: &Page) -> Self;
 
     /// Whether this is the last page.
     fn is_complete(reply: &Self::Reply) -> bool;
@@ -78,20 +70,20 @@ pub(in crate::read) fn joined(unread: Bytes, payload: Bytes) -> Bytes {
 }
 
 /// Consecutive entries of a page.
-struct Part<E> {
-    entries: VecDeque<E>,
+pub(super) struct Part<E> {
+    pub(super) entries: VecDeque<E>,
     /// Set in the last part.
-    end: Option<End>,
+    pub(super) end: Option<End>,
 }
 
 /// How a page has ended.
 #[derive(Clone, Copy, Default)]
-struct End {
-    bytes: usize,
-    is_complete: bool,
+pub(super) struct End {
+    pub(super) bytes: usize,
+    pub(super) is_complete: bool,
 }
 
-type Arrival<E> = Result<Part<E>, OwnerFailure>;
+pub(super) type Arrival<E> = Result<Part<E>, OwnerFailure>;
 
 /// A page that is being fetched. Its size bounds the channel.
 struct Fetch<E> {
@@ -122,13 +114,9 @@ enum State<E> {
 pub(in crate::read) struct Pages<R: Paged> {
     core: Arc<Core>,
     budget: Budget,
-    node: NodeId,
-    request: R,
-    index: MetaIndex,
-    /// The epoch in which the node must be an owner; `None` accepts any epoch.
-    epoch: Option<Epoch>,
-    /// Bytes of the next page.
-    size: u32,
+    request: Arc<R>,
+    /// The page to ask for next.
+    page: Page,
     /// The unread entries of the current page.
     entries: VecDeque<R::Entry>,
     state: State<R::Entry>,
@@ -140,20 +128,22 @@ pub(in crate::read) struct Pages<R: Paged> {
 
 impl<R: Paged> Pages<R> {
     /// Reads the series after `after`, or all series.
-    pub(super) fn new(shard: &Shard, node: NodeId, mut request: R, after: Option<&Bytes>) -> Self {
-        let size = shard.budget.first();
-        request.page(shard.index, after, size);
-        if shard.required() == 1 {
-            request.for_one_owner();
-        }
+    pub(super) fn new(shard: &Shard, node: NodeId, request: Arc<R>, after: Option<&Bytes>) -> Self {
+        let page = Page {
+            shard: shard.id,
+            index: shard.index,
+            after: after.cloned(),
+            bytes: shard.budget.first(),
+            is_compared: shard.required() != 1,
+            node,
+            epoch: shard.epoch,
+            cut: shard.budget.cut(),
+        };
         Self {
             core: Arc::clone(&shard.core),
             budget: shard.budget.clone(),
-            node,
             request,
-            index: shard.index,
-            epoch: shard.epoch,
-            size,
+            page,
             entries: VecDeque::new(),
             state: State::Idle { is_full: false },
             newest: None,
@@ -234,21 +224,21 @@ impl<R: Paged> Pages<R> {
     }
 
     pub(super) const fn node(&self) -> NodeId {
-        self.node
+        self.page.node
     }
 
     /// The failure for an answer of this owner that cannot be decoded.
     pub(super) fn unreadable(&self, what: impl std::fmt::Display) -> OwnerFailure {
-        OwnerFailure::unreadable(&self.core, self.node, what)
+        OwnerFailure::unreadable(&self.core, self.page.node, what)
     }
 
     fn fetch(&self) -> Fetch<R::Entry> {
         let (core, budget) = (Arc::clone(&self.core), self.budget.clone());
-        let (node, request, epoch) = (self.node, self.request.clone(), self.epoch);
+        let (request, page) = (Arc::clone(&self.request), self.page.clone());
         let (sender, parts) = mpsc::unbounded_channel();
         let task = self.core.tasks.spawn(async move {
             let _turn = budget.turn().await;
-            let last = fetch(&core, node, &request, epoch, &sender).await;
+            let last = fetch(&core, &*request, page, &sender).await;
             let _ = sender.send(last);
         });
         Fetch { parts, _task: AbortOnDropHandle::new(task) }
@@ -280,7 +270,7 @@ impl<R: Paged> Pages<R> {
         if !payload.is_empty() {
             return Err(self.unreadable(CUT_OFF));
         }
-        Ok(Part { entries, end: Some(End { bytes: self.size as usize, is_complete }) })
+        Ok(Part { entries, end: Some(End { bytes: self.page.bytes as usize, is_complete }) })
     }
 
     fn add(&mut self, arrival: Arrival<R::Entry>) {
@@ -302,8 +292,10 @@ impl<R: Paged> Pages<R> {
             _ if is_complete => State::Ended,
             None => State::Failed(self.unreadable("an empty page")),
             Some(last) => {
-                self.size = self.budget.next(self.size);
-                self.request.page(self.index, Some(&last), self.size);
+                // The key is a slice of a frame, which must not stay in memory for the key's sake.
+                let last = Bytes::copy_from_slice(&last);
+                self.page.bytes = self.budget.next(self.page.bytes);
+                self.page.after = Some(last.clone());
                 let is_full = self.budget.is_full(bytes);
                 self.last = is_full.then_some(last);
                 State::Idle { is_full }
@@ -312,38 +304,4 @@ impl<R: Paged> Pages<R> {
     }
 }
 
-const CUT_OFF: &str = "a page that ends within an entry";
-
-/// Fetches one page. It sends the earlier parts, and returns the last. A page ends between two series, or at the query's
-/// limit.
-async fn fetch<R: Paged>(
-    core: &Core,
-    node: NodeId,
-    request: &R,
-    epoch: Option<Epoch>,
-    parts: &mpsc::UnboundedSender<Arrival<R::Entry>>,
-) -> Arrival<R::Entry> {
-    let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
-    if connection.welcome().minor < R::SINCE {
-        return Err(OwnerFailure::too_old(core, node));
-    }
-    metrics::counter!("quorate_client_query_pages_total").increment(1);
-    let deadline = Instant::now() + STREAM_TIMEOUT;
-    let stream = match &epoch {
-        Some(epoch) => connection.open_stream_with(request, epoch, deadline).await,
-        None => connection.open_stream(request, Bytes::new(), deadline).await,
-    };
-    let failed = |error| OwnerFailure::failed(core, node, &error);
-    let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
-    let mut stream = stream.map_err(failed)?;
-    let (mut entries, mut end, mut unread) = (VecDeque::new(), End::default(), Bytes::new());
-    while let Some((reply, payload)) = stream.next().await.map_err(failed)? {
-        end = End { bytes: end.bytes + payload.len(), is_complete: R::is_complete(&reply) };
-        unread = joined(unread, payload);
-        request.take(&mut unread, &mut entries).map_err(|what| unreadable(&what))?;
-        if R::HAS_WHOLE_ENTRIES && !end.is_complete && !entries.is_empty() {
-            let _ = parts.send(Ok(Part { entries: take(&mut entries), end: None }));
-        }
-    }
-    if unread.is_empty() { Ok(Part { entries, end: Some(end) }) } else { Err(unreadable(CUT_OFF)) }
-}
+pub(super) const CUT_OFF: &str = "a page that ends within an entry";

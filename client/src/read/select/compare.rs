@@ -3,6 +3,8 @@
 //! Invariant: an owner's answer for a series is used only if every asked owner has computed it from the same values.
 //! Rows travel for the other series alone.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use metrics::{Counter, counter};
 use quorate_protocol::{
@@ -11,7 +13,7 @@ use quorate_protocol::{
     select::{EncodedAnswer, Evaluator, SeriesAnswer},
 };
 
-use super::{ask, versions::Batch};
+use super::{request, versions::Batch};
 use crate::{
     core::Core,
     error::Error,
@@ -22,8 +24,8 @@ use crate::{
 #[derive(Clone)]
 pub(super) struct Comparison {
     pub(super) evaluator: Evaluator,
-    /// The seed of the digests, if any shard is read from several owners.
-    pub(super) seed: Option<u64>,
+    /// It has a seed for digests if any shard is read from several owners.
+    pub(super) request: Arc<Select>,
     pub(super) agreed: Counter,
     pub(super) differed: Counter,
 }
@@ -36,7 +38,14 @@ impl Comparison {
             Some(_) => counter!("quorate_client_query_compared_series_total", "owners" => owners),
             None => Counter::noop(),
         };
-        Self { evaluator, seed, agreed: count("agreed"), differed: count("differed") }
+        let request = request(evaluator.selection().clone(), seed);
+        Self { evaluator, request, agreed: count("agreed"), differed: count("differed") }
+    }
+
+    /// The same comparison for another selection.
+    pub(super) fn with(&self, evaluator: Evaluator) -> Self {
+        let request = request(evaluator.selection().clone(), self.request.digest);
+        Self { evaluator, request, ..self.clone() }
     }
 }
 
@@ -50,7 +59,7 @@ pub(super) struct Compared {
 
 impl Compared {
     pub(super) fn new(shard: Shard, comparison: Comparison) -> Self {
-        let owners = ask(shard, comparison.evaluator.selection().clone(), comparison.seed);
+        let owners = Owners::new(shard, Arc::clone(&comparison.request), None);
         Self { owners, comparison, batch: None }
     }
 

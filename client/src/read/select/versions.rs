@@ -9,10 +9,14 @@ use bytes::Bytes;
 use quorate_protocol::{
     message::Select,
     rows::{BlockError, Rows},
-    select::{Content, EncodedAnswer, Evaluator, Output, Selection, Selector, SeriesAnswer},
+    select::{
+        Content, EncodedAnswer, Evaluator, Output, Selection, Selector, SeriesAnswer,
+        SeriesEvaluator,
+    },
 };
+use tokio::task::yield_now;
 
-use super::ask;
+use super::request;
 use crate::{
     error::{Error, MAX_QUERY_BYTES},
     read::{owners::Owners, plan::Shard, query::encoded_bytes, scan::merge_copies},
@@ -60,7 +64,12 @@ impl Batch {
             selection.series.push(Bytes::copy_from_slice(key));
         }
         let keys = selection.series.clone();
-        Self { evaluator, keys, owners: ask(shard, selection, None), early: None }
+        let evaluator = match shard.budget.cut() {
+            Some(cut) => evaluator.cut_after(cut as usize),
+            None => evaluator,
+        };
+        let owners = Owners::new(shard, request(selection, None), None);
+        Self { evaluator, keys, owners, early: None }
     }
 
     pub(super) fn has(&self, key: &Bytes) -> bool {
@@ -77,11 +86,12 @@ impl Batch {
         let mut piece = self.first_piece(key).await?;
         let mut limit = first_limit(&self.evaluator);
         while let Some(Range { start: from, end: to }) = piece.rest {
-            series.push(if self.evaluator.reads_newest_first() {
+            let rows = if self.evaluator.reads_newest_first() {
                 piece.rows.slice(to, i64::MAX)
             } else {
                 piece.rows.slice(i64::MIN, from)
-            });
+            };
+            push(&self.evaluator, &mut series, rows).await;
             if series.is_done() {
                 return Ok(series.finish());
             }
@@ -92,10 +102,12 @@ impl Batch {
                 to,
                 ..versions(&self.evaluator, limit)
             };
-            let mut owners = ask(self.owners.shard().clone(), rest, None);
+            let shard = self.owners.shard();
+            let shard = Shard { budget: shard.budget.at_front(), ..shard.clone() };
+            let mut owners = Owners::new(shard, request(rest, None), None);
             piece = owners.next(merge).await?.map(|(_, piece)| piece).unwrap_or_default();
         }
-        series.push(piece.rows);
+        push(&self.evaluator, &mut series, piece.rows).await;
         Ok(series.finish())
     }
 
@@ -107,6 +119,16 @@ impl Batch {
         }
         let found = self.early.take_if(|(early, _)| *early == *key);
         Ok(found.map(|(_, piece)| piece).unwrap_or_default())
+    }
+}
+
+/// Evaluates rows, and lets other tasks run in between if the condition makes that slow.
+async fn push(evaluator: &Evaluator, series: &mut SeriesEvaluator, rows: Rows) {
+    for (index, part) in evaluator.portions(rows).enumerate() {
+        if index > 0 {
+            yield_now().await;
+        }
+        series.push(part);
     }
 }
 

@@ -12,7 +12,7 @@ use quorate_protocol::{
     frame::MAX_PAYLOAD,
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, Gather, Gathered, Question},
-    select::{Evaluator, Matcher, SelectionError},
+    select::{ANSWER_BYTES, Evaluator, Matcher, SelectionError},
 };
 use tokio::task::coop::unconstrained;
 
@@ -44,8 +44,9 @@ enum Form {
 }
 
 impl Asked {
-    fn new(request: Gather, minor: u16) -> Result<Self, SelectionError> {
+    fn new(request: Gather, cut: Option<u32>, minor: u16) -> Result<Self, SelectionError> {
         let bytes = at_a_time(request.limit, 0).min(Gather::MAX_LIMIT as usize);
+        let cut = cut.map_or(ANSWER_BYTES, |cut| ANSWER_BYTES.min(cut as usize));
         let pages = |wanted| Form::Pages { wanted: Arc::new(wanted), bytes };
         let (measurement, times, form) = match request.question {
             Question::Select { selection, digest } => {
@@ -53,7 +54,9 @@ impl Asked {
                 (
                     name,
                     times,
-                    pages(Wanted::Answers(Evaluator::new(selection)?.with_digest(digest))),
+                    pages(Wanted::Answers(
+                        Evaluator::new(selection)?.with_digest(digest).cut_after(cut),
+                    )),
                 )
             }
             Question::List { measurement, condition, listed } => {
@@ -70,9 +73,15 @@ impl Asked {
 
 impl Core {
     /// Streams a section for each shard of the request.
-    pub(crate) async fn gather(&self, peer: &Peer, mut request: Gather, mut reply: ReplySink) {
+    pub(crate) async fn gather(
+        &self,
+        peer: &Peer,
+        mut request: Gather,
+        cut: Option<u32>,
+        mut reply: ReplySink,
+    ) {
         let shards = std::mem::take(&mut request.shards);
-        let asked = match self.begin_gather(request, shards.len(), peer.minor).await {
+        let asked = match self.begin_gather(request, cut, shards.len(), peer.minor).await {
             Ok(asked) => asked,
             Err(failure) => return reply.fail(failure).await,
         };
@@ -99,6 +108,7 @@ impl Core {
     async fn begin_gather(
         &self,
         request: Gather,
+        cut: Option<u32>,
         shards: usize,
         minor: u16,
     ) -> Result<Asked, Failure> {
@@ -107,7 +117,8 @@ impl Core {
             return Err(self.cx.failure(Code::TooLarge, detail));
         }
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
-        Asked::new(request, minor).map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))
+        Asked::new(request, cut, minor)
+            .map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))
     }
 
     /// The encoded sections of some shards.

@@ -5,9 +5,10 @@
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    frame::{Frame, FrameError},
     id::Epoch,
     message::{Failure, Select, Selected},
-    select::Evaluator,
+    select::{ANSWER_BYTES, Evaluator},
 };
 
 use super::page::{Next, Page, PageEntry, Reading, at_a_time};
@@ -16,6 +17,15 @@ use crate::{
     session::ReplySink,
     shard::{Selecting, ShardError, ShardStore},
 };
+
+/// Decodes a request, with the epoch and the cut that may stand behind its fields.
+pub(crate) fn decode(frame: &Frame) -> Result<(Select, Option<Epoch>, Option<u32>), FrameError> {
+    if let Ok((request, more)) = frame.message_with_more::<Select, (Epoch, u32)>() {
+        let (epoch, cut) = more.unzip();
+        return Ok((request, epoch.filter(|epoch| *epoch != Select::ANY_EPOCH), cut));
+    }
+    frame.message_with_more().map(|(request, epoch)| (request, epoch, None))
+}
 
 /// The encoded answer for one series.
 pub(super) struct Answer(Bytes);
@@ -53,12 +63,12 @@ impl Core {
     pub(crate) async fn select(
         &self,
         request: Select,
-        epoch: Option<Epoch>,
+        (epoch, cut): (Option<Epoch>, Option<u32>),
         minor: u16,
         reply: ReplySink,
     ) {
         let limit = (request.limit, 0);
-        match self.begin_select(request, epoch, minor).await {
+        match self.begin_select(request, (epoch, cut), minor).await {
             Ok(selecting) => self.stream(selecting, limit, reply).await,
             Err(failure) => reply.fail(failure).await,
         }
@@ -67,7 +77,7 @@ impl Core {
     async fn begin_select(
         &self,
         request: Select,
-        epoch: Option<Epoch>,
+        (epoch, cut): (Option<Epoch>, Option<u32>),
         minor: u16,
     ) -> Result<Selecting, Failure> {
         let Select { shard, meta_index, selection, digest, after, limit } = request;
@@ -75,6 +85,8 @@ impl Core {
         self.readable_in(shard, meta_index, wanted, epoch, minor).await?;
         let evaluator = Evaluator::new(selection);
         let evaluator = evaluator.map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))?;
+        let evaluator =
+            evaluator.cut_after(cut.map_or(ANSWER_BYTES, |cut| ANSWER_BYTES.min(cut as usize)));
         let (evaluator, bytes) = (evaluator.with_digest(digest), at_a_time(limit, 0));
         let selecting = self.shards.select_begin(shard, evaluator, after, bytes);
         selecting.map_err(|error| self.replicas.shard_failure(&error))

@@ -1,0 +1,119 @@
+//! Fetches one page of one owner's answer.
+//!
+//! Invariants: the full request exists only while it is being sent, so the shards of a query share one copy of its
+//! condition. A page that the node takes long to answer gives up its stream when other queries need one. It then continues
+//! later, after the last series that it has passed on.
+
+use std::{collections::VecDeque, mem::take, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    id::{Epoch, MetaIndex, NodeId, ShardId},
+    message::Select,
+};
+use quorate_transport::connection::{Connection, ReplyStream, RequestError, Slowness};
+use tokio::{sync::mpsc, time::Instant};
+
+use super::{
+    failure::OwnerFailure,
+    pages::{Arrival, CUT_OFF, End, Paged, Part, STREAM_TIMEOUT, joined},
+};
+use crate::core::Core;
+
+/// What distinguishes the request for one page from the others of its query.
+#[derive(Clone)]
+pub(in crate::read) struct Page {
+    pub(in crate::read) shard: ShardId,
+    pub(in crate::read) index: MetaIndex,
+    /// The series after which the page begins; `None` for the first page.
+    pub(in crate::read) after: Option<Bytes>,
+    /// The approximate size of the page.
+    pub(in crate::read) bytes: u32,
+    /// Whether the answer is compared with that of another owner.
+    pub(in crate::read) is_compared: bool,
+    pub(super) node: NodeId,
+    /// The epoch in which the node must be an owner; `None` accepts any epoch.
+    pub(super) epoch: Option<Epoch>,
+    /// The bytes after which the node should cut the answer for a series, if that is earlier than usual.
+    pub(super) cut: Option<u32>,
+}
+
+/// Fetches one page. It sends the earlier parts, and returns the last. A page ends between two series, or at the query's
+/// limit.
+pub(super) async fn fetch<R: Paged>(
+    core: &Core,
+    request: &R,
+    mut page: Page,
+    parts: &mpsc::UnboundedSender<Arrival<R::Entry>>,
+) -> Arrival<R::Entry> {
+    let (node, size) = (page.node, page.bytes);
+    let connection = core.connection(node).ok_or_else(|| OwnerFailure::down(core, node))?;
+    if connection.welcome().minor < R::SINCE {
+        return Err(OwnerFailure::too_old(core, node));
+    }
+    let failed = |error| OwnerFailure::failed(core, node, &error);
+    let unreadable = |what: &str| OwnerFailure::unreadable(core, node, what);
+    let (mut end, mut slowness, mut place) = (End::default(), None, None);
+    loop {
+        let mut stream = open(&connection, request, &page).await.map_err(failed)?;
+        let (mut entries, mut unread, mut signs) = (VecDeque::new(), Bytes::new(), 0);
+        let slow = loop {
+            let frame = match slowness.filter(|_| place.is_none()) {
+                None => stream.next().await,
+                Some(slow) => tokio::select! {
+                    biased;
+                    frame = stream.next() => frame,
+                    found = connection.slow_place_unless_crowded(slow) => match found {
+                        Some(found) => {
+                            place = Some(found);
+                            continue;
+                        }
+                        None => break slow,
+                    },
+                },
+            };
+            let Some((reply, payload)) = frame.map_err(failed)? else {
+                let last = Part { entries, end: Some(end) };
+                return if unread.is_empty() { Ok(last) } else { Err(unreadable(CUT_OFF)) };
+            };
+            // A frame without a payload shows that the node is still working.
+            if payload.is_empty() && slowness != Some(Slowness::VerySlow) {
+                signs += 1;
+                let now = Some(if signs == 1 { Slowness::Slow } else { Slowness::VerySlow });
+                (place, slowness) = (place.filter(|_| now == slowness), now);
+            }
+            end = End { bytes: end.bytes + payload.len(), is_complete: R::is_complete(&reply) };
+            unread = joined(unread, payload);
+            request.take(&mut unread, &mut entries).map_err(|what| unreadable(&what))?;
+            let last = entries.back().filter(|_| R::HAS_WHOLE_ENTRIES && !end.is_complete);
+            if let Some(last) = last {
+                page.after = Some(R::key(last).clone());
+                let _ = parts.send(Ok(Part { entries: take(&mut entries), end: None }));
+            }
+        };
+        drop((stream, entries, unread));
+        if !R::HAS_WHOLE_ENTRIES {
+            end = End::default();
+        }
+        page.bytes = size.saturating_sub(u32::try_from(end.bytes).unwrap_or(u32::MAX)).max(1);
+        place = Some(connection.slow_place(slow).await);
+    }
+}
+
+async fn open<R: Paged>(
+    connection: &Arc<Connection>,
+    request: &R,
+    page: &Page,
+) -> Result<ReplyStream<R>, RequestError> {
+    metrics::counter!("quorate_client_query_pages_total").increment(1);
+    let (request, deadline) = (request.for_page(page), Instant::now() + STREAM_TIMEOUT);
+    let cut = page.cut.filter(|_| R::IS_CUT && connection.welcome().minor >= Select::CUT_MINOR);
+    match (page.epoch, cut) {
+        (None, None) => connection.open_stream(&request, Bytes::new(), deadline).await,
+        (Some(epoch), None) => connection.open_stream_with(&request, &epoch, deadline).await,
+        (epoch, Some(cut)) => {
+            let more = (epoch.unwrap_or(Select::ANY_EPOCH), cut);
+            connection.open_stream_with(&request, &more, deadline).await
+        }
+    }
+}
