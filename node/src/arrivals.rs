@@ -175,8 +175,18 @@ impl Ledger {
         }
     }
 
+    /// Drops the cursors of the shards that have folded less than the file says.
+    pub(crate) fn drop_outdated_cursors(&self, store: &ShardStore) {
+        for (id, shard) in &mut locked(&self.state).shards {
+            if store.progress(*id).folded < shard.found.0 {
+                shard.cursors.clear();
+            }
+        }
+    }
+
     /// Holds the file against what the shards really have. `highest` is the journal's last sequence.
     pub(crate) fn replayed(&self, store: &ShardStore, highest: Sequence) {
+        self.drop_outdated_cursors(store);
         let mut state = locked(&self.state);
         let has_gap = state.has_gap || state.through < highest;
         state.through = highest;
@@ -184,12 +194,8 @@ impl Ledger {
             state.shards.entry(id).or_default();
         }
         let mut unknown = Vec::new();
-        for (id, shard) in &mut state.shards {
-            let now = stamp(store.progress(*id));
-            if now.0 < shard.found.0 {
-                shard.cursors.clear();
-            }
-            if has_gap && now != shard.found {
+        for (id, shard) in &state.shards {
+            if has_gap && stamp(store.progress(*id)) != shard.found {
                 unknown.push(*id);
             }
         }

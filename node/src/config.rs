@@ -117,8 +117,8 @@ pub struct NodeConfig {
     /// each series. Default 4 GiB; 0 never ends a group. Later points get a new group. Less shortens dense passes,
     /// repairs and moves of one shard, but makes more shards.
     pub large_shard_bytes: u64,
-    /// Bytes of received hints that this node has not answered yet, from all holders together. Default 32
-    /// MiB. Beyond it the node answers "busy" and the holders slow down. This bounds the memory that hints
+    /// Bytes of received hints that this node has not answered yet, from all holders together. Default: derived
+    /// from `memory`. Beyond it the node answers "busy" and the holders slow down. This bounds the memory that hints
     /// take, however many nodes drain into this one at once.
     pub hint_receive_bytes: u32,
     /// Bytes of received hints that the journal stores at the same time. Default 1 MiB. Live writes share

@@ -9,7 +9,8 @@ mod answer;
 mod ring;
 
 use std::{
-    collections::HashMap,
+    cmp::Reverse,
+    collections::{BinaryHeap, HashMap},
     sync::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -49,6 +50,8 @@ pub(crate) struct Feeds {
     /// Followers that join later learn of the gap from this.
     added: Mutex<HashMap<ShardId, Sequence>>,
     followers: AtomicUsize,
+    /// The bytes in all feeds at the last trim, plus those that were added since.
+    counted: AtomicU64,
 }
 
 /// The feed of one shard.
@@ -134,6 +137,7 @@ impl Feeds {
             distrusted: AtomicU64::new(0),
             added: Mutex::default(),
             followers: AtomicUsize::new(0),
+            counted: AtomicU64::new(0),
         })
     }
 
@@ -148,11 +152,40 @@ impl Feeds {
         let by_shard = self.by_shard.load();
         let Some(feed) = by_shard.get(&shard) else { return };
         let Some(batch) = batch() else { return };
-        let mut inner = feed.lock();
-        inner.ring.push(Entry { sequence, batch });
+        let (mut inner, entry) = (feed.lock(), Entry { sequence, batch });
+        let bytes = entry.cost();
+        inner.ring.push(entry);
         if !std::mem::replace(&mut inner.stirred, true) {
             self.stirred().push(Arc::clone(feed));
         }
+        drop(inner);
+        self.count(bytes);
+    }
+
+    /// Counts bytes that a feed has got. If all feeds together have too many, their oldest batches go, so the shards
+    /// that get no writes leave their memory to those that do.
+    fn count(&self, bytes: u64) {
+        let counted = self.counted.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        if counted <= self.config.total_bytes {
+            return;
+        }
+        let (by_shard, mut kept) = (self.by_shard.load(), self.kept_bytes());
+        let first = |shard: &ShardId| Some(Reverse((by_shard[shard].lock().ring.first()?, *shard)));
+        let mut oldest: BinaryHeap<_> = by_shard.keys().filter_map(first).collect();
+        while kept > self.trimmed_bytes()
+            && let Some(Reverse((_, shard))) = oldest.pop()
+        {
+            kept = kept.saturating_sub(by_shard[&shard].lock().ring.evict());
+            oldest.extend(first(&shard));
+        }
+        // Another thread may have counted more meanwhile.
+        let settle = |now: u64| Some(now.saturating_sub(counted) + kept);
+        let _ = self.counted.fetch_update(Ordering::Relaxed, Ordering::Relaxed, settle);
+    }
+
+    /// The bytes that remain after a trim. The distance to the limit makes trims rare.
+    const fn trimmed_bytes(&self) -> u64 {
+        self.config.total_bytes - self.config.total_bytes / 8
     }
 
     /// Records that the journal is synced up to `through`, so that followers may get those batches.
@@ -239,8 +272,7 @@ impl Feeds {
     /// Creates a feed, beginning with the batches that the store has not folded yet.
     fn make(&self, shard: ShardId) -> Arc<Feed> {
         let mut by_shard = HashMap::clone(&self.by_shard.load());
-        let share = self.share(by_shard.len() + 1);
-        by_shard.values().for_each(|feed| feed.lock().ring.set_limit(share));
+        let share = self.config.shard_bytes.min(self.trimmed_bytes());
         let feed = Arc::new(Feed {
             inner: Mutex::new(Inner {
                 ring: Ring::new(Sequence(0), share),
@@ -260,12 +292,10 @@ impl Feeds {
             ring.push(Entry { sequence, batch });
         }
         ring.distrust(Sequence(self.distrusted.load(Ordering::Relaxed)));
+        let bytes = ring.bytes();
         feed.lock().ring.begin_with(ring);
+        self.count(bytes);
         feed
-    }
-
-    fn share(&self, feeds: usize) -> u64 {
-        self.config.shard_bytes.min(self.config.total_bytes / feeds.max(1) as u64)
     }
 
     /// Removes the feed of a shard that is gone.
@@ -290,8 +320,6 @@ impl Feeds {
         }
         let mut by_shard = HashMap::clone(&before);
         by_shard.retain(|shard, feed| stays(shard, feed));
-        let share = self.share(by_shard.len());
-        by_shard.values().for_each(|feed| feed.lock().ring.set_limit(share));
         self.by_shard.store(Arc::new(by_shard));
     }
 

@@ -174,7 +174,7 @@ pub(crate) fn open(
     unsafe { options.open(path) }
 }
 
-/// Gives the memory of closed environments back to the operating system. LMDB allocates megabytes for each writable
+/// Gives the memory of closed environments back to the operating system. LMDB allocates the pages of a writable
 /// environment with the C library's `malloc`, and glibc keeps freed memory that lies between blocks in use.
 pub(crate) fn release_memory() {
     #[cfg(all(target_os = "linux", target_env = "gnu"))]
@@ -222,7 +222,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// As [`Self::open_audited`], but changes no file until the first write. Until then the environment takes one file
-    /// descriptor and a few kilobytes, instead of three descriptors and three megabytes.
+    /// descriptor and a few kilobytes, instead of three descriptors and up to two megabytes.
     pub(crate) fn open_lazily(
         path: &Path,
         limits: EnvLimits,
@@ -393,7 +393,11 @@ impl<const N: usize> Environment<N> {
             match self.with(|opened| Ok::<_, EnvError>(try_write(opened, &mut body)))? {
                 Ok(done) => return Ok(done),
                 Err(WriteFailure::Map) => self.grow()?,
-                Err(WriteFailure::Body(source)) if disk_full(&source) => {
+                // A large transaction writes pages before its commit, and may meet a short write there.
+                Err(WriteFailure::Body(source))
+                    if disk_full(&source)
+                        || matches!(source, heed::Error::Io(_)) && no_room(&self.path) =>
+                {
                     return Err(self.full("the disk is full"));
                 }
                 // LMDB reports a short write on a full disk as a general I/O error.

@@ -70,8 +70,8 @@ use crate::{
     shard::ShardStore,
 };
 
-/// The number of repairs that run at once. Each holds two encoded pages ([`fetch::PAGE_BYTES`], or at most twice that),
-/// and one run of decoded rows.
+/// The number of repairs that run at once. Each holds two encoded pages and one run of decoded rows, whose sizes follow
+/// from `shard.repair_bytes`.
 const AT_ONCE: usize = 2;
 /// How long an owner may be silent during a repair. It reports its progress four times a second.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);

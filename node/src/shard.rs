@@ -54,7 +54,7 @@ use quorate_protocol::{
     batch::EncodedBatch,
     id::{Sequence, ShardId, Version},
 };
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 mod build;
@@ -84,7 +84,7 @@ use self::{
     healing::Share,
     read::repair_worker::RepairThreads,
     store::{pool::OpenShards, slot::Slot},
-    write::{fold, fresh::Budget, stall::Stalls},
+    write::{fold, fresh::Budget, memory::FoldMemory, stall::Stalls},
 };
 pub use self::{
     config::Config,
@@ -133,6 +133,9 @@ struct Inner {
     budget: Arc<Budget>,
     /// The memory for the indexes of fresh batches.
     indexed: Arc<Budget>,
+    fold_memory: FoldMemory,
+    /// Limits the verifications that work at once.
+    verifications: Arc<Semaphore>,
     stalls: Stalls,
     repair_threads: RepairThreads,
     share: Share,

@@ -73,8 +73,8 @@ fn mark_finished_shards(replicas: &Replicas) {
     }
 }
 
-/// Releases folded journal segments, trims the journal when it is idle, and drops the shards that the map no longer
-/// has.
+/// Releases folded journal segments, trims the journal and the cache of checked series when they are idle, and drops
+/// the shards that the map no longer has.
 pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
     let mut timer = interval(replicas.cx.config.housekeeping());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -109,6 +109,7 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
         } else if last <= folded && idle.1.elapsed() >= replicas.cx.config.idle_trim() {
             // Trimming a trimmed journal does nothing, and a disk error was logged above.
             let _ = replicas.journal.trim(folded).await;
+            replicas.checks.forget();
         }
     }
 }

@@ -11,8 +11,8 @@ pub struct FeedConfig {
     /// together. Default 8 MiB. With more, a follower can be slower, or away for longer, without a gap. No
     /// follower gets a batch that is larger than this.
     pub shard_bytes: u64,
-    /// Bytes that the node keeps of all followed shards together. Default 256 MiB. Each shard may use an
-    /// equal share of it at most.
+    /// Bytes that the node keeps of all followed shards together. Default: derived from `memory`. The oldest
+    /// batches of any shard make room for new ones.
     pub total_bytes: u64,
     /// Bytes of batches that are on their way to one follower. Default 1 MiB; a larger batch travels alone.
     /// More suits longer round trips.

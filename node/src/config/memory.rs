@@ -1,51 +1,180 @@
 //! Divides the memory of a node among its parts.
 //!
-//! Invariant: the parts of a derived configuration add up to at most the bytes that it was derived from.
+//! Invariants: from 48 MiB on, the parts of a derived configuration add up to at most the bytes that it was derived from.
+//! Bytes that several holders share count once: a request is also the record in the queue of the journal or of the hints,
+//! and a fresh part is also the record that waits for its sync.
 
 use quorate_memory::Part;
+use quorate_protocol::frame::MAX_FRAME;
 
 use super::NodeConfig;
 
+const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
+/// The least room for requests and for answers.
+const FRAME: u64 = MAX_FRAME as u64 + 4;
+/// The room for the headers of all requests that a connection may have open. Its credit counts only payloads.
+const HEADERS: u64 = 256 * KIB;
+/// The memory of a fold for each of `shard.fold_cells`, with its encoded blocks.
+const CELL_BYTES: u64 = 17;
+
+/// A budget in KiB for a node with each of [`SIZES`]. Budgets do not grow in proportion, because a frame and a block need
+/// their room in the smallest node too.
+type Plan = [u64; 3];
+
+const SIZES: Plan = [49_152, 122_880, 692_224];
+const READS: Plan = [8_800, 22_100, 124_600];
+const FRESH: Plan = [6_144, 20_480, 180_224];
+const FOLDS: Plan = [4_608, 14_336, 138_240];
+const COMPACTION: Plan = [8_192, 32_768, 57_344];
+const SERIES_IDS: Plan = [1_536, 3_072, 57_344];
+const CHECKED_SERIES: Plan = [400, 1_024, 8_192];
+const OPEN_SHARDS: Plan = [2_560, 4_200, 16_384];
+const REQUESTS: Plan = [4_400, 5_120, 24_576];
+const ANSWERS: Plan = [4_200, 4_200, 12_288];
+const WINDOWS: Plan = [2_048, 4_096, 20_480];
+const HINTS: Plan = [1_600, 2_240, 8_192];
+const FEEDS: Plan = [1_024, 3_072, 12_288];
+const REPAIRS: Plan = [3_200, 6_144, 32_000];
+
+/// The bytes of a budget in a node with `bytes`: on a straight line between the nearest sizes, and in proportion beyond.
+fn budget(plan: Plan, bytes: u64) -> u64 {
+    let point = |at: usize| (u128::from(SIZES[at] * KIB), u128::from(plan[at] * KIB));
+    let ((from, least), (to, most)) = match SIZES.iter().position(|size| bytes < size * KIB) {
+        Some(0) => ((0, 0), point(0)),
+        Some(at) => (point(at - 1), point(at)),
+        None => ((0, 0), point(SIZES.len() - 1)),
+    };
+    // No budget exceeds the whole.
+    (least + (most - least) * (u128::from(bytes) - from) / (to - from)) as u64
+}
 
 impl NodeConfig {
-    /// The default settings, with budgets that together take at most `bytes` of memory.
+    /// The default settings, with budgets that together take at most `bytes` of memory. A node needs at least 48 MiB.
+    /// Budgets that gain nothing beyond some size stop growing there.
     #[must_use]
     pub fn for_memory(bytes: u64) -> Self {
-        let share = |thousandths: u64| bytes / 1000 * thousandths;
-        let small = |thousandths: u64| u32::try_from(share(thousandths)).unwrap_or(u32::MAX);
+        let of = |plan, most: u64| budget(plan, bytes).min(most);
+        let size = |bytes: u64| usize::try_from(bytes).unwrap_or(usize::MAX);
         let mut config = Self::default();
-        let (limits, shard) = (&mut config.limits, &mut config.shard);
-        limits.query_bytes = share(180);
-        (limits.request_bytes, limits.answer_bytes) = (small(50), small(25));
-        limits.peer_request_bytes = limits.request_bytes;
-        limits.peer_answer_bytes = limits.answer_bytes;
-        limits.window_bytes = small(20);
-        shard.fresh_bytes = share(280);
-        shard.fold_bytes = (shard.fresh_bytes / 8).min(16 * MIB);
+
+        let shard = &mut config.shard;
+        shard.fresh_bytes = of(FRESH, 1024 * MIB);
+        shard.fold_bytes = shard.fold_bytes.min(shard.fresh_bytes / 8);
         shard.fold_limit_bytes = 2 * shard.fold_bytes;
-        shard.fold_cells = share(210) / 17;
-        shard.series_cache_bytes = share(95) as usize;
-        shard.checked_series_bytes = share(12) as usize;
-        config.hint_receive_bytes = small(10);
-        config.feed.total_bytes = share(20);
+        shard.fold_cells = of(FOLDS, 512 * MIB) / CELL_BYTES;
+        shard.compaction_bytes = of(COMPACTION, 1024 * MIB);
+        shard.block_bytes = shard.block_bytes.min(size(shard.compaction_bytes / 64));
+        shard.txn_bytes = shard.block_bytes / 2;
+        shard.series_cache_bytes = size(of(SERIES_IDS, u64::MAX));
+        shard.checked_series_bytes = size(of(CHECKED_SERIES, 256 * MIB));
+        shard.open_bytes = of(OPEN_SHARDS, 256 * MIB);
+        shard.repair_bytes = of(REPAIRS, 256 * MIB);
+
+        // The largest values here fit into u32.
+        let (requests, answers) = (of(REQUESTS, 512 * MIB), of(ANSWERS, 256 * MIB));
+        let peer_requests = (requests / 4 * 3).max(FRAME + HEADERS);
+        let limits = &mut config.limits;
+        limits.query_bytes = of(READS, u64::MAX);
+        (limits.request_bytes, limits.peer_request_bytes) = (requests as u32, peer_requests as u32);
+        limits.answer_bytes = answers as u32;
+        limits.peer_answer_bytes = (answers / 4 * 3).max(FRAME) as u32;
+        limits.window_bytes = (of(WINDOWS, 1024 * MIB) / 2) as u32;
+        limits.requests = (bytes / (32 * KIB)).clamp(1_024, limits.requests.into()) as u32;
+        limits.peer_requests = (limits.requests / 4).max(1_024);
+        // A client with one connection then waits for its credit, and never for room on the node.
+        config.transport.credit = config.transport.credit.min((peer_requests - HEADERS) as u32);
+
+        let hints = of(HINTS, 64 * MIB);
+        config.hint_receive_bytes = (hints / 2) as u32;
+        config.handoff.group_bytes = size(hints / 4);
+        config.drain.message_bytes = config.drain.message_bytes.min(size(hints / 16));
+        config.drain.aside_records = size(hints / KIB);
+        config.feed.total_bytes = of(FEEDS, 1024 * MIB);
         config
     }
 
     /// The most memory that each part of a node with these settings takes.
     #[must_use]
     pub fn memory_parts(&self) -> Vec<Part> {
-        let (limits, shard) = (&self.limits, &self.shard);
-        let network = [limits.request_bytes, limits.answer_bytes, self.hint_receive_bytes];
-        let network =
-            network.map(u64::from).iter().sum::<u64>() + 2 * u64::from(limits.window_bytes);
-        let series = shard.series_cache_bytes as u64 + shard.checked_series_bytes as u64;
+        let (limits, shard, drain) = (&self.limits, &self.shard, &self.drain);
+        let part = |name, bytes: &[u64]| Part {
+            name,
+            bytes: bytes.iter().fold(0, |sum, bytes| sum.saturating_add(*bytes)),
+        };
+        let threads = shard.thread_bytes().saturating_mul(shard.fold_threads as u64);
+        let compactions = shard.compaction_threads.saturating_sub(1).max(1) as u64;
+        let compaction =
+            shard.merge_bytes().max(threads).saturating_mul(4).saturating_mul(compactions);
+        let caches = [
+            shard.series_cache_bytes as u64,
+            shard.checked_series_bytes as u64,
+            shard.writer_bytes(),
+            shard.version_bytes(),
+        ];
+        let network = [
+            FRAME.max(limits.request_bytes.max(limits.peer_request_bytes).into()),
+            FRAME.max(limits.answer_bytes.max(limits.peer_answer_bytes).into()),
+            2 * u64::from(limits.window_bytes),
+            self.feed.total_bytes,
+        ];
+        let healing = [
+            shard.repair_bytes,
+            self.hint_receive_bytes.into(),
+            self.handoff.group_bytes as u64,
+            (drain.window as u64).saturating_mul(drain.message_bytes as u64),
+        ];
         vec![
-            Part { name: "fresh writes", bytes: shard.fresh_bytes },
-            Part { name: "compaction", bytes: 17 * shard.fold_cells },
-            Part { name: "series caches", bytes: series },
-            Part { name: "reads", bytes: limits.query_bytes },
-            Part { name: "network", bytes: network + self.feed.total_bytes },
+            part("fresh writes", &[shard.fresh_bytes]),
+            part("compaction", &[shard.fold_cells.saturating_mul(CELL_BYTES), compaction]),
+            part("shard caches", &caches),
+            part("reads", &[limits.query_bytes]),
+            part("network", &network),
+            part("hints and repairs", &healing),
         ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn total(config: &NodeConfig) -> u64 {
+        config.memory_parts().iter().map(|part| part.bytes).sum()
+    }
+
+    #[test]
+    fn the_parts_fill_their_memory_and_never_exceed_it() {
+        for bytes in (48..3_000).map(|mib| mib * MIB).chain([1 << 36, 1 << 44]) {
+            let config = NodeConfig::for_memory(bytes);
+            let least = if bytes < 2_000 * MIB { bytes / 100 * 95 } else { 0 };
+            assert!((least..=bytes).contains(&total(&config)), "{} MiB", bytes / MIB);
+            assert!(config.transport.granted_credit() < config.limits.peer_request_bytes);
+        }
+        assert!(total(&NodeConfig::for_memory(0)) > 0);
+    }
+
+    #[test]
+    fn data_is_stored_as_compactly_from_120_mib_on() {
+        let block_bytes = |mib| NodeConfig::for_memory(mib * MIB).shard.block_bytes;
+        let usual = NodeConfig::default().shard.block_bytes;
+        assert_eq!([block_bytes(120), block_bytes(676), block_bytes(10_000)], [usual; 3]);
+    }
+
+    #[test]
+    fn a_setting_raises_its_part() {
+        let derived = NodeConfig::for_memory(120 * MIB);
+        let changes: [fn(&mut NodeConfig); 5] = [
+            |config| config.shard.fresh_bytes *= 2,
+            |config| config.shard.block_bytes *= 2,
+            |config| config.shard.fold_threads = 8,
+            |config| config.shard.compaction_threads = 3,
+            |config| config.limits.peer_request_bytes = 64 << 20,
+        ];
+        for change in changes {
+            let mut config = derived.clone();
+            change(&mut config);
+            assert!(total(&config) > total(&derived) + 10 * MIB);
+        }
     }
 }

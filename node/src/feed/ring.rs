@@ -19,7 +19,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    fn cost(&self) -> u64 {
+    pub(super) fn cost(&self) -> u64 {
         self.batch.bytes().len() as u64 + OVERHEAD
     }
 }
@@ -62,9 +62,21 @@ impl Ring {
         }
     }
 
-    pub(super) fn set_limit(&mut self, limit: u64) {
-        self.limit = limit;
-        self.shrink();
+    /// The sequence of the oldest entry.
+    pub(super) fn first(&self) -> Option<Sequence> {
+        self.entries.front().map(|first| first.sequence)
+    }
+
+    /// Removes the oldest entry, and returns its bytes.
+    pub(super) fn evict(&mut self) -> u64 {
+        let Some(first) = self.entries.pop_front() else { return 0 };
+        self.bytes -= first.cost();
+        self.gone += 1;
+        self.begins = first.sequence;
+        if self.entries.is_empty() {
+            self.entries = VecDeque::new();
+        }
+        first.cost()
     }
 
     /// Puts earlier entries in front of those that have arrived since the ring was created.
@@ -89,12 +101,8 @@ impl Ring {
     }
 
     fn shrink(&mut self) {
-        while self.bytes > self.limit
-            && let Some(first) = self.entries.pop_front()
-        {
-            self.bytes -= first.cost();
-            self.gone += 1;
-            self.begins = first.sequence;
+        while self.bytes > self.limit {
+            self.evict();
         }
     }
 
@@ -162,7 +170,7 @@ mod tests {
         assert_eq!(read(&ring, &mut slow), (5, vec![16, 17, 18]));
         assert_eq!(read(&ring, &mut slow), (0, vec![]));
         ring.push(entry(19));
-        ring.set_limit(0);
+        while ring.evict() > 0 {}
         assert_eq!((read(&ring, &mut slow), ring.bytes()), ((1, vec![]), 0));
     }
 

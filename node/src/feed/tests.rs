@@ -118,7 +118,9 @@ async fn all_feeds_keep_no_more_than_they_may_and_nothing_when_nobody_follows() 
         }
         assert!(world.feeds.kept_bytes() <= one * total, "{}", world.feeds.kept_bytes());
     }
-    assert_eq!(world.feeds.kept_bytes(), one * total);
+    assert!(world.feeds.kept_bytes() >= one * total / 8 * 7);
+    let kept = |at: usize| joined[at].feed.lock().ring.bytes() / one;
+    assert_eq!((kept(0), kept(7)), (0, 20), "the oldest batches make room for the newest");
     drop(joined);
     world.feeds.tidy();
     assert!(world.feeds.kept_bytes() > 0);

@@ -21,7 +21,7 @@ pub struct HandoffConfig {
     /// the target lacks, and the nodes repair it. A hint that may be the only copy of a write at level `any`
     /// goes to quarantine instead.
     pub max_age_seconds: u64,
-    /// Bytes of hints one sync may cover. Default 16 MiB.
+    /// Bytes of hints one sync may cover. Default: derived from `memory`.
     pub group_bytes: usize,
     /// Bytes of hints that may wait for the disk. Default 64 MiB. Further hints wait for room.
     pub queue_bytes: usize,

@@ -14,13 +14,13 @@ pub struct DrainConfig {
     pub rate_floor: u64,
     /// Unanswered messages to one target, at most. Default 4.
     pub window: usize,
-    /// Most bytes in one message. Default 512 KiB; a larger hint travels alone. A message never has more than
-    /// the rate allows in a tenth of a second.
+    /// Most bytes in one message. Default: derived from `memory`. A larger hint travels alone. A message never
+    /// has more than the rate allows in a tenth of a second.
     pub message_bytes: usize,
     /// Most hints in one message. Default 256, at most 1,024.
     pub message_records: usize,
-    /// Hints of busy shards that a drain sets aside to deliver others first. Default 65,536; each takes about
-    /// 100 bytes of memory. At this number the drain waits for the busy shards.
+    /// Hints of busy shards that a drain sets aside to deliver others first. Default: derived from `memory`. Each
+    /// takes about 100 bytes of memory. At this number the drain waits for the busy shards.
     pub aside_records: usize,
     /// Pause after a first failure, in milliseconds; each further failure doubles it. Default 1,000.
     pub backoff_min_ms: u64,

@@ -39,22 +39,22 @@ pub struct LimitsConfig {
     /// Requests that clients with one certificate may make per second, and as many at once. Default 100,000;
     /// 0 for no limit. Further ones wait. This bounds the processor time that cheap requests can take.
     pub peer_requests_per_s: u32,
-    /// Unanswered requests of all clients. Default 16,384. Each takes up to about 20 KiB while the node works
-    /// on it. The node answers further ones with "busy".
+    /// Unanswered requests of all clients. Default: derived from `memory`. Each takes up to about 20 KiB
+    /// while the node works on it. The node answers further ones with "busy".
     pub requests: u32,
-    /// The share of `requests` that clients with one certificate may have. Default 4,096.
+    /// The share of `requests` that clients with one certificate may have. Default: derived from `memory`.
     pub peer_requests: u32,
-    /// Bytes of unanswered requests of all clients, from the moment they begin to arrive. Default 256 MiB.
-    /// When they are used up, the node answers "busy", or reads no further from a client, and closes its
+    /// Bytes of unanswered requests of all clients, from the moment they begin to arrive. Default: derived from
+    /// `memory`. When they are used up, the node answers "busy", or reads no further from a client, and closes its
     /// connection after `stall_ms`.
     pub request_bytes: u32,
-    /// The share of `request_bytes` that clients with one certificate may have. Default 64 MiB; at least the
-    /// largest frame.
+    /// The share of `request_bytes` that clients with one certificate may have; at least the largest frame.
+    /// Default: derived from `memory`.
     pub peer_request_bytes: u32,
-    /// Bytes of answers to all clients that wait to be sent. Default 128 MiB. Further answers wait.
+    /// Bytes of answers to all clients that wait to be sent. Default: derived from `memory`. Further answers wait.
     pub answer_bytes: u32,
-    /// The share of `answer_bytes` that clients with one certificate may have. Default 32 MiB; at least the
-    /// largest frame.
+    /// The share of `answer_bytes` that clients with one certificate may have; at least the largest frame.
+    /// Default: derived from `memory`.
     pub peer_answer_bytes: u32,
     /// Queries of all clients that the node works on at once. Default 128. Further ones wait for their turn.
     /// More takes more memory, and disturbs writes more.
@@ -65,8 +65,8 @@ pub struct LimitsConfig {
     /// run at once, and larger ones.
     pub query_bytes: u64,
     /// QUIC windows of all clients together, in bytes: for data that was received and not yet read, and as
-    /// much again for data that was sent and not yet acknowledged. Default 512 MiB. Each connection gets a
-    /// sixteenth of what is left, at most the windows of `[transport]` and at least 256 KiB.
+    /// much again for data that was sent and not yet acknowledged. Default: derived from `memory`. Each
+    /// connection gets a sixteenth of what is left, at most the windows of `[transport]` and at least 256 KiB.
     pub window_bytes: u32,
     /// The node closes the connection of a peer that moves less than `stall_bytes` of an unfinished request
     /// or answer within this time, in milliseconds. Default 10,000. More tolerates longer pauses of networks

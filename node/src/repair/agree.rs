@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::Instant};
 
 use super::{
     IDLE_TIMEOUT, Repairs, Task,
-    fetch::{PAGE_BYTES, Source},
+    fetch::Source,
     narrow::{Grid, Region},
 };
 use crate::{executor::Stopped, shard::BucketDigest};
@@ -95,7 +95,8 @@ impl<'a> Source<'a> {
                 connection.request(&request, Bytes::new(), Instant::now() + IDLE_TIMEOUT).await?.0
             }
         };
-        Ok(Self { repairs, connection, shard, span, progress, page_bytes: PAGE_BYTES })
+        let page_bytes = repairs.cx.config.shard.repair_page_bytes();
+        Ok(Self { repairs, connection, shard, span, progress, page_bytes })
     }
 }
 

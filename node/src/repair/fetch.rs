@@ -21,12 +21,8 @@ use tokio::{
 };
 
 use super::{Repairs, agree::AgreeError, compressed, narrow::Region};
-use crate::shard::{MAX_INGEST_BYTES, SeriesRows};
+use crate::shard::SeriesRows;
 
-/// Payload bytes of a page.
-pub(super) const PAGE_BYTES: u32 = 4 << 20;
-/// The size of a run. The allocator keeps freed runs for a second, so a repair takes several times as much memory.
-const RUN_BYTES: usize = MAX_INGEST_BYTES / 2;
 /// How long the other owner may be silent while it sends rows.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a repair checks whether the shard takes more rows, and how long it waits for that. The wait is bounded
@@ -42,7 +38,7 @@ pub(super) struct Source<'a> {
     /// The owner's range of times when it was first asked.
     pub(super) span: Spanned,
     pub(super) progress: &'a watch::Sender<Repaired>,
-    /// Payload bytes of a page: [`PAGE_BYTES`].
+    /// Payload bytes of a page.
     pub(super) page_bytes: u32,
 }
 
@@ -72,7 +68,8 @@ impl Source<'_> {
     pub(super) async fn fetch(&self, region: Region) -> Result<u64, AgreeError> {
         let _claim = self.repairs.shards.claim(self.shard);
         let mut open = vec![Stretch { region, after: None }];
-        let (mut page, mut run, mut early) = (Page::new(), Run::default(), 0);
+        let run = Run::new(self.repairs.cx.config.shard.repair_run_bytes());
+        let (mut page, mut run, mut early) = (Page::new(), run, 0);
         let mut outcome = Ok(());
         while outcome.is_ok()
             && let Some(stretch) = open.pop()
@@ -130,7 +127,7 @@ impl Source<'_> {
     async fn take_in(&self, mut page: Page, run: &mut Run) -> Result<u64, AgreeError> {
         let mut early = 0;
         while !page.is_empty() {
-            let (shards, mut open) = (&self.repairs.shards, std::mem::take(run));
+            let (shards, mut open) = (&self.repairs.shards, run.take());
             let full;
             (full, *run, page) =
                 shards.run_repair(move || (open.fill(&mut page), open, page)).await?;
@@ -188,13 +185,22 @@ impl Stretch {
 }
 
 /// Rows that become live at once.
-#[derive(Default)]
 pub(super) struct Run {
     pub(super) rows: Vec<SeriesRows>,
     bytes: usize,
+    limit: usize,
 }
 
 impl Run {
+    /// An empty run that is full at `limit` bytes.
+    pub(super) const fn new(limit: usize) -> Self {
+        Self { rows: Vec::new(), bytes: 0, limit }
+    }
+
+    const fn take(&mut self) -> Self {
+        std::mem::replace(self, Self::new(self.limit))
+    }
+
     /// Decodes rows of a page until a run is full, and returns that run. Returns no rows if the page ends first.
     pub(super) fn fill(&mut self, page: &mut Page) -> Result<Vec<SeriesRows>, AgreeError> {
         while let Some(frame) = page.front_mut() {
@@ -212,8 +218,8 @@ impl Run {
     /// Adds rows to the run. If they do not fit, they begin the next run, and the full run is returned.
     fn add(&mut self, one: SeriesRows) -> Option<Vec<SeriesRows>> {
         let bytes = one.ingest_bytes();
-        let is_full = !self.rows.is_empty() && self.bytes + bytes > RUN_BYTES;
-        let full = is_full.then(|| std::mem::take(self).rows);
+        let is_full = !self.rows.is_empty() && self.bytes + bytes > self.limit;
+        let full = is_full.then(|| self.take().rows);
         self.bytes += bytes;
         self.rows.push(one);
         full

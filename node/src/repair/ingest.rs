@@ -26,7 +26,7 @@ impl Repairs {
     }
 
     async fn ingest_page(&self, shard: ShardId, mut page: Page) -> Result<(), AgreeError> {
-        let mut run = Run::default();
+        let mut run = Run::new(self.cx.config.shard.repair_run_bytes());
         while !page.is_empty() {
             let full;
             (full, run, page) =

@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use quorate_protocol::{
-    batch::{Column, EncodedBatch, Home, KnownSeries, PartError},
+    batch::{Column, EncodedBatch, Home, KnownSeries, MAX_ROWS, PartError},
     code::Code,
     deletion::{CoveredRows, Stripped},
     hash::series_hash,
@@ -17,6 +18,7 @@ use quorate_protocol::{
     map::Measurement,
     point::key,
 };
+use tokio::sync::Semaphore;
 
 use crate::{executor::Executor, routing::Snapshot, shard::SeriesRows};
 
@@ -63,17 +65,24 @@ pub(crate) struct Violation {
 /// Runs the checks, and caches the series that have passed them.
 #[derive(Debug)]
 pub(crate) struct Checks {
-    known: Arc<KnownSeries>,
+    known: ArcSwap<KnownSeries>,
+    known_bytes: usize,
+    /// Limits the rows of the large parts that are checked at once, because a check decodes their times and tags.
+    rows: Semaphore,
     executor: Executor,
 }
 
 impl Checks {
     pub(crate) fn new(known_bytes: usize, executor: Executor) -> Self {
-        Self { known: Arc::new(KnownSeries::new(known_bytes)), executor }
+        let known = ArcSwap::from_pointee(KnownSeries::new(known_bytes));
+        Self { known, known_bytes, rows: Semaphore::new(MAX_ROWS), executor }
     }
-}
 
-impl Checks {
+    /// Frees the cache of series.
+    pub(crate) fn forget(&self) {
+        self.known.store(Arc::new(KnownSeries::new(self.known_bytes)));
+    }
+
     /// Checks a part.
     pub(crate) async fn check_part(
         &self,
@@ -81,9 +90,11 @@ impl Checks {
         batch: EncodedBatch,
     ) -> Result<Checked, Violation> {
         if batch.header().rows <= MANY_ROWS {
-            return check(snapshot, batch, &self.known);
+            return check(snapshot, batch, &self.known.load());
         }
-        let (snapshot, known) = (Arc::clone(snapshot), Arc::clone(&self.known));
+        // The semaphore is never closed, and no part has more rows than it has permits.
+        let _turn = self.rows.acquire_many(batch.header().rows).await;
+        let (snapshot, known) = (Arc::clone(snapshot), self.known.load_full());
         let checked = self.executor.run(move || check(&snapshot, batch, &known)).await;
         checked.unwrap_or_else(|stopped| {
             Err(Violation { code: Code::ShuttingDown, rule: stopped.to_string() })

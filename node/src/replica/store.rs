@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use quorate_protocol::{
     batch::{BatchHeader, EncodedBatch},
     code::{Class, Code},
@@ -74,11 +75,11 @@ impl Replicas {
                 return Err(code.into());
             }
         }
-        let bytes = batch.bytes().clone();
+        let size = batch.bytes().len() as u64;
         // The reservation lasts until the journal has handed the batch to the store.
         let room = match origin {
-            Origin::Live { .. } => self.shards.admit_live(part.shard, bytes.len() as u64).await,
-            Origin::Hint => self.shards.admit_hint(part.shard, bytes.len() as u64),
+            Origin::Live { .. } => self.shards.admit_live(part.shard, size).await,
+            Origin::Hint => self.shards.admit_hint(part.shard, size),
         };
         let _room = room.map_err(|e| match e {
             AdmitError::Busy { retry_after_ms } | AdmitError::Unread { retry_after_ms, .. } => {
@@ -89,6 +90,8 @@ impl Replicas {
             AdmitError::Gone(_) => Code::ShardGone.into(),
             _ => Code::Poisoned.into(),
         })?;
+        // The batch is a slice of a buffer that may be many times as large, and would keep all of it until its fold.
+        let bytes = Bytes::copy_from_slice(batch.bytes());
         // This comes after all other checks, because a noted time counts as accepted.
         self.accepted
             .accept(part.shard, header.max_time, || self.own(&self.cx.routing.current(), header))?;

@@ -20,7 +20,10 @@ use quorate_protocol::{
     },
     restore::Metadata,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 use super::Core;
 use crate::{meta::unfinished_restore, notice::notice, session::ReplySink, shard::Incoming};
@@ -35,8 +38,9 @@ const PURGE_WAIT: Duration = Duration::from_secs(10);
 const BYTES: &str = "quorate_image_bytes_total";
 
 /// The transfers of images in which this node takes part.
-#[derive(Default)]
 pub(crate) struct Transfers {
+    /// Limits the pieces that were read and are not handed to their connections yet.
+    pieces: Semaphore,
     uploads: Mutex<BTreeMap<ShardId, Upload>>,
 }
 
@@ -47,6 +51,10 @@ struct Upload {
 }
 
 impl Transfers {
+    pub(crate) fn new(pieces: usize) -> Self {
+        Self { pieces: Semaphore::new(pieces), uploads: Mutex::default() }
+    }
+
     fn uploads(&self) -> MutexGuard<'_, BTreeMap<ShardId, Upload>> {
         self.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -90,6 +98,8 @@ impl Core {
             let detail = format!("a piece has at most {IMAGE_PIECE} bytes");
             return reply.fail(self.cx.failure(Code::TooLarge, detail)).await;
         }
+        // The semaphore is never closed.
+        let _turn = self.transfers.pieces.acquire().await;
         let mut portions = match self.shards.read_image(shard, stamp, (offset, length)).await {
             Ok(piece) => self.repairs.pace.portions(piece),
             Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,

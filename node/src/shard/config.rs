@@ -1,17 +1,12 @@
 //! Settings of the shard store: the table `[shard]` of the node's configuration.
 //!
-//! The settings bound the memory of the store. It takes at most the sum of these:
-//!
-//! - `fresh_bytes`, `series_cache_bytes` and `checked_series_bytes`;
-//! - half of `fresh_bytes` for the index and the decoded columns that reads of fresh data share;
-//! - a fold (see `fold_cells`), and for each further one of `compaction_threads` the largest of a fold, a merge and a dense pass;
-//! - half a mebibyte for each run, 3 MB for each shard that is open for writing, and up to 4 kB for any other;
-//! - `scan_bytes`, `scan_cache_bytes` and `scan_fresh_bytes` for each scan, and twice [`super::MAX_INGEST_BYTES`] for each ingest.
-//!
-//! With the defaults and a few open shards of a million series this is some 600 MB, without scans and the page
-//! cache.
+//! Invariant: the settings bound the memory of the store, and the methods here say how each budget is divided.
+//! [`crate::config::NodeConfig::memory_parts`] adds them up.
 
+use quorate_protocol::message::IMAGE_PIECE;
 use serde::{Deserialize, Serialize};
+
+use super::MAX_INGEST_BYTES;
 
 /// The shard store. Writes first stay in memory: they are fresh. A fold writes the fresh data of a shard to its
 /// file, as a sorted run. A merge makes one run out of several. A dense pass rewrites a shard that is over, as
@@ -20,8 +15,12 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Shards open at once; default 256. A shard that is only read takes one file descriptor. A shard that is
-    /// written takes three, and 3 MB; 64 of these stay open, or a quarter of this setting if that is more.
+    /// written takes three; at most 64 of these stay open, or a quarter of this setting if that is more.
     pub max_open_shards: usize,
+    /// Memory that open shards keep, in bytes. Default: derived from `memory`. Three quarters are for the shards that
+    /// are written, which take 256 KiB each, and up to 2 MiB more if they have many series. With less, the node
+    /// closes and opens them more often. The rest, and at least 1 MiB, caches the versions of runs for reads.
+    pub open_bytes: u64,
     /// LMDB map size of a new shard, in bytes; default 64 MiB. It takes only address space.
     pub map_bytes: u64,
     /// Largest LMDB map size of a shard, in bytes; default 0, which lets only the disk limit a shard. A full
@@ -29,8 +28,8 @@ pub struct Config {
     pub max_map_bytes: u64,
     /// Read transactions open at once in one shard; default 512. Each takes 64 bytes.
     pub readers: u32,
-    /// Memory for the fresh parts of all shards, in encoded bytes; default 192 MiB. When it is full, a write
-    /// waits for up to `fresh_wait_ms`, and is then answered with "busy".
+    /// Memory for the fresh parts of all shards, in bytes. Default: derived from `memory`. When it is
+    /// full, a write waits for up to `fresh_wait_ms`, and is then answered with "busy".
     pub fresh_bytes: u64,
     /// Above this percentage of `fresh_bytes`, the node takes live writes only as fast as folds make room;
     /// default 75. Less also slows peaks that would have fitted. With 100, writes wait for a whole fold when
@@ -43,28 +42,29 @@ pub struct Config {
     /// for live writes alone. With more, nodes that drain into this one keep it busy for its clients; with
     /// less, hints wait while clients write much.
     pub hint_fresh_percent: u64,
-    /// Fresh bytes at which the node folds a shard; default 16 MiB. More makes larger runs and less merging,
-    /// but a longer replay after a crash.
+    /// Fresh bytes at which the node folds a shard. Default: derived from `memory`. More makes larger runs and
+    /// less merging, but a longer replay after a crash.
     pub fold_bytes: u64,
-    /// Most fresh bytes that one fold takes; default 32 MiB.
+    /// Most fresh bytes that one fold takes. Default: derived from `memory`.
     pub fold_limit_bytes: u64,
-    /// Cells (rows times fields) that a fold decodes at once; default 8 Mi. Only the last part of each thread
-    /// may exceed it. A fold takes up to 17 bytes of memory for each cell, keys and strings included, and its encoded
-    /// blocks. More makes larger runs and less merging.
+    /// Cells (rows times fields) that all folds together decode at once. Default: derived from `memory`. They take
+    /// up to 17 bytes of memory for each cell, keys and strings included. A larger part is folded in slices. More
+    /// makes larger runs and less merging.
     pub fold_cells: u64,
     /// Threads that one fold, merge or dense pass spreads its work over; default 0, which is one for every two
-    /// processor cores and at most 8. More lets one shard take more writes. In a merge or a dense pass, each takes
-    /// up to 8 `block_bytes` of memory.
+    /// processor cores, at most 8, and as many as the memory of the work allows. More lets one shard take more
+    /// writes. Each takes up to 12 `block_bytes` of memory.
     pub fold_threads: usize,
     /// Age at which a part is due to be folded, in milliseconds; default 10,000. It may take twice as long.
     pub fold_age_ms: u64,
     /// Rows in a block of one series; default 8,192. More compresses better, but a read decodes whole columns
     /// of blocks. Series with fewer than 512 rows share blocks of up to 4,096 rows.
     pub block_rows: usize,
-    /// Approximate bytes of a block before encoding; default 512 KiB.
+    /// Approximate bytes of a block before encoding. Default: derived from `memory`. A dense pass writes
+    /// blocks of four times this size. Below 512 KiB, stored data becomes a little larger.
     pub block_bytes: usize,
-    /// Bytes that one transaction writes; default 256 KiB. A dense pass writes four times as many. More
-    /// writes a little less in all and adds new series faster, but acknowledgements wait longer for its sync.
+    /// Bytes that one transaction writes. Default: derived from `memory`. A dense pass writes four times as
+    /// many. More writes a little less in all and adds new series faster, but acknowledgements wait longer for its sync.
     pub txn_bytes: usize,
     /// The node merges runs of similar size once there are this many; default 4.
     pub merge_runs: usize,
@@ -74,15 +74,18 @@ pub struct Config {
     /// peaks.
     pub max_runs: usize,
     /// The node does not merge runs larger than this, in bytes; default 512 MiB. It still removes overwritten
-    /// rows from them. A merge takes 2 `block_bytes` of memory for each run that it reads (at most twice
-    /// `merge_runs`), 4 `block_bytes` for writing, and 2 `txn_bytes`. Runs up to a sixteenth of this size are
-    /// small: their merges wait for no merge of larger runs and no dense pass.
+    /// rows from them. Runs up to a sixteenth of this size are small: their merges wait for no merge of larger
+    /// runs and no dense pass.
     pub merge_limit_bytes: u64,
     /// Threads that fold and merge shards; default 2. Folds go first. With 2 or more threads, one is kept free
-    /// for folds, and dense passes get an extra thread. They take at most this memory: one fold (see
-    /// `fold_cells`) and, for each further thread, the largest of a fold, a merge and a dense pass, and a merge
-    /// of small runs, which goes first.
+    /// for folds, and dense passes get an extra thread. Each thread beyond 2 takes `compaction_bytes` once more.
     pub compaction_threads: usize,
+    /// Memory for merges, purges and dense passes, in bytes; at least 64 `block_bytes`. Default: derived from
+    /// `memory`. More lets them use more threads, and makes the dense pass of many series faster.
+    pub compaction_bytes: u64,
+    /// Memory for repairs, moves, verifications, backups and restores, in bytes. Default: derived from `memory`.
+    /// More copies rows in larger runs, which need less merging, and lets more transfers work at once.
+    pub repair_bytes: u64,
     /// Priority of folds, from 0 (as the rest of the node) to 19 (lowest), as for `nice(1)`; default 10. On a
     /// busy processor, acknowledgements wait for folds with a smaller number; with a larger one, folds fall
     /// behind other programs until writes are answered with "busy". Folds and merges also let other threads
@@ -116,9 +119,8 @@ pub struct Config {
     pub dense_idle_ms: u64,
     /// New data that makes another dense pass worthwhile, in percent of what the last one wrote; default 10.
     pub dense_ratio_percent: u64,
-    /// Rows in a block of one series after a dense pass; default 16,384. More compresses better. A dense pass
-    /// takes 24 bytes of memory per series, 64 `block_bytes` for reading, 16 `block_bytes` for writing, and
-    /// 512 `txn_bytes`. While it runs, it also takes the shard's size on disk once more.
+    /// Rows in a block of one series after a dense pass; default 16,384. More compresses better. While a dense
+    /// pass runs, it takes the shard's size on disk once more.
     pub dense_block_rows: usize,
     /// Stored bytes that a scan reads in one read transaction, and bytes in a page of its results; default 1
     /// MiB. What it reads takes up to eight times as much memory.
@@ -128,12 +130,12 @@ pub struct Config {
     /// can exceed the limit a little: fresh series do not count, and hints are never refused. Each series takes
     /// disk for its key and its place in the index, and time in every fold.
     pub max_series_per_database: u64,
-    /// Memory for the series ids of all open shards together, in bytes; default 64 MiB. A series takes 22 to
-    /// 43 bytes. Folds look up missing ids on disk; a fold with a few rows of each series then takes several
+    /// Memory for the series ids of all open shards together, in bytes. Default: derived from `memory`. A
+    /// series takes 22 to 43 bytes. Folds look up missing ids on disk; a fold with a few rows of each series then takes several
     /// times as long. More serves more active series.
     pub series_cache_bytes: usize,
-    /// Memory for the names and tags of series in recent parts, in bytes; default 8 MiB. The node does not
-    /// check series again that a part lists exactly as an earlier one did. With less, writes of many series
+    /// Memory for the names and tags of series in recent parts, in bytes. Default: derived from `memory`. The
+    /// node does not check series again that a part lists exactly as an earlier one did. With less, writes of many series
     /// take more processor time; 0 remembers nothing.
     pub checked_series_bytes: usize,
     /// Memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. With less, a
@@ -164,6 +166,7 @@ impl Default for Config {
     fn default() -> Self {
         Self {
             max_open_shards: 256,
+            open_bytes: 256 << 20,
             map_bytes: 64 << 20,
             max_map_bytes: 0,
             readers: 512,
@@ -183,6 +186,8 @@ impl Default for Config {
             max_runs: 64,
             merge_limit_bytes: 512 << 20,
             compaction_threads: 2,
+            compaction_bytes: 256 << 20,
+            repair_bytes: 128 << 20,
             fold_nice: 10,
             merge_nice: 19,
             repair_nice: 10,
@@ -207,5 +212,54 @@ impl Default for Config {
             verify_rate_bytes: 4 << 20,
             busy_retry_ms: 50,
         }
+    }
+}
+
+impl Config {
+    /// The memory of one thread of a fold or a compaction: a block of each run that it reads, and the blocks that it
+    /// builds and encodes.
+    pub(crate) fn thread_bytes(&self) -> u64 {
+        (self.block_bytes.max(1) as u64).saturating_mul(12)
+    }
+
+    /// The memory of one merge. A long merge and the small one that interrupts it share half of `compaction_bytes`.
+    pub(crate) fn merge_bytes(&self) -> u64 {
+        (self.compaction_bytes / 4).max((self.block_bytes as u64).saturating_mul(16))
+    }
+
+    /// The memory of a dense pass or a purge.
+    pub(crate) fn dense_bytes(&self) -> u64 {
+        self.merge_bytes().saturating_mul(2)
+    }
+
+    /// The memory for the shards that are open for writing.
+    pub(crate) const fn writer_bytes(&self) -> u64 {
+        self.open_bytes / 4 * 3
+    }
+
+    /// The memory for version tables. A read would decode a table for each block if two of them did not fit.
+    pub(crate) fn version_bytes(&self) -> u64 {
+        (self.open_bytes / 4).max((1 << 20) + (1 << 10))
+    }
+
+    /// The size of the run that each of two repairs collects. With their pages, they take three quarters of
+    /// `repair_bytes`.
+    pub(crate) fn repair_run_bytes(&self) -> usize {
+        (self.repair_bytes / 6).min(MAX_INGEST_BYTES as u64 / 2) as usize
+    }
+
+    /// The size of the pages that a repair pulls. It holds two, and each may be twice as large.
+    pub(crate) fn repair_page_bytes(&self) -> u32 {
+        (self.repair_bytes / 32).clamp(64 << 10, 4 << 20) as u32
+    }
+
+    /// The number of verifications that work at once. There are two, so that one long one does not hold up all others.
+    pub(crate) fn verifications(&self) -> usize {
+        (self.repair_bytes >> 24).clamp(2, 16) as usize
+    }
+
+    /// The number of pieces of images that are read at once.
+    pub(crate) fn image_pieces(&self) -> usize {
+        (self.repair_bytes / 8 / u64::from(IMAGE_PIECE)).clamp(1, 64) as usize
     }
 }

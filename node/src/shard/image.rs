@@ -37,7 +37,7 @@ impl ShardStore {
     /// The file is damaged, which also starts its repair.
     pub(crate) async fn describe_image(&self, shard: ShardId) -> Result<Option<Image>, ScanError> {
         let store = self.clone();
-        let described = self.run_repair(move || store.describe_now(shard)).await;
+        let described = self.run_verification(move || store.describe_now(shard)).await;
         described.map_err(ShardError::from)?
     }
 

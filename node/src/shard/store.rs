@@ -3,7 +3,7 @@
 //! Invariant: every shard with data has a [`slot`], whether or not it is open. Only a limited number of shards are open
 //! at once: the [`pool`] opens a [`handle`] on demand. [`recovery`] creates the slots when the store opens.
 //! [`idle`] closes the shards that nobody uses, and their [`outline`]s let reads pass them by. [`forget`] deletes the
-//! copy of a shard that has moved away.
+//! copy of a shard that has moved away. [`versions`] caches the version tables of all open shards.
 
 mod disk_usage;
 mod forget;
@@ -14,3 +14,4 @@ pub(super) mod pool;
 pub(super) mod recovery;
 mod registry;
 pub(super) mod slot;
+mod versions;

@@ -3,6 +3,7 @@
 #[path = "../../../tests/harness/bad_disk.rs"]
 #[allow(unreachable_pub, reason = "it is public where it comes from")]
 mod bad_disk;
+mod budgets;
 mod cardinality;
 mod crash;
 mod damage;

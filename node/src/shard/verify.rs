@@ -9,9 +9,10 @@
 //! shard is used, [`certify`] handles shards without a checksum, and [`background`] verifies all shards regularly.
 //! [`image`] checks a file that travels to another shard, and [`proof`] a copy that stays when another one goes.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use quorate_protocol::id::ShardId;
+use tokio::sync::OwnedSemaphorePermit;
 
 use self::{
     runs::{GarbageCheck, RunsCheck},
@@ -23,7 +24,10 @@ use super::{
     format::{checksum, directory, index::set::IdSet, state},
     store::handle::NAMES,
 };
-use crate::lmdb::{Environment, read_through};
+use crate::{
+    executor::Stopped,
+    lmdb::{Environment, read_through},
+};
 
 pub(super) mod background;
 mod certify;
@@ -197,6 +201,24 @@ impl ShardStore {
         }
     }
 
+    /// Runs a verification or a step of one as the work of a repair. Only a few run at once, because each decodes blocks.
+    pub(in crate::shard) async fn run_verification<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        let turn = self.verification_turn().await;
+        self.run_repair(move || {
+            let _turn = turn;
+            work()
+        })
+        .await
+    }
+
+    /// The work must own its turn, because it goes on if the caller goes away. The semaphore is never closed.
+    async fn verification_turn(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.inner.verifications).acquire_owned().await.ok()
+    }
+
     fn verifying(&self, shard: ShardId) -> Verification {
         Verification { shard, unread: Some(0), environment: None, progress: Progress::default() }
     }
@@ -216,8 +238,9 @@ impl ShardStore {
         &self,
         mut verification: Verification,
     ) -> Result<(Verification, Option<VerifyReport>), ShardError> {
-        let store = self.clone();
+        let (store, turn) = (self.clone(), self.verification_turn().await);
         let next = self.inner.executor.run(move || {
+            let _turn = turn;
             let done = verification.step_and_act(&store);
             (verification, done)
         });

@@ -7,6 +7,8 @@
 //! - New runs: [`fold`] writes fresh batches, and [`ingest`] writes rows of another owner. Both look up series
 //!   ([`identify`], [`series_cache`]), give ids to new ones ([`assign_ids`]), sort rows by series ([`gather`], [`join`]),
 //!   and [`publish`] the run.
+//! - Memory: folds share one budget ([`memory`]), cut batches that exceed it ([`slices`]), and also run during the
+//!   [`replay`] of the journal.
 
 pub(super) mod assign_ids;
 pub(super) mod cardinality;
@@ -16,7 +18,10 @@ pub(super) mod gather;
 pub(super) mod identify;
 pub(super) mod ingest;
 pub(super) mod join;
+pub(super) mod memory;
 pub(super) mod publish;
+mod replay;
 pub(super) mod series_cache;
+mod slices;
 pub(super) mod stall;
 pub(super) mod throttle;

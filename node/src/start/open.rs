@@ -3,7 +3,10 @@
 //! Invariant: when [`open`] returns, the whole journal is visible in the shards, and everything that was found damaged
 //! or missing is noted as a loss.
 
-use std::sync::{Arc, atomic::AtomicU64};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, atomic::AtomicU64},
+};
 
 use quorate_protocol::id::{Sequence, Version};
 use quorate_transport::pool::Pool;
@@ -73,6 +76,9 @@ pub(super) async fn open(
     let limit = saved.0.max(world.env.clock.wall_ns()).saturating_add(config.max_clock_skew_ns());
     let limit = Version(limit);
     let mut highest_version = saved;
+    // Folds during the replay would hide that a shard has gone back.
+    ledger.drop_outdated_cursors(&shards);
+    let mut unfoldable = BTreeSet::new();
     let (journal, recovery) = Journal::open(
         config.journal.clone(),
         home,
@@ -83,6 +89,7 @@ pub(super) async fn open(
             if let Some(version) = sink.take(&record).filter(|version| *version <= limit) {
                 highest_version = highest_version.max(version);
             }
+            shards.fold_replayed(&mut unfoldable);
         },
     )?;
     ledger.replayed(&shards, recovery.highest);
@@ -223,6 +230,7 @@ fn assemble(
     marks: Arc<Marks>,
 ) -> Core {
     let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
+    let transfers = Transfers::new(cx.config.shard.image_pieces());
     let intake = Arc::new(Intake::new(&cx.config));
     let drains =
         Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff), Arc::clone(&membership)));
@@ -261,7 +269,7 @@ fn assemble(
         departure: Arc::new(departure),
         growth: Default::default(),
         measuring: Default::default(),
-        transfers: Transfers::default(),
+        transfers,
         data,
     }
 }

@@ -18,7 +18,7 @@ use crate::disk::{Disk, DiskFile, Open, is_full};
 /// Payloads below this are copied together: cheaper than a part of their own in a system call.
 const COPIED: usize = 4096;
 /// The largest buffer that is kept from group to group.
-const KEPT: usize = 4 << 20;
+const KEPT: usize = 1 << 20;
 
 /// Why a group was not stored.
 #[derive(Debug)]

@@ -80,7 +80,7 @@ async fn what_was_fetched_is_compared_again() {
     let connection = dialer.dial(&addr, FORGETFUL).await.unwrap();
 
     let (progress, seen) = watch::channel(Repaired::default());
-    let (repairs, page_bytes) = (&empty.core.repairs, PAGE_BYTES);
+    let (repairs, page_bytes) = (&empty.core.repairs, 4 << 20);
     let source = Source {
         repairs,
         connection,

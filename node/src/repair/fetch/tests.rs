@@ -8,7 +8,10 @@ use quorate_protocol::{
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
-use crate::replica::take_in::tests::{OWN, START, map, rows, started};
+use crate::{
+    replica::take_in::tests::{OWN, START, map, rows, started},
+    shard::{Config, MAX_INGEST_BYTES},
+};
 
 #[test]
 fn many_short_series_are_more_than_one_run() {
@@ -16,7 +19,7 @@ fn many_short_series_are_more_than_one_run() {
         key: number.to_string().into(),
         rows: Rows { times: vec![0], versions: vec![Version(1)], columns: Vec::new() },
     };
-    let (mut run, mut runs) = (Run::default(), Vec::new());
+    let (mut run, mut runs) = (Run::new(Config::default().repair_run_bytes()), Vec::new());
     for number in 0..70_000 {
         runs.extend(run.add(series(number)));
     }

@@ -4,6 +4,7 @@
 
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
+use bytes::Bytes;
 use quorate_protocol::{
     batch::{Column, Values},
     id::Version,
@@ -27,17 +28,21 @@ pub(crate) struct Source {
     pub(crate) layout: u32,
 }
 
+/// The memory of a column beyond 8 bytes for each row.
+pub(super) fn string_bytes(column: &Column) -> usize {
+    match &column.values {
+        Values::String(slots) => slots.iter().map(|slot| slot.len() + 24).sum(),
+        _ => 0,
+    }
+}
+
 impl Source {
     fn new(times: Vec<i64>, versions: Vec<Version>, mut columns: Vec<Column>) -> Self {
         let order = |column: &Column| (column.field, column.kind());
         if !columns.is_sorted_by_key(order) {
             columns.sort_by_key(order);
         }
-        let strings = |column: &Column| match &column.values {
-            Values::String(slots) => slots.iter().map(|slot| slot.len() + 24).sum(),
-            _ => 0_usize,
-        };
-        let strings: usize = columns.iter().map(strings).sum();
+        let strings: usize = columns.iter().map(string_bytes).sum();
         let row_bytes = 16 + 8 * columns.len() + strings.div_ceil(times.len().max(1));
         Self { times, versions, columns, row_bytes, layout: 0 }
     }
@@ -66,6 +71,25 @@ impl Source {
             columns: self.columns.iter().map(column).collect(),
             ..*self
         }
+    }
+
+    /// As [`Self::select`], but copies the strings too. They would otherwise keep all strings of their block in memory.
+    pub(crate) fn extract(&self, ranges: &[Range<u32>]) -> Self {
+        let Self { times, versions, mut columns, .. } = self.select(ranges);
+        for column in &mut columns {
+            if let Values::String(slots) = &mut column.values {
+                let mut all = Bytes::from(slots.concat());
+                slots.iter_mut().for_each(|slot| *slot = all.split_to(slot.len()));
+            }
+        }
+        Self::new(times, versions, columns)
+    }
+
+    /// The approximate memory of the source, in bytes.
+    pub(crate) const fn bytes(&self) -> usize {
+        size_of::<Self>()
+            + self.columns.len() * size_of::<Column>()
+            + self.times.len() * self.row_bytes
     }
 
     /// Copies a range of rows of one series.

@@ -47,10 +47,12 @@ impl Inner {
         self.note_changed(slot)
     }
 
-    /// Like [`Self::note_stored`] for a caller that has no pin.
+    /// Like [`Self::note_stored`] for a caller that has no pin. It also closes written shards that take too much memory.
     pub(crate) fn note_changed(&self, slot: &Slot) -> Result<(), ShardError> {
         let shard = self.open.pin(slot.id)?;
-        shard.map_or(Ok(()), |shard| self.note_stored(slot, &shard))
+        shard.map_or(Ok(()), |shard| self.note_stored(slot, &shard))?;
+        self.open.close_surplus();
+        Ok(())
     }
 
     /// Updates the shard's size and its number of mergeable runs in memory.
@@ -89,11 +91,17 @@ impl<'a> Work<'a> {
         Self { pause: 0, long: None, urgent: true, ..self }
     }
 
-    /// The number of threads that the work may spread over, at least 1.
+    /// The number of threads that a compaction may spread over, at least 1.
     pub(crate) fn threads(&self) -> usize {
-        match self.store.config.fold_threads {
+        self.threads_within(self.store.config.merge_bytes())
+    }
+
+    /// The number of threads for work that has `bytes` of memory, at least 1.
+    pub(crate) fn threads_within(&self, bytes: u64) -> usize {
+        let config = &self.store.config;
+        match config.fold_threads {
             0 if self.store.executor == Executor::Inline => 1,
-            0 => *THREADS,
+            0 => (bytes / config.thread_bytes()).clamp(1, *THREADS as u64) as usize,
             threads => threads,
         }
     }

@@ -11,6 +11,7 @@ use quorate_protocol::id::Version;
 
 use super::{
     assemble::{EncodedGroup, SOLO_ROWS, Sink},
+    source::string_bytes,
     threads,
     work::Work,
 };
@@ -28,7 +29,7 @@ use crate::shard::{
 
 /// A thread is worth starting for this many cells, which take 2 MiB as numbers.
 const THREAD_CELLS: usize = 1 << 18;
-/// The most row groups that wait for each thread. This bounds the memory of strings.
+/// The most row groups that wait for each thread.
 const THREAD_GROUPS: usize = 8;
 
 /// The key and the bytes of a block that is not committed yet.
@@ -40,7 +41,7 @@ pub(crate) struct Writer<'a> {
     building: RunGuard<'a>,
     run: Run,
     encoder: Encoder<'a>,
-    /// The row groups that wait until there are enough for all threads, and their number of cells.
+    /// The row groups that wait until there are enough for all threads, and their size in cells of 8 bytes.
     waiting: Vec<RowGroup>,
     waiting_cells: usize,
     pending: Vec<NewBlock>,
@@ -219,7 +220,8 @@ impl Sink for Writer<'_> {
             let block = self.encoder.encode(&group);
             return block.map_or(Ok(()), |(start, block)| self.push(start, block));
         }
-        self.waiting_cells += group.times.len() * group.columns.len();
+        let strings: usize = group.columns.iter().map(string_bytes).sum();
+        self.waiting_cells += group.times.len() * group.columns.len() + strings / 8;
         self.waiting.push(group);
         if self.waiting_cells >= threads * THREAD_CELLS
             || self.waiting.len() >= threads * THREAD_GROUPS

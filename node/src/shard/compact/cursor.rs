@@ -1,8 +1,8 @@
 //! Reads a run block by block, for a merge or a dense pass.
 //!
-//! Invariants: each block is read in its own read transaction, which ends before the block is decoded. A block is
-//! decoded at most once while the cursor keeps it. A block that can be copied to another run unchanged stays encoded
-//! until its rows are needed. A damaged or misplaced block ends the reading with an error.
+//! Invariants: each block is read in its own read transaction, which ends before the block is decoded. A cursor
+//! has one block in memory, and the rows that it has read ahead. A large block of one series stays encoded until its rows
+//! are needed. A damaged or misplaced block ends the reading with an error.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::{
     shard::{
         build::{
             assemble::{EncodedGroup, SOLO_ROWS},
-            source::{Source, Sources},
+            source::{Source, Sources, make_contiguous},
         },
         error::ShardError,
         format::{
@@ -65,13 +65,20 @@ enum Content {
         times: (i64, i64),
     },
     Decoded(u32),
+    /// Rows that were read ahead. Their source has further series.
+    Ahead(u32),
+}
+
+/// Where a run has the rows of a series.
+#[derive(Clone)]
+enum Place {
+    /// The series has blocks of its own.
+    Solo,
+    /// The rows were copied from a packed block into this source.
+    Copied(u32, Range<u32>),
 }
 
 impl Block {
-    fn find(&self, series: SeriesId) -> Option<usize> {
-        self.spans.binary_search_by_key(&series, |span| span.series).ok()
-    }
-
     fn discard(self, sources: &mut Sources) {
         if let Content::Decoded(source) = self.content {
             sources.retire(source);
@@ -85,10 +92,10 @@ pub(crate) struct Cursor<'a> {
     versions: Option<VersionTable>,
     /// Whether blocks may be copied to the new run without decoding.
     moving: bool,
-    /// The most recent blocks, with the current block last.
-    blocks: Vec<Block>,
-    /// The maximum length of `blocks`.
-    keep: usize,
+    block: Option<Block>,
+    /// The series that [`Self::read_ahead`] has found, ascending, and the sources with their rows.
+    places: Vec<(SeriesId, Place)>,
+    copies: Vec<u32>,
     /// The index of the current span in the current block, and its remaining rows.
     ahead: Option<(usize, Range<u32>)>,
     /// The key of the block that was read last.
@@ -102,20 +109,15 @@ pub(crate) struct Cursor<'a> {
 }
 
 impl<'a> Cursor<'a> {
-    /// Creates a cursor before the first series of a run. It keeps `keep` packed blocks in memory, for callers that
-    /// seek series out of order.
-    pub(crate) fn new(
-        shard: &'a OpenShard,
-        run: u32,
-        moving: bool,
-        keep: usize,
-    ) -> Result<Self, EnvError> {
+    /// Creates a cursor before the first series of a run.
+    pub(crate) fn new(shard: &'a OpenShard, run: u32, moving: bool) -> Result<Self, EnvError> {
         Ok(Self {
             shard,
             versions: shard.versions(run)?,
             moving,
-            blocks: Vec::new(),
-            keep: keep.max(1),
+            block: None,
+            places: Vec::new(),
+            copies: Vec::new(),
             ahead: None,
             after: BlockKey::versions(run),
             ended: false,
@@ -136,11 +138,7 @@ impl<'a> Cursor<'a> {
         range: &Range<SeriesId>,
     ) -> Result<(), CursorError> {
         self.end = range.end;
-        let run = self.after.run;
-        let found = self.shard.env.read(|txn, [runs, ..]| {
-            run::block_of(txn, runs, run, range.start).map_err(|error| self.shard.env.wrap(error))
-        })?;
-        if let Some((key, bytes)) = found {
+        if let Some((key, bytes)) = self.block_of(range.start)? {
             let block = self.open(sources, key, bytes)?;
             let span = block.spans.partition_point(|span| span.series < range.start);
             self.enter(sources, block, span);
@@ -168,49 +166,101 @@ impl<'a> Cursor<'a> {
                 None => self.ended = true,
             }
         }
-        let span = self.ahead.as_ref().and_then(|(span, _)| self.blocks.last()?.spans.get(*span));
+        let span = self.ahead.as_ref().and_then(|(span, _)| self.block.as_ref()?.spans.get(*span));
         Ok(span.map(|span| span.series))
     }
 
-    /// Moves to the first row of a series, if the run has it.
-    pub(crate) fn seek(
+    fn block_of(&self, series: SeriesId) -> Result<Option<(BlockKey, Vec<u8>)>, EnvError> {
+        self.shard.env.read(|txn, [runs, ..]| {
+            run::block_of(txn, runs, self.after.run, series)
+                .map_err(|error| self.shard.env.wrap(error))
+        })
+    }
+
+    /// Prepares for a caller that seeks the `wanted` series in any order. They must ascend. Their rows in packed blocks
+    /// are copied, so that each such block is decoded once and need not be kept. The copies are subtracted from `room`.
+    /// Returns false if they do not fit.
+    pub(super) fn read_ahead(
+        &mut self,
+        sources: &mut Sources,
+        wanted: &[SeriesId],
+        room: &mut usize,
+    ) -> Result<bool, CursorError> {
+        // The key and the last series of the block that was read last.
+        let mut last: Option<(BlockKey, SeriesId)> = None;
+        for (at, &series) in wanted.iter().enumerate() {
+            if last.is_some_and(|(_, last)| series <= last) {
+                continue;
+            }
+            let is_new = |(key, _): &(BlockKey, _)| last.is_none_or(|(last, _)| last != *key);
+            let Some((key, bytes)) = self.block_of(series)?.filter(is_new) else { continue };
+            let block = self.open(sources, key, bytes)?;
+            last = block.spans.last().map(|span| (key, span.series));
+            let is_wanted = |span: &&Span| wanted[at..].binary_search(&span.series).is_ok();
+            let mut spans: Vec<Span> = block.spans.iter().filter(is_wanted).cloned().collect();
+            let mut bytes = 0;
+            match block.content {
+                Content::Decoded(source) if block.spans.len() > 1 && !spans.is_empty() => {
+                    let ranges: Vec<_> = spans.iter().map(|span| span.rows.clone()).collect();
+                    let copy = sources.get(source).extract(&ranges);
+                    bytes = copy.bytes() + spans.len() * size_of::<(SeriesId, Place)>();
+                    let copy = sources.add(copy);
+                    self.copies.push(copy);
+                    make_contiguous(spans.iter_mut().map(|span| &mut span.rows));
+                    let place = |span: Span| (span.series, Place::Copied(copy, span.rows));
+                    self.places.extend(spans.into_iter().map(place));
+                }
+                _ => self.places.extend(spans.iter().map(|span| (span.series, Place::Solo))),
+            }
+            block.discard(sources);
+            let Some(left) = room.checked_sub(bytes) else { return Ok(false) };
+            *room = left;
+        }
+        Ok(true)
+    }
+
+    /// Frees the rows that were read ahead.
+    pub(super) fn forget_ahead(&mut self, sources: &mut Sources) {
+        self.places.clear();
+        self.copies.drain(..).for_each(|source| sources.retire(source));
+    }
+
+    /// Moves to the first row of a series that [`Self::read_ahead`] was given, if the run has it. The cursor ends with
+    /// that series.
+    pub(super) fn seek(
         &mut self,
         sources: &mut Sources,
         series: SeriesId,
     ) -> Result<(), CursorError> {
-        (self.ahead, self.ended) = (None, true);
-        let known = self.blocks.iter().enumerate().rev();
-        let known = known.filter_map(|(at, block)| Some((at, block.find(series)?))).next();
-        if let Some((at, span)) = known {
-            let block = self.blocks.remove(at);
-            self.enter(sources, block, span);
+        (self.ahead, self.ended, self.end) = (None, true, series.saturating_add(1));
+        let Ok(at) = self.places.binary_search_by_key(&series, |(series, _)| *series) else {
+            return Ok(());
+        };
+        if let Place::Copied(source, rows) = self.places[at].1.clone() {
+            let spans = vec![Span { series, rows }];
+            self.enter(
+                sources,
+                Block { key: self.after, spans, content: Content::Ahead(source) },
+                0,
+            );
+            self.ended = true;
             return Ok(());
         }
-        let run = self.after.run;
-        let found = self.shard.env.read(|txn, [runs, ..]| {
-            run::block_of(txn, runs, run, series).map_err(|error| self.shard.env.wrap(error))
-        })?;
-        if let Some((key, bytes)) = found
-            && self.blocks.iter().all(|block| block.key != key)
-        {
-            let block = self.open(sources, key, bytes)?;
-            match block.find(series) {
-                Some(span) => self.enter(sources, block, span),
-                None => block.discard(sources),
-            }
-        }
+        let (key, bytes) =
+            self.block_of(series)?.ok_or_else(|| CursorError::lacks_blocks(self.shard))?;
+        let block = self.open(sources, key, bytes)?;
+        self.enter(sources, block, 0);
         Ok(())
     }
 
     /// Makes a block the current one.
     fn enter(&mut self, sources: &mut Sources, block: Block, span: usize) {
-        while self.blocks.len() >= self.keep {
-            self.blocks.remove(0).discard(sources);
-        }
         self.after = block.key;
         self.ahead = block.spans.get(span).map(|of| (span, of.rows.clone()));
         self.ended = false;
-        self.blocks.push(block);
+        if let Some(old) = self.block.replace(block) {
+            old.discard(sources);
+        }
     }
 
     fn open(
@@ -219,8 +269,7 @@ impl<'a> Cursor<'a> {
         key: BlockKey,
         bytes: Vec<u8>,
     ) -> Result<Block, CursorError> {
-        if self.moving
-            && let Ok(view) = View::parse(&bytes)
+        if let Ok(view) = View::parse(&bytes)
             && let [span] = view.spans()
             && view.rows() >= SOLO_ROWS
             && view.is_self_contained()
@@ -257,18 +306,20 @@ impl<'a> Cursor<'a> {
         if self.series(sources)? != Some(series) {
             return Ok(None);
         }
-        let (Some((_, rows)), Some(block)) = (&self.ahead, self.blocks.last()) else {
+        let (Some((_, rows)), Some(block)) = (&self.ahead, &self.block) else {
             return Ok(None);
         };
         Ok(Some(match &block.content {
             Content::Encoded { times, .. } => *times,
-            Content::Decoded(source) => sources.get(*source).time_range(rows),
+            Content::Decoded(source) | Content::Ahead(source) => {
+                sources.get(*source).time_range(rows)
+            }
         }))
     }
 
     /// The remaining rows of the current series in the current block, as a source and a range.
     pub(crate) fn rows(&mut self, sources: &mut Sources) -> Result<(u32, Range<u32>), CursorError> {
-        let encoded = match self.blocks.last_mut() {
+        let encoded = match &mut self.block {
             Some(Block { key, content: Content::Encoded { bytes, .. }, .. }) => {
                 Some((*key, std::mem::take(bytes)))
             }
@@ -276,21 +327,22 @@ impl<'a> Cursor<'a> {
         };
         if let Some((key, bytes)) = encoded {
             let (_, source) = self.decode(sources, key, bytes)?;
-            if let Some(block) = self.blocks.last_mut() {
+            if let Some(block) = &mut self.block {
                 block.content = Content::Decoded(source);
             }
         }
-        match (&self.ahead, self.blocks.last()) {
-            (Some((_, rows)), Some(Block { content: Content::Decoded(source), .. })) => {
-                Ok((*source, rows.clone()))
-            }
+        match (&self.ahead, &self.block) {
+            (
+                Some((_, rows)),
+                Some(Block { content: Content::Decoded(source) | Content::Ahead(source), .. }),
+            ) => Ok((*source, rows.clone())),
             _ => Ok((0, 0..0)),
         }
     }
 
     /// Advances past the first `count` of [`Self::rows`].
     pub(crate) fn consume(&mut self, sources: &mut Sources, count: u32) {
-        let (Some((span, rows)), Some(block)) = (&mut self.ahead, self.blocks.last()) else {
+        let (Some((span, rows)), Some(block)) = (&mut self.ahead, &self.block) else {
             return;
         };
         rows.start += count;
@@ -300,7 +352,7 @@ impl<'a> Cursor<'a> {
         let next = *span + 1;
         self.ahead = block.spans.get(next).map(|span| (next, span.rows.clone()));
         if block.spans.len() == 1
-            && let Some(block) = self.blocks.pop()
+            && let Some(block) = self.block.take()
         {
             block.discard(sources);
         }
@@ -308,16 +360,16 @@ impl<'a> Cursor<'a> {
 
     /// Takes the current block and advances past it, if it can be copied without decoding.
     pub(crate) fn take_encoded(&mut self) -> Option<EncodedGroup> {
-        let Some(Block { content: Content::Encoded { .. }, .. }) = self.blocks.last() else {
+        if !self.moving || !matches!(self.block.as_ref()?.content, Content::Encoded { .. }) {
             return None;
-        };
+        }
         let (_, rows) = self.ahead.take()?;
-        let block = self.blocks.pop()?;
+        let block = self.block.take()?;
         match block.content {
             Content::Encoded { bytes, times } => {
                 Some(EncodedGroup { series: block.key.series, times, rows: rows.len(), bytes })
             }
-            Content::Decoded(_) => None,
+            Content::Decoded(_) | Content::Ahead(_) => None,
         }
     }
 }

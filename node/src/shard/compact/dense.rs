@@ -3,15 +3,19 @@
 //! The pass writes a [`draft`] with series numbered in the order of their keys, the smallest encodings, and stored digests.
 //! If there was no fold meanwhile, the draft replaces the old file.
 //!
-//! Invariant: the pass changes the ids of series, so no caller may keep an id from one pin to the next.
+//! Invariants: the pass changes the ids of series, so no caller may keep an id from one pin to the next. Its memory grows
+//! neither with the rows nor with the series of the shard.
+
+mod series;
 
 use std::{
     ops::Bound,
     sync::{Arc, PoisonError},
 };
 
-use quorate_protocol::{hash::series_hash, id::ShardId};
+use quorate_protocol::id::ShardId;
 
+use self::series::DraftSeries;
 use super::{
     cursor::{Cursor, CursorError},
     draft,
@@ -30,8 +34,7 @@ use crate::shard::{
     fault::Step,
     format::{
         block::Density,
-        index::Postings,
-        series::{self, InOrder, NewSeries, SeriesId},
+        series::{InOrder, SeriesId},
         state::{self, StateRecord},
     },
     read::digest::stored::{self, Digester},
@@ -39,17 +42,10 @@ use crate::shard::{
         handle::OpenShard,
         slot::{MergeGuard, Slot},
     },
-    write::assign_ids::KEY_BYTES,
 };
 
-/// The series of this many transactions are added to the tag index together. With their tags, they take about twice
-/// that size in memory.
-const INDEXED_TXNS: usize = 64;
-/// The number of keys that one read transaction reads.
-const KEYS: usize = 4096;
-/// The number of decoded packed blocks that the cursors of all runs together keep, for reading series out of order.
-/// Each takes about half a mebibyte.
-const KEPT_BLOCKS: usize = 64;
+/// The most series whose rows are read ahead together. Fewer would decode packed blocks more often.
+const SERIES_AHEAD: usize = 16_384;
 
 impl ShardStore {
     /// Records that the time range of a shard is over, so that only late rows can arrive. The shard gets a dense pass
@@ -184,28 +180,30 @@ fn write(
     let draft = draft::create(shard)?;
     let work = Work { draft: true, long: Some(&[]), ..Work::new(store, slot, &draft) };
     let folded = slot.fresh().applied();
-    let keep = KEPT_BLOCKS.div_ceil(state.runs.len().max(1));
     let mut cursors = Vec::with_capacity(state.runs.len());
     for run in &state.runs {
-        cursors.push(Cursor::new(shard, run.id, false, keep)?);
+        cursors.push(Cursor::new(shard, run.id, false)?);
     }
     let limits = Limits::dense(&store.config);
     let writer = Writer::new(work, Density::Dense, all_versions(&cursors));
     let mut assembler =
         Assembler::new(Digester::new(writer, pass.digests.then_some(state)), limits);
-    let mut sources = Sources::default();
-    let mut draft_series = DraftSeries {
-        work,
-        new: Vec::new(),
-        bytes: 0,
-        unindexed: Vec::new(),
-        unindexed_bytes: 0,
-        hashes: Vec::new(),
-    };
+    let (mut sources, mut draft_series) = (Sources::default(), DraftSeries::new(work));
 
-    let mut after: Option<Vec<u8>> = None;
+    let memory = usize::try_from(store.config.dense_bytes()).unwrap_or(usize::MAX);
+    let (mut after, mut count) = (None::<Vec<u8>>, SERIES_AHEAD / 16);
     loop {
-        let page = page(shard, after.as_deref())?;
+        work.check_cancelled()?;
+        let page = page(shard, after.as_deref(), count, memory / 16)?;
+        // A single series has less than a block in each run, so it may exceed the room.
+        let room = if page.len() > 1 { memory / 4 } else { usize::MAX };
+        let Some(left) = read_ahead(work, &mut cursors, &mut sources, &page, room)? else {
+            count = page.len().div_ceil(4);
+            continue;
+        };
+        if left > room / 3 * 2 {
+            count = (2 * count).min(SERIES_AHEAD);
+        }
         for (key, old) in &page {
             if slot.fresh().applied() != folded {
                 return Ok(false);
@@ -231,7 +229,8 @@ fn write(
     let Digester { sink: writer, buckets, .. } = assembler.finish(&mut sources)?;
     let finished = writer.finish()?;
     let digests = buckets.zip(finished.run).map(|(buckets, run)| buckets.encode(&run));
-    draft_series.finish()?;
+    drop((cursors, sources));
+    draft_series.finish(memory)?;
     let mut dense = StateRecord { runs: Vec::new(), ..state.clone() };
     dense.add(finished.run);
     let record = dense.encode();
@@ -246,90 +245,49 @@ fn write(
     Ok(true)
 }
 
-/// Reads the next keys in order, with their ids. The result is empty at the end.
-fn page(shard: &OpenShard, after: Option<&[u8]>) -> Result<Vec<(Vec<u8>, SeriesId)>, ShardError> {
+/// Keys in order, with their ids.
+type Page = Vec<(Vec<u8>, SeriesId)>;
+
+/// Reads the next keys, until there are `count` or they take `bytes`. The result is empty at the end.
+fn page(
+    shard: &OpenShard,
+    after: Option<&[u8]>,
+    count: usize,
+    bytes: usize,
+) -> Result<Page, ShardError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     shard.env.read(|txn, [_, _, _, keys, ..]| {
         let wrap = |error| ShardError::from(shard.env.wrap(error));
         let mut in_order = InOrder::new(txn, keys, from).map_err(wrap)?;
-        let mut page = Vec::new();
-        while page.len() < KEYS
+        let (mut page, mut taken) = (Page::new(), 0);
+        while page.len() < count
+            && taken <= bytes
             && let Some((key, id)) = in_order.next().map_err(wrap)?
         {
+            taken += key.len() + size_of::<(Vec<u8>, SeriesId)>();
             page.push((key.into_owned(), id));
         }
         Ok(page)
     })
 }
 
-/// Numbers the series of the draft and writes their tables.
-struct DraftSeries<'a> {
-    work: Work<'a>,
-    /// The series that are not committed yet.
-    new: Vec<NewSeries>,
-    bytes: usize,
-    /// The series that are not in the tag index yet.
-    unindexed: Vec<NewSeries>,
-    unindexed_bytes: usize,
-    /// The hash and the id of every series.
-    hashes: Vec<(u64, SeriesId)>,
-}
-
-impl DraftSeries<'_> {
-    /// The id of the next series.
-    fn next(&self) -> SeriesId {
-        self.hashes.len() as u64 + 1
-    }
-
-    fn add(&mut self, key: &[u8]) -> Result<(), ShardError> {
-        let (hash, id) = (series_hash(key), self.next());
-        self.hashes.push((hash, id));
-        self.bytes += 2 * key.len() + KEY_BYTES;
-        self.new.push(NewSeries { hash, key: bytes::Bytes::copy_from_slice(key), id });
-        if self.bytes >= self.work.shard.config.txn_bytes {
-            self.commit()?;
+/// Prepares all cursors for the series of a page. Returns what is left of `room`, or `None` if their rows exceed it.
+fn read_ahead(
+    work: Work<'_>,
+    cursors: &mut [Cursor<'_>],
+    sources: &mut Sources,
+    page: &Page,
+    mut room: usize,
+) -> Result<Option<usize>, CursorError> {
+    let mut ids: Vec<SeriesId> = page.iter().map(|(_, id)| *id).collect();
+    ids.sort_unstable();
+    cursors.iter_mut().for_each(|cursor| cursor.forget_ahead(sources));
+    for cursor in cursors {
+        work.check_cancelled()?;
+        work.yield_cpu();
+        if !cursor.read_ahead(sources, &ids, &mut room)? {
+            return Ok(None);
         }
-        Ok(())
     }
-
-    fn commit(&mut self) -> Result<(), ShardError> {
-        let new = std::mem::take(&mut self.new);
-        self.unindexed_bytes += std::mem::take(&mut self.bytes);
-        self.work.commit(Step::Commit, |txn, tables| series::insert_keys(txn, tables, &new))?;
-        self.work.at(Step::Committed)?;
-        self.unindexed.extend(new);
-        if self.unindexed_bytes >= INDEXED_TXNS * self.work.shard.config.txn_bytes {
-            self.index()?;
-        }
-        Ok(())
-    }
-
-    /// Adds many series to the index at once, so that each page of the index is written only a few times.
-    fn index(&mut self) -> Result<(), ShardError> {
-        let new = std::mem::take(&mut self.unindexed);
-        self.unindexed_bytes = 0;
-        let tags = Postings::of(new.iter().map(|new| (new.id, &new.key[..])));
-        let mut from = 0;
-        while from < tags.len() {
-            let to = tags.fitting(from, self.work.shard.config.txn_bytes);
-            self.work.commit(Step::Commit, |txn, tables| tags.enter(txn, tables, from..to))?;
-            self.work.at(Step::Committed)?;
-            from = to;
-        }
-        Ok(())
-    }
-
-    fn finish(mut self) -> Result<(), ShardError> {
-        self.commit()?;
-        self.index()?;
-        self.hashes.sort_unstable();
-        let some = (self.work.shard.config.txn_bytes / series::HASH_BYTES).max(1);
-        for hashes in self.hashes.chunks(some) {
-            self.work.commit(Step::Commit, |txn, tables| {
-                series::insert_hashes(txn, tables, hashes.iter().copied())
-            })?;
-            self.work.at(Step::Committed)?;
-        }
-        Ok(())
-    }
+    Ok(Some(room))
 }

@@ -29,7 +29,7 @@ use crate::{
         error::ShardError,
         fault::Step,
         format::{
-            block::Density,
+            block::{Density, MAX_SHARED_VERSIONS},
             run::{BlockKey, StoredBlock},
             state::{self, Run},
         },
@@ -227,18 +227,24 @@ fn replace(
 fn write<'a>(work: Work<'a>, picked: &[Run]) -> Result<FinishedRun<'a>, CursorError> {
     let mut cursors = Vec::with_capacity(picked.len());
     for run in picked {
-        cursors.push(Cursor::new(work.shard, run.id, true, 1)?);
+        cursors.push(Cursor::new(work.shard, run.id, true)?);
     }
     let writer = Writer::new(work, Density::Cheap, all_versions(&cursors));
     drop(cursors);
     Ok(ranges::merge(work, picked, writer)?.finish()?)
 }
 
-/// All versions that the rows of these runs may have. Returns `None` if a run has no version table.
+/// All versions that the rows of these runs may have. Returns `None` if a run has no version table, or if they
+/// are too many for one.
 pub(crate) fn all_versions(cursors: &[Cursor<'_>]) -> Option<Vec<Version>> {
     let mut all = Vec::new();
     for cursor in cursors {
         all.extend_from_slice(cursor.versions()?.versions());
+        if all.len() > MAX_SHARED_VERSIONS {
+            all.sort_unstable();
+            all.dedup();
+            (all.len() <= MAX_SHARED_VERSIONS).then_some(())?;
+        }
     }
     Some(all)
 }

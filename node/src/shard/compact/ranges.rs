@@ -108,7 +108,7 @@ fn merge_range<S: Sink>(
 ) -> Result<(S, Vec<u64>), CursorError> {
     let (mut cursors, mut sources) = (Vec::with_capacity(runs.len()), Sources::default());
     for run in runs {
-        let mut cursor = Cursor::new(work.shard, run.id, true, 1)?;
+        let mut cursor = Cursor::new(work.shard, run.id, true)?;
         cursor.restrict(&mut sources, range)?;
         cursors.push(cursor);
     }

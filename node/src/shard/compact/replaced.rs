@@ -2,7 +2,8 @@
 //!
 //! Invariant: a row counts as replaced only if an intact block of a run that was live has a row of the same series and
 //! time, with a higher version and with all of its fields. Such a row wins no value, so no read can miss it. A block
-//! that is damaged, or was merged away meanwhile, replaces nothing. Each overlapping run has one block in memory.
+//! that is damaged, or was merged away meanwhile, replaces nothing. Each overlapping run has one block in memory,
+//! which stays decoded as far as the memory of a merge allows.
 
 use std::{cell::OnceCell, ops::Range};
 
@@ -69,9 +70,14 @@ impl<'a> Overlapping<'a> {
     ) -> Result<Vec<bool>, ShardError> {
         self.follow_merges()?;
         let mut replaced = vec![false; block.times.len()];
-        for other in &mut self.others {
+        let config = &self.shard.config;
+        let kept = config.merge_bytes() / 2 / config.block_bytes.max(1) as u64;
+        for (at, other) in (0..).zip(&mut self.others) {
             for span in spans {
                 other.mark(self.shard, block, span, &mut replaced)?;
+            }
+            if let Some(block) = other.block.as_mut().filter(|_| at >= kept) {
+                block.rows.take();
             }
         }
         Ok(replaced)

@@ -268,8 +268,8 @@ impl Pool {
         // When memory is short, fold each shard that holds at least an average share. If a shard that cannot be folded
         // holds most of the memory, folding smaller ones would create many runs and free little.
         let (store, count) = (&self.store, slots.len() as u64);
-        let used = store.budget.used();
-        let share = if used > store.budget.limit() / 2 { used / count.max(1) } else { u64::MAX };
+        let held = || slots.iter().map(|slot| slot.fresh().bytes()).sum::<u64>();
+        let share = if store.budget.is_short() { held() / count.max(1) } else { u64::MAX };
         let enough = share.min(store.config.fold_bytes);
         let mut best: Option<(u64, &Arc<Slot>)> = None;
         for slot in slots {

@@ -129,7 +129,7 @@ impl ShardStore {
             Ok((times, highest)) => Ok(VerifiedImage { incoming, times, highest }),
             Err(error) => Err(incoming.blame(error)),
         };
-        self.run_repair(verify).await?
+        self.run_verification(verify).await?
     }
 
     /// Makes an image the file of its shard. The caller has checked its times and versions against the map.

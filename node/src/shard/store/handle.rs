@@ -7,14 +7,14 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
     sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
 };
 
 use heed::{RoTxn, RwTxn};
 
-use super::{outline::Outline, slot::StoredSize};
+use super::{outline::Outline, slot::StoredSize, versions::VersionCache};
 use crate::{
     lmdb::{EnvError, EnvLimits, Environment, Table, is_uninitialized},
     shard::{
@@ -51,8 +51,11 @@ pub(crate) struct OpenShard {
     next_run: AtomicU32,
     /// The runs that are being written. They are not live yet, but must not be deleted as garbage.
     building: Mutex<BTreeSet<u32>>,
-    /// The version tables of the runs that were read so far.
-    versions: Mutex<BTreeMap<u32, Option<VersionTable>>>,
+    /// The version tables of the runs that were read so far. `version_cache` owns them.
+    versions: Mutex<BTreeMap<u32, Option<Weak<VersionTable>>>>,
+    version_cache: Arc<VersionCache>,
+    /// The number of series, as of the last call of [`Self::stored`].
+    series_count: AtomicU64,
     /// The cache of series ids. A fold holds the lock during all of its work.
     pub(crate) series: Mutex<SeriesCache>,
     /// The number of the shard's last fold, counted over the folds of all shards.
@@ -110,7 +113,7 @@ impl OpenShard {
         config: Config,
         opening: u64,
         outline: Option<Arc<Outline>>,
-        caches: &Caches,
+        (caches, version_cache): (&Caches, Arc<VersionCache>),
     ) -> Result<Self, ShardError> {
         draft::remove(&path)?;
         let stamp = FileStamp::of(&path).ok();
@@ -136,7 +139,7 @@ impl OpenShard {
         }
         let series = Mutex::new(caches.cache(next == 1));
         let outline = Mutex::new(outline.map(|outline| (0, outline)));
-        Ok(Self { stamp, series, outline, ..shard })
+        Ok(Self { stamp, series, outline, version_cache, ..shard })
     }
 
     /// Closes the environment. If `trusted` says that no sync has failed, it leaves a valid summary and returns the
@@ -179,6 +182,8 @@ impl OpenShard {
             next_run: AtomicU32::new(1),
             building: Mutex::default(),
             versions: Mutex::default(),
+            version_cache: VersionCache::new(0),
+            series_count: AtomicU64::new(0),
             series: Mutex::new(SeriesCache::new(0, CacheBudget::new(0), false)),
             folded: AtomicU64::new(0),
             opening,
@@ -195,13 +200,21 @@ impl OpenShard {
         Ok(shard)
     }
 
+    /// The approximate memory that LMDB keeps while the shard is open for writing: the pages of its largest
+    /// transaction. New series change pages all over the tables, up to the limit in the crate's manifest.
+    pub(super) fn writer_bytes(&self) -> u64 {
+        (256 << 10) + self.series_count.load(Ordering::Relaxed).saturating_mul(64).min(2 << 20)
+    }
+
     /// The size of the stored data.
     pub(crate) fn stored(&self) -> Result<StoredSize, ShardError> {
         self.env.read(|txn, tables| {
             let [_, _, ids, ..] = tables;
             let state = self.state_in(txn, tables)?;
+            let series = ids.len(txn).map_err(|e| self.env.wrap(e))?;
+            self.series_count.store(series, Ordering::Relaxed);
             Ok(StoredSize {
-                series: ids.len(txn).map_err(|e| self.env.wrap(e))?,
+                series,
                 runs: state.runs.len() as u64,
                 bytes: state.runs.iter().map(|run| run.bytes).sum(),
                 damaged: state.runs.iter().any(|run| run.damaged),
@@ -313,20 +326,24 @@ impl OpenShard {
         })
     }
 
-    /// The version table of a live run, if it has a readable one. Tables are cached, and take at most 512 KiB each.
+    /// The version table of a live run, if it has a readable one. Tables are cached.
     pub(crate) fn versions_in(
         &self,
         txn: &RoTxn<'_>,
         [runs, ..]: &Tables,
         run: u32,
     ) -> heed::Result<Option<VersionTable>> {
-        if let Some(known) = lock(&self.versions).get(&run) {
-            return Ok(known.clone());
+        match lock(&self.versions).get(&run).map(|known| known.as_ref().map(Weak::upgrade)) {
+            Some(None) => return Ok(None),
+            Some(Some(Some(table))) => return Ok(Some(VersionTable::clone(&table))),
+            Some(Some(None)) | None => {}
         }
         let value = runs.get(txn, &BlockKey::versions(run).encode())?;
         // If the table is damaged, the blocks that need it count as damaged.
         let table = value.and_then(|value| VersionTable::decode(value).ok());
-        lock(&self.versions).insert(run, table.clone());
+        let shared = table.clone().map(Arc::new);
+        lock(&self.versions).insert(run, shared.as_ref().map(Arc::downgrade));
+        shared.into_iter().for_each(|shared| self.version_cache.keep(shared));
         Ok(table)
     }
 

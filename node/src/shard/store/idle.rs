@@ -42,7 +42,7 @@ impl ShardStore {
 }
 
 impl Inner {
-    /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for writing takes 2 MiB, so
+    /// Closes a shard at once, unless it is in use or has rows to fold. A shard that is open for writing takes up to 2 MiB, so
     /// work that passes through many shards cannot leave them to the next sweep.
     pub(in crate::shard) fn close_unwritten(&self, slot: &Slot) {
         if slot.fresh().first().is_none() {

@@ -19,6 +19,7 @@ use super::{
     handle::OpenShard,
     outline::Outline,
     registry::{Registry, Room, Unused},
+    versions::VersionCache,
 };
 use crate::shard::{
     config::Config,
@@ -43,6 +44,7 @@ pub(crate) struct OpenShards {
     marker_directory: PathBuf,
     config: Config,
     caches: Caches,
+    versions: Arc<VersionCache>,
     /// How far each shard's file is purged.
     pub(in crate::shard) marks: PurgeMarks,
     registry: Mutex<Registry>,
@@ -61,7 +63,8 @@ impl OpenShards {
         let (registry, released) = (Mutex::default(), Condvar::new());
         let (root, marker_directory) = (root.to_owned(), marker_directory.to_owned());
         let marks = PurgeMarks::default();
-        Self { root, marker_directory, config, caches, marks, registry, released }
+        let versions = VersionCache::new(config.version_bytes());
+        Self { root, marker_directory, config, caches, versions, marks, registry, released }
     }
 
     /// The directory of a shard.
@@ -222,7 +225,8 @@ impl OpenShards {
             return Ok(None);
         }
         let is_stored = markers::is_stored(&self.marker(id));
-        let shard = OpenShard::open(path, is_stored, self.config, opening, outline, &self.caches)?;
+        let caches = (&self.caches, Arc::clone(&self.versions));
+        let shard = OpenShard::open(path, is_stored, self.config, opening, outline, caches)?;
         metrics::counter!("quorate_shard_opened_total").increment(1);
         let shard = self.lock().insert(id, shard);
         Ok(Some(Pin { shard: Some(shard), of: self }))
@@ -333,8 +337,18 @@ impl OpenShards {
         }
     }
 
-    /// See [`Registry::sweep`].
+    /// Closes the least recently used of the shards that are open for writing, until the rest fit into their memory.
+    pub(crate) fn close_surplus(&self) {
+        loop {
+            let registry = self.lock();
+            let Some(id) = registry.surplus(self.config.writer_bytes()) else { return };
+            self.close_unpinned(registry, id);
+        }
+    }
+
+    /// See [`Registry::sweep`]. It also frees the version tables, which are quick to read again.
     pub(super) fn sweep(&self) -> Vec<Unused> {
+        self.versions.clear();
         self.lock().sweep()
     }
 

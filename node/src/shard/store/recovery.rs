@@ -30,7 +30,7 @@ use std::{
 };
 
 use quorate_protocol::id::{Sequence, ShardId, Version};
-use tokio::sync::{Notify, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{handle::OpenShard, pool::OpenShards, slot::Slot};
@@ -52,7 +52,7 @@ use crate::{
         },
         healing::Share,
         read::repair_worker::RepairThreads,
-        write::{fresh::Budget, stall::Stalls},
+        write::{fresh::Budget, memory::FoldMemory, stall::Stalls},
     },
 };
 
@@ -184,6 +184,8 @@ impl ShardStore {
             in_order: Mutex::default(),
             indexed: Budget::new(config.fresh_bytes / 2),
             budget,
+            fold_memory: FoldMemory::new(&config),
+            verifications: Arc::new(Semaphore::new(config.verifications())),
             stalls: Stalls::default(),
             repair_threads: RepairThreads::default(),
             share: Share::new(&config),

@@ -153,7 +153,7 @@ impl Registry {
     }
 
     /// Picks the least recently used shard if the pool is full, with two exceptions for writable shards. Few of them
-    /// stay open, because each takes megabytes. And within their quarter of the pool they are closed last, so that a
+    /// stay open, because each takes memory and file descriptors. And within their quarter of the pool they are closed last, so that a
     /// read of many shards does not cost folds their series caches.
     pub(super) fn room(&self, limit: usize) -> Room {
         let writable = self.open.values().filter(|entry| entry.is_writable()).count();
@@ -170,6 +170,17 @@ impl Registry {
         let is_spared = |entry: &Entry| entry.is_writable() && writable <= limit / 4;
         let oldest = unpinned.min_by_key(|(_, entry)| (is_spared(entry), entry.used));
         oldest.map_or(Room::Taken, |(id, _)| Room::Close(*id))
+    }
+
+    /// The writable shard to close, if all of them together take more than `bytes`. The last one stays open.
+    pub(super) fn surplus(&self, bytes: u64) -> Option<ShardId> {
+        let writable = self.open.iter().filter(|(_, entry)| entry.is_writable());
+        let taken: u64 = writable.clone().map(|(_, entry)| entry.shard.writer_bytes()).sum();
+        if taken <= bytes || writable.clone().count() == 1 {
+            return None;
+        }
+        let unpinned = writable.filter(|(_, entry)| !entry.is_pinned());
+        unpinned.min_by_key(|(_, entry)| entry.used).map(|(id, _)| *id)
     }
 
     /// Ends an interval, and returns the shards that were not used during all of it.

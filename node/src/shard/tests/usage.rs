@@ -39,7 +39,7 @@ fn series_and_values_count_once_whether_they_are_fresh_folded_or_merged() {
         let footprint = now(store.footprint(SHARD)).unwrap();
         assert_eq!(counts(&footprint), expected);
         let shares: u64 = footprint.measurements.iter().map(|it| it.bytes).sum();
-        let whole = disk_bytes(&store) + store.stats().fresh_bytes;
+        let whole = disk_bytes(&store) + store.sizes()[0].fresh_bytes;
         assert!(shares <= whole && whole - shares <= whole / 1000 + 4, "{shares} of {whole}");
     };
     write(0..20, 1);

@@ -29,7 +29,7 @@ impl ShardStore {
     /// The shard cannot be read or written.
     pub(crate) async fn certify(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {
         let store = self.clone();
-        self.run_repair(move || store.certify_now(shard, migrate)).await?
+        self.run_verification(move || store.certify_now(shard, migrate)).await?
     }
 
     fn certify_now(&self, shard: ShardId, migrate: bool) -> Result<(), ShardError> {

@@ -45,7 +45,7 @@ impl ShardStore {
         let report = loop {
             let store = self.clone();
             let step = move || (verification.step_and_act(&store), verification);
-            let (done, rest) = self.run_repair(step).await?;
+            let (done, rest) = self.run_verification(step).await?;
             verification = rest;
             if let Some(report) = done? {
                 break report;

@@ -44,6 +44,15 @@ pub(crate) struct FreshHashes {
     hashes: HashSet<u64, BuildHasherDefault<DefaultHasher>>,
 }
 
+impl Slot {
+    /// Frees the hashes after a fold, which has made them outdated. A thread that is using them is not waited for.
+    pub(super) fn forget_fresh_hashes(&self) {
+        if let Ok(mut known) = self.unfolded.try_lock() {
+            *known = FreshHashes::default();
+        }
+    }
+}
+
 impl ShardStore {
     /// The number of series in the shard's runs.
     #[must_use]

@@ -16,7 +16,10 @@ use super::{
     gather::{self, Gathered},
     identify::Identifier,
     join::Part,
+    memory::CELL_BYTES,
     publish::{begin, make_live},
+    series_cache::SeriesCache,
+    slices::Slices,
 };
 use crate::{
     losses::Owner,
@@ -47,6 +50,7 @@ pub(crate) fn fold(store: &Inner, slot: &Slot) -> Result<bool, ShardError> {
     drop(entries);
     let index = slot.fresh().folded(folded);
     drop(index);
+    slot.forget_fresh_hashes();
     metrics::counter!("quorate_shard_folds_total").increment(1);
     Ok(true)
 }
@@ -58,36 +62,76 @@ fn write(
     state: &StateRecord,
 ) -> Result<Sequence, ShardError> {
     let mut series = begin(work)?;
+    let entries = &entries[entries.partition_point(|entry| entry.sequence <= state.applied)..];
+    let mut grant = work.store.fold_memory.take();
     let stripped = vec![OnceLock::new(); entries.len()];
-    let (threads, identifier) = (thread_count(work, entries), Identifier::new(&series));
-    let (gathered, last) = take(work, (entries, &stripped), state.applied, &identifier, threads)?;
+    let threads = thread_count(work, entries, grant.bytes());
+    let identifier = Identifier::new(&series, grant.bytes());
+    let (gathered, last) = take(work, (entries, &stripped), &identifier, threads)?;
+    let Some(last) = last else {
+        drop(identifier);
+        let Some(entry) = entries.first() else { return Ok(state.applied) };
+        return write_slices(work, entry, &mut series, grant.bytes()).map(|()| entry.sequence);
+    };
+    grant.shrink(identifier.spent());
     let unknown = identifier.into_unknown();
     make_live(work, (gathered, unknown), &mut series, threads, Some(last))?;
     Ok(last)
 }
 
-/// The number of threads for a fold. A thread is worth starting for about the data of one transaction.
-fn thread_count(work: Work<'_>, entries: &[Arc<Entry>]) -> usize {
-    let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
-    (bytes / work.store.config.txn_bytes.max(1)).clamp(1, work.threads())
+/// Writes a batch that needs more than `bytes` of memory as several runs. Only the last one marks it as applied. After
+/// a crash the batch is folded again from its start, which changes no answer.
+fn write_slices(
+    work: Work<'_>,
+    entry: &Entry,
+    series: &mut SeriesCache,
+    bytes: u64,
+) -> Result<(), ShardError> {
+    let (header, stripped) = (entry.batch.header(), OnceLock::new());
+    let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
+    let outlines = gather::outlines(&entry.batch, (deletions.as_deref(), &stripped));
+    let mut slices = match outlines.and_then(|all| Ok(Slices::new(all, header.part.version)?)) {
+        Ok(slices) => slices,
+        Err(error) => {
+            quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
+            return make_live(work, Default::default(), series, 1, Some(entry.sequence));
+        }
+    };
+    loop {
+        work.check_cancelled()?;
+        let (mut gathered, identifier) = (Gathered::default(), Identifier::new(series, bytes));
+        gathered.add(header.part.version, slices.take(&identifier));
+        let (unknown, is_last) = (identifier.into_unknown(), slices.is_empty());
+        make_live(work, (gathered, unknown), series, 1, is_last.then_some(entry.sequence))?;
+        if is_last {
+            return Ok(());
+        }
+    }
 }
 
-/// Checks the first batches that are not applied yet, up to the memory limit of a fold. Returns their rows, and the
-/// sequence of the last batch. `stripped` has a place for the rest of each batch that loses values to a deletion.
+/// The number of threads for a fold with `memory` bytes. A thread is worth starting for about the data of one
+/// transaction.
+fn thread_count(work: Work<'_>, entries: &[Arc<Entry>], memory: u64) -> usize {
+    let bytes: usize = entries.iter().map(|entry| entry.batch.bytes().len()).sum();
+    (bytes / work.store.config.txn_bytes.max(1)).clamp(1, work.threads_within(memory))
+}
+
+/// Checks the first batches, as many as fit into the memory of the fold. Returns their rows, and the sequence of the
+/// last batch if there is one. `stripped` has a place for the rest of each batch that loses values to a deletion.
 fn take<'a>(
     work: Work<'_>,
     (entries, stripped): (&'a [Arc<Entry>], &'a [OnceLock<EncodedBatch>]),
-    applied: Sequence,
     identifier: &Identifier<'a>,
     threads: usize,
-) -> Result<(Gathered, Sequence), ShardError> {
-    let limit = work.store.config.fold_cells;
+) -> Result<(Gathered, Option<Sequence>), ShardError> {
+    let limit = work.store.config.fold_cells.max(1);
     let latest = entries.iter().map(|entry| entry.batch.header().max_time).fold(i64::MIN, i64::max);
     let deletions = work.store.deletions_for_run(work.slot, latest).map(|it| it.set);
-    let (cells, bytes) = (AtomicU64::new(0), AtomicU64::new(0));
+    let cells = AtomicU64::new(0);
     let has_room = || {
         cells.load(Relaxed) < limit
-            && bytes.load(Relaxed) + identifier.bytes() < limit.saturating_mul(16)
+            && identifier.spent() < limit.saturating_mul(CELL_BYTES)
+            && identifier.left() > 0
     };
     let read = |(entry, stripped): (&'a Arc<Entry>, &'a OnceLock<EncodedBatch>)| {
         work.yield_cpu();
@@ -96,20 +140,22 @@ fn take<'a>(
             _ => gather::parts(&entry.batch, (deletions.as_deref(), stripped), identifier)
                 .map_err(|error| error.to_string()),
         };
-        cells.fetch_add(parts.iter().flatten().map(Part::cells).sum::<usize>() as u64, Relaxed);
-        bytes.fetch_add(parts.iter().flatten().map(Part::bytes).sum::<usize>() as u64, Relaxed);
+        let count: usize = parts.iter().flatten().flatten().map(Part::cells).sum();
+        cells.fetch_add(count as u64, Relaxed);
         (entry, parts)
     };
-    let (mut taken, mut last) = (Gathered::default(), applied);
-    let wanted = entries.iter().zip(stripped).filter(|(entry, _)| entry.sequence > applied);
-    let wanted = wanted.take_while(|_| has_room());
+    let (mut taken, mut last, mut is_full) = (Gathered::default(), None, false);
+    let wanted = entries.iter().zip(stripped).take_while(|_| has_room());
     threads::in_order(threads, wanted, read, |(entry, parts)| {
         work.check_cancelled()?;
         match parts {
-            Ok(parts) => taken.add(entry.batch.header().part.version, parts),
+            // The run must have no gap, so it also leaves out the later batches that other threads have read.
+            _ if is_full => {}
+            Ok(None) => is_full = true,
+            Ok(Some(parts)) => taken.add(entry.batch.header().part.version, parts),
             Err(reason) => quarantine(work.store, work.shard, work.slot, entry, &reason)?,
         }
-        last = entry.sequence;
+        last = if is_full { last } else { Some(entry.sequence) };
         Ok::<_, ShardError>(())
     })?;
     Ok((taken, last))

@@ -12,10 +12,14 @@ use std::{
     },
 };
 
+use quorate_memory::Purpose;
 use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::throttle::Throttle;
 use crate::shard::read::fresh_index::FreshIndex;
+
+/// The memory of an entry besides the bytes of its batch.
+pub(crate) const ENTRY_BYTES: u64 = 192;
 
 /// The memory budget for the fresh batches of all shards.
 #[derive(Debug)]
@@ -24,6 +28,8 @@ pub(crate) struct Budget {
     /// The bytes of accepted batches that were folded or dropped since the start.
     folded: AtomicU64,
     limit: u64,
+    /// The level to which `used` must fall before a refused batch fits, or `u64::MAX`.
+    wanted: AtomicU64,
     throttle: Throttle,
 }
 
@@ -36,7 +42,13 @@ pub(crate) const fn share(limit: u64, percent: u64) -> u64 {
 impl Budget {
     pub(crate) fn new(limit: u64) -> Arc<Self> {
         let (used, folded) = (AtomicU64::new(0), AtomicU64::new(0));
-        Arc::new(Self { used, folded, limit, throttle: Throttle::new() })
+        Arc::new(Self {
+            used,
+            folded,
+            limit,
+            wanted: AtomicU64::new(u64::MAX),
+            throttle: Throttle::new(),
+        })
     }
 
     pub(crate) fn used(&self) -> u64 {
@@ -47,15 +59,26 @@ impl Budget {
         self.limit
     }
 
+    /// Whether shards should be folded before they are large or old enough.
+    pub(crate) fn is_short(&self) -> bool {
+        self.used() > (self.limit / 2).min(self.wanted.load(Ordering::Relaxed))
+    }
+
     /// Reserves memory for a batch if the total stays within `percent` of the limit. A batch that is larger than that
-    /// is admitted when the budget is empty.
+    /// is admitted when the budget is empty. The upper half of the budget is only used while the process has room.
     pub(crate) fn admit(self: &Arc<Self>, bytes: u64, percent: u64) -> Option<Admission> {
         let limit = share(self.limit, percent);
         let fits = |used: u64| {
             let then = used.saturating_add(bytes);
-            (then <= limit || used == 0).then_some(then)
+            let has_room =
+                || then <= self.limit / 2 || quorate_memory::has_room(Purpose::Write, bytes);
+            (used == 0 || then <= limit && has_room()).then_some(then)
         };
-        self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).ok()?;
+        if self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {
+            // Steady writes never let the budget become empty, so waiting for that would cause endless tiny folds.
+            self.wanted.fetch_min(limit.saturating_sub(bytes).max(limit / 16), Ordering::Relaxed);
+            return None;
+        }
         Some(Admission { budget: Arc::clone(self), bytes })
     }
 
@@ -71,6 +94,9 @@ impl Budget {
     pub(crate) fn fold(&self, bytes: u64) {
         self.release(bytes);
         self.folded.fetch_add(bytes, Ordering::Relaxed);
+        if self.used() <= self.wanted.load(Ordering::Relaxed) {
+            self.wanted.store(u64::MAX, Ordering::Relaxed);
+        }
         self.throttle.freed();
     }
 
@@ -149,7 +175,7 @@ impl Fresh {
         if sequence > self.last().max(self.applied) {
             let entry = Arc::new(Entry { sequence, batch });
             self.bytes += entry.bytes();
-            self.budget.add(entry.bytes());
+            self.budget.add(entry.bytes() + ENTRY_BYTES);
             self.entries.push_back(entry);
         }
         true
@@ -214,18 +240,19 @@ impl Fresh {
         {
             let bytes = first.bytes();
             self.bytes -= bytes;
-            self.budget.fold(bytes);
+            self.budget.fold(bytes + ENTRY_BYTES);
             self.entries.pop_front();
         }
+        self.entries.shrink_to(2 * self.entries.len());
         std::mem::take(&mut self.index)
     }
 
     /// Removes all entries of a dropped shard, and refuses new ones.
     pub(crate) fn drop_all(&mut self) {
         self.gone = true;
-        self.entries.clear();
+        let entries = std::mem::take(&mut self.entries).len() as u64;
         self.index = Arc::default();
-        self.budget.fold(std::mem::take(&mut self.bytes));
+        self.budget.fold(std::mem::take(&mut self.bytes) + entries * ENTRY_BYTES);
     }
 
     pub(crate) const fn is_gone(&self) -> bool {

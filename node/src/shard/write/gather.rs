@@ -8,7 +8,7 @@
 use std::{ops::Range, sync::OnceLock};
 
 use quorate_protocol::{
-    batch::{DecodeError, EncodedBatch, EncodedColumn, Outline},
+    batch::{DecodeError, EncodedBatch, EncodedColumn, EncodedSeries, Outline},
     deletion::{Deletions, StripError},
     id::Version,
     rows::Rows,
@@ -16,7 +16,7 @@ use quorate_protocol::{
 
 use super::{
     identify::{Identifier, id_of},
-    join::{Part, Spans, join},
+    join::{Part, ROW_BYTES, SERIES_BYTES, Spans, column_bytes, join},
 };
 use crate::shard::{
     build::{
@@ -42,25 +42,43 @@ pub(crate) struct Gathered {
     versions: Vec<Version>,
 }
 
-/// Checks a batch and names its series. If deletions cover some of its values, the rest is kept in `stripped`, and stands
+/// Checks the measurements of a batch. If deletions cover some of its values, the rest is kept in `stripped`, and stands
 /// in for the batch.
-pub(crate) fn parts<'a>(
+pub(super) fn outlines<'a>(
     batch: &'a EncodedBatch,
     (deletions, stripped): (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
-    identifier: &Identifier<'a>,
-) -> Result<Vec<Part>, StripError> {
-    let (version, mut outlines) = (batch.header().part.version, batch.encoded_outlines()?);
+) -> Result<Vec<Outline<EncodedSeries<'a>>>, StripError> {
+    let (version, outlines) = (batch.header().part.version, batch.encoded_outlines()?);
     let fields = outlines.iter().flat_map(|outline| &outline.columns).map(EncodedColumn::field);
-    if let Some(deletions) = deletions.filter(|it| it.may_cover(version, fields)) {
-        let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
-        outlines = stripped.get_or_init(|| kept).encoded_outlines()?;
+    let Some(deletions) = deletions.filter(|it| it.may_cover(version, fields)) else {
+        return Ok(outlines);
+    };
+    let Some(kept) = deletions.strip(batch.clone())?.kept else { return Ok(Vec::new()) };
+    Ok(stripped.get_or_init(|| kept).encoded_outlines()?)
+}
+
+/// Checks a batch as [`outlines`] does, and names its series. Returns `None` if the batch does not fit into the memory
+/// that the identifier has left.
+pub(crate) fn parts<'a>(
+    batch: &'a EncodedBatch,
+    deletions: (Option<&Deletions>, &'a OnceLock<EncodedBatch>),
+    identifier: &Identifier<'a>,
+) -> Result<Option<Vec<Part>>, StripError> {
+    let header = batch.header();
+    if !identifier.spend(ROW_BYTES * header.rows as usize) {
+        return Ok(None);
+    }
+    let outlines = outlines(batch, deletions)?;
+    let bytes = outlines.iter().map(|it| column_bytes(it) + SERIES_BYTES * it.counts.len());
+    if !identifier.spend(bytes.sum()) {
+        return Ok(None);
     }
     let names = identifier.lists(outlines.iter().map(|outline| outline.series))?;
     let part = |(outline, series): (Outline<_>, _)| {
         let Outline { counts, times, columns, .. } = outline;
-        Part::new(Outline { series, counts, times, columns }, version)
+        Part::new(Outline { series, counts, times, columns }, header.part.version, 0)
     };
-    Ok(outlines.into_iter().zip(names).map(part).collect())
+    Ok(names.map(|names| outlines.into_iter().zip(names).map(part).collect()))
 }
 
 impl Gathered {

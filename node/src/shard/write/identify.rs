@@ -1,13 +1,17 @@
 //! Finds the ids of the series of a new run. All threads of a fold share this.
 //!
 //! Invariant: a series is named by its cached id, or else by a temporary number. The key of a series is built only in the
-//! second case, and only once. A list of series that repeats is looked up once.
+//! second case, and only once. A list of series that repeats is looked up once. The memory of the run is
+//! counted here too, because new series take much of it.
 
 use std::{
     collections::HashMap,
     hash::{BuildHasherDefault, Hasher},
     ops::Range,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
 };
 
 use bytes::Bytes;
@@ -21,8 +25,15 @@ use crate::shard::format::series::SeriesId;
 
 /// Values from here on are temporary numbers, not ids.
 const FIRST_TEMPORARY: u64 = 1 << 63;
-/// The memory of a series without an id, apart from its key.
-const UNKNOWN_BYTES: usize = 128;
+/// The memory of a series without an id, apart from its key and its tags, and that of each of its postings.
+const UNKNOWN_BYTES: usize = 256;
+const POSTING_BYTES: usize = 24;
+
+/// The approximate memory that a new series takes until it is in the tables and in the index.
+pub(crate) fn new_series_bytes(key: &[u8]) -> usize {
+    let tags = key.iter().filter(|byte| **byte == b',').count();
+    UNKNOWN_BYTES + key.len() / 2 * 3 + POSTING_BYTES * (tags + 1)
+}
 
 /// A map whose keys are ids or hashes, which need no strong hash function.
 pub(crate) type NumberMap<K, V> = HashMap<K, V, BuildHasherDefault<HashMixer>>;
@@ -74,17 +85,6 @@ struct Unknown {
     keys: Vec<u8>,
 }
 
-impl Unknown {
-    fn name(&mut self, print: Fingerprint, append_key: impl FnOnce(&mut Vec<u8>)) -> u64 {
-        *self.numbers.entry(print).or_insert_with(|| {
-            let start = self.keys.len();
-            append_key(&mut self.keys);
-            self.series.push((print, start..self.keys.len()));
-            FIRST_TEMPORARY + (self.series.len() - 1) as u64
-        })
-    }
-}
-
 /// A list of series that has passed all checks.
 enum Checked<'a> {
     Known(Names),
@@ -97,6 +97,9 @@ pub(crate) struct Identifier<'a> {
     /// The lists that were looked up, by the checksum of their bytes.
     lists: Mutex<NumberMap<u32, (&'a [u8], Names)>>,
     unknown: Mutex<Unknown>,
+    /// The bytes that the run may take, and those that it has asked for.
+    limit: usize,
+    spent: AtomicUsize,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -104,22 +107,38 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl<'a> Identifier<'a> {
-    pub(crate) fn new(cache: &'a SeriesCache) -> Self {
-        Self { cache, lists: Mutex::default(), unknown: Mutex::default() }
+    /// Begins a run that may take `limit` bytes of memory.
+    pub(crate) fn new(cache: &'a SeriesCache, limit: u64) -> Self {
+        let (lists, unknown, spent) = Default::default();
+        Self { cache, lists, unknown, limit: usize::try_from(limit).unwrap_or(usize::MAX), spent }
     }
 
-    /// Names the series of each measurement of a batch. An invalid batch adds no series.
+    /// Counts memory for the run. Returns whether it is still within its limit.
+    pub(super) fn spend(&self, bytes: usize) -> bool {
+        self.spent.fetch_add(bytes, Ordering::Relaxed) + bytes <= self.limit
+    }
+
+    pub(super) fn spent(&self) -> u64 {
+        self.spent.load(Ordering::Relaxed) as u64
+    }
+
+    pub(super) fn left(&self) -> usize {
+        self.limit.saturating_sub(self.spent.load(Ordering::Relaxed))
+    }
+
+    /// Names the series of each measurement of a batch. An invalid batch adds no series. Returns `None` if memory runs
+    /// out. The series up to there then get their ids with this run, and their rows with the next.
     pub(crate) fn lists(
         &self,
         lists: impl Iterator<Item = EncodedSeries<'a>>,
-    ) -> Result<Vec<Names>, DecodeError> {
+    ) -> Result<Option<Vec<Names>>, DecodeError> {
         let checked = lists.map(|list| self.check(list)).collect::<Result<Vec<_>, _>>()?;
         let name = |list| match list {
-            Checked::Known(names) => names,
+            Checked::Known(names) => Some(names),
             Checked::New { checksum, bytes, tags } => {
-                let names = self.look_up(&tags);
+                let names = self.look_up(&tags)?;
                 lock(&self.lists).insert(checksum, (bytes, Arc::clone(&names)));
-                names
+                Some(names)
             }
         };
         Ok(checked.into_iter().map(name).collect())
@@ -134,31 +153,44 @@ impl<'a> Identifier<'a> {
         })
     }
 
-    fn look_up(&self, tags: &SeriesTags<'_>) -> Names {
+    fn look_up(&self, tags: &SeriesTags<'_>) -> Option<Names> {
         let prints = self.cache.fingerprints(tags);
         let mut names: Vec<u64> = prints.iter().map(|print| self.cache.get(*print)).collect();
         if names.contains(&0) {
             let mut unknown = lock(&self.unknown);
             for (at, name) in names.iter_mut().enumerate().filter(|(_, name)| **name == 0) {
-                *name = unknown.name(prints[at], |keys| tags.append_key(at, keys));
+                if self.left() == 0 {
+                    return None;
+                }
+                *name = self.number(&mut unknown, prints[at], |keys| tags.append_key(at, keys));
             }
         }
-        names.into()
+        Some(names.into())
+    }
+
+    /// The temporary number of a series.
+    fn number(
+        &self,
+        Unknown { numbers, series, keys }: &mut Unknown,
+        print: Fingerprint,
+        append_key: impl FnOnce(&mut Vec<u8>),
+    ) -> u64 {
+        *numbers.entry(print).or_insert_with(|| {
+            let start = keys.len();
+            append_key(keys);
+            self.spend(new_series_bytes(&keys[start..]));
+            series.push((print, start..keys.len()));
+            FIRST_TEMPORARY + (series.len() - 1) as u64
+        })
     }
 
     /// Names the series with this key.
     pub(crate) fn key(&self, key: &[u8]) -> u64 {
         let print = self.cache.fingerprint(key);
         match self.cache.get(print) {
-            0 => lock(&self.unknown).name(print, |keys| keys.extend_from_slice(key)),
+            0 => self.number(&mut lock(&self.unknown), print, |keys| keys.extend_from_slice(key)),
             id => id,
         }
-    }
-
-    /// The approximate memory of the series without an id, in bytes.
-    pub(crate) fn bytes(&self) -> u64 {
-        let unknown = lock(&self.unknown);
-        (unknown.keys.len() + UNKNOWN_BYTES * unknown.series.len()) as u64
     }
 
     /// The series without an id, in the order of their temporary numbers.

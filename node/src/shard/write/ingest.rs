@@ -7,11 +7,11 @@
 
 use std::sync::atomic::Ordering;
 
-use quorate_protocol::id::ShardId;
+use quorate_protocol::{batch::Column, id::ShardId};
 
 use super::{
     gather::Gathered,
-    identify::Identifier,
+    identify::{Identifier, new_series_bytes},
     publish::{begin, make_live},
 };
 use crate::shard::{
@@ -23,15 +23,20 @@ use crate::shard::{
 /// shard's folds for longer.
 pub const MAX_INGEST_BYTES: usize = 32 << 20;
 
-/// The memory that a series takes in addition to its rows: its source, its piece and its table entries.
-const SERIES_BYTES: usize = 512;
+/// The memory that a series takes in addition to its rows: its source and its piece.
+const SERIES_BYTES: usize = 256;
+/// The memory that a column takes in addition to its values.
+const COLUMN_BYTES: usize = size_of::<Column>();
 
 impl SeriesRows {
     /// The size that these rows count for in an ingest, which is about the memory that they take until they are
     /// written.
     #[must_use]
     pub fn ingest_bytes(&self) -> usize {
-        self.approximate_bytes() + SERIES_BYTES
+        self.approximate_bytes()
+            + SERIES_BYTES
+            + COLUMN_BYTES * self.rows.columns.len()
+            + new_series_bytes(&self.key)
     }
 }
 
@@ -90,7 +95,9 @@ impl Inner {
             // The work is urgent, because folds of the shard wait for it.
             let work = Work::new(self, &slot, &open).urgently();
             let mut series = begin(work)?;
-            let (mut gathered, identifier) = (Gathered::default(), Identifier::new(&series));
+            // The caller has limited the size of the rows.
+            let (mut gathered, identifier) =
+                (Gathered::default(), Identifier::new(&series, u64::MAX));
             let latest =
                 rows.iter().flat_map(|one| &one.rows.times).copied().fold(i64::MIN, i64::max);
             let deletions = self.deletions_for_run(&slot, latest);

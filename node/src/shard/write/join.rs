@@ -25,12 +25,29 @@ const STEP_ROWS: usize = 16 << 10;
 /// Rows with up to this many bytes of strings count as equally wide.
 const SHORT_STRINGS: usize = 64;
 
+/// The memory of a row besides its values: two copies of its time, a version and a place.
+pub(super) const ROW_BYTES: usize = 28;
+/// The memory of a series in a part: a name, a count, a slot and a span.
+pub(super) const SERIES_BYTES: usize = 36;
+
+/// The approximate memory that the columns of a measurement take until they are written, in bytes.
+pub(super) fn column_bytes<S>(outline: &Outline<S>) -> usize {
+    let rows = outline.times.len();
+    let column = |column: &EncodedColumn| match column.kind() {
+        FieldType::String => size_of::<Bytes>() * rows + column.encoded_len(),
+        _ => 8 * rows,
+    };
+    size_of::<Part>() + outline.columns.iter().map(|it| size_of_val(it) + column(it)).sum::<usize>()
+}
+
 /// Series, each with a range of rows in a source. A series may have several ranges.
 pub(crate) type Spans = Vec<(SeriesId, Range<u32>)>;
 
 /// One measurement of a batch, with its values still encoded.
 pub(crate) struct Part {
     outline: Outline<Names>,
+    /// The position of the first row in the columns. They have further rows if this is a slice of a measurement.
+    first: usize,
     version: Version,
     /// The earliest and the latest time.
     times: (i64, i64),
@@ -40,13 +57,13 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    pub(crate) fn new(outline: Outline<Names>, version: Version) -> Self {
+    pub(crate) fn new(outline: Outline<Names>, version: Version, first: usize) -> Self {
         let widen = |(first, last): (i64, i64), time: &i64| (first.min(*time), last.max(*time));
         let times = outline.times.iter().fold((i64::MAX, i64::MIN), widen);
         let strings = outline.columns.iter().filter(|column| column.kind() == FieldType::String);
         let per_row =
             strings.map(EncodedColumn::encoded_len).sum::<usize>() / outline.times.len().max(1);
-        Self { outline, version, times, width: per_row.max(SHORT_STRINGS).ilog2() }
+        Self { outline, first, version, times, width: per_row.max(SHORT_STRINGS).ilog2() }
     }
 
     pub(crate) const fn rows(&self) -> usize {
@@ -58,18 +75,10 @@ impl Part {
         self.rows() * self.outline.columns.len()
     }
 
-    /// The approximate memory that the part takes until it is written, in bytes.
-    pub(crate) fn bytes(&self) -> usize {
-        let column = |column: &EncodedColumn| match column.kind() {
-            FieldType::String => size_of::<Bytes>() * self.rows() + column.encoded_len(),
-            _ => 8 * self.rows(),
-        };
-        let columns = self.outline.columns.iter().map(|it| size_of_val(it) + column(it));
-        // A row has two copies of its time, a version and a place. A series has a name, a count, a slot and a span.
-        size_of::<Self>()
-            + columns.sum::<usize>()
-            + 28 * self.rows()
-            + 36 * self.outline.counts.len()
+    fn column(&self, at: usize) -> Result<Column, DecodeError> {
+        let all = self.outline.columns[at].decode()?;
+        let is_whole = all.values.len() == self.rows();
+        Ok(if is_whole { all } else { all.slice(self.first..self.first + self.rows()) })
     }
 
     fn layout(&self) -> impl Iterator<Item = (FieldId, FieldType, &Bytes)> {
@@ -118,7 +127,7 @@ pub(crate) fn join(
     {
         let mut joined = Joined::new(head.kind(), rows.times.len());
         for (part, places) in places.by_part(parts) {
-            joined.put(places, part.outline.columns[at].decode()?);
+            joined.put(places, part.column(at)?);
             done(part);
         }
         rows.columns.push(joined.into_column(head));

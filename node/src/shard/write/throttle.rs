@@ -8,6 +8,8 @@
 //! half of that memory stays in use. No write waits longer than `fresh_wait_ms`.
 
 use std::{
+    future::poll_fn,
+    pin::pin,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -160,7 +162,16 @@ impl ShardStore {
         self.takes_writes(shard, bytes)?;
         let slow = share(inner.budget.limit(), inner.config.slow_fresh_percent);
         let wait = Duration::from_millis(inner.config.fresh_wait_ms);
-        match timeout(wait, inner.budget.throttle().admit(&inner.budget, bytes, slow)).await {
+        let mut admission = pin!(inner.budget.throttle().admit(&inner.budget, bytes, slow));
+        // A batch that is large compared with the budget may have to wait while no fold is due.
+        let admission = poll_fn(|cx| {
+            let polled = admission.as_mut().poll(cx);
+            if polled.is_pending() && inner.budget.is_short() {
+                inner.work_wanted.notify_one();
+            }
+            polled
+        });
+        match timeout(wait, admission).await {
             Ok(room) => {
                 // The shard may have stopped taking writes during the wait.
                 self.takes_writes(shard, bytes)?;

@@ -137,6 +137,8 @@ pub struct FrameReader {
     stream: RecvStream,
     codec: FrameCodec,
     buffer: BytesMut,
+    /// The bytes that have arrived behind the frame that `buffer` ends with. Appending them would double its allocation.
+    behind: BytesMut,
     ended: bool,
 }
 
@@ -144,7 +146,8 @@ impl FrameReader {
     /// Reads frames of up to the protocol's limit.
     #[must_use]
     pub fn new(stream: RecvStream) -> Self {
-        Self { stream, codec: FrameCodec::default(), buffer: BytesMut::new(), ended: false }
+        let (buffer, behind) = (BytesMut::new(), BytesMut::new());
+        Self { stream, codec: FrameCodec::default(), buffer, behind, ended: false }
     }
 
     /// Returns the next frame, or `None` at a clean end of the stream. This method is cancel safe.
@@ -168,11 +171,16 @@ impl FrameReader {
     /// # Errors
     /// If a frame is invalid, or the stream has ended inside a frame.
     pub fn decode(&mut self) -> Result<Option<Frame>, FrameError> {
-        if self.ended {
-            self.codec.decode_eof(&mut self.buffer)
+        let frame = if self.ended {
+            self.codec.decode_eof(&mut self.buffer)?
         } else {
-            self.codec.decode(&mut self.buffer)
+            self.codec.decode(&mut self.buffer)?
+        };
+        if frame.is_some() && self.buffer.is_empty() {
+            // An idle stream must not keep the allocation of its largest frame.
+            self.buffer = std::mem::take(&mut self.behind);
         }
+        Ok(frame)
     }
 
     /// Waits for more bytes or for the end of the stream, and returns the number of new bytes. This method is cancel
@@ -186,11 +194,18 @@ impl FrameReader {
             self.ended = true;
             return Ok(0);
         };
-        let before = self.buffer.len();
+        let mut missing = match self.begun() {
+            Some(total) => total - self.buffer.len(),
+            None if self.behind.is_empty() => usize::MAX,
+            None => 0,
+        };
         for chunk in chunks.iter().take(count) {
-            self.buffer.extend_from_slice(chunk);
+            let (own, behind) = chunk.split_at(missing.min(chunk.len()));
+            missing -= own.len();
+            self.buffer.extend_from_slice(own);
+            self.behind.extend_from_slice(behind);
         }
-        Ok(self.buffer.len() - before)
+        Ok(chunks.iter().take(count).map(Bytes::len).sum())
     }
 
     /// Whether the peer has ended the stream.

@@ -56,12 +56,12 @@ fn assemble_encoded(
     let (mut gathered, mut model) = (Gathered::default(), Content::new());
     let cache = SeriesCache::new(0, CacheBudget::new(0), true);
     let stripped = std::sync::OnceLock::new();
-    let identifier = Identifier::new(&cache);
+    let identifier = Identifier::new(&cache, u64::MAX);
     for batch in batches {
         add_batch(&mut model, batch);
         gathered.add(
             batch.header().part.version,
-            gather::parts(batch, (None, &stripped), &identifier).unwrap(),
+            gather::parts(batch, (None, &stripped), &identifier).unwrap().unwrap(),
         );
     }
     let names = identifier.into_unknown();

@@ -1,0 +1,107 @@
+//! Divides the memory for folds among the folds that run at once.
+//!
+//! Invariants: all grants together stay within the total. A fold asks for its grant when it has the shard's write lock
+//! and pin, so it needs nothing that a waiting fold holds. Folds get their grants in the order of their arrival.
+
+use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
+
+use crate::shard::Config;
+
+/// The memory that a fold may count for each of [`Config::fold_cells`].
+pub(super) const CELL_BYTES: u64 = 16;
+/// The least total. With less, a fold would cut ordinary batches into very small runs.
+const LEAST_BYTES: u64 = 1 << 20;
+
+/// The memory for all folds of a store.
+#[derive(Debug)]
+pub(crate) struct FoldMemory {
+    total: u64,
+    /// The fold that gets the next grant holds this lock.
+    next: Mutex<()>,
+    state: Mutex<State>,
+    freed: Condvar,
+}
+
+#[derive(Debug)]
+struct State {
+    free: u64,
+    /// Whether the last fold began beside another large one.
+    was_crowded: bool,
+}
+
+/// The memory of one fold, until it is dropped.
+pub(super) struct Grant<'a> {
+    of: &'a FoldMemory,
+    bytes: u64,
+}
+
+impl FoldMemory {
+    pub(crate) fn new(config: &Config) -> Self {
+        let total = config.fold_cells.saturating_mul(CELL_BYTES).max(LEAST_BYTES);
+        let state = Mutex::new(State { free: total, was_crowded: false });
+        Self { total, next: Mutex::default(), state, freed: Condvar::new() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until a quarter is free, and takes all that is. While large folds overlap, each takes at most half, so that
+    /// two busy shards can be folded side by side.
+    pub(super) fn take(&self) -> Grant<'_> {
+        let _next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = self.state();
+        let is_crowded = state.free < self.total / 8 * 7;
+        let waited = self.freed.wait_while(state, |state| state.free < self.total / 4);
+        let mut state = waited.unwrap_or_else(PoisonError::into_inner);
+        let was_crowded = std::mem::replace(&mut state.was_crowded, is_crowded);
+        let most = if is_crowded || was_crowded { self.total / 2 } else { self.total };
+        let bytes = state.free.min(most);
+        state.free -= bytes;
+        Grant { of: self, bytes }
+    }
+}
+
+impl Grant<'_> {
+    pub(super) const fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Gives back all but `bytes`.
+    pub(super) fn shrink(&mut self, bytes: u64) {
+        let spare = self.bytes.saturating_sub(bytes);
+        self.bytes -= spare;
+        self.of.state().free += spare;
+        self.of.freed.notify_one();
+    }
+}
+
+impl Drop for Grant<'_> {
+    fn drop(&mut self) {
+        self.shrink(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lone_fold_gets_everything_and_overlapping_folds_share() {
+        let total = 16 << 20;
+        let memory = FoldMemory::new(&Config { fold_cells: 1 << 20, ..Config::default() });
+        let mut first = memory.take();
+        assert_eq!(first.bytes(), total);
+        first.shrink(total / 4 * 3);
+        let second = memory.take();
+        assert_eq!(second.bytes(), total / 4);
+        std::thread::scope(|scope| {
+            let third = scope.spawn(|| memory.take().bytes());
+            drop(first);
+            assert_eq!(third.join().unwrap(), total / 2);
+        });
+        drop(second);
+        assert_eq!(memory.take().bytes(), total / 2, "the last fold was not alone");
+        assert_eq!(memory.take().bytes(), total);
+    }
+}

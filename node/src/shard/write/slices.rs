@@ -1,0 +1,76 @@
+//! Cuts a batch that is too large for one fold into slices of rows.
+//!
+//! Invariants: every row is in exactly one slice, and every slice has a row. Beside one slice, this needs the times and
+//! tags of the batch, and one of its columns at a time.
+
+use quorate_protocol::{
+    batch::{DecodeError, EncodedSeries, Outline, SeriesTags},
+    id::Version,
+};
+
+use super::{
+    identify::Identifier,
+    join::{Part, ROW_BYTES, SERIES_BYTES, column_bytes},
+};
+
+/// The rows of a batch that are in no slice yet.
+pub(super) struct Slices<'a> {
+    version: Version,
+    /// The measurements that remain, with the current one last.
+    outlines: Vec<Outline<SeriesTags<'a>>>,
+    /// The next series and the next row of the current measurement.
+    series: usize,
+    row: usize,
+}
+
+impl<'a> Slices<'a> {
+    /// Checks all series, so that no slice of an invalid batch is stored.
+    pub(super) fn new(
+        outlines: Vec<Outline<EncodedSeries<'a>>>,
+        version: Version,
+    ) -> Result<Self, DecodeError> {
+        let check = |Outline { series, counts, times, columns }: Outline<EncodedSeries<'a>>| {
+            Ok(Outline { series: series.decode()?, counts, times, columns })
+        };
+        let outlines = outlines.into_iter().map(check).collect::<Result<_, DecodeError>>()?;
+        Ok(Self { version, outlines, series: 0, row: 0 })
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.outlines.is_empty()
+    }
+
+    /// Takes the next rows, until the identifier has no memory left.
+    pub(super) fn take(&mut self, identifier: &Identifier<'_>) -> Vec<Part> {
+        let (mut parts, mut key) = (Vec::new(), Vec::new());
+        while identifier.left() > 0
+            && let Some(outline) = self.outlines.last_mut()
+        {
+            let row_bytes = ROW_BYTES + column_bytes(outline) / outline.times.len().max(1);
+            let (first, mut names, mut counts) = (self.row, Vec::new(), Vec::new());
+            while let Some(rest) = outline.counts.get_mut(self.series) {
+                key.clear();
+                outline.series.append_key(self.series, &mut key);
+                names.push(identifier.key(&key));
+                let rows = (identifier.left() / row_bytes).max(1).min(*rest);
+                counts.push(rows);
+                *rest -= rows;
+                self.row += rows;
+                self.series += usize::from(*rest == 0);
+                identifier.spend(SERIES_BYTES + rows * row_bytes);
+                if identifier.left() == 0 {
+                    break;
+                }
+            }
+            let (times, columns) =
+                (outline.times[first..self.row].to_vec(), outline.columns.clone());
+            if self.series == outline.counts.len() {
+                self.outlines.pop();
+                (self.series, self.row) = (0, 0);
+            }
+            let slice = Outline { series: names.into(), counts, times, columns };
+            parts.push(Part::new(slice, self.version, first));
+        }
+        parts
+    }
+}
