@@ -17,11 +17,12 @@
 use std::sync::Arc;
 
 use hyper::Method;
-use quorate_influxql::{Bound, Context, Statement, parse_measured};
+use quorate_influxql::{Context, Engine, Held, Statement};
 
 use crate::{
+    access::Caller,
     answer::{self, Answer},
-    body, destination,
+    destination,
     parameters::Parameters,
     refusal::Refusal,
     request::Request,
@@ -34,10 +35,8 @@ mod style;
 
 use self::reply::Reply;
 
-/// Maximum size in bytes of a query, and of its parameters. The longest queries of real clients have about 10 KiB.
+/// Maximum size in bytes of a query, and of its parameters. Dashboards come close to it with long lists of hosts.
 const MAX_BYTES: usize = 1 << 20;
-/// The memory that a query's statements take, as a multiple of its text.
-const GROWTH: usize = 64;
 
 /// Executes the statements of a request.
 pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
@@ -49,12 +48,7 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
 /// long query holds none of the memory for writes.
 async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Reply), Refusal> {
     let parameters = &request.parameters;
-    let text = ["q", "params"].map(|name| parameters.get(name).map_or(0, str::len));
-    let bytes = GROWTH * (text[0] + text[1]);
-    let mut share = shared.query_room.for_request().take_for_work(bytes)?;
-    let copy = parameters.clone();
-    let (statements, pattern_bytes) = body::work(bytes, move || read(&copy)).await?;
-    share.grow(pattern_bytes)?;
+    let (statements, memory) = read(&shared.engine, parameters, &request.caller).await?;
     let map = shared.store.client().map();
     for statement in &statements {
         permission::check(statement, &request.caller, parameters, &map)?;
@@ -80,7 +74,7 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         author: request.author(),
         map: shared.store.client().watch(),
     };
-    Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, share)))
+    Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, memory)))
 }
 
 /// Whether a statement reads points or series, and so runs under the limits of queries. All others concern only the
@@ -89,8 +83,12 @@ const fn reads_data(statement: &Statement) -> bool {
     matches!(statement, Statement::Select(_) | Statement::Show(_))
 }
 
-/// The statements of a request, and the memory of their compiled regular expressions.
-fn read(parameters: &Parameters) -> Result<(Vec<Statement>, usize), Refusal> {
+/// The statements of a request, and their memory, which counts as that of queries.
+async fn read(
+    engine: &Engine,
+    parameters: &Parameters,
+    caller: &Caller,
+) -> Result<(Vec<Statement>, Held), Refusal> {
     let query = parameters.get("q").unwrap_or_default().trim();
     if query.is_empty() {
         return Err(Refusal::invalid("missing required parameter \"q\""));
@@ -99,48 +97,72 @@ fn read(parameters: &Parameters) -> Result<(Vec<Statement>, usize), Refusal> {
     if query.len().max(values.len()) > MAX_BYTES {
         return Err(Refusal::too_large("the query or its parameters have more than 1 MiB"));
     }
-    let bound = Bound::read(values)
-        .map_err(|error| Refusal::invalid(format!("error parsing query parameters: {error}")))?;
-    parse_measured(query, &bound)
-        .map_err(|error| Refusal::invalid(format!("error parsing query: {error}")))
+    let parsed = match permission::check_long(caller) {
+        Ok(()) => engine.parse(query, values).await,
+        Err(refusal) => engine.parse_short(query, values).transpose().ok_or(refusal)?,
+    };
+    parsed.map_err(|error| Refusal::of_query(&error))
 }
 
 #[cfg(test)]
 mod tests {
     use hyper::StatusCode;
+    use quorate_client::ClusterMap;
+    use quorate_influxql::{Limits, Memory};
+    use quorate_protocol::{grant::Access, token::Token};
+    use tokio::sync::watch;
 
     use super::*;
 
-    fn refused(parameters: &str) -> Refusal {
-        read(&Parameters::read(parameters)).unwrap_err()
+    async fn refusal(parameters: &str, caller: &Caller) -> Option<Refusal> {
+        let engine = Engine::over(Arc::new(Memory::new("db", &["autogen"])), Limits::default());
+        read(&engine, &Parameters::read(parameters), caller).await.err()
     }
 
-    #[test]
-    fn a_request_without_a_query_is_refused_in_the_words_of_influxdb() {
+    async fn refused(parameters: &str) -> Refusal {
+        refusal(parameters, &Caller::Anybody).await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_request_without_a_query_is_refused_in_the_words_of_influxdb() {
         for parameters in ["db=gdb", "q=", "q=+%0A&db=gdb"] {
-            let refusal = refused(parameters);
+            let refusal = refused(parameters).await;
             assert_eq!(refusal.status, StatusCode::BAD_REQUEST);
             assert_eq!(refusal.text, "missing required parameter \"q\"");
         }
     }
 
-    #[test]
-    fn a_text_that_is_no_query_is_refused_with_its_position() {
-        let refusal = refused("q=+CREATE+DATABASE");
+    #[tokio::test]
+    async fn a_text_that_is_no_query_is_refused_with_its_position() {
+        let refusal = refused("q=+CREATE+DATABASE").await;
         assert_eq!(refusal.status, StatusCode::BAD_REQUEST);
         let text = "error parsing query: found EOF, expected identifier at line 1, char 17";
         assert_eq!(refusal.text, text);
-        let text = refused("q=SHOW+DATABASES&params=[]").text;
+        let text = refused("q=SHOW+DATABASES&params=[]").await.text;
         assert_eq!(text, "error parsing query parameters: expected an object");
     }
 
-    #[test]
-    fn a_query_has_a_longest_length() {
+    #[tokio::test]
+    async fn a_query_has_a_longest_length() {
         let query = |length| format!("q=SHOW{}DATABASES", "+".repeat(length - 13));
-        assert!(read(&Parameters::read(&query(MAX_BYTES))).is_ok());
+        assert!(refusal(&query(MAX_BYTES), &Caller::Anybody).await.is_none());
         let values = format!("q=SHOW+DATABASES&params={}", "+".repeat(MAX_BYTES + 1));
         for parameters in [query(MAX_BYTES + 1), values] {
-            assert_eq!(refused(&parameters).status, StatusCode::PAYLOAD_TOO_LARGE);
+            assert_eq!(refused(&parameters).await.status, StatusCode::PAYLOAD_TOO_LARGE);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_costly_query_is_parsed_only_for_a_token_that_may_read() {
+        let holder = |all| Caller::Holder {
+            token: Arc::new(Token { all, ..Token::lock() }),
+            map: watch::channel(Arc::new(ClusterMap::default())).1,
+        };
+        let costly = "q=SELECT+v+FROM+/(a{1000}){50}/";
+        assert!(refusal(costly, &holder(Access::READ)).await.is_none());
+        for caller in [holder(Access::WRITE), Caller::ForeignPage] {
+            assert_eq!(refusal(costly, &caller).await.unwrap().status, StatusCode::FORBIDDEN);
+            assert!(refusal("q=CREATE+DATABASE+db", &caller).await.is_none());
         }
     }
 }

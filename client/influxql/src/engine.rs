@@ -8,20 +8,29 @@ use std::{fmt, sync::Arc, time::SystemTime};
 use futures_util::{StreamExt, TryFutureExt, stream};
 use quorate_client::{Client, ClusterMap, Level};
 use quorate_protocol::point::time::unix_ns;
+use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use crate::{
-    ast::{Statement, Unsupported},
+    ast::{Select, Show, Statement, Unsupported},
     delete,
     error::Error,
     execute,
-    limits::{Governor, Limits},
+    limits::{Governor, Held, Limits},
     loss::Loss,
     manage,
     result::{Chunk, Chunks},
     rights::{Need, Role},
     show::{self, catalog},
     source::Source,
+    syntax::{MOST_WORK, Size, parse_counted},
 };
+
+/// The work of a parse that may run on a thread of the runtime. It takes about a millisecond.
+const SHORT_WORK: usize = 1 << 20;
+/// Texts above this length are parsed one after the other, because parsing takes more memory than its result does.
+const LONG_BYTES: usize = 32 << 10;
+const TOO_LARGE: &str =
+    "error parsing query: it is too large; split it, or use fewer or shorter regular expressions";
 
 /// What a request adds to its statements.
 #[derive(Clone)]
@@ -72,6 +81,8 @@ pub struct Engine {
     governor: Governor,
     /// Whether deletions keep to the policy of their context.
     deletes_in_policy: bool,
+    /// The turn to parse a long text.
+    parsing: Arc<Semaphore>,
 }
 
 impl Engine {
@@ -84,7 +95,8 @@ impl Engine {
     /// An engine for any source. It cannot create, alter, drop or delete anything.
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
-        Self { source, client: None, governor: Governor::new(limits), deletes_in_policy: false }
+        let (governor, parsing) = (Governor::new(limits), Arc::new(Semaphore::new(1)));
+        Self { source, client: None, governor, deletes_in_policy: false, parsing }
     }
 
     /// Makes `DELETE` and `DROP SERIES` keep to [`Context::policy`] if there is one, and refuses `DROP MEASUREMENT` then.
@@ -100,12 +112,79 @@ impl Engine {
         &self.governor
     }
 
+    /// Reads a query and the JSON of its parameters, as [`parse`](crate::parse) and [`Bound::read`](crate::Bound::read) do,
+    /// within the [`Limits`] on memory. The statements count against them until the returned [`Held`] is dropped. A long
+    /// query is read on a blocking thread, and its long chains of `OR` come back as regular expressions.
+    ///
+    /// # Errors
+    /// [`Error::Statement`] if a text is invalid, and [`Error::Limit`] if memory is short.
+    pub async fn parse(
+        &self,
+        text: &str,
+        parameters: &str,
+    ) -> Result<(Vec<Statement>, Held), Error> {
+        match self.parse_short(text, parameters) {
+            Ok(Some(parsed)) => return Ok(parsed),
+            Err(error) if !error.is_crowded() => return Err(error),
+            _ => {}
+        }
+        let (bytes, budget) = (text.len() + parameters.len(), self.governor.budget());
+        let turn = match bytes {
+            ..LONG_BYTES => None,
+            _ => Arc::clone(&self.parsing).acquire_owned().await.ok(),
+        };
+        let copies = budget.reserve(bytes).await?;
+        // A blocking thread goes on when its caller has gone, so it keeps the turn and the memory itself.
+        let input = Arc::new((text.to_owned(), parameters.to_owned(), turn, copies));
+        let mut held = budget.hold();
+        loop {
+            let input = Arc::clone(&input);
+            let work = move || (parse_counted(&input.0, &input.1, &mut held, MOST_WORK), held);
+            let parsed;
+            (parsed, held) = spawn_blocking(work).await.map_err(|_| Error::Interrupted)?;
+            match parsed {
+                // Other queries have the memory, so this one waits for more than it had, and starts again.
+                Err(error) if error.is_crowded() => {
+                    let most = budget.most_bytes().saturating_sub(bytes);
+                    let wanted = (2 * held.bytes() + SHORT_WORK).min(most);
+                    if wanted <= held.bytes() {
+                        return Err(error);
+                    }
+                    held.set(0)?;
+                    held.reserve(wanted).await?;
+                }
+                parsed => return Ok((parsed?.ok_or_else(|| Error::statement(TOO_LARGE))?, held)),
+            }
+        }
+    }
+
+    /// Like [`Self::parse`], but returns `None` for a query that takes more than about a millisecond or a mebibyte.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub fn parse_short(
+        &self,
+        text: &str,
+        parameters: &str,
+    ) -> Result<Option<(Vec<Statement>, Held)>, Error> {
+        let mut held = self.governor.budget().hold();
+        let statements = parse_counted(text, parameters, &mut held, SHORT_WORK)?;
+        Ok(statements.map(|statements| (statements, held)))
+    }
+
     /// Returns the answer to a statement, which runs while the answer is polled within a Tokio runtime. A failure is
     /// the last item of the answer.
     #[must_use = "a statement runs only while its answer is polled"]
     pub fn run(&self, statement: &Statement, context: &Context) -> Chunks {
-        let (engine, statement, context) = (self.clone(), statement.clone(), context.clone());
-        engine.start(statement, context).try_flatten_stream().boxed()
+        let mut held = self.governor.budget().hold();
+        if let Err(error) = held.set(Size::of(statement).tree) {
+            return stream::iter([Err(error)]).boxed();
+        }
+        let (engine, mut statement, context) = (self.clone(), statement.clone(), context.clone());
+        statement.gather_chains();
+        // The copy stays on the account until the answer is dropped.
+        let chunks = engine.start(statement, context).try_flatten_stream();
+        chunks.inspect(move |_| _ = held.bytes()).boxed()
     }
 
     /// Returns what a statement would destroy if it ran now, so that a user can be asked first. This changes nothing.
@@ -141,10 +220,21 @@ impl Engine {
         let source = Arc::clone(&self.source);
         Ok(match statement {
             Statement::Select(select) => {
-                self.governor.run(move |budget| execute::select(source, *select, context, budget))
+                let select: Arc<Select> = select.into();
+                self.governor.run_repeatable(move |budget| {
+                    execute::select(
+                        Arc::clone(&source),
+                        Arc::clone(&select),
+                        context.clone(),
+                        budget,
+                    )
+                })
             }
             Statement::Show(show) => {
-                self.governor.run(move |budget| show::run(source, *show, context, budget))
+                let show: Arc<Show> = show.into();
+                self.governor.run_repeatable(move |budget| {
+                    show::run(Arc::clone(&source), Arc::clone(&show), context.clone(), budget)
+                })
             }
             Statement::ShowDatabases => only(catalog::databases(&*self.map().await?, &context)),
             Statement::ShowPolicies { database } => {
@@ -190,3 +280,6 @@ fn check_visible(statement: &Statement, context: &Context) -> Result<(), Error> 
 fn only(chunk: Chunk) -> Chunks {
     stream::iter([Ok(chunk)]).boxed()
 }
+
+#[cfg(test)]
+mod tests;

@@ -40,6 +40,7 @@ mod operator;
 mod plan;
 mod result;
 mod rights;
+mod series_filter;
 mod show;
 pub mod source;
 mod syntax;
@@ -53,6 +54,7 @@ pub use self::{
     memory::Memory,
     result::{Chunk, Chunks, Series},
     rights::{Need, Role},
+    series_filter::SeriesFilter,
     syntax::{
         Bound, ParseError, Pattern,
         ast::{self, Statement},

@@ -3,10 +3,10 @@
 //! Planning has two steps. `resolve` checks the statement against the schema, once. `build` then makes the `tree` of
 //! reads and operators for one measurement at a time, so a source that matches thousands costs no more memory than one.
 //!
-//! Invariants: planning is pure. Whatever is pushed down gives the same answer as computing it from all rows.
+//! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same answer as computing it from all rows.
 
 // `resolve` uses `time` for the range, `scope` for the sources, `grouping` for GROUP BY, and `columns`, `outputs` and
-// `call` for the list behind SELECT. `build` uses `input`, which uses `condition`.
+// `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`.
 
 mod allowance;
 mod build;
@@ -20,17 +20,28 @@ mod lower;
 mod outputs;
 mod resolve;
 mod scope;
+mod tags;
 mod time;
 pub(crate) mod tree;
 
-use std::ops::Range;
+use std::{ops::Range, sync::Arc};
 
 use quorate_client::Level;
 use quorate_protocol::{map::ClusterMap, select::Condition};
 
+use self::{
+    condition::{Division, Part},
+    scope::Role,
+    time::Clock,
+};
 pub(crate) use self::{kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
-use self::{scope::Role, time::Clock};
-use crate::{ast::Expr, error::Error, limits::Budget};
+use crate::{
+    SeriesFilter,
+    ast::{Cast, Expr},
+    error::Error,
+    limits::Budget,
+    syntax::brief,
+};
 
 /// What a statement is planned against.
 #[derive(Clone, Copy)]
@@ -46,22 +57,53 @@ pub(crate) struct Setting<'a> {
     pub(crate) kinds: &'a Kinds,
 }
 
-/// Turns a `WHERE` that selects series into a range of times, which may be empty, and a condition. Every name other than
-/// `time` is a tag.
+/// The bytes of a request that the condition of a `SHOW` may take.
+const SHOW_REQUEST_BYTES: usize = 36 << 10;
+
+/// Turns a `WHERE` that selects series into a range of times, which may be empty, and a condition of any size. Every name
+/// other than `time` is a tag.
 pub(crate) fn series_filter(
     condition: Option<&Expr>,
     now: i64,
 ) -> Result<(Range<i64>, Option<Condition>), Error> {
-    let (times, parts) = time::split(condition, Clock { now, zone: None })?;
-    let pushed = parts.iter().map(|part| {
-        condition::check(part)?;
-        condition::pushed(part, &|_, _| Some(Role::Tag)).ok_or_else(|| {
-            Error::statement(format!(
-                "series cannot be selected by {part}; compare a tag with a text or a regular expression"
-            ))
-        })
-    });
+    let (times, parts) = series_parts(condition, now)?;
+    let pushed =
+        parts.iter().map(|it| condition::pushed(&it.expr, &as_tag).ok_or_else(|| no_test(it)));
     Ok((times, pushed.collect::<Result<Vec<_>, _>>()?.into_iter().reduce(Condition::and)))
+}
+
+/// A range of times, the condition for the nodes, and the filter for the engine.
+type Divided = (Range<i64>, Option<Condition>, Option<SeriesFilter>);
+
+/// Like [`series_filter`], but the condition fits into a request, and the filter has the rest.
+pub(crate) fn divided_series_filter(condition: Option<&Expr>, now: i64) -> Result<Divided, Error> {
+    let (times, parts) = series_parts(condition, now)?;
+    let Division { pushed, filter, rest } = Division::new(&parts, SHOW_REQUEST_BYTES, &as_tag);
+    rest.first().map_or(Ok((times, pushed, filter)), |part| Err(no_test(part)))
+}
+
+/// The most memory that [`divided_series_filter`] takes.
+pub(crate) fn series_filter_bytes(condition: &Expr) -> usize {
+    Part::most_bytes(condition)
+}
+
+fn series_parts(condition: Option<&Expr>, now: i64) -> Result<(Range<i64>, Vec<Arc<Part>>), Error> {
+    let (times, parts) = time::split(condition, Clock { now, zone: None })?;
+    // Splitting has taken a chain of `!=` apart.
+    let mut all = Expr::And(parts);
+    all.gather_chains();
+    let parts = if let Expr::And(parts) = all { parts } else { vec![all] };
+    Ok((times, parts.into_iter().map(Part::new).collect::<Result<_, _>>()?))
+}
+
+const fn as_tag(_: &str, _: Option<Cast>) -> Option<Role> {
+    Some(Role::Tag)
+}
+
+fn no_test(Part { expr, .. }: &Part) -> Error {
+    Error::Statement(brief(format_args!(
+        "series cannot be selected by {expr}; compare a tag with a text or a regular expression"
+    )))
 }
 
 /// A time that a `WHERE` gives as a number without a unit, or as a negative duration. Its author may not have meant
@@ -70,10 +112,10 @@ pub(crate) fn doubtful_time(condition: &Expr, now: i64) -> Option<&Expr> {
     Clock { now, zone: None }.doubtful(condition)
 }
 
-/// Returns an error in the statement, with a text as for `format!`.
+/// Returns an error in the statement, with a text as for `format!`. A long text loses its middle.
 macro_rules! refuse {
     ($($text:tt)*) => {
-        return Err(crate::error::Error::statement(format!($($text)*)))
+        return Err(crate::error::Error::Statement(crate::syntax::brief(format_args!($($text)*))))
     };
 }
 use refuse;

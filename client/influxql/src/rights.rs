@@ -51,9 +51,10 @@ impl Statement {
             Self::ShowDatabases | Self::ShowPolicies { .. } => {}
             Self::ShowUsers | Self::Unsupported(_) => {}
         }
+        // Thousands of sources may stand for one long default, so repeats go before it is filled in.
+        let (named, default) = (BTreeSet::from_iter(named), default.filter(|it| !it.is_empty()));
         let need = |(role, database): (Role, Option<&str>)| {
-            let database = database.or(default.filter(|name| !name.is_empty()))?;
-            Some(Need { role, database: database.to_owned() })
+            Some(Need { role, database: database.or(default)?.to_owned() })
         };
         Vec::from_iter(named.into_iter().filter_map(need).collect::<BTreeSet<Need>>())
     }

@@ -4,16 +4,22 @@
 //!
 //! `lexer` splits the text into the tokens of `token`, with the values of `bound`. `parser` builds the statements of
 //! `ast` from them, with `forms` for their first words and `pattern` for regular expressions. `print` turns statements
-//! into text again.
+//! into text again, and `brief` shortens the messages that quote them.
+//!
+//! Parsing pays a `meter` as it goes. `chains` then turns long chains of tests into sets, and `size` measures the result.
 
 pub mod ast;
 mod bound;
+mod brief;
+mod chains;
 pub(crate) mod duration;
 mod forms;
 mod lexer;
+mod meter;
 mod parser;
 mod pattern;
 mod print;
+mod size;
 mod token;
 
 pub use self::{
@@ -21,3 +27,4 @@ pub use self::{
     parser::{ParseError, parse, parse_measured},
     pattern::Pattern,
 };
+pub(crate) use self::{brief::brief, meter::MOST_WORK, parser::parse_counted, size::Size};

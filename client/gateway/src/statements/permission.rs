@@ -48,6 +48,22 @@ pub(super) fn check(
     )
 }
 
+/// Checks that a query which is costly to parse is worth it. A caller who may read nothing can run only short statements.
+pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
+    match caller {
+        Caller::Holder { token, .. }
+            if !token.all.read && !token.databases.iter().any(|it| it.access.read) =>
+        {
+            Err(Refusal::forbidden(format!(
+                "authorization failed: token '{}' may not read any database; 'quorate token grant' with --role \
+                 read allows it",
+                token.name
+            )))
+        }
+        _ => caller.may_query(),
+    }
+}
+
 /// Checks that the statement may come with this method.
 pub(super) fn check_method(
     statement: &Statement,

@@ -1,13 +1,18 @@
-//! Bounds the work of planning.
+//! Bounds the work of planning, and counts its memory.
 //!
 //! Wildcards, regular expressions and subqueries multiply, so a short statement can stand for a huge plan.
 //!
-//! Invariant: planning pays for each part as it makes it, and so ends after a bounded time and amount of memory.
+//! Invariant: planning pays for each part before it makes it, and so ends after a bounded time and within the memory of
+//! its query.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 
 use super::refuse;
-use crate::error::Error;
+use crate::{
+    ast::Pattern,
+    error::Error,
+    limits::{Budget, Held},
+};
 
 /// What one step of planning may cost. A field or a tag costs 1.
 const TOTAL: usize = 1 << 20;
@@ -18,14 +23,58 @@ pub(super) const COLUMN: usize = 8;
 /// What a source costs, whether it is a measurement or a subquery.
 pub(super) const SOURCE: usize = 1_024;
 
+/// How many steps of a regular expression cost as much as a field.
+const STEPS: usize = 128;
+
+/// The memory of a name in a set or a map, beside its text.
+pub(super) const NAME_BYTES: usize = 96;
+
 /// What planning has cost so far.
-#[derive(Debug, Default)]
-pub(super) struct Allowance(Cell<usize>);
+#[derive(Debug)]
+pub(super) struct Allowance {
+    steps: Cell<usize>,
+    held: RefCell<Held>,
+}
 
 impl Allowance {
+    pub(super) fn new(budget: &Budget) -> Self {
+        Self { steps: Cell::new(0), held: RefCell::new(budget.hold()) }
+    }
+
+    /// Pays for work.
     pub(super) fn spend(&self, cost: usize) -> Result<(), Error> {
-        self.0.set(self.0.get().saturating_add(cost));
-        if self.0.get() > TOTAL {
+        self.step(cost.saturating_mul(STEPS))
+    }
+
+    /// Pays for memory.
+    pub(super) fn hold(&self, bytes: usize) -> Result<(), Error> {
+        let mut held = self.held.borrow_mut();
+        let bytes = held.bytes().saturating_add(bytes);
+        held.set(bytes)
+    }
+
+    /// Pays for a copy of each name.
+    pub(super) fn hold_names<'n>(
+        &self,
+        names: impl IntoIterator<Item = &'n String>,
+    ) -> Result<(), Error> {
+        self.hold(names.into_iter().map(|name| NAME_BYTES + name.len()).sum())
+    }
+
+    /// Tests a name, and pays for that.
+    pub(super) fn matches(&self, pattern: &Pattern, name: &[u8]) -> Result<bool, Error> {
+        let (is_found, steps) = pattern.search(name);
+        self.step(steps).map(|()| is_found)
+    }
+
+    /// The memory that was paid for.
+    pub(super) fn into_held(self) -> Held {
+        self.held.into_inner()
+    }
+
+    fn step(&self, steps: usize) -> Result<(), Error> {
+        self.steps.set(self.steps.get().saturating_add(steps));
+        if self.steps.get() > TOTAL * STEPS {
             refuse!(
                 "the statement is too large to plan; use fewer sources, subqueries and columns, or split it"
             );

@@ -2,7 +2,11 @@
 //!
 //! Invariant: calls that need the same rows share one branch, and therefore one read of the cluster.
 
-use std::{collections::HashSet, ops::Range, sync::Arc};
+use std::{
+    collections::HashSet,
+    ops::Range,
+    sync::{Arc, PoisonError},
+};
 
 use bytes::Bytes;
 use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
@@ -10,6 +14,7 @@ use quorate_protocol::{point::Value, schema::FieldType, select::Grid};
 use super::{
     allowance::Allowance,
     call::Call,
+    condition,
     grouping::span,
     input::Input,
     outputs::Variables,
@@ -19,7 +24,7 @@ use super::{
     tree::{Filling, Lane, Node, Part, Reduction, Stage, Step, Work},
 };
 use crate::{
-    ast::{self, Expr, Page},
+    ast::{self, Page},
     error::Error,
     operator::{Aggregate, Fill, Stamp},
 };
@@ -31,7 +36,7 @@ pub(super) struct Demand<'a> {
     pub(super) times: Range<i64>,
     pub(super) dimensions: Vec<String>,
     /// Conditions that all rows must meet.
-    pub(super) conditions: Vec<Expr>,
+    pub(super) conditions: Vec<Arc<condition::Part>>,
     pub(super) allowance: &'a Allowance,
 }
 
@@ -53,14 +58,27 @@ impl Need {
 }
 
 impl Plan {
-    /// The tree that answers the statement for one of its measurements.
+    /// The tree that answers the statement for one of its measurements. Its memory is counted until the next call.
     pub(crate) fn tree(&self, measurement: &Bytes) -> Result<Stage, Error> {
-        let (dimensions, conditions, allowance) = (Vec::new(), Vec::new(), &Allowance::default());
-        self.stage(Demand { measurement, times: ALWAYS, dimensions, conditions, allowance })
+        let mut held = self.tree_held.lock().unwrap_or_else(PoisonError::into_inner);
+        *held = None;
+        let (dimensions, conditions) = (Vec::new(), Vec::new());
+        let paid = Allowance::new(&self.budget);
+        let stage = self.stage(Demand {
+            measurement,
+            times: ALWAYS,
+            dimensions,
+            conditions,
+            allowance: &paid,
+        })?;
+        *held = Some(paid.into_held());
+        Ok(stage)
     }
 
     pub(super) fn stage(&self, mut demand: Demand<'_>) -> Result<Stage, Error> {
         demand.times = intersect(&demand.times, &self.times);
+        demand.allowance.hold_names(demand.dimensions.iter().chain(&self.tags))?;
+        demand.allowance.hold(self.outputs.calls.len() * 4 * size_of::<Lane>())?;
         demand.dimensions = self.dimensions(&demand.dimensions);
         demand.conditions.extend(self.conditions.iter().cloned());
         let (mut branches, lanes) =
@@ -115,8 +133,10 @@ impl Plan {
         branch: usize,
         lanes: &mut Vec<(usize, Lane)>,
     ) -> Result<Node, Error> {
-        let times = self.widened(&demand.times, need.lookback);
         let extent = self.scope.extent.clone().unwrap_or(0..0);
+        let cost = self.windows.map(|it| it.cost(&span(&demand.times, &extent), need.lookback));
+        demand.allowance.spend(cost.unwrap_or(0))?;
+        let times = self.widened(&demand.times, need.lookback);
         let grid = self.windows.map(|windows| Arc::new(windows.grid(span(&times, &extent))));
         let variables = &self.outputs.variables.list[..];
         let (mut arguments, mut reductions) = (Variables::default(), Vec::new());

@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use quorate_protocol::schema::FieldType;
 
 use super::{
+    allowance::{Allowance, NAME_BYTES},
     grouping::is_pattern,
     refuse,
     scope::{Role, Scope},
@@ -14,6 +15,7 @@ use super::{
 use crate::{
     ast::{Cast, Expr, Field},
     error::Error,
+    syntax::Size,
 };
 
 /// The most columns of a statement. Wildcards in nested subqueries could otherwise multiply without bound.
@@ -35,6 +37,7 @@ impl Columns {
         fields: &[Field],
         scope: &Scope,
         is_grouped: impl Fn(&str) -> bool,
+        allowance: &Allowance,
     ) -> Result<Self, Error> {
         if fields.iter().all(|field| is_time_column(&field.expr)) {
             refuse!("at least 1 non-time field must be queried");
@@ -44,17 +47,10 @@ impl Columns {
             match (&field.expr, pattern_argument(&field.expr)) {
                 (expr, _) if is_time_column(expr) => columns.time.clone_from(&field.alias),
                 (pattern, _) if is_pattern(pattern) => {
-                    columns.add_names(pattern, scope, &is_grouped)
+                    columns.add_names(pattern, scope, &is_grouped, allowance)?;
                 }
-                (_, Some((function, pattern))) => {
-                    columns.add_calls(field, function, pattern, scope)
-                }
-                _ => columns.add(field),
-            }
-            if columns.fields.len() > MAX_COLUMNS {
-                refuse!(
-                    "a statement can select at most {MAX_COLUMNS} columns; name the fields that you need"
-                );
+                (_, Some(innermost)) => columns.add_calls(field, innermost, scope, allowance)?,
+                _ => columns.add(field, allowance)?,
             }
         }
         Ok(columns)
@@ -79,43 +75,82 @@ impl Columns {
         self.fields.iter().map(name).collect()
     }
 
-    fn add(&mut self, field: &Field) {
-        self.fields.push(field.clone());
+    fn add(&mut self, field: &Field, allowance: &Allowance) -> Result<(), Error> {
+        self.push(field.clone(), allowance)?;
         if let Expr::Call { name, arguments } = &field.expr
             && let ("top" | "bottom", [_, keys @ .., _]) = (name.as_str(), arguments.as_slice())
         {
-            self.keys.extend(self.fields.len()..self.fields.len() + keys.len());
-            self.fields.extend(keys.iter().map(|key| Field { expr: key.clone(), alias: None }));
+            for key in keys {
+                self.keys.push(self.fields.len());
+                self.push(Field { expr: key.clone(), alias: None }, allowance)?;
+            }
         }
+        Ok(())
+    }
+
+    /// Adds a column, and pays for its name and its expression in all the forms that planning gives them.
+    fn push(&mut self, field: Field, allowance: &Allowance) -> Result<(), Error> {
+        if self.fields.len() == MAX_COLUMNS {
+            refuse!(
+                "a statement can select at most {MAX_COLUMNS} columns; name the fields that you need"
+            );
+        }
+        let bytes = Size::of_expr(&field.expr).tree + field.alias.as_ref().map_or(0, String::len);
+        allowance.spend(bytes / 64)?;
+        allowance.hold(2 * NAME_BYTES + 4 * bytes)?;
+        self.fields.push(field);
+        Ok(())
     }
 
     /// Adds the fields and tags that match, ordered by name together.
-    fn add_names(&mut self, pattern: &Expr, scope: &Scope, is_grouped: &impl Fn(&str) -> bool) {
+    fn add_names(
+        &mut self,
+        pattern: &Expr,
+        scope: &Scope,
+        is_grouped: &impl Fn(&str) -> bool,
+        allowance: &Allowance,
+    ) -> Result<(), Error> {
+        allowance.spend((scope.columns.len() + scope.tags.len()) / 4)?;
         let fields = scope.columns.iter().map(|(name, role)| (name, *role));
         let tags = scope.tags.iter().filter(|tag| !is_grouped(tag)).map(|tag| (tag, Role::Tag));
-        let mut names: Vec<_> =
-            fields.chain(tags).filter(|(name, role)| matches(pattern, name, *role)).collect();
+        let mut names = Vec::new();
+        for (name, role) in fields.chain(tags) {
+            names.extend(matches(pattern, name, role, allowance)?.then_some((name, role)));
+        }
         names.sort();
-        self.fields.extend(names.into_iter().map(|(name, role)| {
+        names.into_iter().try_for_each(|(name, role)| {
             let cast = (role == Role::Tag).then_some(Cast::Tag);
-            Field { expr: Expr::Name { name: name.clone(), cast }, alias: None }
-        }));
+            self.push(
+                Field { expr: Expr::Name { name: name.clone(), cast }, alias: None },
+                allowance,
+            )
+        })
     }
 
     /// Adds one call for each field that matches and has a type that the innermost function takes.
-    fn add_calls(&mut self, call: &Field, function: &str, pattern: &Expr, scope: &Scope) {
+    fn add_calls(
+        &mut self,
+        call: &Field,
+        (function, pattern): (&str, &Expr),
+        scope: &Scope,
+        allowance: &Allowance,
+    ) -> Result<(), Error> {
         let takes = |kind| match function {
             "count" | "first" | "last" | "elapsed" | "mode" | "sample" => true,
             "min" | "max" => kind != FieldType::String,
             _ => !matches!(kind, FieldType::String | FieldType::Boolean),
         };
+        allowance.spend(scope.columns.len() / 4)?;
         let prefix = call.alias.clone().unwrap_or_else(|| name_of(&call.expr));
         for (name, role) in &scope.columns {
-            if matches!(role, Role::Field(kind) if takes(*kind)) && matches(pattern, name, *role) {
+            if matches!(role, Role::Field(kind) if takes(*kind))
+                && matches(pattern, name, *role, allowance)?
+            {
                 let expr = with_argument(&call.expr, name);
-                self.fields.push(Field { expr, alias: Some(format!("{prefix}_{name}")) });
+                self.push(Field { expr, alias: Some(format!("{prefix}_{name}")) }, allowance)?;
             }
         }
+        Ok(())
     }
 }
 
@@ -130,13 +165,13 @@ fn is_time_column(expr: &Expr) -> bool {
     matches!(expr, Expr::Name { name, .. } if name == "time")
 }
 
-fn matches(pattern: &Expr, name: &str, role: Role) -> bool {
-    match pattern {
-        Expr::Regex(regex) => regex.is_match(name),
+fn matches(pattern: &Expr, name: &str, role: Role, allowance: &Allowance) -> Result<bool, Error> {
+    Ok(match pattern {
+        Expr::Regex(regex) => allowance.matches(regex, name.as_bytes())?,
         Expr::Wildcard(Some(Cast::Tag)) => role == Role::Tag,
         Expr::Wildcard(Some(_)) => role != Role::Tag,
         _ => true,
-    }
+    })
 }
 
 /// The innermost function of nested calls and its first argument, if that is a pattern which it can take.

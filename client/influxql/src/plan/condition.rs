@@ -1,27 +1,68 @@
 //! Turns the parts of a `WHERE` into conditions that nodes evaluate.
 //!
 //! Invariant: a pushed condition holds for exactly the rows for which its expression holds. A part that has no such
-//! condition, such as a comparison of two fields, is left to be evaluated on rows.
+//! condition, such as a comparison of two fields, or that does not fit into a request, is left to the engine.
+
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
-    pattern,
     point::Value,
     select::{Comparison, Condition},
 };
 
-use super::{lower::constant, refuse, scope::Role, time::mirrored};
+use super::{lower::constant, refuse, scope::Role, tags::TagTest, time::mirrored};
 use crate::{
-    ast::{Cast, Expr, Operator},
+    SeriesFilter,
+    ast::{Cast, Expr, Operator, Pattern},
     error::Error,
     operator::Math,
+    syntax::Size,
 };
 
 const ALWAYS: Condition = Condition::All(Vec::new());
 const NEVER: Condition = Condition::Any(Vec::new());
 
+/// One of the conditions of a `WHERE` that must all hold. All measurements and subqueries share it.
+pub(super) struct Part {
+    pub(super) expr: Expr,
+    /// The memory of one copy of the expression.
+    pub(super) bytes: usize,
+    /// The memory of the expression as a condition for nodes.
+    pub(super) pushed_bytes: usize,
+    on_tags: OnceLock<Option<Arc<TagTest>>>,
+}
+
+impl Part {
+    pub(super) fn new(expr: Expr) -> Result<Arc<Self>, Error> {
+        check(&expr)?;
+        let Size { tree: bytes, values, .. } = Size::of_expr(&expr);
+        let pushed_bytes = bytes + values * size_of::<Bytes>();
+        Ok(Arc::new(Self { expr, bytes, pushed_bytes, on_tags: OnceLock::new() }))
+    }
+
+    /// The most memory that the parts of a condition take, together with their tests of tags.
+    pub(super) fn most_bytes(condition: &Expr) -> usize {
+        let size = Size::of_expr(condition);
+        size.tree * 5 / 2 + size.values * 2 * size_of::<(Bytes, usize)>()
+    }
+
+    fn on_tags(&self) -> Option<Arc<TagTest>> {
+        self.on_tags.get_or_init(|| TagTest::new(&self.expr).map(Arc::new)).clone()
+    }
+}
+
+impl fmt::Debug for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(&self.expr, f)
+    }
+}
+
 /// Checks that an expression is true or false for each row.
-pub(super) fn check(expr: &Expr) -> Result<(), Error> {
+fn check(expr: &Expr) -> Result<(), Error> {
     let is_foreign =
         |part: &Expr| matches!(part, Expr::Call { name, .. } if Math::named(name).is_none());
     match expr {
@@ -67,31 +108,68 @@ pub(super) fn pushed(
     }
 }
 
-/// At least the bytes that a condition takes in a request, or `None` if nodes would refuse one of its patterns.
-pub(super) fn request_bytes(condition: &Condition) -> Option<usize> {
-    /// What a term takes beside its texts.
-    const TERM: usize = 16;
-    /// A pattern counts as this much longer, which keeps their number within what nodes take. A shorter one is not
-    /// worth compiling here.
-    const PATTERN: usize = 160;
-    let texts = match condition {
-        Condition::All(parts) | Condition::Any(parts) => {
-            parts.iter().map(request_bytes).sum::<Option<_>>()?
+/// Divides the parts of a condition between the nodes and the engine.
+pub(super) struct Division<'p> {
+    /// What fits into a request.
+    pub(super) pushed: Option<Condition>,
+    /// The other parts that compare only tags.
+    pub(super) filter: Option<SeriesFilter>,
+    pub(super) rest: Vec<&'p Part>,
+}
+
+impl<'p> Division<'p> {
+    /// `room` is the size of the pushed condition in a request, and `role` is as for [`pushed`].
+    pub(super) fn new(
+        parts: &'p [Arc<Part>],
+        mut room: usize,
+        role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
+    ) -> Self {
+        let is_no_tag = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(Role::Tag | Role::Unknown)));
+        let (mut conditions, mut tests, mut rest) = (Vec::new(), Vec::new(), Vec::new());
+        for part in parts {
+            if let Some(left) = room_after(&part.expr, room, role)
+                && let Some(condition) = pushed(&part.expr, role)
+            {
+                room = left;
+                conditions.push(condition);
+            } else if part.expr.find(&is_no_tag).is_none()
+                && let Some(test) = part.on_tags()
+            {
+                tests.push(test);
+            } else {
+                rest.push(&**part);
+            }
         }
-        Condition::Not(inner) => request_bytes(inner)?,
-        Condition::TagIn { key, values } => {
-            key.len() + values.iter().map(|value| value.len() + 2).sum::<usize>()
+        let pushed = conditions.into_iter().reduce(Condition::and);
+        Self { pushed, filter: TagTest::filter(tests), rest }
+    }
+}
+
+/// The room that an expression leaves in a request, or `None` if it does not fit or nodes would refuse a pattern of it.
+fn room_after(
+    expr: &Expr,
+    room: usize,
+    role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
+) -> Option<usize> {
+    /// What a name, a constant or an operator takes beside its text.
+    const TERM: usize = 6;
+    /// A pattern counts as this much longer. Nodes compile each one for each request, so they get only a few.
+    const PATTERN: usize = 2 << 10;
+    let room = room.checked_sub(TERM)?;
+    match expr {
+        Expr::Name { name: text, .. } | Expr::Text(text) => room.checked_sub(text.len()),
+        Expr::Binary { left, right, .. } if matches!(**right, Expr::Regex(_)) => {
+            let (Expr::Name { name, cast }, Expr::Regex(pattern)) = (&**left, &**right) else {
+                return Some(room);
+            };
+            let bytes = match (role(name, *cast)?, pattern.list()) {
+                (Role::Field(_), _) | (_, None) => PATTERN + pattern.for_nodes()?.len(),
+                (_, Some(list)) => list.text_bytes() + 2 * list.len(),
+            };
+            room.checked_sub(name.len() + bytes + TERM)
         }
-        Condition::TagsEqual(one, other) => one.len() + other.len(),
-        Condition::Field { name, value: Value::String(text), .. } => name.len() + text.len(),
-        Condition::Field { name, .. } => name.len(),
-        Condition::TagMatches { key: name, pattern }
-        | Condition::FieldMatches { name, pattern, .. } => {
-            let is_taken = pattern.len() < PATTERN || pattern::compile(pattern).is_ok();
-            is_taken.then_some(name.len() + pattern.len() + PATTERN)?
-        }
-    };
-    Some(TERM + texts)
+        _ => expr.children().try_fold(room, |room, part| room_after(part, room, role)),
+    }
 }
 
 fn truth(expr: &Expr) -> Option<Condition> {
@@ -127,13 +205,17 @@ fn equality(op: Operator, equal: Condition) -> Condition {
 /// Compares a field or a tag with a constant or a regular expression.
 fn test(name: Bytes, role: Role, op: Operator, other: &Expr) -> Option<Condition> {
     if let Expr::Regex(regex) = other {
-        let pattern = regex.regex().as_str().to_owned();
-        return Some(match (role, alternatives(regex.text())) {
-            (Role::Field(_), _) => {
-                Condition::FieldMatches { name, pattern, negated: op == Operator::MatchesNot }
+        let pattern = || Pattern::translate(regex.text()).ok();
+        return Some(match (role, regex.values()) {
+            (Role::Field(_), _) => Condition::FieldMatches {
+                name,
+                pattern: pattern()?,
+                negated: op == Operator::MatchesNot,
+            },
+            (_, Some(values)) => {
+                equality(op, Condition::TagIn { key: name, values: values.collect() })
             }
-            (_, Some(values)) => equality(op, Condition::TagIn { key: name, values }),
-            (_, None) => equality(op, Condition::TagMatches { key: name, pattern }),
+            (_, None) => equality(op, Condition::TagMatches { key: name, pattern: pattern()? }),
         });
     }
     Some(match (role, constant(other)?) {
@@ -158,22 +240,4 @@ const fn comparison(op: Operator, is_number: bool) -> Option<Comparison> {
         Operator::AtLeast if is_number => Comparison::GreaterOrEqual,
         _ => return None,
     })
-}
-
-/// The texts that a pattern such as `^a$` or `^(a|b\.c)$` matches. Grafana writes its variables in this way.
-fn alternatives(pattern: &str) -> Option<Vec<Bytes>> {
-    let inner = pattern.strip_prefix('^')?.strip_suffix('$')?;
-    let group = inner.strip_prefix("(?:").or_else(|| inner.strip_prefix('('));
-    let mut bytes = group.map_or(Some(inner), |group| group.strip_suffix(')'))?.bytes();
-    let (mut texts, mut text) = (Vec::new(), Vec::new());
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => text.push(bytes.next().filter(u8::is_ascii_punctuation)?),
-            b'|' if group.is_some() => texts.push(std::mem::take(&mut text).into()),
-            _ if b"^$.|?*+()[]{}".contains(&byte) => return None,
-            _ => text.push(byte),
-        }
-    }
-    texts.push(text.into());
-    Some(texts)
 }

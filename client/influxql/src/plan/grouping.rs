@@ -9,6 +9,7 @@ use chrono_tz::Tz;
 use quorate_protocol::select::Grid;
 
 use super::{
+    allowance::Allowance,
     lower::arity,
     refuse,
     scope::Scope,
@@ -71,6 +72,15 @@ impl Windows {
             Some(offset) => clock.nanos(offset)? % every,
         };
         Ok(Some(Self { every, offset, zone: clock.zone, is_inherited: false }))
+    }
+
+    /// What it costs to make the grids for some times and some more windows. A zone is asked about each day.
+    pub(super) fn cost(self, times: &Range<i64>, lookback: usize) -> usize {
+        /// Zones know the changes of about so many days.
+        const DAYS: u64 = 100_000;
+        let more = self.every.unsigned_abs().saturating_mul(2 * lookback as u64 + 2);
+        let days = times.end.abs_diff(times.start).saturating_add(more) / (24 * HOUR as u64);
+        self.zone.map_or(0, |_| days.min(DAYS) as usize / 2)
     }
 
     /// The grid, which knows the changes of the zone's clock within these times.
@@ -141,7 +151,11 @@ pub(super) const fn is_pattern(expr: &Expr) -> bool {
 }
 
 /// The tag keys of `GROUP BY`, in order.
-pub(super) fn tags(group_by: &[Expr], scope: &Scope) -> Result<Vec<String>, Error> {
+pub(super) fn tags(
+    group_by: &[Expr],
+    scope: &Scope,
+    allowance: &Allowance,
+) -> Result<Vec<String>, Error> {
     let mut tags = BTreeSet::new();
     for dimension in group_by {
         match dimension {
@@ -149,13 +163,19 @@ pub(super) fn tags(group_by: &[Expr], scope: &Scope) -> Result<Vec<String>, Erro
                 refuse!("time() is a function and expects at least one argument, as in time(1m)")
             }
             Expr::Name { name, .. } => tags.extend([name]),
-            Expr::Wildcard(_) => tags.extend(&scope.tags),
+            Expr::Wildcard(_) => {
+                allowance.spend(scope.tags.len())?;
+                tags.extend(&scope.tags);
+            }
             Expr::Regex(pattern) => {
-                tags.extend(scope.tags.iter().filter(|tag| pattern.is_match(tag)))
+                for tag in &scope.tags {
+                    tags.extend(allowance.matches(pattern, tag.as_bytes())?.then_some(tag));
+                }
             }
             Expr::Call { name, .. } if name == "time" => {}
             _ => refuse!("only time and tag dimensions allowed, but GROUP BY has {dimension}"),
         }
     }
+    allowance.hold_names(tags.iter().copied())?;
     Ok(tags.into_iter().cloned().collect())
 }

@@ -9,7 +9,10 @@
 //!
 //! Invariant: nodes reduce only if they can also apply all of `WHERE`, and only fields that are read in their own type.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_client::Query;
@@ -17,13 +20,13 @@ use quorate_protocol::{
     map::{Field, Measurement},
     point::{Value, key::escape_tag},
     schema::FieldType,
-    select::{Condition, Grid, Pick, Selector},
+    select::{Grid, Pick, Selector},
 };
 
 use super::{
     allowance::{COLUMN, SOURCE},
     build::Demand,
-    condition::{pushed, request_bytes},
+    condition::{Division, Part},
     lower::lower,
     outputs::Variables,
     resolve::Plan,
@@ -88,11 +91,18 @@ impl Input<'_> {
 
     /// What it costs to plan one source.
     fn cost(&self, plan: &Plan) -> usize {
-        let conditions: usize =
-            self.demand.conditions.iter().map(|part| part.to_string().len()).sum();
+        let conditions: usize = self.demand.conditions.iter().map(|part| part.bytes).sum();
         let columns =
             plan.outputs.calls.len() + self.variables.len() + self.demand.dimensions.len();
-        SOURCE + COLUMN * columns + conditions / COLUMN
+        SOURCE + COLUMN * columns + conditions / 128
+    }
+
+    /// Pays for the memory that one source takes for its columns and its dimensions.
+    fn hold_source(&self) -> Result<(), Error> {
+        let columns = self.arguments.len() + self.variables.len();
+        let names = self.arguments.iter().chain(self.variables).map(|variable| &variable.name);
+        self.demand.allowance.hold(size_of::<Scan>() + columns * size_of::<Slot>())?;
+        self.demand.allowance.hold_names(names.chain(&self.demand.dimensions))
     }
 
     /// How many of the first columns make a row exist if one of them has a value.
@@ -107,6 +117,7 @@ impl Input<'_> {
         measurement: &Measurement,
         scope: &Scope,
     ) -> Result<Option<Scan>, Error> {
+        self.hold_source()?;
         let mut fields = BTreeSet::new();
         let mut slot = |variable: &Variable, absent: Option<Value>| match variable.role {
             Role::Field(kind) => {
@@ -125,10 +136,10 @@ impl Input<'_> {
         if !slots.iter().take(self.drivers()).any(|slot| matches!(slot, Slot::Field(..))) {
             return Ok(None);
         }
-        let (condition, rest) = self.split_conditions(measurement, scope);
+        let Division { pushed: condition, filter, rest } = self.divide(measurement, scope)?;
         let is_field = |part: &Expr| matches!(part, Expr::Name { name, cast } if matches!(scope.role(name, *cast), Role::Field(_)));
         let (on_rows, on_tags): (Vec<_>, Vec<_>) =
-            rest.into_iter().partition(|part| part.find(&is_field).is_some());
+            rest.into_iter().partition(|part| part.expr.find(&is_field).is_some());
         // In a condition, a missing tag is the empty text.
         let empty = Some(Value::String(Bytes::new()));
         let mut tested = |variable: &Variable| slot(variable, empty.clone());
@@ -149,38 +160,28 @@ impl Input<'_> {
         };
         let (dimensions, work) = (self.demand.dimensions.clone(), Work::Sort { keep: None });
         let series = Page::default();
-        Ok(Some(Scan { query, partials: None, dimensions, selector, shape, work, series }))
+        Ok(Some(Scan { query, partials: None, dimensions, filter, selector, shape, work, series }))
     }
 
-    /// Splits `WHERE` into the condition for the nodes and the parts that they cannot evaluate or that do not fit.
-    fn split_conditions(
-        &self,
-        measurement: &Measurement,
-        scope: &Scope,
-    ) -> (Option<Condition>, Vec<&Expr>) {
+    /// Divides `WHERE` into the condition for the nodes and the parts that they cannot evaluate or that do not fit.
+    fn divide(&self, measurement: &Measurement, scope: &Scope) -> Result<Division<'_>, Error> {
+        /// The memory of a pushed condition for each of its bytes in a request.
+        const GROWTH: usize = 8;
         let role =
             |name: &str, cast| match (scope.role(name, cast), measurement.field(name.as_bytes())) {
                 (Role::Unknown, _) if name == NAME => None,
                 (Role::Field(kind), Some(stored)) if stored.kind != kind => None,
                 (role, _) => Some(role),
             };
-        let (mut conditions, mut rest) = (Vec::new(), Vec::new());
-        let mut room = REQUEST_BYTES * 2 / 3;
-        for part in &self.demand.conditions {
-            let sized = pushed(part, &role).and_then(|it| Some((request_bytes(&it)?, it)));
-            match sized {
-                Some((bytes, condition)) if bytes <= room => {
-                    room -= bytes;
-                    conditions.push(condition);
-                }
-                _ => rest.push(part),
-            }
-        }
-        (conditions.into_iter().reduce(Condition::and), rest)
+        let (parts, room) = (&self.demand.conditions, REQUEST_BYTES * 2 / 3);
+        let bytes: usize = parts.iter().map(|part| part.pushed_bytes).sum();
+        self.demand.allowance.hold(bytes.min(GROWTH * room) + size_of_val(&parts[..]))?;
+        Ok(Division::new(parts, room, &role))
     }
 
     /// The feed of a subquery, unless that has none of the columns.
     fn subquery(&self, inner: &Plan, scope: &Scope) -> Result<Option<Feed>, Error> {
+        self.hold_source()?;
         let dimensions = inner.dimensions(&self.demand.dimensions);
         let (dimensions, columns) = (positions(&dimensions), positions(&inner.names));
         let slot = |variable: &Variable| {
@@ -206,9 +207,11 @@ impl Input<'_> {
         };
         let is_other =
             |part: &Expr| matches!(part, Expr::Name { name, cast } if !is_dimension(name, *cast));
-        let passes =
-            |part: &&Expr| inner.series == Page::default() && part.find(&is_other).is_none();
+        let passes = |part: &&Arc<Part>| {
+            inner.series == Page::default() && part.expr.find(&is_other).is_none()
+        };
         let (passed, rest): (Vec<_>, Vec<_>) = self.demand.conditions.iter().partition(passes);
+        let rest = Vec::from_iter(rest.into_iter().map(|part| &**part));
         let shape =
             self.shape(slots, &rest, scope, |variable| match (slot(variable), variable.role) {
                 (Some(slot), _) => slot,
@@ -224,10 +227,11 @@ impl Input<'_> {
     fn shape(
         &self,
         mut slots: Vec<Slot>,
-        conditions: &[&Expr],
+        conditions: &[&Part],
         scope: &Scope,
         mut slot: impl FnMut(&Variable) -> Slot,
     ) -> Result<Shape, Error> {
+        self.demand.allowance.hold(conditions.iter().map(|part| part.bytes).sum())?;
         let (kept, mut tested) = (slots.len(), Variables::default());
         let mut leaf = |expr: &Expr| match expr {
             Expr::Name { name, cast } => {
@@ -235,8 +239,10 @@ impl Input<'_> {
             }
             _ => Ok(Expression::Null),
         };
-        let parts =
-            conditions.iter().map(|part| lower(part, &mut leaf)).collect::<Result<Vec<_>, _>>()?;
+        let parts = conditions
+            .iter()
+            .map(|part| lower(&part.expr, &mut leaf))
+            .collect::<Result<Vec<_>, _>>()?;
         slots.extend(tested.list.iter().map(|variable| match variable.role {
             Role::Unknown if variable.name == NAME => Slot::Text(self.demand.measurement.clone()),
             _ => slot(variable),
@@ -299,11 +305,11 @@ fn reduced_fields(
     measurement: &Measurement,
 ) -> Option<Vec<Bytes>> {
     let mut names = BTreeSet::new();
+    let stored: HashMap<_, _> =
+        measurement.fields.iter().map(|it| ((it.id, it.kind), &it.name)).collect();
     for reduction in reductions {
         if let Some(Slot::Field(id, kind)) = shape.slots.get(reduction.column) {
-            let stored =
-                measurement.fields.iter().find(|field| field.id == *id && field.kind == *kind)?;
-            names.insert(stored.name.clone());
+            names.insert(Bytes::clone(stored.get(&(*id, *kind))?));
         }
     }
     Some(names.into_iter().collect())

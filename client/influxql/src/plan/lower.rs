@@ -12,6 +12,9 @@ use crate::{
     operator::{Expression, Math},
 };
 
+/// The most steps for matching a constant. Planning cannot pause, and a statement may have thousands of these.
+const MAX_STEPS: usize = 1 << 16;
+
 /// Lowers an expression. `leaf` lowers its names, and the calls of functions that are not mathematical.
 pub(super) fn lower(
     expr: &Expr,
@@ -88,7 +91,16 @@ fn folded(expression: Expression) -> Result<Expression, Error> {
     let is_constant = match &expression {
         Expression::Binary(_, left, right) => is_literal(left) && is_literal(right),
         Expression::Math(_, arguments) => arguments.iter().all(is_literal),
-        Expression::Matches { input, .. } => is_literal(input),
+        Expression::Matches { input, regex, .. } => {
+            if let Expression::Literal(Value::String(text)) = &**input
+                && text.len().saturating_mul(regex.steps_per_byte()) > MAX_STEPS
+            {
+                refuse!(
+                    "a constant text and its regular expression are too long to be compared; shorten them"
+                );
+            }
+            is_literal(input)
+        }
         _ => false,
     };
     if !is_constant {

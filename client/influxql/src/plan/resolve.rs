@@ -2,15 +2,19 @@
 //!
 //! Invariant: a subquery inherits the range, the order and the windows of the statement around it.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{
+    collections::BTreeSet,
+    ops::Range,
+    sync::{Arc, Mutex},
+};
 
 use bytes::Bytes;
 
 use super::{
     Setting,
-    allowance::{Allowance, COLUMN, SOURCE},
+    allowance::{Allowance, COLUMN, NAME_BYTES, SOURCE},
     columns::{Columns, selects_tags},
-    condition,
+    condition::Part,
     grouping::{self, Windows, is_pattern},
     outputs::Outputs,
     refuse,
@@ -18,8 +22,9 @@ use super::{
     time::{self, ALWAYS, Clock, intersect},
 };
 use crate::{
-    ast::{Expr, Fill, Input, Order, Page, Select},
+    ast::{Fill, Input, Order, Page, Select},
     error::Error,
+    limits::{Budget, Held},
 };
 
 /// A `SELECT` or a subquery that has passed all checks.
@@ -39,11 +44,15 @@ pub(crate) struct Plan {
     /// The statement's own range, without that of the statement around it.
     pub(super) times: Range<i64>,
     /// The other parts of `WHERE`, all of which must hold.
-    pub(super) conditions: Vec<Expr>,
+    pub(super) conditions: Vec<Arc<Part>>,
     pub(super) windows: Option<Windows>,
     pub(super) fill: Fill,
     pub(super) rows: Page,
     pub(super) series: Page,
+    pub(super) budget: Budget,
+    /// The memory of the plan with its subqueries, and that of its latest tree. Subqueries have neither.
+    _held: Option<Held>,
+    pub(super) tree_held: Mutex<Option<Held>>,
 }
 
 /// What a statement hands down to its subqueries.
@@ -62,9 +71,11 @@ impl Plan {
         keys: &mut TagKeys,
     ) -> Result<Self, Error> {
         let descending = select.order == Some(Order::Descending);
-        let allowance = &Allowance::default();
-        let heritage = Heritage { times: ALWAYS, windows: None, descending, allowance };
-        Self::resolve(select, select.into.is_none(), &heritage, setting, keys)
+        let allowance = Allowance::new(setting.budget);
+        let heritage = Heritage { times: ALWAYS, windows: None, descending, allowance: &allowance };
+        let mut plan = Self::resolve(select, select.into.is_none(), &heritage, setting, keys)?;
+        plan._held = Some(allowance.into_held());
+        Ok(plan)
     }
 
     /// The measurements that the answer can have series of, in order.
@@ -84,8 +95,11 @@ impl Plan {
             refuse!("subqueries must be ordered in the same direction as the query itself");
         }
         let clock = Clock { now: setting.now, zone: select.zone };
+        outer
+            .allowance
+            .hold(size_of::<Self>() + select.condition.as_ref().map_or(0, Part::most_bytes))?;
         let (mut times, conditions) = time::split(select.condition.as_ref(), clock)?;
-        conditions.iter().try_for_each(condition::check)?;
+        let conditions = conditions.into_iter().map(Part::new).collect::<Result<_, _>>()?;
         let windows = Windows::of(&select.group_by, clock, outer.windows)?;
         if windows.is_some() && intersect(&times, &outer.times).end == i64::MAX {
             times.end = setting.now.saturating_add(1);
@@ -93,12 +107,12 @@ impl Plan {
         let heritage = Heritage { times: intersect(&times, &outer.times), windows, ..*outer };
         let scope = Self::scope(select, &heritage, setting, keys)?;
 
-        let tags = grouping::tags(&select.group_by, &scope)?;
+        let tags = grouping::tags(&select.group_by, &scope, outer.allowance)?;
         let groups_all = select.group_by.iter().any(is_pattern);
         let is_grouped = |tag: &str| {
             groups_all || tags.binary_search_by(|known| known.as_str().cmp(tag)).is_ok()
         };
-        let columns = Columns::new(&select.fields, &scope, is_grouped)?;
+        let columns = Columns::new(&select.fields, &scope, is_grouped, outer.allowance)?;
         outer.allowance.spend(COLUMN * (columns.fields.len() + tags.len()))?;
         let outputs = Outputs::new(&columns.fields, &scope, windows)?;
         outputs.check(select, windows)?;
@@ -124,6 +138,9 @@ impl Plan {
             fill,
             rows: select.rows,
             series: select.series,
+            budget: setting.budget.clone(),
+            _held: None,
+            tree_held: Mutex::default(),
         })
     }
 
@@ -143,12 +160,14 @@ impl Plan {
                 Input::Subquery(inner) => {
                     let plan = Self::resolve(inner, false, heritage, setting, keys)?;
                     heritage.allowance.spend(plan.measurements().len())?;
+                    heritage.allowance.hold(NAME_BYTES * plan.measurements().len())?;
+                    heritage.allowance.hold_names(plan.names.iter().chain(&plan.tags))?;
                     scope.add_subquery(plan, &heritage.times);
                 }
             }
         }
         if selects_tags(&select.fields) || select.group_by.iter().any(is_pattern) {
-            scope.add_tag_keys(&heritage.times, keys);
+            scope.add_tag_keys(&heritage.times, keys, heritage.allowance)?;
         }
         Ok(scope)
     }

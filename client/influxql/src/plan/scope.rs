@@ -13,12 +13,21 @@ use bytes::Bytes;
 use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
-use super::{Setting, allowance::Allowance, grouping::span, resolve::Plan, time::intersect};
+use super::{
+    Setting,
+    allowance::{Allowance, NAME_BYTES},
+    grouping::span,
+    resolve::Plan,
+    time::intersect,
+};
 use crate::{
     ast::{self, Cast, Fill, Matcher},
     error::Error,
     source,
 };
+
+/// The memory of a query that has only names.
+const QUERY_BYTES: usize = size_of::<Query>() + 2 * NAME_BYTES;
 
 /// What a name stands for. Where sources differ, the smallest role wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -100,21 +109,37 @@ impl Scope {
             source::database(setting.map, from.database.as_deref().or(setting.database))?;
         let policy = source::policy(database, from.policy.as_deref().or(setting.policy))?;
         let all = &database.measurements;
-        let measurements: Vec<_> = match &from.name {
-            Matcher::Name(name) => find(all, name.as_bytes()).into_iter().cloned().collect(),
-            Matcher::Regex(pattern) => {
-                let is_meant =
-                    |it: &&Arc<Measurement>| pattern.is_match(&String::from_utf8_lossy(&it.name));
-                all.iter().filter(is_meant).cloned().collect()
-            }
-        };
+        let mut measurements = Vec::new();
+        match &from.name {
+            Matcher::Name(name) => measurements.extend(find(all, name.as_bytes()).cloned()),
+            Matcher::Regex(pattern) => match pattern.list().filter(|list| list.len() < all.len()) {
+                Some(list) => {
+                    allowance.spend(list.len())?;
+                    measurements.extend(list.values().filter_map(|name| find(all, &name).cloned()));
+                }
+                None => {
+                    for measurement in all {
+                        if allowance.matches(pattern, &measurement.name)? {
+                            measurements.push(Arc::clone(measurement));
+                        }
+                    }
+                }
+            },
+        }
+        // The answer has a second set of the names.
+        allowance.hold(QUERY_BYTES + 2 * NAME_BYTES * measurements.len())?;
         for measurement in &measurements {
             allowance.spend(measurement.fields.len())?;
             self.measurements.insert(measurement.name.clone());
             for field in &measurement.fields {
-                let name = String::from_utf8_lossy(&field.name).into_owned();
-                let kind = setting.kinds.get(&name).copied().unwrap_or(field.kind);
-                self.add_column(name, Role::Field(kind));
+                let name = String::from_utf8_lossy(&field.name);
+                let role = Role::Field(setting.kinds.get(&*name).copied().unwrap_or(field.kind));
+                if let Some(known) = self.columns.get_mut(&*name) {
+                    *known = role.min(*known);
+                } else {
+                    allowance.hold(NAME_BYTES + name.len())?;
+                    self.add_column(name.into_owned(), role);
+                }
             }
         }
         let ends = policy.groups.first().zip(policy.groups.last());
@@ -141,17 +166,29 @@ impl Scope {
     }
 
     /// Adds the tag keys that the measurements have at these times.
-    pub(super) fn add_tag_keys(&mut self, times: &Range<i64>, keys: &mut TagKeys) {
+    pub(super) fn add_tag_keys(
+        &mut self,
+        times: &Range<i64>,
+        keys: &mut TagKeys,
+        allowance: &Allowance,
+    ) -> Result<(), Error> {
         for origin in self.origins.iter().filter(|_| !times.is_empty()) {
             let Origin::Stored(query, measurements) = origin else { continue };
+            allowance.hold(2 * QUERY_BYTES * measurements.len())?;
             for measurement in measurements {
                 let (measurement, from, to) =
                     (Some(measurement.name.clone()), times.start, times.end);
-                self.tags.extend(
-                    keys.of(Query { measurement, from, to, ..(**query).clone() }).iter().cloned(),
-                );
+                let keys = keys.of(Query { measurement, from, to, ..(**query).clone() });
+                allowance.spend(keys.len())?;
+                for key in keys {
+                    if !self.tags.contains(key) {
+                        allowance.hold_names([key])?;
+                        self.tags.insert(key.clone());
+                    }
+                }
             }
         }
+        Ok(())
     }
 
     pub(super) fn role(&self, name: &str, cast: Option<Cast>) -> Role {

@@ -12,6 +12,7 @@ use super::refuse;
 use crate::{
     ast::{Expr, Operator},
     error::Error,
+    syntax::brief,
 };
 
 /// All times.
@@ -136,9 +137,9 @@ impl Clock {
             _ => refuse!("{expr} is not a time; write now() - 1h or '2024-03-31T12:00:00Z'"),
         };
         value.ok_or_else(|| {
-            Error::statement(format!(
+            Error::Statement(brief(format_args!(
                 "the time {expr} is undefined, or outside the years 1678 to 2261"
-            ))
+            )))
         })
     }
 

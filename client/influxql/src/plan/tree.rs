@@ -11,8 +11,11 @@ use quorate_client::Query;
 use quorate_protocol::{id::FieldId, point::Value, schema::FieldType, select::Grid};
 
 use crate::{
+    SeriesFilter,
     ast::Page,
+    limits::Budget,
     operator::{Aggregate, Expression, Fill, Stamp, Transform},
+    source::Source,
 };
 
 /// One `SELECT`. It runs the output of its branches through its lanes, joins the lanes by time, and computes its columns.
@@ -85,12 +88,21 @@ pub(crate) struct Scan {
     /// The windows for which nodes send partial aggregates instead of rows.
     pub(crate) partials: Option<Grid>,
     pub(crate) dimensions: Vec<String>,
-    /// The conditions on tags that could not be pushed down. They are evaluated once for each series.
+    /// The comparisons of tags that do not fit into a request.
+    pub(crate) filter: Option<SeriesFilter>,
+    /// The other conditions on tags that could not be pushed down. They are evaluated once for each series.
     pub(crate) selector: Shape,
     pub(crate) shape: Shape,
     pub(crate) work: Work,
     /// Which groups are read.
     pub(crate) series: Page,
+}
+
+impl Scan {
+    /// The source that the scan must read, given that of its statement.
+    pub(crate) fn source(&self, source: Arc<dyn Source>, budget: &Budget) -> Arc<dyn Source> {
+        self.filter.iter().fold(source, |source, filter| filter.over(source, budget.clone()))
+    }
 }
 
 /// The rows of subqueries or of several sources, in new groups. Without feeds, it has no rows.

@@ -4,16 +4,20 @@
 //! `time`, `_name` (the measurement), and in lists of tags `_tagKey` and `value`. Dashboards rely on InfluxDB's ignoring
 //! a test for equality with a number or a boolean, so such a test is true here too.
 
-use std::{collections::BTreeSet, ops::Range};
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::select::Condition;
 
 use super::Row;
 use crate::{
-    ast::{Expr, Keys, Matcher, Operator, Show, Subject},
+    SeriesFilter,
+    ast::{Expr, Keys, Matcher, Operator, Pattern, Show, Subject},
     error::Error,
+    limits::Budget,
     plan::{self, is_time},
+    source::Source,
+    syntax::{Size, brief},
 };
 
 const MEASUREMENT: &str = "_name";
@@ -25,6 +29,8 @@ pub(super) struct Filter {
     pub(super) times: Range<i64>,
     /// The series that the nodes look at.
     pub(super) series: Option<Condition>,
+    /// The tests of series that do not fit into a request.
+    too_long: Option<SeriesFilter>,
     /// The condition of `SHOW MEASUREMENTS`, which tests a measurement as a whole and not each of its series.
     pub(super) whole: Option<Test>,
     /// Tests of `_name`, all of which must hold.
@@ -38,7 +44,7 @@ impl Filter {
     pub(super) fn new(show: &Show, now: i64) -> Result<Self, Error> {
         let (of_tags, keys): (&[&str], _) = match &show.subject {
             Subject::TagKeys => (&[KEY], None),
-            Subject::TagValues(keys) => (&[KEY, VALUE], Some(keys.clone())),
+            Subject::TagValues(keys) => (&[KEY, VALUE], Some(as_set(keys))),
             _ => (&[], None),
         };
         let lists_names = show.subject == Subject::Measurements && show.cardinality.is_none();
@@ -66,9 +72,21 @@ impl Filter {
                 "a condition on {name} can be joined to others only with AND; if it is a tag, write {name}::tag"
             )));
         }
-        let (times, series) = plan::series_filter(rest.as_ref(), now)?;
+        let (times, series, too_long) = plan::divided_series_filter(rest.as_ref(), now)?;
         let whole = whole.as_ref().map(Test::new).transpose()?;
-        Ok(Self { times, series, whole, measurements, tags, keys })
+        Ok(Self { times, series, too_long, whole, measurements, tags, keys })
+    }
+
+    /// The most memory that [`Self::new`] takes.
+    pub(super) fn most_bytes(show: &Show) -> usize {
+        let bytes =
+            |condition| Size::of_expr(condition).tree + plan::series_filter_bytes(condition);
+        show.condition.as_ref().map_or(0, bytes)
+    }
+
+    /// The source that the statement must read, given that of its engine.
+    pub(super) fn source(&self, source: Arc<dyn Source>, budget: &Budget) -> Arc<dyn Source> {
+        self.too_long.iter().fold(source, |source, filter| filter.over(source, budget.clone()))
     }
 
     /// Whether the statement looks at this measurement.
@@ -83,6 +101,22 @@ impl Filter {
         };
         self.keys.as_ref().is_none_or(|keys| keys.matches(&String::from_utf8_lossy(key)))
             && self.tags.iter().all(|test| test.holds(&found))
+    }
+}
+
+/// The same keys, with a list of names as one set.
+fn as_set(keys: &Keys) -> Keys {
+    match keys {
+        Keys::Among(all)
+            if all.len() > 1 && all.iter().all(|it| matches!(it, Matcher::Name(_))) =>
+        {
+            let names = all.iter().filter_map(|key| match key {
+                Matcher::Name(name) => Some(name.as_str()),
+                Matcher::Regex(_) => None,
+            });
+            Keys::Among(vec![Matcher::Regex(Pattern::of_values(names))])
+        }
+        _ => keys.clone(),
     }
 }
 
@@ -109,10 +143,10 @@ fn on_index(expr: &Expr) -> Result<Expr, Error> {
 }
 
 fn invalid(expr: &Expr) -> Error {
-    Error::statement(format!(
+    Error::Statement(brief(format_args!(
         "invalid tag comparison operator in {expr}; SHOW compares a tag with = or != to a 'text', \
          or with =~ or !~ to a /regex/"
-    ))
+    )))
 }
 
 /// Whether an operator asks for a match or for none, if it can compare tags.

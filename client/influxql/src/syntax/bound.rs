@@ -29,6 +29,24 @@ impl Bound {
         }
     }
 
+    /// The most memory that [`Self::read`] takes for a text.
+    pub(super) fn most_bytes(json: &str) -> usize {
+        let (mut bytes, mut is_quoted, mut sum) = (json.bytes(), false, 3 * json.len());
+        while let Some(byte) = bytes.next() {
+            match byte {
+                b'\\' => _ = bytes.next(),
+                b'"' => is_quoted = !is_quoted,
+                _ if is_quoted => {}
+                // These begin a node of a tree, an entry of both maps, and an element of a list that doubles.
+                b'{' => sum += 768,
+                b':' => sum += 320,
+                b'[' | b',' => sum += 144,
+                _ => {}
+            }
+        }
+        sum
+    }
+
     pub(super) fn get(&self, name: &str) -> Option<(Kind, &str)> {
         self.0.get(name).map(|(kind, text)| (*kind, text.as_str()))
     }

@@ -11,16 +11,24 @@ mod show;
 
 pub(super) use self::expression::{Level, OPERATORS};
 use super::{
-    ast::{Action, DeleteKind, Statement, Subject, Unsupported},
+    ast::{Action, DeleteKind, Expr, Input, Select, Statement, Subject, Unsupported},
     bound::Bound,
+    brief,
     forms::{FORMS, Form, Rest},
     lexer::Lexer,
-    pattern::{Budget, Pattern},
+    meter::{Meter, Stop},
+    pattern::Pattern,
+    size::{Size, block},
     token::{Keyword, Kind, Position, Symbol, Token},
 };
+use crate::{error::Error, limits::Held};
 
 /// The most statements in one query. Clients send a few.
 const MOST: usize = 100;
+/// The most bytes that the parameters of a query insert, each as often as it is used.
+const MOST_INSERTED: usize = 32 << 20;
+/// The work of reading one byte, as the meter counts it.
+const WORK_PER_BYTE: usize = 16;
 
 /// Why a text is no query. The message says where, unless it names the clause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,51 +41,101 @@ type Parsed<T> = Result<T, ParseError>;
 ///
 /// # Errors
 /// The first fault in the grammar, or a query past a limit: 100 statements, [`MAX_HEIGHT`](super::ast::MAX_HEIGHT),
-/// [`MAX_SUBQUERIES`](super::ast::MAX_SUBQUERIES), or 32 MiB for its compiled regular expressions.
+/// [`MAX_SUBQUERIES`](super::ast::MAX_SUBQUERIES), 32 MiB for the values that its parameters insert, or 64 MiB for its
+/// compiled regular expressions.
 pub fn parse(text: &str, bound: &Bound) -> Result<Vec<Statement>, ParseError> {
     parse_measured(text, bound).map(|(statements, _)| statements)
 }
 
-/// Like [`parse`], and also estimates the bytes that the compiled regular expressions take. Unlike the rest of a tree,
-/// they can be far larger than their text, so a server counts them.
+/// Like [`parse`], and also returns the bytes that the compiled regular expressions take. A server calls
+/// [`Engine::parse`](crate::Engine::parse) instead, which counts all memory before it is taken.
 ///
 /// # Errors
 /// As [`parse`].
 pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usize), ParseError> {
-    let mut parser = Parser::new(text, bound);
-    let mut statements = Vec::new();
-    loop {
-        while parser.accept(Symbol::Semicolon) {}
-        if parser.next.kind == Kind::End {
-            return Ok((statements, parser.budget.spent()));
-        }
-        if statements.len() == MOST {
-            return Err(parser.wrong(&format!("more than {MOST} statements")));
-        }
-        statements.push(parser.statement()?);
-        if !parser.is_after_statement() {
-            return Err(parser.unexpected(";"));
-        }
-    }
+    let mut meter = Meter::default();
+    let statements = Parser::new(text, bound, &mut meter).query()?;
+    Ok((statements, meter.patterns))
+}
+
+/// Reads a query and the JSON of its parameters into statements whose chains are gathered, and leaves their memory in
+/// `held`, whose bytes it uses first. Returns `None` if that takes more than `work`.
+pub(crate) fn parse_counted(
+    text: &str,
+    parameters: &str,
+    held: &mut Held,
+    work: usize,
+) -> Result<Option<Vec<Statement>>, Error> {
+    let mut meter = Meter::new(held, 0, work);
+    let parsed = (|| {
+        // Blanks and comments take no memory, but they take time.
+        meter.work(WORK_PER_BYTE.saturating_mul(text.len() + parameters.len()))?;
+        meter.take(text.len() + Bound::most_bytes(parameters))?;
+        let bound =
+            Bound::read(parameters).map_err(|why| format!("error parsing query parameters: {why}"));
+        let mut parsed = bound.and_then(|bound| {
+            let parsed = Parser::new(text, &bound, &mut meter).query();
+            parsed.map_err(|why| format!("error parsing query: {why}"))
+        });
+        // The sets exist beside their chains for a moment.
+        meter.take(meter.bytes().saturating_sub(meter.patterns) / 4)?;
+        parsed.iter_mut().flatten().for_each(Statement::gather_chains);
+        Some(parsed)
+    })();
+    let statements = match (parsed, meter.into_stop()) {
+        (_, Some(Stop::Memory(error))) => return Err(error),
+        (Some(parsed), None) => parsed.map_err(Error::Statement)?,
+        _ => return Ok(None),
+    };
+    held.set(statements.iter().map(Size::of).map(|size| size.tree + size.patterns).sum())?;
+    Ok(Some(statements))
 }
 
 /// Tokens, and what is read from them.
-struct Parser<'a> {
+struct Parser<'a, 'h> {
     lexer: Lexer<'a>,
-    /// The first token that is not taken.
+    /// The first token that is not taken. It has been paid for.
     next: Token<'a>,
     /// Whether a password may follow.
     secret: bool,
     /// How many expressions have begun and not ended.
     depth: usize,
-    budget: Budget,
+    meter: &'a mut Meter<'h>,
+    /// How many bytes further tokens may have. Only parameters can use them up.
+    text_left: usize,
+    /// Why the tokens have ended before the text did.
+    cut: Option<ParseError>,
 }
 
-impl<'a> Parser<'a> {
-    fn new(text: &'a str, bound: &'a Bound) -> Self {
-        let mut lexer = Lexer::new(text, bound);
-        let next = lexer.token();
-        Self { lexer, next, secret: false, depth: 0, budget: Budget::default() }
+impl<'a, 'h> Parser<'a, 'h> {
+    fn new(text: &'a str, bound: &'a Bound, meter: &'a mut Meter<'h>) -> Self {
+        let next = Token { kind: Kind::End, text: "".into(), at: Position { line: 1, char: 1 } };
+        let (lexer, text_left) = (Lexer::new(text, bound), text.len() + MOST_INSERTED);
+        let mut parser = Self { lexer, next, secret: false, depth: 0, meter, text_left, cut: None };
+        parser.take();
+        parser
+    }
+
+    fn query(mut self) -> Parsed<Vec<Statement>> {
+        let statements = self.statements();
+        self.cut.map_or(statements, Err)
+    }
+
+    fn statements(&mut self) -> Parsed<Vec<Statement>> {
+        let mut statements = Vec::new();
+        loop {
+            while self.accept(Symbol::Semicolon) {}
+            if self.next.kind == Kind::End {
+                return Ok(statements);
+            }
+            if statements.len() == MOST {
+                return Err(self.wrong(&format!("more than {MOST} statements")));
+            }
+            statements.push(self.statement()?);
+            if !self.is_after_statement() {
+                return Err(self.unexpected(";"));
+            }
+        }
     }
 
     fn statement(&mut self) -> Parsed<Statement> {
@@ -151,7 +209,7 @@ impl<'a> Parser<'a> {
         }
         let Token { kind, text, at } = self.take();
         let pattern = match kind {
-            Kind::Regex => Pattern::within(&text, &mut self.budget),
+            Kind::Regex => Pattern::within(&text, self.meter),
             _ => Err("bad regex: the closing slash is missing".to_owned()),
         };
         // InfluxDB gives the position of the character before the slash.
@@ -165,6 +223,7 @@ impl<'a> Parser<'a> {
         while self.accept(Symbol::Comma) {
             items.push(item(self)?);
         }
+        items.shrink_to_fit();
         Ok(items)
     }
 
@@ -200,7 +259,33 @@ impl<'a> Parser<'a> {
 
     fn take(&mut self) -> Token<'a> {
         self.secret |= self.next.kind == Kind::Keyword(Keyword::Password);
-        std::mem::replace(&mut self.next, self.lexer.token())
+        let mut next = self.lexer.token();
+        if let Some(why) = self.pay(&next).err().filter(|_| self.cut.is_none()) {
+            self.cut = Some(ParseError(format!("{why} at {}", next.at)));
+        }
+        if self.cut.is_some() {
+            next.kind = Kind::End;
+        }
+        std::mem::replace(&mut self.next, next)
+    }
+
+    /// Pays for what a token can become in a tree. Lists double as they grow.
+    fn pay(&mut self, token: &Token<'_>) -> Result<(), &'static str> {
+        const BOXED: usize = block(size_of::<Expr>());
+        self.text_left = (self.text_left.checked_sub(token.text.len()))
+            .ok_or("the parameters insert more than 32 MiB; use long ones less often")?;
+        let bytes = match token.kind {
+            Kind::Keyword(Keyword::And | Keyword::Or) => 2 * size_of::<Expr>(),
+            Kind::Keyword(Keyword::Select | Keyword::Show) => 2 * size_of::<Select>(),
+            Kind::Keyword(_) => 3 * BOXED,
+            Kind::Symbol(Symbol::Comma) => 2 * size_of::<Input>(),
+            Kind::Symbol(Symbol::Open | Symbol::Plus | Symbol::Minus | Symbol::Times) => BOXED,
+            Kind::Symbol(_) | Kind::End => 0,
+            // A pattern pays for itself.
+            Kind::Regex => BOXED,
+            _ => BOXED + block(token.text.len()),
+        };
+        self.meter.take(bytes).ok_or("the query is too large; split it")
     }
 
     fn found(&self) -> String {
@@ -226,7 +311,7 @@ impl<'a> Parser<'a> {
         if self.secret {
             return self.wrong("invalid statement behind a password");
         }
-        ParseError(message.into())
+        ParseError(brief(format_args!("{}", message.into())))
     }
 }
 

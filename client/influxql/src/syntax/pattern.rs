@@ -1,39 +1,56 @@
 //! Regular expressions, which queries write in the syntax of Go.
 //!
-//! Invariant: all expressions of a query share one budget, because a few bytes of text can compile to megabytes.
+//! A `list` of texts becomes a set. `go` translates any other expression, and it becomes an `automaton`.
+//!
+//! Invariant: all expressions of a query pay from one account, because a few bytes of text can compile to megabytes.
 
+mod automaton;
 mod go;
+mod list;
 
-use std::sync::Arc;
+use std::{
+    fmt,
+    sync::{Arc, OnceLock},
+};
 
+use bytes::Bytes;
+use quorate_protocol::{message::MAX_PATTERN_BYTES, pattern};
 use regex::{Regex, RegexBuilder};
 
+use self::{automaton::Automaton, list::List};
+use super::meter::{MOST_WORK, Meter, Stop};
+use crate::{error::Error, limits::Held};
+
 /// The bytes that the compiled expressions of one query may take.
-const BUDGET: usize = 32 << 20;
-/// The least that an expression is charged, so a query has at most 2,048.
-const LEAST: usize = 16 << 10;
-/// The charge for each byte of text. It is made before compiling, whose first steps have no limit of their own.
-const PER_BYTE: usize = 64;
-/// The charge for each class that may hold much of Unicode. Ignoring case in such a class takes milliseconds.
-const PER_WIDE_CLASS: usize = 1 << 20;
+const MOST_BYTES: usize = 64 << 20;
+/// Nodes accept every list of at most this length, and every expression within both of the next two bounds.
+const SAFE_LIST_BYTES: usize = 2 << 10;
+const SAFE_BYTES: usize = 160;
+const SAFE_STATES: usize = 500;
+/// The most memory that it takes to compile an expression as nodes do.
+const NODE_BYTES: usize = 2 << 20;
 
 /// A compiled regular expression. It is not anchored, and cheap to clone.
-#[derive(Clone, Debug)]
-pub struct Pattern(Arc<(String, Regex)>);
+#[derive(Clone)]
+pub struct Pattern(Arc<Compiled>);
 
-/// What is left of the budget of a query.
-pub(super) struct Budget(usize);
-
-impl Default for Budget {
-    fn default() -> Self {
-        Self(BUDGET)
-    }
+struct Compiled {
+    text: String,
+    test: Test,
+    /// The translation, if nodes accept it.
+    for_nodes: Option<String>,
+    regex: OnceLock<Regex>,
 }
 
-impl Budget {
-    pub(super) const fn spent(&self) -> usize {
-        BUDGET - self.0
-    }
+enum Test {
+    List(List),
+    Automaton(Box<Automaton>),
+}
+
+/// Why an expression cannot be used.
+enum Fault {
+    Invalid(String),
+    TooLarge,
 }
 
 impl Pattern {
@@ -42,7 +59,22 @@ impl Pattern {
     /// # Errors
     /// A sentence that says why the expression is invalid or too large.
     pub fn new(text: &str) -> Result<Self, String> {
-        Self::within(text, &mut Budget::default())
+        Self::within(text, &mut Meter::default())
+    }
+
+    /// Like [`Self::new`], and adds the memory to `held` before it is taken. A long text can take a second.
+    ///
+    /// # Errors
+    /// [`Error::Statement`] if the expression is invalid or too large, and [`Error::Limit`] if memory is short.
+    pub fn counted(text: &str, held: &mut Held) -> Result<Self, Error> {
+        let before = held.bytes();
+        let mut meter = Meter::new(held, before, MOST_WORK);
+        let pattern = match (Self::within(text, &mut meter), meter.into_stop()) {
+            (_, Some(Stop::Memory(error))) => Err(error),
+            (pattern, _) => pattern.map_err(Error::Statement),
+        };
+        held.set(before + pattern.as_ref().map_or(0, Self::bytes))?;
+        pattern
     }
 
     /// Translates an expression from the syntax of Go into that of the `regex` crate, without compiling it.
@@ -53,53 +85,148 @@ impl Pattern {
         go::translate(text).map(|translation| translation.text)
     }
 
-    /// The `regex` crate does not tell the size of an expression, so it is charged the first limit that it fits in.
-    pub(super) fn within(text: &str, budget: &mut Budget) -> Result<Self, String> {
-        let invalid = |why: &str| format!("error parsing regexp: {why}");
-        let go::Translation { text: translated, wide_classes } =
-            go::translate(text).map_err(|why| invalid(&why))?;
-        let wide = wide_classes.saturating_mul(PER_WIDE_CLASS);
-        let mut limit = text.len().saturating_mul(PER_BYTE).saturating_add(wide).max(LEAST);
-        while limit <= budget.0 {
-            match RegexBuilder::new(&translated).size_limit(limit).dfa_size_limit(4 * limit).build()
-            {
-                Ok(regex) => {
-                    budget.0 -= limit;
-                    return Ok(Self(Arc::new((text.to_owned(), regex))));
-                }
-                Err(regex::Error::CompiledTooBig(_)) => limit *= 4,
-                // The lines before the last one show the translation, which the user did not write.
-                Err(error) => {
-                    let message = error.to_string();
-                    let why = message.lines().next_back().unwrap_or_default();
-                    return Err(invalid(why.trim_start_matches("error: ")));
-                }
+    pub(super) fn within(text: &str, meter: &mut Meter<'_>) -> Result<Self, String> {
+        let before = meter.bytes();
+        let paid = Self::compile(text, meter).and_then(|pattern| {
+            meter.return_to(before);
+            meter.patterns += pattern.bytes();
+            let fits = meter.patterns <= MOST_BYTES && meter.take(pattern.bytes()).is_some();
+            fits.then_some(pattern).ok_or(Fault::TooLarge)
+        });
+        paid.map_err(|fault| match fault {
+            Fault::Invalid(why) => format!("error parsing regexp: {why}"),
+            Fault::TooLarge => {
+                "the regular expressions are too large once they are compiled; use fewer or \
+                shorter ones, or lists of plain texts such as /^(a|b\\.c)$/"
+                    .to_owned()
             }
+        })
+    }
+
+    fn compile(text: &str, meter: &mut Meter<'_>) -> Result<Self, Fault> {
+        let before = meter.bytes();
+        meter.take(text.len() + List::most_bytes(text)).ok_or(Fault::TooLarge)?;
+        // Nodes can test a short expression with their index, so that one is compiled unless it gives them exact values.
+        let is_worth = |list: &List| list.is_exact() || text.len() > MAX_PATTERN_BYTES;
+        if let Some(list) = List::read(text).filter(is_worth) {
+            return Ok(Self::of_list(text.to_owned(), list));
         }
-        Err(format!(
-            "the regular expressions need more than {} MiB; use fewer or shorter ones",
-            BUDGET >> 20
-        ))
+        meter.return_to(before);
+        // A class such as `\W` becomes seven times as long, in a buffer that doubles as it grows.
+        meter.take(16 * text.len()).ok_or(Fault::TooLarge)?;
+        let go::Translation { text: translated, wide_classes } =
+            go::translate(text).map_err(Fault::Invalid)?;
+        let automaton = Automaton::new(&translated, wide_classes, meter)?;
+        let is_safe = translated.len() < SAFE_BYTES && automaton.states() < SAFE_STATES;
+        let is_accepted = is_safe
+            || translated.len() <= MAX_PATTERN_BYTES && {
+                meter.take(automaton.bytes() + NODE_BYTES).ok_or(Fault::TooLarge)?;
+                pattern::compile(&translated).is_ok()
+            };
+        let test = Test::Automaton(Box::new(automaton));
+        Ok(Self::of(text.to_owned(), test, is_accepted.then_some(translated)))
+    }
+
+    /// The expression that matches exactly these texts.
+    pub(crate) fn of_values<'t>(values: impl Iterator<Item = &'t str>) -> Self {
+        let list = List::of(values);
+        let mut text = "^(".to_owned();
+        for (at, value) in list.texts().enumerate() {
+            text.push_str(if at == 0 { "" } else { "|" });
+            text.push_str(&regex::escape(value).replace('\n', r"\n"));
+        }
+        text.push_str(")$");
+        text.shrink_to_fit();
+        Self::of_list(text, list)
+    }
+
+    fn of_list(text: String, list: List) -> Self {
+        let for_nodes = (text.len() <= SAFE_LIST_BYTES).then(|| Self::translate(&text).ok());
+        Self::of(text, Test::List(list), for_nodes.flatten())
+    }
+
+    fn of(text: String, test: Test, for_nodes: Option<String>) -> Self {
+        Self(Arc::new(Compiled { text, test, for_nodes, regex: OnceLock::new() }))
     }
 
     /// The expression as the query wrote it, without its slashes.
     pub fn text(&self) -> &str {
-        &self.0.0
+        &self.0.text
     }
 
-    /// The compiled expression. Its `as_str()` is in the syntax of the `regex` crate, which nodes read.
+    /// The expression as one of the `regex` crate, whose syntax nodes read. The first call compiles it again, and no
+    /// budget counts that memory.
+    #[expect(clippy::expect_used, reason = "the same parser has accepted the expression")]
     pub fn regex(&self) -> &Regex {
-        &self.0.1
+        self.0.regex.get_or_init(|| {
+            let translated = Self::translate(self.text()).unwrap_or_default();
+            RegexBuilder::new(&translated)
+                .size_limit(usize::MAX)
+                .build()
+                .expect("a valid expression")
+        })
+    }
+
+    /// The expression in the syntax that nodes read, unless it is too large for them.
+    pub fn for_nodes(&self) -> Option<&str> {
+        self.0.for_nodes.as_deref()
+    }
+
+    /// All texts that the expression matches, in ascending order, if it lists them as `^(a|b)$` does.
+    pub fn values(&self) -> Option<impl Iterator<Item = Bytes>> {
+        self.list().map(List::values)
+    }
+
+    pub(crate) fn list(&self) -> Option<&List> {
+        match &self.0.test {
+            Test::List(list) if list.is_exact() => Some(list),
+            _ => None,
+        }
     }
 
     /// Whether the expression matches any part of a text.
     pub fn is_match(&self, text: &str) -> bool {
-        self.regex().is_match(text)
+        self.finds(text.as_bytes())
     }
 
     /// Like [`Self::is_match`], for a stored name or value, which may not be valid UTF-8.
     pub fn finds(&self, text: &[u8]) -> bool {
-        self.is_match(&String::from_utf8_lossy(text))
+        self.search(text).0
+    }
+
+    /// Like [`Self::finds`], and also returns roughly how many steps that took.
+    pub(crate) fn search(&self, text: &[u8]) -> (bool, usize) {
+        match &self.0.test {
+            Test::List(list) => (list.finds(text), text.len()),
+            Test::Automaton(automaton) => automaton.search(text),
+        }
+    }
+
+    /// The most steps that a search takes for each byte of a text.
+    pub(crate) fn steps_per_byte(&self) -> usize {
+        match &self.0.test {
+            Test::List(list) if list.is_exact() => 1,
+            Test::List(list) => list.text_bytes(),
+            Test::Automaton(automaton) => automaton.states(),
+        }
+    }
+
+    /// The most memory that the expression takes.
+    pub(super) fn bytes(&self) -> usize {
+        let test = match &self.0.test {
+            Test::List(list) => list.memory_bytes(),
+            Test::Automaton(automaton) => automaton.bytes(),
+        };
+        2 * size_of::<Compiled>()
+            + self.text().len()
+            + 2 * self.for_nodes().map_or(0, str::len)
+            + test
+    }
+}
+
+impl fmt::Debug for Pattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("Pattern").field(&self.text()).finish()
     }
 }
 
@@ -175,22 +302,42 @@ mod tests {
 
     #[test]
     fn expressions_share_a_budget() {
-        let mut budget = Budget(3 * LEAST);
-        let fitting = (0..5).filter(|_| Pattern::within("^a$", &mut budget).is_ok());
-        assert_eq!(fitting.count(), 3);
-        let measured = crate::parse_measured("SELECT /a/ FROM /b/", &crate::Bound::default());
-        assert_eq!(measured.unwrap().1, 2 * LEAST);
+        let measured = |text: &str| crate::parse_measured(text, &crate::Bound::default());
+        let one = Pattern::new("a").unwrap().bytes();
+        assert_eq!(measured("SELECT /a/ FROM /b/").unwrap().1, 2 * one);
+        let many = format!("SELECT {} FROM m", ["/a/"; 2_000].join(", "));
+        assert!(measured(&many).unwrap().1 < 16 << 20);
         for text in ["((a{100}){100}){100}".to_owned(), r"\pL".repeat(1_000)] {
-            let error = Pattern::within(&text, &mut Budget(1 << 20)).unwrap_err();
+            let mut held = crate::Governor::new(crate::Limits::default()).budget().hold();
+            let error = Pattern::within(&text, &mut Meter::new(&mut held, 0, 1 << 20)).unwrap_err();
             assert!(error.contains("use fewer or shorter ones"), "{error}");
         }
     }
 
     #[test]
     fn a_dashboard_may_select_thousands_of_hosts() {
-        let hosts: Vec<String> = (0..2_000).map(|n| format!(r"web-{n}\.example\.org")).collect();
-        let pattern = Pattern::new(&format!("^({})$", hosts.join("|"))).unwrap();
-        assert!(pattern.is_match("web-1999.example.org") && !pattern.is_match("web-1999"));
+        let hosts: Vec<String> = (0..10_000).map(|n| format!(r"web-{n}\.example\.org")).collect();
+        for (form, matched) in [("^(*)$", ""), ("*", ".net"), ("^(?s:(*).*)$", "\n")] {
+            let pattern = Pattern::new(&form.replacen('*', &hosts.join("|"), 1)).unwrap();
+            assert!(pattern.is_match(&format!("web-9999.example.org{matched}")), "{form}");
+            assert!(!pattern.is_match("web-9999") && pattern.for_nodes().is_none(), "{form}");
+            assert!(pattern.bytes() < 3 * pattern.text().len(), "{form}");
+        }
+        let pattern = Pattern::new(&format!(r"^({}):\d+$", hosts[..1_000].join("|"))).unwrap();
+        assert!(
+            pattern.is_match("web-999.example.org:80") && !pattern.is_match("web-9.example.org")
+        );
+    }
+
+    #[test]
+    fn an_expression_that_overflows_its_cache_still_matches() {
+        let pattern = Pattern::new("a[ab]{14}c").unwrap();
+        let noise = (0..2_000).map(|n: u32| format!("{n:b}").replace('0', "a").replace('1', "b"));
+        let noise: String = noise.collect();
+        assert!(
+            !pattern.is_match(&noise) && pattern.is_match(&format!("{noise}{}c", "a".repeat(15)))
+        );
+        assert!(pattern.regex().is_match("aaaaaaaaaaaaaaac"));
     }
 
     proptest! {

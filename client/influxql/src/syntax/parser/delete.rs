@@ -9,7 +9,7 @@ use crate::syntax::{
     token::Keyword,
 };
 
-impl Parser<'_> {
+impl Parser<'_, '_> {
     /// `[FROM measurements] [WHERE condition]`, with at least one of them.
     pub(super) fn delete(&mut self, kind: DeleteKind) -> Parsed<Statement> {
         let from = self.behind(Keyword::From, |parser| parser.list(Self::plain_measurement))?;

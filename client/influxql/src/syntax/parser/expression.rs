@@ -77,7 +77,7 @@ impl From<Expr> for Tree {
     }
 }
 
-impl Parser<'_> {
+impl Parser<'_, '_> {
     pub(super) fn expression(&mut self) -> Parsed<Expr> {
         Ok(self.above(Level::Whole)?.expr)
     }
@@ -146,6 +146,7 @@ impl Parser<'_> {
             below = below.max(next.height);
             list.push(next.expr);
         }
+        list.shrink_to_fit();
         self.node(join(list), below)
     }
 

@@ -13,7 +13,7 @@ use crate::syntax::{
     token::{Keyword, Kind},
 };
 
-impl Parser<'_> {
+impl Parser<'_, '_> {
     /// `database`, and the rest of the statement.
     pub(super) fn on_database(
         &mut self,

@@ -21,7 +21,7 @@ struct Path {
     last: Option<String>,
 }
 
-impl Parser<'_> {
+impl Parser<'_, '_> {
     /// What follows `SELECT`, inside so many other statements.
     pub(super) fn select(&mut self, nesting: usize) -> Parsed<Select> {
         let fields = self.list(Self::field)?;

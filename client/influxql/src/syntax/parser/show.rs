@@ -9,7 +9,7 @@ use crate::syntax::{
     token::{Keyword, Symbol},
 };
 
-impl Parser<'_> {
+impl Parser<'_, '_> {
     /// A statement whose first words only `[EXACT] CARDINALITY` can follow.
     pub(super) fn count(&mut self, subject: Subject) -> Parsed<Statement> {
         match self.cardinality()? {

@@ -1,8 +1,8 @@
 //! Selects series by their tags.
 //!
 //! Invariants: the selection has every series with an id that meets the condition. It may have others, so the reader
-//! must check their keys. One read transaction covers some thousand chunks, and the selection continues in the next
-//! one. Series that are added meanwhile may or may not be selected.
+//! must check their keys. One call visits a bounded number of chunks, and the selection can continue in another
+//! transaction. Series that are added meanwhile may or may not be selected.
 
 use std::{collections::VecDeque, ops::Bound};
 
@@ -12,8 +12,8 @@ use quorate_protocol::select::Matcher;
 use super::{chunk, is_exact, set::IdSet, tag_prefix, take_name, value_prefix};
 use crate::{lmdb::Table, shard::format::series::SeriesId};
 
-/// The number of chunks that one read transaction visits. This takes some milliseconds.
-const VISITS: usize = 4096;
+/// The number of chunks that one call visits. A costly pattern can take a millisecond for each.
+const VISITS: usize = 128;
 /// The conditions of a conjunction take turns of this many chunks, so the cheapest one finishes first.
 const TURN: usize = 16;
 /// The number of conditions that take turns. Each of them holds a set of ids.

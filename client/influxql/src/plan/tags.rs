@@ -1,0 +1,155 @@
+//! Tests series keys in the engine, for the conditions on tags that do not fit into a request.
+//!
+//! Invariant: a test holds for the same series as the condition that nodes would get.
+
+use std::{borrow::Cow, collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    point::key::{tags_of, unescaped_tag},
+    select::Matcher,
+};
+
+use super::{condition::pushed, scope::Role};
+use crate::{
+    SeriesFilter,
+    ast::{Expr, Operator, Pattern},
+};
+
+/// A tag, and values of which it must have one.
+type Among = (Bytes, Arc<[Bytes]>);
+
+/// A condition in which every name is a tag.
+pub(super) struct TagTest {
+    test: Test,
+    among: Option<Among>,
+}
+
+enum Test {
+    All(Vec<Self>),
+    Any(Alternatives),
+    Matches {
+        key: Bytes,
+        pattern: Pattern,
+        wanted: bool,
+    },
+    /// A comparison, as nodes evaluate it.
+    Plain(Matcher),
+}
+
+/// Alternatives such as `host = 'a' AND disk = 'x'`, of which a series is tested only with those for its own host.
+struct Alternatives {
+    tests: Vec<Test>,
+    key: Bytes,
+    /// The values that alternatives demand of the key, in ascending order, each with the number of its alternative.
+    demanded: Vec<(Bytes, usize)>,
+    /// The alternatives that demand no value of the key.
+    others: Vec<usize>,
+}
+
+impl TagTest {
+    /// Returns `None` if the condition computes with tags.
+    pub(super) fn new(expr: &Expr) -> Option<Self> {
+        let test = Test::new(expr)?;
+        Some(Self { among: test.among(), test })
+    }
+
+    /// The filter for the series that pass all of these tests, unless there are none.
+    pub(super) fn filter(tests: Vec<Arc<Self>>) -> Option<SeriesFilter> {
+        let among = shortest(tests.iter().filter_map(|test| test.among.clone()));
+        tests.first()?;
+        let filter = SeriesFilter::new(move |key| tests.iter().all(|it| it.test.holds(key)));
+        Some(among.into_iter().fold(filter, |filter, (key, values)| filter.among(key, values)))
+    }
+}
+
+fn shortest(lists: impl Iterator<Item = Among>) -> Option<Among> {
+    lists.min_by_key(|(_, values)| values.len())
+}
+
+impl Test {
+    fn new(expr: &Expr) -> Option<Self> {
+        let each = |parts: &[Expr]| parts.iter().map(Self::new).collect::<Option<Vec<_>>>();
+        if let Expr::Binary { op, left, right } = expr
+            && let (Expr::Name { name, .. }, Expr::Regex(pattern)) = (&**left, &**right)
+        {
+            let (key, wanted) = (name.clone().into(), *op == Operator::Matches);
+            return Some(Self::Matches { key, pattern: pattern.clone(), wanted });
+        }
+        Some(match expr {
+            Expr::And(parts) => Self::All(each(parts)?),
+            Expr::Or(parts) => Self::Any(Alternatives::new(each(parts)?)),
+            _ => Self::Plain(Matcher::new(&pushed(expr, &|_, _| Some(Role::Tag))?).ok()?),
+        })
+    }
+
+    fn holds(&self, series: &[u8]) -> bool {
+        match self {
+            Self::All(tests) => tests.iter().all(|test| test.holds(series)),
+            Self::Any(Alternatives { tests, key, demanded, others }) => {
+                let value = tag(series, key);
+                let from = &demanded[demanded.partition_point(|(it, _)| it[..] < *value)..];
+                let own = from.iter().take_while(|(it, _)| it[..] == *value).map(|(_, at)| at);
+                own.chain(others).any(|at| tests[*at].holds(series))
+            }
+            Self::Matches { key, pattern, wanted } => pattern.finds(&tag(series, key)) == *wanted,
+            Self::Plain(matcher) => matcher.decide(series) == Some(true),
+        }
+    }
+
+    /// Calls `each` with the lists of values that this test demands, apart from those within alternatives.
+    fn demands(&self, each: &mut impl FnMut(&Bytes, &mut dyn Iterator<Item = Bytes>)) {
+        match self {
+            Self::All(tests) => tests.iter().for_each(|test| test.demands(each)),
+            Self::Matches { key, pattern, wanted: true } => {
+                pattern.values().into_iter().for_each(|mut values| each(key, &mut values));
+            }
+            Self::Plain(Matcher::TagIn(key, values)) => each(key, &mut values.iter().cloned()),
+            _ => {}
+        }
+    }
+
+    fn among(&self) -> Option<Among> {
+        match self {
+            Self::All(tests) => shortest(tests.iter().filter_map(Self::among)),
+            Self::Any(Alternatives { key, demanded, others, .. }) => {
+                let values = distinct(demanded).cloned();
+                others.is_empty().then(|| (key.clone(), values.collect()))
+            }
+            _ => {
+                let mut among = None;
+                self.demands(&mut |key, values| among = Some((key.clone(), values.collect())));
+                among
+            }
+        }
+    }
+}
+
+impl Alternatives {
+    /// Chooses the key with the most values.
+    fn new(tests: Vec<Test>) -> Self {
+        let mut by_key = BTreeMap::<Bytes, Vec<_>>::new();
+        for (at, test) in tests.iter().enumerate() {
+            test.demands(&mut |key, values| {
+                by_key.entry(key.clone()).or_default().extend(values.map(|value| (value, at)));
+            });
+        }
+        by_key.values_mut().for_each(|demanded| demanded.sort_unstable());
+        let best = by_key.into_iter().max_by_key(|(_, demanded)| distinct(demanded).count());
+        let (key, demanded) = best.unwrap_or_default();
+        let mut is_other = vec![true; tests.len()];
+        demanded.iter().for_each(|(_, at)| is_other[*at] = false);
+        let others = (0..tests.len()).filter(|at| is_other[*at]).collect();
+        Self { tests, key, demanded, others }
+    }
+}
+
+fn distinct(demanded: &[(Bytes, usize)]) -> impl Iterator<Item = &Bytes> {
+    demanded.chunk_by(|one, other| one.0 == other.0).map(|same| &same[0].0)
+}
+
+/// The unescaped value of a tag. It is empty if the series lacks the tag.
+fn tag<'s>(series: &'s [u8], key: &[u8]) -> Cow<'s, [u8]> {
+    let found = tags_of(series).find(|(name, _)| *unescaped_tag(name) == *key);
+    unescaped_tag(found.map_or(&[], |(_, value)| value))
+}

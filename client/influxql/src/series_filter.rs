@@ -1,0 +1,377 @@
+//! Reads the series that pass a test which is too large for a request to the nodes.
+//!
+//! Keys are far cheaper than rows, so a read first lists the keys and tests them here. If most series pass, it reads all
+//! of them and drops the others. Otherwise it reads the chosen ones in batches, each with a condition made of their own
+//! tags. If the test has a list of values, and the measurement has many more series than that, the index is asked for
+//! that list in parts. Every request is an ordinary one, which nodes of all versions answer.
+//!
+//! Invariant: the answers are those of the source, in its order, without the series that fail the test.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    pin::Pin,
+    sync::Arc,
+};
+
+use bytes::Bytes;
+use futures_util::{
+    StreamExt, TryFutureExt, TryStreamExt,
+    future::BoxFuture,
+    stream::{self, Peekable},
+};
+use quorate_client::{
+    Batch, Level, Query,
+    read::{Rows, SeriesWindows},
+};
+use quorate_protocol::{
+    map::ClusterMap,
+    point::key::{tags_of, unescape_tag},
+    select::{Condition, Grid, Listed},
+};
+
+use crate::{
+    error::Error,
+    limits::{Budget, Held},
+    source::{Items, Source},
+};
+
+/// The bytes that this file adds to a request, and what a value or a test takes there beside its text.
+const REQUEST_BYTES: usize = 16 << 10;
+const OVERHEAD: usize = 4;
+/// What a key takes in memory beside its text.
+const KEY_BYTES: usize = 96;
+/// The memory for the keys of one batch, and for the keys that the parts of a list select.
+const BATCH_BYTES: usize = 512 << 10;
+const LISTED_BYTES: usize = 4 << 20;
+/// So many keys cost about as much as one more request.
+const SPARE_KEYS: usize = 1_024;
+
+type Accepts = Arc<dyn Fn(&[u8]) -> bool + Send + Sync>;
+
+/// A test of series keys that may be of any size. Clones are cheap.
+#[derive(Clone)]
+pub struct SeriesFilter {
+    accepts: Accepts,
+    among: Option<(Bytes, Arc<[Bytes]>)>,
+}
+
+impl SeriesFilter {
+    /// Accepts the series whose canonical key passes this test.
+    pub fn new(accepts: impl Fn(&[u8]) -> bool + Send + Sync + 'static) -> Self {
+        Self { accepts: Arc::new(accepts), among: None }
+    }
+
+    /// Promises that in every accepted series this tag has one of these values, so that the index can find them. The key
+    /// and the values are unescaped.
+    #[must_use]
+    pub fn among(self, key: Bytes, values: Arc<[Bytes]>) -> Self {
+        Self { among: Some((key, values)), ..self }
+    }
+
+    /// A source that has only the accepted series of another one. Its queries must leave 16 KiB of a request free, and
+    /// must have no [`Query::limit`].
+    #[must_use]
+    pub fn over(&self, source: Arc<dyn Source>, budget: Budget) -> Arc<dyn Source> {
+        Arc::new(Filtered { source, filter: self.clone(), budget })
+    }
+}
+
+impl fmt::Debug for SeriesFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SeriesFilter").finish_non_exhaustive()
+    }
+}
+
+#[derive(Clone)]
+struct Filtered {
+    source: Arc<dyn Source>,
+    filter: SeriesFilter,
+    budget: Budget,
+}
+
+/// How many of a query's series the filter accepts.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Share {
+    None,
+    Most,
+    /// Less than half, of series that are few enough to list them all.
+    Some,
+    /// Less than half of those that were looked at, and there are more.
+    Few,
+}
+
+impl Source for Filtered {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.source.map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.source.confirm(level)
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        let read = |source: &dyn Source, query| source.rows(query);
+        self.clone().read(query, read, |(key, _)| key).try_flatten_stream().boxed()
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        let read = move |source: &dyn Source, query| source.windows(query, grid.clone());
+        self.clone().read(query, read, |series| &series.key).try_flatten_stream().boxed()
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        self.clone().names(query, listed).try_flatten_stream().boxed()
+    }
+
+    fn write<'a>(
+        &'a self,
+        database: &'a str,
+        policy: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        self.source.write(database, policy, level, batch)
+    }
+}
+
+impl Filtered {
+    async fn read<T: Send + 'static>(
+        self,
+        query: Query,
+        read: impl Fn(&dyn Source, Query) -> Items<T> + Send + 'static,
+        key: fn(&T) -> &Bytes,
+    ) -> Result<Items<T>, Error> {
+        let share = self.share(&query).await?;
+        if share == Share::Most {
+            return Ok(self.only(
+                read(&*self.source, query),
+                key,
+                Arc::clone(&self.filter.accepts),
+            ));
+        }
+        let keys = self.keys(&query, share).await?.peekable();
+        // The keys have passed the tests of tags, so those can give their room in the request to the batch.
+        let mut query = Query { tags: Vec::new(), ..query };
+        query.condition = query.condition.take().map(only_with_fields);
+        let batches =
+            stream::try_unfold((keys, self.budget.clone()), |(mut keys, budget)| async move {
+                let batch = KeyBatch::take(&mut keys, &budget).await?;
+                Ok::<_, Error>(batch.map(|batch| (batch, (keys, budget))))
+            });
+        let answers = batches.map_ok(move |batch: KeyBatch| {
+            let items = read(&*self.source, narrowed(&query, batch.condition()));
+            let has = move |key: &[u8]| batch.has(key);
+            self.only(items, key, Arc::new(has))
+        });
+        Ok(answers.try_flatten().boxed())
+    }
+
+    async fn names(self, query: Query, listed: Listed) -> Result<Items<Bytes>, Error> {
+        let share =
+            if self.filter.among.is_some() { self.share(&query).await? } else { Share::Few };
+        let mut keys = self.keys(&query, share).await?;
+        if listed == Listed::Series {
+            return Ok(keys);
+        }
+        let (mut names, mut new) = (Names::new(&self.budget), Vec::new());
+        while let Some(key) = keys.try_next().await? {
+            listed.names(&key, |name| new.push(name.to_vec()));
+            new.drain(..).try_for_each(|name| names.insert(&name))?;
+        }
+        Ok(names.into_items())
+    }
+
+    /// Looks at keys until they end, or until the rejected ones have cost more than asking for the list would.
+    async fn share(&self, query: &Query) -> Result<Share, Error> {
+        let spare = SPARE_KEYS + self.filter.among.as_ref().map_or(0, |(_, values)| values.len());
+        let (mut keys, mut accepted, mut rejected) = (self.all_keys(query), 0_usize, 0_usize);
+        while let Some(key) = keys.try_next().await? {
+            *if (self.filter.accepts)(&key) { &mut accepted } else { &mut rejected } += 1;
+            if rejected > accepted + spare {
+                return Ok(Share::Few);
+            }
+            self.budget.pause().await;
+        }
+        Ok(match accepted {
+            0 => Share::None,
+            _ if accepted >= rejected => Share::Most,
+            _ => Share::Some,
+        })
+    }
+
+    /// The keys of the accepted series, in ascending order.
+    async fn keys(&self, query: &Query, share: Share) -> Result<Items<Bytes>, Error> {
+        if share == Share::None {
+            return Ok(stream::empty().boxed());
+        }
+        if share == Share::Few
+            && let Some(keys) = self.keys_by_parts(query).await?
+        {
+            return Ok(keys.into_items());
+        }
+        Ok(self.accepted_keys(query))
+    }
+
+    /// Asks the index for each part of the list. Returns `None` if there is no list, or if its series are too many to
+    /// sort them here. Reading those costs more than listing all keys does.
+    async fn keys_by_parts(&self, query: &Query) -> Result<Option<Names>, Error> {
+        let Some((key, values)) = &self.filter.among else { return Ok(None) };
+        let most = LISTED_BYTES.min(self.budget.limits().memory_bytes as usize / 8);
+        let (mut found, mut rest) = (Names::new(&self.budget), &values[..]);
+        while !rest.is_empty() {
+            let mut bytes = key.len();
+            let fitting = rest.iter().take_while(|value| {
+                bytes += value.len() + OVERHEAD;
+                bytes <= REQUEST_BYTES
+            });
+            let part;
+            (part, rest) = rest.split_at(fitting.count());
+            if part.is_empty() {
+                return Ok(None);
+            }
+            let test = Condition::TagIn { key: key.clone(), values: part.to_vec() };
+            let mut keys = self.accepted_keys(&narrowed(query, test));
+            while let Some(key) = keys.try_next().await? {
+                found.insert(&key)?;
+                if found.held.bytes() > most {
+                    return Ok(None);
+                }
+            }
+        }
+        Ok(Some(found))
+    }
+
+    fn all_keys(&self, query: &Query) -> Items<Bytes> {
+        let query =
+            Query { pick: None, limit_per_series: None, newest_first: false, ..query.clone() };
+        self.source.list(query, Listed::Series)
+    }
+
+    fn accepted_keys(&self, query: &Query) -> Items<Bytes> {
+        self.only(self.all_keys(query), |key| key, Arc::clone(&self.filter.accepts))
+    }
+
+    /// Drops the items of other series. There may be many in a row, so this pauses between them.
+    fn only<T: Send + 'static>(
+        &self,
+        items: Items<T>,
+        key: fn(&T) -> &Bytes,
+        accepts: Accepts,
+    ) -> Items<T> {
+        let state = (items, accepts, self.budget.clone());
+        let accepted = stream::try_unfold(state, move |(mut items, accepts, budget)| async move {
+            while let Some(item) = items.try_next().await? {
+                budget.pause().await;
+                if accepts(key(&item)) {
+                    return Ok(Some((item, (items, accepts, budget))));
+                }
+            }
+            Ok::<_, Error>(None)
+        });
+        accepted.boxed()
+    }
+}
+
+fn narrowed(query: &Query, test: Condition) -> Query {
+    let mut query = query.clone();
+    query.condition = Some(query.condition.take().unwrap_or_default().and(test));
+    query
+}
+
+/// Leaves out the parts of a conjunction that test only tags.
+fn only_with_fields(condition: Condition) -> Condition {
+    let mut parts = if let Condition::All(parts) = condition { parts } else { vec![condition] };
+    parts.retain(|part| !part.fields().is_empty());
+    Condition::All(parts)
+}
+
+/// Sorted names whose memory is counted.
+struct Names {
+    names: BTreeSet<Bytes>,
+    held: Held,
+}
+
+impl Names {
+    fn new(budget: &Budget) -> Self {
+        Self { names: BTreeSet::new(), held: budget.hold() }
+    }
+
+    /// Adds a copy, because the name itself would keep the whole page that it came in.
+    fn insert(&mut self, name: &[u8]) -> Result<(), Error> {
+        if !self.names.contains(name) {
+            self.held.set(self.held.bytes() + KEY_BYTES + name.len())?;
+            self.names.insert(Bytes::copy_from_slice(name));
+        }
+        Ok(())
+    }
+
+    fn into_items(self) -> Items<Bytes> {
+        let Self { names, held } = self;
+        stream::iter(names).map(Ok).inspect(move |_| _ = held.bytes()).boxed()
+    }
+}
+
+/// Consecutive accepted series, which one request reads.
+struct KeyBatch {
+    keys: Names,
+    /// For each escaped tag key, how many of the series have it, and its escaped values.
+    tags: BTreeMap<Vec<u8>, (usize, BTreeSet<Vec<u8>>)>,
+}
+
+impl KeyBatch {
+    /// Takes as many keys as a request can describe, and at least one.
+    async fn take(
+        keys: &mut Peekable<Items<Bytes>>,
+        budget: &Budget,
+    ) -> Result<Option<Self>, Error> {
+        let (mut batch, mut bytes) = (Self { keys: Names::new(budget), tags: BTreeMap::new() }, 0);
+        while batch.keys.held.bytes() < BATCH_BYTES {
+            if let Some(Ok(key)) = Pin::new(&mut *keys).peek().await {
+                bytes += batch.growth(key);
+                if bytes > REQUEST_BYTES && !batch.tags.is_empty() {
+                    break;
+                }
+            }
+            let Some(key) = keys.try_next().await? else { break };
+            batch.keys.insert(&key)?;
+            for (tag, value) in tags_of(&key) {
+                let (series, values) = batch.tags.entry(tag.to_vec()).or_default();
+                *series += 1;
+                values.insert(value.to_vec());
+            }
+        }
+        Ok((!batch.keys.names.is_empty()).then_some(batch))
+    }
+
+    /// The bytes that one more series adds to the condition.
+    fn growth(&self, key: &[u8]) -> usize {
+        let each = tags_of(key).map(|(tag, value)| match self.tags.get(tag) {
+            Some((_, values)) if values.contains(value) => 0,
+            Some(_) => value.len() + OVERHEAD,
+            None => tag.len() + value.len() + 3 * OVERHEAD,
+        });
+        each.sum()
+    }
+
+    /// A condition that all of the series meet, and few others.
+    fn condition(&self) -> Condition {
+        let mut room = REQUEST_BYTES;
+        let tests = self.tags.iter().filter_map(|(tag, (series, values))| {
+            // Only a batch of one very long key has tests that do not fit.
+            let bytes = values.iter().map(|value| value.len() + OVERHEAD).sum::<usize>();
+            room = room.checked_sub(tag.len() + 2 * OVERHEAD + bytes)?;
+            let absent = (*series < self.keys.names.len()).then(Bytes::new);
+            let values = values.iter().map(|value| Bytes::from(unescape_tag(value))).chain(absent);
+            Some(Condition::TagIn { key: unescape_tag(tag).into(), values: values.collect() })
+        });
+        Condition::All(tests.collect())
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.keys.names.contains(key)
+    }
+}
+
+#[cfg(test)]
+mod tests;

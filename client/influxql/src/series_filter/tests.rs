@@ -1,0 +1,155 @@
+//! Long conditions select the right series, in requests that nodes accept, and read little else.
+
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use quorate_client::Point;
+use quorate_protocol::point::Value;
+
+use super::*;
+use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse};
+
+const HOSTS: usize = 3_600;
+
+/// A source that refuses what the client refuses, and counts what it returns.
+struct Strict {
+    memory: Memory,
+    keys: Arc<AtomicUsize>,
+    series: Arc<AtomicUsize>,
+}
+
+fn counted<T: 'static>(items: Items<T>, count: &Arc<AtomicUsize>) -> Items<T> {
+    let count = Arc::clone(count);
+    items.inspect(move |_| _ = count.fetch_add(1, Relaxed)).boxed()
+}
+
+impl Source for Strict {
+    fn map(&self) -> Arc<ClusterMap> {
+        self.memory.map()
+    }
+
+    fn confirm(&self, level: Level) -> BoxFuture<'_, Result<(), Error>> {
+        self.memory.confirm(level)
+    }
+
+    fn rows(&self, query: Query) -> Items<(Bytes, Rows)> {
+        query.check().unwrap();
+        counted(self.memory.rows(query), &self.series)
+    }
+
+    fn windows(&self, query: Query, grid: Grid) -> Items<SeriesWindows> {
+        query.check().unwrap();
+        counted(self.memory.windows(query, grid), &self.series)
+    }
+
+    fn list(&self, query: Query, listed: Listed) -> Items<Bytes> {
+        query.check().unwrap();
+        counted(self.memory.list(query, listed), &self.keys)
+    }
+
+    fn write<'a>(
+        &'a self,
+        database: &'a str,
+        policy: &'a str,
+        level: Level,
+        batch: &'a Batch,
+    ) -> BoxFuture<'a, Result<(), Error>> {
+        self.memory.write(database, policy, level, batch)
+    }
+}
+
+/// A name that needs escapes in a key and in a pattern, and is long enough that 300 do not fit into a request.
+fn host(number: usize) -> String {
+    format!("web {number:04}.{}", "x".repeat(200))
+}
+
+/// Each host has one point whose value is its number. A third of them have no `dc`, so keys do not ascend with hosts.
+async fn source() -> Arc<Strict> {
+    let mut batch = Batch::new();
+    for number in 0..HOSTS {
+        let mut point = Point::builder("m").tag("host", host(number));
+        if number % 3 > 0 {
+            point = point.tag("dc", (number % 3).to_string());
+        }
+        batch.push(&point.field("v", number as i64).at(number as i64).unwrap());
+    }
+    let memory = Memory::new("db", &["autogen"]);
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    Arc::new(Strict { memory, keys: Arc::default(), series: Arc::default() })
+}
+
+/// The last column of an answer, and how many series were read for it.
+async fn ask(source: &Arc<Strict>, text: &str) -> (Vec<Value>, usize) {
+    let engine = Engine::over(Arc::clone(source) as _, Limits::default());
+    let context = Context { database: Some("db".into()), ..Context::default() };
+    let statement = parse(text, &Bound::default()).unwrap().remove(0);
+    let chunks: Vec<Chunk> = engine.run(&statement, &context).try_collect().await.unwrap();
+    let values = chunks.iter().flat_map(|chunk| {
+        (0..chunk.len()).map(|row| chunk.columns.last().unwrap().value(row).unwrap())
+    });
+    (values.collect(), source.series.swap(0, Relaxed))
+}
+
+fn joined(numbers: &[usize], separator: &str, term: impl Fn(usize) -> String) -> String {
+    Vec::from_iter(numbers.iter().map(|number| term(*number))).join(separator)
+}
+
+fn escaped(number: usize) -> String {
+    host(number).replace('.', r"\.")
+}
+
+#[tokio::test]
+async fn a_long_list_reads_only_its_series() {
+    let source = source().await;
+    let few = Vec::from_iter((0..HOSTS).step_by(11));
+    let list = joined(&few, "|", escaped);
+    let equal = |number| format!("host = '{}'", host(number));
+    let pair = |number| format!("(dc = '1' AND {})", equal(number));
+    let cases: [(String, fn(usize) -> bool); 5] = [
+        (joined(&few, " OR ", equal), |_| true),
+        (format!("host =~ /^({list})$/ AND dc != '2' AND v > 100"), |it| it % 3 != 2 && it > 100),
+        (format!("host =~ /{list}/"), |_| true),
+        (
+            format!(
+                "({}) OR ({})",
+                joined(&few[..9], " OR ", equal),
+                joined(&few[9..], " OR ", pair)
+            ),
+            |it| it < 99 || it % 3 == 1,
+        ),
+        (format!("host =~ /^({list})$/ AND host =~ /^({})$/", list.replace("web", "db")), |_| {
+            false
+        }),
+    ];
+    for (case, (condition, holds)) in cases.into_iter().enumerate() {
+        let wanted = Vec::from_iter(
+            few.iter().filter(|it| holds(**it)).map(|it| Value::Integer(*it as i64)),
+        );
+        let (values, read) = ask(&source, &format!("SELECT v FROM m WHERE {condition}")).await;
+        assert_eq!(values, wanted, "{case}");
+        assert!(read <= 2 * wanted.len(), "{case} read {read} series");
+    }
+    source.keys.store(0, Relaxed);
+    let (count, _) =
+        ask(&source, &format!("SELECT count(v) FROM m WHERE host =~ /^({list})$/")).await;
+    assert_eq!(count, [Value::Integer(few.len() as i64)]);
+    assert!(source.keys.load(Relaxed) < HOSTS * 2 / 3);
+}
+
+#[tokio::test]
+async fn long_lists_exclude_and_work_in_show_and_beside_fields() {
+    let source = source().await;
+    let few = Vec::from_iter((0..HOSTS).step_by(11));
+    let list = joined(&few, "|", escaped);
+    let unequal = joined(&few, " AND ", |number| format!("host != '{}'", host(number)));
+    for (text, count) in [
+        (format!("SELECT count(v) FROM m WHERE {unequal}"), HOSTS - few.len()),
+        (format!("SELECT count(v) FROM m WHERE host =~ /^({list})$/ OR v = 1"), few.len() + 1),
+        (format!("SHOW SERIES EXACT CARDINALITY WHERE host !~ /^({list})$/"), HOSTS - few.len()),
+    ] {
+        assert_eq!(ask(&source, &text).await.0, [Value::Integer(count as i64)], "{}", &text[..50]);
+    }
+    let text =
+        format!("SHOW TAG VALUES FROM /^(m|{list})$/ WITH KEY = host WHERE host =~ /^({list})$/");
+    let hosts = Vec::from_iter(few.iter().map(|it| Value::String(host(*it).into())));
+    assert_eq!(ask(&source, &text).await, (hosts, 0));
+}

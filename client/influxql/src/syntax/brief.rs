@@ -1,0 +1,38 @@
+//! Shortens messages that quote a query.
+//!
+//! Invariant: a message takes about a kilobyte at most, also while it is written.
+
+use std::fmt::{self, Write};
+
+/// The bytes that stay at each end of a long message. Its cause is at the start, and its advice at the end.
+const KEPT: usize = 400;
+
+/// Formats a message, and leaves out the middle of a long one.
+pub(crate) fn brief(message: fmt::Arguments<'_>) -> String {
+    let mut ends = Ends::default();
+    // `Ends` takes everything.
+    let _ = ends.write_fmt(message);
+    let Ends { head, tail, is_cut } = ends;
+    format!("{head}{}{tail}", if is_cut { " [...] " } else { "" })
+}
+
+#[derive(Default)]
+struct Ends {
+    head: String,
+    tail: String,
+    is_cut: bool,
+}
+
+impl Write for Ends {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for character in text.chars() {
+            if self.head.len() < KEPT { &mut self.head } else { &mut self.tail }.push(character);
+            if self.tail.len() > 2 * KEPT {
+                let start = (KEPT..).find(|at| self.tail.is_char_boundary(*at));
+                self.tail.drain(..start.unwrap_or(0));
+                self.is_cut = true;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! Compiles a regular expression within a known amount of memory.
+//!
+//! The `regex` crate does not tell the size of an expression, and keeps a cache for each thread that has used it. This
+//! file therefore uses the engines below that crate: a lazy DFA, and an NFA simulation where that one gives up.
+//!
+//! Invariant: an automaton has one cache, and never takes more than [`Automaton::bytes`].
+
+use std::{
+    error::Error,
+    sync::{Mutex, PoisonError},
+};
+
+use regex_automata::{
+    Input,
+    hybrid::dfa::{self, DFA},
+    nfa::thompson::{
+        self, NFA, WhichCaptures,
+        pikevm::{self, PikeVM},
+    },
+    util::syntax,
+};
+
+use super::{Fault, list::SPECIAL};
+use crate::syntax::meter::Meter;
+
+/// What the library's trees take for a plain character, for any other, and for a class that may hold much of Unicode.
+const PER_CHARACTER: usize = 128;
+const PER_OPERATOR: usize = 512;
+const PER_WIDE_CLASS: usize = 64 << 10;
+/// Ignoring case in a wide class takes milliseconds.
+const WIDE_CLASS_WORK: usize = 8 << 20;
+/// Once the expressions of a query take this much, further ones do without a DFA, whose cache is most of a small one.
+const WITH_DFA_BYTES: usize = 4 << 20;
+/// The largest NFA.
+const MOST_NFA_BYTES: usize = 32 << 20;
+
+pub(super) struct Automaton {
+    dfa: Option<DFA>,
+    simulation: PikeVM,
+    caches: Mutex<(Option<dfa::Cache>, Option<pikevm::Cache>)>,
+    /// The capacity of the DFA's cache.
+    capacity: usize,
+}
+
+impl Automaton {
+    /// Compiles an expression in the syntax of the `regex` crate. The caller frees what this has taken from the meter.
+    pub(super) fn new(
+        text: &str,
+        wide_classes: usize,
+        meter: &mut Meter<'_>,
+    ) -> Result<Self, Fault> {
+        meter.work(wide_classes.saturating_mul(WIDE_CLASS_WORK)).ok_or(Fault::TooLarge)?;
+        let (trees, before) = (tree_bytes(text) + wide_classes * PER_WIDE_CLASS, meter.bytes());
+        let mut limit = (48 * text.len()).clamp(16 << 10, MOST_NFA_BYTES);
+        let nfa = loop {
+            // The builder's list of states doubles as it grows, and is then copied.
+            meter.take(trees + 3 * limit).ok_or(Fault::TooLarge)?;
+            let config = thompson::Config::new().utf8(false).which_captures(WhichCaptures::None);
+            let mut compiler = NFA::compiler();
+            compiler.syntax(syntax::Config::new().utf8(false));
+            let built = compiler.configure(config.nfa_size_limit(Some(limit))).build(text);
+            meter.return_to(before);
+            match built {
+                Ok(nfa) => break nfa,
+                Err(error) if error.size_limit().is_none() => return Err(invalid(&error)),
+                Err(_) if limit == MOST_NFA_BYTES => return Err(Fault::TooLarge),
+                Err(_) => limit = MOST_NFA_BYTES.min(3 * limit),
+            }
+        };
+        let size = nfa.memory_usage();
+        let capacity = (16 << 10) + (16 * size).min((512 << 10) + size);
+        let config = DFA::config().cache_capacity(capacity).minimum_cache_clear_count(Some(3));
+        let dfa = (meter.patterns < WITH_DFA_BYTES)
+            .then(|| DFA::builder().configure(config).build_from_nfa(nfa.clone()).ok())
+            .flatten();
+        let capacity = if dfa.is_some() { capacity } else { 0 };
+        let simulation = PikeVM::new_from_nfa(nfa).map_err(|error| invalid(&error))?;
+        Ok(Self { dfa, simulation, caches: Mutex::default(), capacity })
+    }
+
+    pub(super) fn states(&self) -> usize {
+        self.simulation.get_nfa().states().len()
+    }
+
+    /// The most memory, with full caches. The tables of a cache double as they grow.
+    pub(super) fn bytes(&self) -> usize {
+        size_of::<Self>() + 2 * (self.simulation.get_nfa().memory_usage() + self.capacity)
+    }
+
+    /// Whether the expression matches a part of a text, and roughly how many states that has visited.
+    pub(super) fn search(&self, text: &[u8]) -> (bool, usize) {
+        let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
+        let (input, mut work) = (Input::new(text).earliest(true), text.len());
+        if let Some(dfa) = &self.dfa {
+            let cache = caches.0.get_or_insert_with(|| dfa.create_cache());
+            let clears = cache.clear_count();
+            let found = dfa.try_search_fwd(cache, &input);
+            work += (cache.clear_count() - clears) * self.capacity;
+            match found {
+                Ok(found) => return (found.is_some(), work),
+                // The cache counts its clearings for all texts, and the next text may be easy.
+                Err(_) => caches.0 = None,
+            }
+        }
+        let cache = caches.1.get_or_insert_with(|| self.simulation.create_cache());
+        (self.simulation.is_match(cache, input), work + text.len().saturating_mul(self.states()))
+    }
+}
+
+/// The bytes of the trees that the library makes of a text.
+fn tree_bytes(text: &str) -> usize {
+    // Where case is ignored, each letter becomes a class.
+    let mut flags = text.split("(?").skip(1).filter_map(|rest| rest.split([':', ')']).next());
+    if flags.any(|flags| flags.contains('i')) {
+        return text.len() * PER_OPERATOR;
+    }
+    let (mut bytes, mut sum) = (text.bytes(), 0);
+    while let Some(byte) = bytes.next() {
+        let is_escaped = byte == b'\\' && bytes.next().is_some();
+        sum += if !is_escaped && SPECIAL.contains(&byte) { PER_OPERATOR } else { PER_CHARACTER };
+    }
+    sum
+}
+
+fn invalid(error: &thompson::BuildError) -> Fault {
+    // The lines before the last one show the translation, which the user did not write.
+    let message = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+    let why = message.lines().next_back().unwrap_or_default();
+    Fault::Invalid(why.trim_start_matches("error: ").to_owned())
+}

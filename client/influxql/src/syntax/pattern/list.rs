@@ -1,0 +1,309 @@
+//! Regular expressions that only list texts, such as `^(a|b\.c)$`, `^a$|^b$`, `^(a|b):9100$` and `(a|b).*`.
+//!
+//! Dashboards write their variables in this way, with thousands of values. A sorted list takes little more memory than
+//! its text, whereas an automaton takes a hundred times as much.
+//!
+//! Invariant: a list matches the same texts as its expression does in Go.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+/// How deep the groups of a list may nest.
+const MAX_DEPTH: usize = 8;
+/// The characters that need an escape to stand for themselves.
+pub(super) const SPECIAL: &[u8] = br"\^$.|?*+()[]{}";
+
+/// The texts of which an expression matches one.
+pub(crate) struct List {
+    /// Valid UTF-8 in each of the ranges.
+    bytes: Bytes,
+    /// In ascending order of their texts, each text once.
+    values: Vec<Range<u32>>,
+    before: Gap,
+    behind: Gap,
+}
+
+/// What may lie between a value and one end of a text.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Gap {
+    #[default]
+    Nothing,
+    /// Anything but a line break.
+    Line,
+    Anything,
+}
+
+impl List {
+    /// The most bytes that [`Self::read`] takes.
+    pub(super) fn most_bytes(pattern: &str) -> usize {
+        2 * room(pattern) + values(pattern) * size_of::<Range<u32>>()
+    }
+
+    /// Reads an expression, if it is a list.
+    pub(super) fn read(pattern: &str) -> Option<Self> {
+        let room = u32::try_from(room(pattern)).ok()? as usize;
+        let (bytes, values) =
+            (Vec::with_capacity(pattern.len()), Vec::with_capacity(values(pattern)));
+        let mut reader = Reader { rest: pattern.as_bytes(), bytes, values, room };
+        let (start, end) = reader.alternatives(Gap::Line, 0)?;
+        let gap = |edge: Edge| if edge.is_anchored { edge.gap } else { Gap::Anything };
+        reader.rest.is_empty().then(|| Self::new(reader.bytes, reader.values, gap(start), gap(end)))
+    }
+
+    /// The list that matches exactly these texts.
+    pub(super) fn of<'t>(texts: impl Iterator<Item = &'t str>) -> Self {
+        let (mut bytes, mut values) = (Vec::new(), Vec::new());
+        for text in texts {
+            values.push(bytes.len() as u32..(bytes.len() + text.len()) as u32);
+            bytes.extend_from_slice(text.as_bytes());
+        }
+        Self::new(bytes, values, Gap::Nothing, Gap::Nothing)
+    }
+
+    fn new(bytes: Vec<u8>, mut values: Vec<Range<u32>>, before: Gap, behind: Gap) -> Self {
+        values.sort_unstable_by_key(|value| &bytes[wide(value)]);
+        values.dedup_by_key(|value| &bytes[wide(value)]);
+        values.shrink_to_fit();
+        Self { bytes: bytes.into_boxed_slice().into(), values, before, behind }
+    }
+
+    /// Whether a text matches only if it equals a value.
+    pub(super) fn is_exact(&self) -> bool {
+        (self.before, self.behind) == (Gap::Nothing, Gap::Nothing)
+    }
+
+    pub(crate) const fn len(&self) -> usize {
+        self.values.len()
+    }
+
+    /// At least the length of all values together.
+    pub(crate) const fn text_bytes(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.bytes.len() + size_of_val(&self.values[..])
+    }
+
+    /// The values, in ascending order.
+    pub(crate) fn values(&self) -> impl Iterator<Item = Bytes> {
+        self.values.iter().map(|value| self.bytes.slice(wide(value)))
+    }
+
+    pub(crate) fn texts(&self) -> impl Iterator<Item = &str> {
+        self.values.iter().filter_map(|value| str::from_utf8(&self.bytes[wide(value)]).ok())
+    }
+
+    pub(super) fn finds(&self, text: &[u8]) -> bool {
+        if self.is_exact() {
+            return self.values.binary_search_by_key(&text, |it| &self.bytes[wide(it)]).is_ok();
+        }
+        let is_break = |byte: &u8| *byte == b'\n';
+        let latest_start = match self.before {
+            Gap::Nothing => 0,
+            Gap::Line => text.iter().position(is_break).unwrap_or(text.len()),
+            Gap::Anything => text.len(),
+        };
+        let earliest_end = match self.behind {
+            Gap::Nothing => text.len(),
+            Gap::Line => text.iter().rposition(is_break).map_or(0, |at| at + 1),
+            Gap::Anything => 0,
+        };
+        (0..=latest_start)
+            .any(|at| self.has_prefix_of(&text[at..], earliest_end.saturating_sub(at)))
+    }
+
+    /// Whether a text begins with a value of at least `least` bytes.
+    fn has_prefix_of(&self, mut text: &[u8], least: usize) -> bool {
+        // The greatest value up to the text is its longest prefix, or shares all of that prefix with it.
+        loop {
+            let above = self.values.partition_point(|it| &self.bytes[wide(it)] <= text);
+            let Some(value) = self.values[..above].last() else { return false };
+            let shared =
+                self.bytes[wide(value)].iter().zip(text).take_while(|(a, b)| a == b).count();
+            if shared < least || shared == value.len() {
+                return shared >= least;
+            }
+            text = &text[..shared];
+        }
+    }
+}
+
+const fn wide(range: &Range<u32>) -> Range<usize> {
+    range.start as usize..range.end as usize
+}
+
+/// The bytes that the values may take. A text beside a group is repeated for each value in it.
+const fn room(pattern: &str) -> usize {
+    3 * pattern.len() + 1_024
+}
+
+/// At least the number of values.
+fn values(pattern: &str) -> usize {
+    pattern.bytes().filter(|byte| *byte == b'|').count() + 1
+}
+
+/// One end of an alternative: its `^` or `$`, and its `.*`.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+struct Edge {
+    is_anchored: bool,
+    gap: Gap,
+}
+
+impl Edge {
+    /// Joins this end with that of a group, which `text` separates from it.
+    fn around(self, text: &Range<u32>, inner: Self) -> Option<Self> {
+        let touches = text.is_empty() && self.gap == Gap::Nothing;
+        let is_anchored = self.is_anchored || inner.is_anchored;
+        (touches || inner == Self::default())
+            .then_some(Self { is_anchored, gap: self.gap.max(inner.gap) })
+    }
+}
+
+struct Reader<'a> {
+    rest: &'a [u8],
+    bytes: Vec<u8>,
+    values: Vec<Range<u32>>,
+    room: usize,
+}
+
+impl Reader<'_> {
+    /// Reads alternatives, which must all have the same ends. `dots` is what `.*` matches here.
+    fn alternatives(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
+        let edges = self.alternative(dots, depth)?;
+        while self.accept("|") {
+            self.alternative(dots, depth).filter(|other| *other == edges)?;
+        }
+        Some(edges)
+    }
+
+    fn alternative(&mut self, dots: Gap, depth: usize) -> Option<(Edge, Edge)> {
+        let start = Edge { is_anchored: self.accept("^"), gap: self.gap(dots) };
+        let (first, prefix) = (self.values.len(), self.text()?);
+        let inner = if depth < MAX_DEPTH && self.accept("(") {
+            let dots = if self.accept("?s:") {
+                Gap::Anything
+            } else {
+                _ = self.accept("?:");
+                dots
+            };
+            self.alternatives(dots, depth + 1).filter(|_| self.accept(")"))?
+        } else {
+            self.values.push(prefix.clone());
+            return Some((start, self.end(dots)));
+        };
+        let (suffix, end) = (self.text()?, self.end(dots));
+        if !prefix.is_empty() || !suffix.is_empty() {
+            for value in &mut self.values[first..] {
+                let from = self.bytes.len();
+                let to = from + prefix.len() + value.len() + suffix.len();
+                if to + self.rest.len() > self.room {
+                    return None;
+                }
+                [&prefix, &*value, &suffix]
+                    .map(wide)
+                    .into_iter()
+                    .for_each(|part| self.bytes.extend_from_within(part));
+                *value = from as u32..to as u32;
+            }
+        }
+        Some((start.around(&prefix, inner.0)?, end.around(&suffix, inner.1)?))
+    }
+
+    fn end(&mut self, dots: Gap) -> Edge {
+        Edge { gap: self.gap(dots), is_anchored: self.accept("$") }
+    }
+
+    fn gap(&mut self, dots: Gap) -> Gap {
+        if self.accept(".*") { dots } else { Gap::Nothing }
+    }
+
+    /// Reads characters that stand for themselves.
+    fn text(&mut self) -> Option<Range<u32>> {
+        let from = self.bytes.len();
+        loop {
+            let (byte, rest) = match self.rest {
+                [b'\\', b'n', rest @ ..] => (b'\n', rest),
+                [b'\\', byte, rest @ ..] if byte.is_ascii_punctuation() || *byte == b' ' => {
+                    (*byte, rest)
+                }
+                [b'\\', ..] => return None,
+                [byte, rest @ ..] if !SPECIAL.contains(byte) => (*byte, rest),
+                _ => return Some(from as u32..self.bytes.len() as u32),
+            };
+            self.bytes.push(byte);
+            self.rest = rest;
+        }
+    }
+
+    fn accept(&mut self, prefix: &str) -> bool {
+        let rest = self.rest.strip_prefix(prefix.as_bytes());
+        self.rest = rest.unwrap_or(self.rest);
+        rest.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{
+        prelude::*,
+        sample::select,
+        test_runner::{Config, RngSeed},
+    };
+
+    use super::*;
+    use crate::Pattern;
+
+    #[test]
+    fn the_variables_of_dashboards_are_lists() {
+        for pattern in
+            [r"^(a|b\.c)$", r"^(?:b\.c|a|a)$", r"^a$|^b\.c$", r"(^a$|^(b\.c)$)", r"^(?s:(a|b\.c))$"]
+        {
+            let list = List::read(pattern).unwrap();
+            assert!(list.is_exact() && list.texts().eq(["a", "b.c"]), "{pattern}");
+        }
+        assert!(List::read("^x(a|b):1$").unwrap().texts().eq(["xa:1", "xb:1"]));
+        for pattern in ["a|b", "(a|b).*", "^(?s:a.*|b.*)$", "^.*(a|b)$"] {
+            assert!(!List::read(pattern).unwrap().is_exact(), "{pattern}");
+        }
+        let repeated = format!("^{}({})$", "x".repeat(1_000), ["a"; 1_000].join("|"));
+        for pattern in
+            ["^a|b$", "^(a|b)+$", "^(a.b)$", "^(?i:a)$", r"^\d$", "^(a$", "^a)$", &repeated]
+        {
+            assert!(List::read(pattern).is_none(), "{pattern}");
+        }
+    }
+
+    fn pattern() -> impl Strategy<Value = String> {
+        let word = || select(vec!["", "", "a", "b", "ab", "aab", r"\n", r"\."]);
+        let ends =
+            || (select(vec!["", "", "^", ".*", "^.*"]), select(vec!["", "", "$", ".*", ".*$"]));
+        let inner =
+            (ends(), prop::collection::vec(word(), 1..5)).prop_map(|((start, end), words)| {
+                Vec::from_iter(words.iter().map(|word| format!("{start}{word}{end}"))).join("|")
+            });
+        (ends(), word(), select(vec!["", "?:", "?s:"]), inner, word()).prop_map(
+            |((start, end), prefix, flags, inner, suffix)| {
+                format!("{start}{prefix}({flags}{inner}){suffix}{end}")
+            },
+        )
+    }
+
+    proptest! {
+        #![proptest_config(Config { cases: 600, rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() })]
+
+        #[test]
+        fn a_list_matches_what_its_expression_matches(
+            pattern in pattern(),
+            texts in prop::collection::vec("[ab.\n]{0,5}", 30),
+        ) {
+            if let Some(list) = List::read(&pattern) {
+                let regex = regex::Regex::new(&Pattern::translate(&pattern).unwrap()).unwrap();
+                for text in texts {
+                    prop_assert_eq!(list.finds(text.as_bytes()), regex.is_match(&text), "{} {:?}", pattern, text);
+                }
+            }
+        }
+    }
+}

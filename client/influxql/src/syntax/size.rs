@@ -1,0 +1,117 @@
+//! The memory that statements take.
+//!
+//! Invariant: a size includes what an allocator adds to each block.
+
+use super::ast::{
+    Expr, Field, Input, Keys, Matcher, Measurement, Select, Show, Statement, Subject,
+};
+
+/// The memory of a tree.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Size {
+    /// The bytes that each clone takes again.
+    pub(crate) tree: usize,
+    /// The bytes of regular expressions, which clones share.
+    pub(crate) patterns: usize,
+    /// How many values the regular expressions list.
+    pub(crate) values: usize,
+}
+
+/// The bytes that an allocation of this length takes.
+pub(crate) const fn block(bytes: usize) -> usize {
+    bytes.next_multiple_of(16) + 16
+}
+
+impl Size {
+    pub(crate) fn of(statement: &Statement) -> Self {
+        // This covers the statement itself, and the box of a `SHOW`.
+        let mut size = Self { tree: size_of::<Statement>() + size_of::<Show>(), ..Self::default() };
+        match statement {
+            Statement::Select(select) => size.select(select),
+            Statement::Show(show) => size.show(show),
+            Statement::Delete(delete) => {
+                size.list(&delete.from, Self::matcher);
+                delete.condition.iter().for_each(|it| size.expr(it));
+            }
+            Statement::Manage(_) => size.tree += statement.to_string().len(),
+            Statement::ShowPolicies { database } => size.texts([database]),
+            Statement::ShowDatabases | Statement::ShowUsers | Statement::Unsupported(_) => {}
+        }
+        size
+    }
+
+    pub(crate) fn of_expr(expr: &Expr) -> Self {
+        let mut size = Self { tree: size_of::<Expr>(), ..Self::default() };
+        size.expr(expr);
+        size
+    }
+
+    fn select(&mut self, select: &Select) {
+        self.tree += block(size_of::<Select>());
+        self.list(&select.fields, |size, Field { expr, alias }| {
+            size.expr(expr);
+            size.texts([alias]);
+        });
+        self.list(&select.from, |size, input| match input {
+            Input::Measurement(measurement) => size.measurement(measurement),
+            Input::Subquery(inner) => size.select(inner),
+        });
+        select.into.iter().for_each(|it| self.texts([&it.database, &it.policy, &it.measurement]));
+        select.condition.iter().for_each(|it| self.expr(it));
+        self.list(&select.group_by, Self::expr);
+    }
+
+    fn show(&mut self, show: &Show) {
+        match &show.subject {
+            Subject::TagValues(Keys::Among(keys)) => self.list(keys, Self::matcher),
+            Subject::TagValues(Keys::Except(key)) => self.matcher(key),
+            _ => {}
+        }
+        self.texts([&show.database]);
+        self.list(&show.from, Self::measurement);
+        show.condition.iter().for_each(|it| self.expr(it));
+        self.list(&show.group_by, Self::expr);
+    }
+
+    fn measurement(&mut self, Measurement { database, policy, name }: &Measurement) {
+        self.texts([database, policy]);
+        self.matcher(name);
+    }
+
+    fn matcher(&mut self, matcher: &Matcher) {
+        match matcher {
+            Matcher::Name(name) => self.tree += block(name.len()),
+            Matcher::Regex(pattern) => self.patterns += pattern.bytes(),
+        }
+    }
+
+    fn expr(&mut self, expr: &Expr) {
+        match expr {
+            Expr::Name { name: text, .. } | Expr::Text(text) => self.tree += block(text.len()),
+            Expr::Regex(pattern) => {
+                self.patterns += pattern.bytes();
+                self.values += pattern.list().map_or(0, |list| list.len());
+            }
+            Expr::Call { name, arguments } => {
+                self.tree += block(name.len());
+                self.list(arguments, Self::expr);
+            }
+            Expr::And(parts) | Expr::Or(parts) => self.list(parts, Self::expr),
+            Expr::Binary { left, right, .. } => {
+                self.tree += 2 * block(size_of::<Expr>());
+                self.expr(left);
+                self.expr(right);
+            }
+            _ => {}
+        }
+    }
+
+    fn list<T>(&mut self, items: &[T], each: impl Fn(&mut Self, &T)) {
+        self.tree += block(size_of_val(items));
+        items.iter().for_each(|item| each(self, item));
+    }
+
+    fn texts<const N: usize>(&mut self, texts: [&Option<String>; N]) {
+        self.tree += texts.into_iter().flatten().map(|text| block(text.len())).sum::<usize>();
+    }
+}
