@@ -118,10 +118,13 @@ async fn large_heads(gateway: SocketAddr) {
     ] {
         assert_eq!(ask(gateway, &request).await.unwrap().status, 204);
     }
-    // Twice the limit. Whatever it is told, others are served.
-    let endless = Request::new(&format!("GET /ping?q={long}{long}"));
-    let refused = ask(gateway, &endless).await;
-    assert!(refused.map_or(true, |answer| matches!(answer.status, 414 | 431)));
+    // A query of 1 MiB, in which every byte but the words is encoded as three.
+    let padding = "%20".repeat(MIB - "SHOWDATABASES".len());
+    let query = |more: &str| Request::new(&format!("GET /query?q=SHOW{padding}{more}DATABASES"));
+    let answer = ask(gateway, &query("")).await.unwrap();
+    assert!(answer.status == 200 && answer.text().contains("metrics"), "{}", answer.text());
+    let answer = ask(gateway, &query("+")).await.unwrap();
+    assert!(answer.status == 413 && answer.error().contains("1 MiB"), "{}", answer.text());
     assert_eq!(ask(gateway, &Request::new("GET /ping")).await.unwrap().status, 204);
 }
 

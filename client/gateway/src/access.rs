@@ -13,6 +13,7 @@
 
 mod browser;
 mod credentials;
+pub(crate) mod fuzzing;
 mod known;
 
 use std::{

@@ -13,7 +13,10 @@ use hyper::{
 };
 use serde_json::{Value, json};
 
-use crate::{content::Content, refusal::Refusal};
+use crate::{
+    content::{Content, Unsent},
+    refusal::Refusal,
+};
 
 /// The version of InfluxDB whose write API this is. Clients decide by it what they may send.
 pub(crate) const INFLUXDB: &str = "1.8.10";
@@ -60,14 +63,23 @@ pub(crate) fn body(status: StatusCode, kind: &'static str, content: Bytes) -> An
     answer
 }
 
-/// A 200 whose body is computed as fast as the client reads it. A failure near the beginning is returned here, and a
-/// later one breaks the connection. The stream is dropped when the client hangs up or stops reading.
+/// A 200 whose body is computed as fast as the client reads it. A failure near the beginning replaces the answer, in
+/// [`begin`], and a later one breaks the connection. The stream is dropped when the client hangs up or stops reading.
 pub(crate) async fn streamed(
     kind: &'static str,
     pieces: impl Stream<Item = Result<Bytes, Refusal>> + Send + 'static,
 ) -> Result<Answer, Refusal> {
-    let content = Content::begin(pieces.boxed()).await?;
-    Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| content))
+    Ok(body(StatusCode::OK, kind, Bytes::new()).map(|_| Content::Stream(pieces.boxed())))
+}
+
+/// Computes the beginning of an answer that is streamed.
+pub(crate) async fn begin(answer: Answer, unsent: &mut Unsent) -> Result<Answer, Refusal> {
+    let (head, content) = answer.into_parts();
+    let content = match content {
+        Content::Stream(pieces) => Content::begin(pieces, unsent).await?,
+        whole @ Content::Whole(_) => whole,
+    };
+    Ok(Response::from_parts(head, content))
 }
 
 pub(crate) fn text(status: StatusCode, text: &str) -> Answer {
@@ -147,18 +159,24 @@ pub(crate) fn share(answer: &mut Answer, request: &HeaderMap) {
 
 /// Adds what every answer has, and packs the body if the client asked for that.
 pub(crate) fn finish(mut answer: Answer, request: &HeaderMap) -> Answer {
-    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < WORTH_PACKING);
+    let packs = is_worth_packing(&answer, request);
     let headers = answer.headers_mut();
     headers.insert(VERSION_HEADER, HeaderValue::from_static(INFLUXDB));
     headers.insert(BUILD_HEADER, HeaderValue::from_static("OSS"));
     // Without this, a foreign page could load an answer as a script.
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    if is_short || headers.contains_key(CONTENT_ENCODING) || !accepts_gzip(request) {
+    if !packs {
         return answer;
     }
     headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
     answer.map(Content::packed)
+}
+
+/// Whether [`finish`] packs this answer.
+pub(crate) fn is_worth_packing(answer: &Answer, request: &HeaderMap) -> bool {
+    let is_short = matches!(answer.body(), Content::Whole(bytes) if bytes.len() < WORTH_PACKING);
+    !is_short && !answer.headers().contains_key(CONTENT_ENCODING) && accepts_gzip(request)
 }
 
 fn accepts_gzip(request: &HeaderMap) -> bool {

@@ -1,13 +1,13 @@
 //! Bodies of requests, read and unpacked within their limits.
 //!
-//! Invariants: a body is read whole or refused, never cut short, because a cut line can still be a valid one. Bytes are
-//! counted against the room of all requests before they are kept, also while a body is unpacked. Who sends too much is
+//! Invariants: a body is read whole or refused, never cut short, because a cut line can still be a valid one. A buffer
+//! counts against the room of all requests before it is allocated, also while a body is unpacked. Who sends too much is
 //! listened to until the end, within limits, because most clients read no answer before they have sent everything.
 
 use std::io::Read;
 
-use bytes::{Bytes, BytesMut};
-use flate2::read::{MultiGzDecoder, ZlibDecoder};
+use bytes::Bytes;
+use flate2::bufread::{MultiGzDecoder, ZlibDecoder};
 use http_body_util::BodyExt;
 use hyper::{
     HeaderMap,
@@ -25,7 +25,7 @@ use crate::{
 /// A body is unpacked in pieces of this size.
 const PIECE: usize = 64 << 10;
 /// The buffer of a body of known length grows by this factor.
-const GROWTH: usize = 16;
+const GROWTH: usize = 8;
 /// Packed bodies from this size on are unpacked on a thread that may be busy for long.
 const LONG: usize = 256 << 10;
 
@@ -40,6 +40,43 @@ impl Body {
     /// Nothing.
     pub(crate) fn empty(room: &Room) -> Self {
         Self { bytes: Bytes::new(), share: room.share() }
+    }
+}
+
+/// Bytes that are being collected. Room is taken as they come, so that slow senders keep little from others.
+#[derive(Debug)]
+pub(crate) struct Buffer {
+    bytes: Vec<u8>,
+    share: Share,
+    /// The final length that the sender has announced, and the largest length that the caller allows.
+    expected: usize,
+    limit: usize,
+}
+
+impl Buffer {
+    pub(crate) fn new(room: &Room, expected: usize, limit: usize) -> Self {
+        Self { bytes: Vec::new(), share: room.share(), expected, limit }
+    }
+
+    pub(crate) fn bytes(&self) -> &[u8] {
+        &self.bytes
+    }
+
+    pub(crate) fn push(&mut self, more: &[u8]) -> Result<(), Refusal> {
+        let needed = self.bytes.len() + more.len();
+        if needed > self.bytes.capacity() {
+            // The steps end at the expected length, so the last copy is a small part of it.
+            let steps = std::iter::successors(Some(self.expected), |it| Some(it / GROWTH));
+            let step = steps.take_while(|step| *step >= needed).last();
+            let wanted = step.unwrap_or(self.bytes.len() + self.bytes.len() / 2);
+            self.share.reserve(&mut self.bytes, needed, wanted.min(self.limit))?;
+        }
+        self.bytes.extend_from_slice(more);
+        Ok(())
+    }
+
+    fn finish(self) -> Body {
+        Body { bytes: self.bytes.into(), share: self.share }
     }
 }
 
@@ -103,13 +140,17 @@ async fn collect(
     config: &GatewayConfig,
     deadline: Instant,
 ) -> Result<Body, Refusal> {
-    // What can never fit is too large, not busy.
-    let limit = config.max_body_bytes.min(config.buffer_bytes) as usize;
-    let mut body = Body::empty(room);
-    let mut read = BytesMut::new();
+    let limit = config.max_body_bytes as usize;
     let expected = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
-    let mut refused = (expected > limit).then(|| too_large(limit, "max_body_bytes"));
-    // Room is taken as bytes come, so that slow senders keep none from others.
+    let mut read = Buffer::new(room, expected, limit);
+    // What can never fit is too large, not busy.
+    let most = room.most();
+    let check = |length| match length {
+        _ if length > limit => Err(too_large(limit, "max_body_bytes")),
+        _ if length > most => Err(room.too_small()),
+        _ => Ok(()),
+    };
+    let mut refused = check(expected).err();
     let mut discarded = 0;
     loop {
         if refused.is_some() && (headers.contains_key(EXPECT) || discarded > 4 * limit) {
@@ -126,29 +167,14 @@ async fn collect(
         };
         let Ok(data) = frame.into_data() else { continue };
         if refused.is_none() {
-            let (length, held) = (read.len() + data.len(), body.share.bytes());
-            if length > limit {
-                refused = Some(too_large(limit, "max_body_bytes"));
-            } else if length > held {
-                let more = (length - held).max((held / 2).min(limit - held));
-                refused = body.share.grow(more).err();
-            }
+            refused = check(read.bytes.len() + data.len()).and_then(|()| read.push(&data)).err();
         }
         if refused.is_some() {
             discarded += data.len();
-            (read, body) = (BytesMut::new(), Body::empty(room));
-        } else {
-            let length = read.len() + data.len();
-            if length > read.capacity() {
-                // Growing copies the body. Pages that are reserved and not written take no memory.
-                read.reserve(expected.min(GROWTH * length).saturating_sub(read.len()));
-            }
-            read.extend_from_slice(&data);
+            read = Buffer::new(room, 0, 0);
         }
     }
-    body.share.shrink_to(read.len());
-    body.bytes = read.freeze();
-    refused.map_or(Ok(body), Err)
+    refused.map_or(Ok(read.finish()), Err)
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -191,8 +217,9 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
         Encoding::Gzip => Box::new(MultiGzDecoder::new(source)),
         Encoding::Deflate => Box::new(ZlibDecoder::new(source)),
     };
-    let mut body = Body::empty(room);
-    let mut bytes = Vec::new();
+    // Gzip ends with the length of its last member.
+    let told = source.last_chunk().filter(|_| encoding == Encoding::Gzip);
+    let mut bytes = Buffer::new(room, told.map_or(0, |it| u32::from_le_bytes(*it) as usize), limit);
     let mut piece = vec![0; PIECE];
     loop {
         let length = match decoder.read(&mut piece) {
@@ -200,14 +227,12 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
             Ok(length) => length,
             Err(error) => return Err(damaged(encoding, &error)),
         };
-        if bytes.len() + length > limit {
+        if bytes.bytes.len() + length > limit {
             return Err(too_large(limit, "max_unpacked_bytes"));
         }
-        body.share.grow(length)?;
-        bytes.extend_from_slice(&piece[..length]);
+        bytes.push(&piece[..length])?;
     }
-    body.bytes = bytes.into();
-    Ok(body)
+    Ok(bytes.finish())
 }
 
 fn unpack_block(packed: &[u8], room: &Room, limit: usize) -> Result<Body, Refusal> {
@@ -251,6 +276,19 @@ pub(crate) fn too_large(limit: usize, setting: &str) -> Refusal {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_buffer_counts_what_it_has_allocated() {
+        for expected in [0, 70_000, 1_000_000, usize::MAX] {
+            let mut buffer = Buffer::new(&Room::new(1_100_000), expected, 2_000_000);
+            for _ in 0..1_000 {
+                buffer.push(&[0; 1_000]).unwrap();
+                assert_eq!(buffer.share.bytes(), buffer.bytes.capacity());
+                assert!(buffer.bytes.capacity() <= GROWTH * buffer.bytes.len() + GROWTH);
+            }
+            assert_eq!(buffer.push(&[0; 100_001]).unwrap_err().status.as_u16(), 413);
+        }
+    }
 
     #[test]
     fn a_block_of_snappy_is_unpacked_within_its_limits() {

@@ -61,21 +61,21 @@ pub struct GatewayConfig {
     pub tls_poll_ms: u64,
     /// How long a stopping gateway waits for the requests that it has, in milliseconds. Default 5,000.
     pub stop_timeout_ms: u64,
-    /// Connections at the same time, and so requests too: a connection has one at a time. Default 4,096. Further ones
-    /// are answered 503 and closed. Each takes 10 to 20 KiB and a file descriptor.
+    /// Connections at the same time, and so requests too: a connection has one at a time. Default: derived from
+    /// `memory`. Further ones are answered 503 and closed. Each adds 11 KiB to the memory, and takes a file descriptor.
     pub max_connections: u32,
-    /// Bytes of a request's head. Default 64 KiB, the least is 8 KiB.
+    /// Bytes of a request's head, apart from the query string of its URL. Default 64 KiB, the least is 8 KiB.
     pub max_head_bytes: u32,
     /// Bytes of a body as it is sent. Default 32 MiB. Proxmox VE sends up to 25 MB at once.
     pub max_body_bytes: u32,
     /// Bytes of a body after it is unpacked. Default 64 MiB. A larger one is refused as soon as that is known.
     pub max_unpacked_bytes: u32,
-    /// Bytes of all requests together: their bodies, unpacked, and the batches that are built from them. Default 96 MiB.
-    /// Beyond it requests are answered 503, so that the memory of the process stays below about three times this. A request
-    /// that alone needs more gets 413. The statements of running queries may take as much again.
+    /// Bytes of all requests together: their bodies, unpacked, and the batches that are built from them. Default: derived
+    /// from `memory`. Beyond it requests are answered 503, and a request that alone needs more gets 413. The texts of
+    /// queries take at most half of it.
     pub buffer_bytes: u32,
-    /// Bytes of writes that are on their way to the nodes. Default 32 MiB. When they are used up, requests wait for room
-    /// until `timeout_ms`. More outlasts longer pauses of a node.
+    /// Bytes of writes that are on their way to the nodes. Default: derived from `memory`. When they are used up,
+    /// requests wait for room until `timeout_ms`. More outlasts longer pauses of a node.
     pub budget_bytes: u32,
     /// Requests with at most this many points share batches with others. Default 200. Such batches make many small
     /// senders cheap; a request with more points, or with more than 256 KiB, is a batch of its own.
@@ -84,8 +84,8 @@ pub struct GatewayConfig {
     /// ones are batches of their own.
     pub shared_writers: u32,
     /// Bytes for series that Prometheus has sent before, and as many for those of line protocol: the gateway need not
-    /// read their labels again. Default 64 MiB, enough for 80,000 series in one copy. More helps senders with more series;
-    /// 0 keeps none. This memory comes on top of what `buffer_bytes` says.
+    /// read their labels again. Each of the two also takes what the other leaves. Default: derived from `memory`. A
+    /// series takes about 900 bytes in each copy; 0 keeps none. Series that nobody has sent for 30 s are freed.
     pub known_series_bytes: u32,
     /// Copies of the series of Prometheus, which share those bytes. One request at a time uses each, while its samples are encoded.
     /// Default 0: one for every two processor cores, at least one and at most four.

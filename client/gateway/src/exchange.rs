@@ -4,7 +4,7 @@
 //! for that caller. Logs and metrics name endpoints and outcomes, never a URL or a header, because those contain
 //! passwords.
 
-use std::{net::SocketAddr, pin::pin, sync::Arc, time::Duration};
+use std::{mem::replace, net::SocketAddr, pin::pin, sync::Arc, time::Duration};
 
 use hyper::{
     HeaderMap, Method, Request as HttpRequest, StatusCode,
@@ -17,14 +17,17 @@ use tokio::time::Instant;
 use crate::{
     access::{self, Caller},
     answer::{self, Answer, Dialect},
-    body, health, lines, otlp, overview,
+    body::{self, Body},
+    content::Unsent,
+    health, lines, otlp, overview,
     pace::Pace,
     page,
-    parameters::Parameters,
+    parameters::{MAX_ENCODED_BYTES, Parameters},
     prometheus,
     refusal::Refusal,
     remote_read,
     request::Request,
+    room::Room,
     route::{Endpoint, NoEndpoint, endpoint},
     shared::Shared,
     statements, usage,
@@ -33,15 +36,13 @@ use crate::{
 const FORM: &str = "application/x-www-form-urlencoded";
 const MULTIPART: &str = "multipart/form-data";
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
-/// Maximum size of a form in bytes. Parsing takes several times as much memory. The longest query fits in most
-/// encodings.
-const MAX_FORM: usize = 2 << 20;
 
-/// Answers any HTTP request.
+/// Answers any HTTP request. `cut` are the parameters of its URL, if that was too long for hyper.
 pub(crate) async fn answer(
     shared: Arc<Shared>,
     (peer, pace): (SocketAddr, Pace),
     request: HttpRequest<Incoming>,
+    cut: Option<Parameters>,
 ) -> Answer {
     let begun = Instant::now();
     let (head, incoming) = request.into_parts();
@@ -50,7 +51,9 @@ pub(crate) async fn answer(
     let mut answer = match found {
         _ if head.method == Method::OPTIONS => answer::options(),
         Ok(endpoint) => {
-            let answering = at_endpoint(&shared, endpoint, &head, (peer, pace), (incoming, begun));
+            let url = cut.unwrap_or_else(|| Parameters::read(head.uri.query().unwrap_or_default()));
+            let answering =
+                at_endpoint(&shared, endpoint, (&head, url), (peer, pace), (incoming, begun));
             if !endpoint.reads() {
                 return answering.await;
             }
@@ -71,12 +74,11 @@ pub(crate) async fn answer(
 async fn at_endpoint(
     shared: &Shared,
     endpoint: Endpoint,
-    head: &Parts,
+    (head, parameters): (&Parts, Parameters),
     (peer, pace): (SocketAddr, Pace),
     (incoming, begun): (Incoming, Instant),
 ) -> Answer {
     let headers = &head.headers;
-    let parameters = Parameters::read(head.uri.query().unwrap_or_default());
     let is_anonymous_read = endpoint.reads() && !access::shows_secret(headers, &parameters);
     let answered = match endpoint {
         Endpoint::Ping => Ok(health::ping(&parameters)),
@@ -90,6 +92,11 @@ async fn at_endpoint(
             let asked = (head.method.clone(), headers.clone(), parameters);
             serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
         }
+    };
+    let mut unsent = Unsent::new(shared.engine.governor());
+    let answered = match answered {
+        Ok(answer) => answer::begin(answer, &mut unsent).await,
+        refused => refused,
     };
     let mut answer = answered.unwrap_or_else(|refusal| refused(endpoint, headers, &refusal));
     let status = answer.status();
@@ -105,7 +112,8 @@ async fn at_endpoint(
         .increment(1);
     metrics::histogram!("quorate_gateway_request_seconds", "endpoint" => name)
         .record(begun.elapsed().as_secs_f64());
-    answer::finish(answer, headers)
+    let is_packed = answer::is_worth_packing(&answer, headers);
+    answer::finish(answer, headers).map(|body| body.counted(unsent, is_packed))
 }
 
 /// A refusal in the form that the clients of an endpoint read.
@@ -139,11 +147,18 @@ async fn serve(
             return Err(refusal);
         }
     };
-    let room = shared.room.for_request();
-    let body = body::read(&headers, incoming, &room, &shared.config).await?;
+    let room = if endpoint.reads() { shared.room.for_query() } else { shared.room.for_request() };
+    let mut body = body::read(&headers, incoming, &room, &shared.config).await?;
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if endpoint == Endpoint::Query {
-        add_form(&mut parameters, kind, &body.bytes)?;
+        let (form, kind, room) =
+            (replace(&mut body, Body::empty(&room)), kind.to_owned(), room.clone());
+        let adding = body::work(form.bytes.len(), move || {
+            let added = add_form(&mut parameters, &kind, &form.bytes, &room);
+            drop(form);
+            added.map(|()| parameters)
+        });
+        parameters = adding.await?;
     }
     let deadline = deadline(begun, Instant::now(), shared.config.timeout());
     let request = Request { headers, method, parameters, body, room, caller, peer, pace, deadline };
@@ -173,23 +188,28 @@ fn deadline(begun: Instant, now: Instant, timeout: Duration) -> Instant {
 }
 
 /// Adds the parameters of a body of this content type, if it is a form.
-fn add_form(parameters: &mut Parameters, kind: &str, form: &[u8]) -> Result<(), Refusal> {
+fn add_form(
+    parameters: &mut Parameters,
+    kind: &str,
+    form: &[u8],
+    room: &Room,
+) -> Result<(), Refusal> {
     let media = kind.split(';').next().unwrap_or_default().trim();
     let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
     if !is_multipart && !media.eq_ignore_ascii_case(FORM) {
         return Ok(());
     }
-    if form.len() > MAX_FORM {
-        return Err(Refusal::too_large("the form has more than 2 MiB"));
+    if form.len() > MAX_ENCODED_BYTES {
+        return Err(Refusal::too_large("the form has more than 6 MiB; a query may have 1 MiB"));
     }
     let form = String::from_utf8_lossy(form);
     if is_multipart {
         let message =
             "the body is no complete multipart form with the boundary of its Content-Type";
-        return parameters.add_multipart(kind, &form).ok_or_else(|| Refusal::invalid(message));
+        let added = parameters.add_counted(&form, room, |to, form| to.add_multipart(kind, form))?;
+        return added.ok_or_else(|| Refusal::invalid(message));
     }
-    parameters.add(&form);
-    Ok(())
+    parameters.add_counted(&form, room, Parameters::add)
 }
 
 fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
@@ -238,7 +258,7 @@ mod tests {
                     --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
         let read = |kind, form: &str| {
             let mut parameters = Parameters::default();
-            add_form(&mut parameters, kind, form.as_bytes()).map(|()| parameters)
+            add_form(&mut parameters, kind, form.as_bytes(), &Room::new(1_000)).map(|()| parameters)
         };
         let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
         let all = read(kind, form).unwrap();
@@ -251,12 +271,14 @@ mod tests {
 
     #[test]
     fn a_form_is_read_up_to_a_bound() {
-        let mut parameters = Parameters::default();
+        let (mut parameters, room) = (Parameters::default(), Room::new(8 << 20));
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
-        let refused = add_form(&mut parameters, FORM, &form(MAX_FORM + 1)).unwrap_err();
+        let refused =
+            add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &room).unwrap_err();
         assert_eq!(refused.status, StatusCode::PAYLOAD_TOO_LARGE);
         assert_eq!(parameters.get("q"), None);
-        add_form(&mut parameters, FORM, &form(MAX_FORM)).unwrap();
+        add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES), &room).unwrap();
         assert!(parameters.get("q").is_some());
+        assert!(room.most() < 2 << 20, "the text is counted");
     }
 }

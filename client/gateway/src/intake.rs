@@ -1,28 +1,50 @@
 //! The points of one request, cut into batches.
 //!
 //! Invariant: a batch has at most a few thousand rows and a few MiB, even if a request refers to a long name in one byte,
-//! a million times.
+//! a million times. In a small room it has less, so that it takes about a quarter of the room at most.
 
 use quorate_client::{Batch, Version};
 
 use crate::{
+    room::Room,
     spare_batches::Loan,
     store::{Rejected, Written},
     wire::Malformed,
 };
 
-/// Points of one batch.
-const POINTS: usize = 5_000;
-/// What one batch may cost, in bytes.
-const COST: usize = 8 << 20;
+/// The memory of a point that has a measurement of its own, in bytes.
+const LONE_POINT: usize = 3 << 10;
 /// What a series costs beside its name.
 pub(crate) const SERIES: usize = 512;
+
+/// The limits of one batch.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BatchLimits {
+    pub(crate) points: usize,
+    /// What it may cost, in bytes.
+    pub(crate) cost: usize,
+}
+
+impl Default for BatchLimits {
+    fn default() -> Self {
+        Self { points: 5_000, cost: 8 << 20 }
+    }
+}
+
+impl BatchLimits {
+    /// The limits for a batch that must fit into this room.
+    pub(crate) fn within(room: &Room) -> Self {
+        let (most, bytes) = (Self::default(), (room.total() / 4).max(1 << 20));
+        Self { points: most.points.min(bytes / LONE_POINT), cost: most.cost.min(bytes) }
+    }
+}
 
 /// What became of the points of a request so far.
 #[derive(Debug, Default)]
 pub(crate) struct Intake {
     /// The batch that is being filled.
     pub(crate) batch: Batch,
+    pub(crate) limits: BatchLimits,
     /// Points that were read for this batch, whether they are in it or not.
     points: usize,
     /// What this batch cost, in bytes of memory or of work, roughly.
@@ -53,7 +75,11 @@ impl Intake {
 
     /// How many points may still be read for this batch.
     pub(crate) const fn room(&self) -> usize {
-        if self.cost < COST { POINTS.saturating_sub(self.points) } else { 0 }
+        if self.cost < self.limits.cost {
+            self.limits.points.saturating_sub(self.points)
+        } else {
+            0
+        }
     }
 
     /// Notes how many points were read.

@@ -7,7 +7,7 @@
 //! because without one it would parse all labels and then discard the result.
 
 use std::{
-    sync::{Mutex, PoisonError},
+    sync::{Mutex, MutexGuard, PoisonError},
     thread::available_parallelism,
     time::Duration,
 };
@@ -16,10 +16,13 @@ use quorate_client::Batch;
 use quorate_protocol::batch::{ColumnRef, Interner, SeriesRef};
 use tokio::{
     sync::{Semaphore, SemaphorePermit},
-    time::timeout,
+    time::{Instant, timeout},
 };
 
-use crate::census::Census;
+use crate::{
+    allowance::{Allowance, UNUSED_FOR},
+    census::Census,
+};
 
 /// Minimum size in bytes of a request that uses the cache. Smaller requests gain more from sharing batches with other
 /// requests.
@@ -88,9 +91,14 @@ impl SeriesIndex {
 
     /// Whether this index and its batch, which has no rows, are small enough to be used again.
     pub(crate) fn fits(&self, batch: &Batch) -> bool {
+        self.max_bytes > 0 && self.bytes(batch) <= self.max_bytes
+    }
+
+    fn bytes(&self, batch: &Batch) -> usize {
         let own = self.labels.approximate_bytes() + size_of::<SeriesSlot>() * self.slots.len();
-        let all = own + batch.approximate_bytes() + MEASUREMENT_BYTES * batch.measurements().len();
-        self.max_bytes > 0 && all <= self.max_bytes
+        // Tables that grow by doubling have spare capacity, of which a large table never touches most.
+        let tables = own + batch.approximate_bytes();
+        tables + tables / 8 + MEASUREMENT_BYTES * batch.measurements().len()
     }
 
     /// An empty index with the same size limit.
@@ -106,32 +114,53 @@ pub(crate) struct CachedBatch {
     pub(crate) known: SeriesIndex,
 }
 
+#[derive(Debug, Default)]
+struct Kept {
+    /// Each batch with its bytes, and the time of its last use.
+    batches: Vec<(CachedBatch, usize, Instant)>,
+    /// The time at which a request last asked for a batch.
+    asked: Option<Instant>,
+}
+
 /// The batches that are cached between requests.
 #[derive(Debug)]
 pub(crate) struct KnownSeries {
-    /// Maximum bytes of each batch.
-    share: usize,
-    kept: Mutex<Vec<CachedBatch>>,
+    allowance: Allowance,
+    /// The number of batches, which get equal shares of the allowance.
+    batches: usize,
+    kept: Mutex<Kept>,
     turns: Semaphore,
 }
 
 impl KnownSeries {
-    /// A cache of `batches` batches with `bytes` bytes in total. If `batches` is 0, the number of processors decides.
-    pub(crate) fn new(bytes: u32, batches: u16) -> Self {
+    /// A cache of `batches` batches. If `batches` is 0, the number of processors decides.
+    pub(crate) fn new(allowance: impl Into<Allowance>, batches: u16) -> Self {
         let batches = match batches {
             0 => available_parallelism().map_or(1, |cores| cores.get() / 2).clamp(1, 4),
             batches => usize::from(batches),
         };
-        Self {
-            share: bytes as usize / batches,
-            kept: Mutex::default(),
-            turns: Semaphore::new(batches),
-        }
+        let allowance = allowance.into();
+        Self { allowance, batches, kept: Mutex::default(), turns: Semaphore::new(batches) }
+    }
+
+    fn kept(&self) -> MutexGuard<'_, Kept> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Maximum bytes of each batch.
+    fn share(&self) -> usize {
+        self.allowance.most() / self.batches
     }
 
     /// Waits for the right to [`Self::take`] a batch. None if the request, of `bytes` bytes, must do without the cache.
     pub(crate) async fn turn(&self, bytes: usize, wait: Duration) -> Option<SemaphorePermit<'_>> {
-        if bytes < MIN_REQUEST_BYTES || self.share == 0 {
+        if bytes < MIN_REQUEST_BYTES {
+            return None;
+        }
+        if self.share() == 0 {
+            // The other cache makes room when it learns that this one is in use.
+            self.kept().asked = Some(Instant::now());
+            self.allowance.claim(0);
             return None;
         }
         timeout(wait, self.turns.acquire()).await.ok()?.ok()
@@ -139,17 +168,33 @@ impl KnownSeries {
 
     /// A cached batch, or an empty batch if there is none.
     pub(crate) fn take(&self) -> CachedBatch {
-        let kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        kept.unwrap_or_else(|| CachedBatch {
-            known: SeriesIndex { max_bytes: self.share, ..SeriesIndex::default() },
-            ..CachedBatch::default()
-        })
+        let mut kept = self.kept();
+        kept.asked = Some(Instant::now());
+        let mut cached = kept.batches.pop().map(|(cached, ..)| cached).unwrap_or_default();
+        cached.known.max_bytes = self.share();
+        cached
     }
 
     /// Returns a batch to the cache, unless it has outgrown its share.
     pub(crate) fn keep(&self, cached: CachedBatch) {
-        if cached.known.fits(&cached.batch) {
-            self.kept.lock().unwrap_or_else(PoisonError::into_inner).push(cached);
+        let (bytes, mut kept) = (cached.known.bytes(&cached.batch), self.kept());
+        if cached.known.max_bytes > 0 && bytes <= self.share() {
+            kept.batches.push((cached, bytes, Instant::now()));
         }
+        // Batches that are in use are about as large as the others.
+        let largest = kept.batches.iter().map(|(_, bytes, _)| *bytes).max();
+        self.allowance.claim(largest.unwrap_or(0) * self.batches);
+    }
+
+    /// Drops the batches that no request has used for a while.
+    pub(crate) fn free_unused(&self) {
+        let mut kept = self.kept();
+        let old = kept.batches.partition_point(|(.., used)| used.elapsed() >= UNUSED_FOR);
+        let _dropped: Vec<_> = kept.batches.drain(..old).collect();
+        if kept.batches.is_empty() && kept.asked.is_none_or(|at| at.elapsed() >= UNUSED_FOR) {
+            self.allowance.release();
+        }
+        // Large batches are freed after the lock.
+        drop(kept);
     }
 }

@@ -18,8 +18,9 @@
 //! A gateway is an application like any other: it has no private way into a node. `quorate gateway` runs one, and
 //! `quorate node --gateway` runs one in the process of a node.
 //!
-//! Reading order: `server` accepts connections, `tls` protects them, `pace` limits how slow they may be, and
-//! `dismissal` answers connections beyond the limit. `exchange` takes a request from its headers to its answer: `route`
+//! Reading order: `server` accepts connections, `tls` protects them, `connection` serves them, `pace` limits how slow
+//! they may be, and `dismissal` answers those that are not served. `memory` divides the gateway's memory.
+//! `exchange` takes a request from its headers to its answer: `route`
 //! picks the endpoint, `access` checks the caller, `body` reads the body, and `room` bounds the memory. Endpoints get a
 //! `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`,
 //! `remote_read`, `page`, `overview`, `usage` and `health`.
@@ -32,16 +33,20 @@
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
 
 mod access;
+mod allowance;
 mod answer;
 mod audit;
 mod body;
 mod census;
 mod config;
+mod connection;
 mod content;
 mod destination;
 mod dismissal;
 mod escape;
 mod exchange;
+#[doc(hidden)]
+pub mod fuzzing;
 mod health;
 mod intake;
 mod known_series;

@@ -16,7 +16,7 @@ use crate::{
     answer::{self, Answer, Dialect},
     body::{self, Body},
     destination,
-    intake::{Batches, Intake, count_refused},
+    intake::{BatchLimits, Batches, Intake, count_refused},
     known_series::MIN_REQUEST_BYTES,
     parameters::Parameters,
     pipeline,
@@ -28,9 +28,11 @@ use crate::{
     wire::Malformed,
 };
 
-/// The limits of one batch. Fields have their own limit, because a field takes far more memory than its text. A
-/// measurement has at most 1,024 fields.
-const BATCH: Portion = Portion { lines: 5_000, bytes: 2 << 20, fields: 1 << 12, only_utf8: false };
+/// The most fields that a text brings into one batch. A field takes far more memory than its text, and a measurement has
+/// at most 1,024 fields.
+const FIELDS: usize = 1 << 12;
+/// How a text is encoded, and how its lines end, shows within this many bytes.
+const LOOK: usize = 64 << 10;
 /// Maximum number of bad lines that an answer quotes. Further bad lines are only counted.
 const MAX_QUOTED: usize = 20;
 
@@ -55,7 +57,9 @@ pub(crate) async fn write(
     })
     .await?;
     let options = Options { precision: precision.unwrap_or_default(), default_time };
-    let portion = Portion { only_utf8: !is_utf8, ..BATCH };
+    let BatchLimits { points, cost } = BatchLimits::within(&request.room);
+    // A value of four bytes of text takes up to 16.
+    let portion = Portion { lines: points, bytes: cost / 4, fields: FIELDS, only_utf8: !is_utf8 };
     let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
     if !accepts_part {
         let (text, map, name) =
@@ -70,16 +74,21 @@ pub(crate) async fn write(
     lines.answer()
 }
 
-/// Decodes a body and normalises its line endings. The result replaces the original bytes and keeps their memory
-/// budget.
+/// Decodes a body and normalises its line endings. The result replaces the original bytes and takes over their share.
 fn cleaned(mut body: Body) -> Result<Body, Refusal> {
-    let text = match clean(&body.bytes) {
+    let length = body.bytes.len();
+    if matches!(clean(&body.bytes[..length.min(LOOK)]), Cow::Owned(_)) {
+        body.share.grow(length + length / 2)?;
+    }
+    match clean(&body.bytes) {
         // This drops the byte-order mark, if there is one.
-        Cow::Borrowed(text) => body.bytes.slice_ref(text),
-        Cow::Owned(text) => text.into(),
-    };
-    body.share.grow(text.len().saturating_sub(body.bytes.len()))?;
-    body.bytes = text;
+        Cow::Borrowed(text) => body.bytes = body.bytes.slice_ref(text),
+        Cow::Owned(text) => {
+            let capacity = text.capacity();
+            body.bytes = text.into();
+            body.share.set(capacity)?;
+        }
+    }
     Ok(body)
 }
 
@@ -304,8 +313,13 @@ mod tests {
         let sent: Bytes = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let mut body = Body::empty(&Room::new(1_000));
         body.share.grow(sent.len()).unwrap();
+        body.bytes = sent.clone();
+        let body = cleaned(body).unwrap();
+        assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
+        let mut body = Body::empty(&Room::new(2 * sent.len() as u32));
+        body.share.grow(sent.len()).unwrap();
         body.bytes = sent;
-        assert_eq!(cleaned(body).unwrap().share.bytes(), 306);
+        assert_eq!(cleaned(body).unwrap_err().status, 413, "both texts count while both exist");
     }
 
     #[test]
@@ -317,12 +331,12 @@ mod tests {
         ] {
             let (sent, room) = (Bytes::from(sent.as_bytes().to_vec()), Room::new(100));
             let mut body = Body::empty(&room);
-            body.share.grow(100).unwrap();
+            body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();
             let body = cleaned(body).unwrap();
             assert_eq!(body.bytes, text);
             assert_eq!(sent.is_unique(), is_other, "{text:?}");
-            assert!(room.share().grow(1).is_err(), "its room was given back");
+            assert!(room.most() <= 100 - text.len(), "its room was given back");
         }
     }
 }

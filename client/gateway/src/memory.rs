@@ -1,15 +1,15 @@
 //! Divides the memory of a gateway into parts.
 //!
 //! Invariant: the parts of a configuration from [`GatewayConfig::for_memory`] add up to at most the given bytes, if those
-//! are at least 16 MiB.
+//! are at least 32 MiB.
 
 use quorate_influxql::Limits;
 use quorate_memory::Part;
 
-use crate::config::GatewayConfig;
-
-/// The memory for connections, for each of `max_connections`. Idle ones need less, and leave the rest to busy ones.
-const CONNECTION_BYTES: u64 = 12 << 10;
+use crate::{
+    config::GatewayConfig,
+    connection::{BASE_BYTES, CONNECTION_BYTES},
+};
 
 impl GatewayConfig {
     /// The default settings of a gateway that may use `bytes` of memory.
@@ -18,7 +18,8 @@ impl GatewayConfig {
         let default = Self::default();
         let share = |thousandths: u64| bytes / 1_000 * thousandths;
         let setting = |thousandths| u32::try_from(share(thousandths)).unwrap_or(u32::MAX);
-        let connections = (share(98) / CONNECTION_BYTES).min(default.max_connections.into());
+        let connections = share(98).saturating_sub(BASE_BYTES) / CONNECTION_BYTES;
+        let connections = connections.clamp(64, default.max_connections.into());
         let query = Limits {
             total_memory_bytes: share(460),
             memory_bytes: share(345),
@@ -46,7 +47,34 @@ impl GatewayConfig {
             // QUIC holds a copy of what the nodes have not acknowledged.
             part("writes to nodes", u64::from(self.budget_bytes) * 3 / 2),
             part("known series", 2 * u64::from(self.known_series_bytes)),
-            part("connections", u64::from(self.max_connections) * CONNECTION_BYTES),
+            part("connections", self.connection_bytes()),
         ]
+    }
+
+    pub(crate) fn connection_bytes(&self) -> u64 {
+        BASE_BYTES + u64::from(self.max_connections) * CONNECTION_BYTES
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_parts_use_the_memory_and_no_more() {
+        for mebibytes in [32, 37, 88, 492, 793, 20_000] {
+            let parts = GatewayConfig::for_memory(mebibytes << 20).memory_parts();
+            let sum: u64 = parts.iter().map(|part| part.bytes).sum();
+            assert!((mebibytes * 9 / 10..mebibytes).contains(&(sum >> 20)), "{parts:?}");
+        }
+    }
+
+    #[test]
+    fn the_default_memory_gives_writes_what_the_default_settings_do() {
+        let (derived, default) = (GatewayConfig::for_memory(492 << 20), GatewayConfig::default());
+        assert!(derived.buffer_bytes >= default.buffer_bytes);
+        assert!(derived.budget_bytes >= default.budget_bytes);
+        assert!(2 * derived.known_series_bytes >= default.known_series_bytes);
+        assert_eq!(derived.max_connections, default.max_connections);
     }
 }

@@ -15,6 +15,7 @@ use crate::{
 };
 
 mod attributes;
+pub(crate) mod fuzzing;
 mod json;
 mod mapping;
 mod number;

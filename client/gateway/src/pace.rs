@@ -2,17 +2,21 @@
 //!
 //! Invariants: an idle connection may stay for long, because senders reuse them; but once the first byte of a request has
 //! come, the rest of its head must follow soon. Bodies have their own limit, in `body`. A write is completed even if
-//! its sender hangs up. A query ends when its client hangs up or stops reading.
+//! its sender hangs up. A query ends when its client hangs up or stops reading. Nothing is sent between two requests:
+//! hyper's own refusals have no body, so `connection` replaces them.
 
 use std::{
+    collections::VecDeque,
     future::poll_fn,
     io,
+    mem::MaybeUninit,
     pin::Pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, ready},
     time::Duration,
 };
 
+use bytes::{Buf, Bytes};
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     time::{Instant, sleep},
@@ -22,11 +26,13 @@ use crate::config::GatewayConfig;
 
 /// How long a query goes on after its client has closed its side. Tools such as `nc` do that and still read.
 const GRACE: Duration = Duration::from_millis(250);
+/// The most bytes that a connection without buffers reads.
+const FIRST_BYTES: usize = 8 << 10;
 
 /// What a connection does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// Nothing of a request has come.
+    /// The connection waits for the first byte of a request.
     Idle,
     /// A part of a head has come.
     Head,
@@ -36,18 +42,22 @@ enum Phase {
     Query,
     /// A query waits until its client reads.
     Unread,
+    /// The answer is complete, and the client has not taken all of it.
+    Sending,
+    /// The answer has left. The rest of its request may not have been skipped yet.
+    Sent,
 }
 
 /// What a connection does, and since when.
 #[derive(Clone, Debug)]
 pub(crate) struct Pace(Arc<Mutex<(Phase, Instant)>>);
 
-/// Makes the connection idle when it is dropped.
+/// Notes that the answer is complete when it is dropped.
 pub(crate) struct Answering(Pace);
 
 impl Drop for Answering {
     fn drop(&mut self) {
-        self.0.set(Phase::Idle);
+        self.0.set(Phase::Sending);
     }
 }
 
@@ -75,9 +85,31 @@ impl Pace {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, from: Phase, to: Phase) {
-        if self.get().0 == from {
-            self.set(to);
+    /// Enters the phase that `next` returns for the present one, if it returns any.
+    fn change(&self, next: impl FnOnce(Phase) -> Option<Phase>) {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(phase) = next(state.0) {
+            *state = (phase, Instant::now());
+        }
+    }
+
+    /// Whether the last request is over, and nothing has been read since.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.get().0 == Phase::Idle
+    }
+
+    /// Whether the last answer has left, and no further head is complete.
+    pub(crate) fn is_between_requests(&self) -> bool {
+        matches!(self.get().0, Phase::Sent | Phase::Idle | Phase::Head)
+    }
+
+    /// Returns when the connection has been idle for `time`, or for up to twice as long.
+    pub(crate) async fn idle_for(&self, time: Duration) {
+        loop {
+            sleep(time).await;
+            if matches!(self.get(), (Phase::Idle, since) if since.elapsed() >= time) {
+                return;
+            }
         }
     }
 
@@ -87,10 +119,12 @@ impl Pace {
 
     /// Notes whether the client has taken bytes.
     fn wrote<T>(&self, written: Poll<T>) -> Poll<T> {
-        match written {
-            Poll::Ready(_) => self.change(Phase::Unread, Phase::Query),
-            Poll::Pending => self.change(Phase::Query, Phase::Unread),
-        }
+        self.change(|phase| match (phase, &written) {
+            (Phase::Unread, Poll::Ready(_)) => Some(Phase::Query),
+            (Phase::Query, Poll::Pending) => Some(Phase::Unread),
+            (Phase::Sending, Poll::Ready(_)) => Some(Phase::Sending),
+            _ => None,
+        });
         written
     }
 
@@ -99,12 +133,12 @@ impl Pace {
         loop {
             let (phase, since) = self.get();
             let time_limit = match phase {
-                Phase::Idle => config.idle_timeout(),
+                Phase::Idle | Phase::Sent => config.idle_timeout(),
                 Phase::Head => config.head_timeout(),
                 // Body, write and answer have limits of their own; this one is for a sender that does not read.
                 Phase::Request => config.body_timeout() + config.timeout() + config.head_timeout(),
                 Phase::Query => Duration::MAX,
-                Phase::Unread => config.body_timeout(),
+                Phase::Unread | Phase::Sending => config.body_timeout(),
             };
             let left = time_limit.saturating_sub(since.elapsed());
             if left.is_zero() {
@@ -118,7 +152,8 @@ impl Pace {
 
     /// Watches the bytes that pass through a stream.
     pub(crate) fn watch<S>(self, stream: S) -> Watched<S> {
-        Watched { line: Arc::new(Mutex::new(Line { stream, early: None })), pace: self }
+        let line = Arc::new(Mutex::new(Line { stream, early: VecDeque::new() }));
+        Watched { line, pace: self, step: usize::MAX }
     }
 }
 
@@ -127,28 +162,81 @@ impl Pace {
 pub(crate) struct Watched<S> {
     line: Arc<Mutex<Line<S>>>,
     pace: Pace,
+    /// The most bytes of one read.
+    step: usize,
 }
 
 #[derive(Debug)]
 struct Line<S> {
     stream: S,
-    /// The first byte of the next request, if it was read in the search for the end of the stream.
-    early: Option<u8>,
+    /// Bytes that were read from the stream, and that the next reads return. No piece is empty.
+    early: VecDeque<Bytes>,
 }
 
 impl<S> Clone for Watched<S> {
     fn clone(&self) -> Self {
-        Self { line: Arc::clone(&self.line), pace: self.pace.clone() }
+        self.in_steps(self.step)
     }
 }
 
 impl<S> Watched<S> {
+    /// A clone whose reads return at most `step` bytes.
+    pub(crate) fn in_steps(&self, step: usize) -> Self {
+        Self { line: Arc::clone(&self.line), pace: self.pace.clone(), step }
+    }
+
+    /// Puts bytes back in front of those that have not been read.
+    pub(crate) fn unread(&self, bytes: Bytes) {
+        if !bytes.is_empty() {
+            self.line().early.push_front(bytes);
+        }
+    }
+
     fn line(&self) -> MutexGuard<'_, Line<S>> {
         self.line.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
+impl<S: AsyncRead + Unpin> Line<S> {
+    /// Whether bytes have come, or else the stream has ended. Takes no memory until then.
+    fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<bool> {
+        if self.early.is_empty() {
+            let mut bytes = [MaybeUninit::uninit(); FIRST_BYTES];
+            let mut buffer = ReadBuf::uninit(&mut bytes);
+            // An error leaves the buffer empty, as the end does.
+            let _ = ready!(Pin::new(&mut self.stream).poll_read(context, &mut buffer));
+            if buffer.filled().is_empty() {
+                return Poll::Ready(false);
+            }
+            self.early.push_back(Bytes::copy_from_slice(buffer.filled()));
+        }
+        Poll::Ready(true)
+    }
+
+    fn poll_read(
+        &mut self,
+        context: &mut Context<'_>,
+        to: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Some(early) = self.early.front_mut() else {
+            return Pin::new(&mut self.stream).poll_read(context, to);
+        };
+        let length = early.len().min(to.remaining());
+        to.put_slice(&early[..length]);
+        early.advance(length);
+        if early.is_empty() {
+            self.early.pop_front();
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
 impl<S: AsyncRead + Unpin> Watched<S> {
+    /// Waits for the next byte. Returns false if the stream has ended instead.
+    pub(crate) async fn has_more(&self) -> bool {
+        poll_fn(|context| self.line().poll_more(context)).await
+    }
+
     /// Returns when the client has hung up during a query. Hyper does not notice that, because it reads nothing while it
     /// waits for an answer. The task of the connection must poll this each time after it has polled the connection.
     pub(crate) async fn abandoned(self) {
@@ -162,16 +250,10 @@ impl<S: AsyncRead + Unpin> Watched<S> {
     }
 
     fn poll_hangup(&self, context: &mut Context<'_>) -> Poll<()> {
-        let mut line = self.line();
-        if !self.pace.is_query() || line.early.is_some() {
+        if !self.pace.is_query() || ready!(self.line().poll_more(context)) {
             return Poll::Pending;
         }
-        let mut byte = [0];
-        let mut buffer = ReadBuf::new(&mut byte);
-        // An error leaves the buffer empty, as the end does.
-        let _ = ready!(Pin::new(&mut line.stream).poll_read(context, &mut buffer));
-        line.early = buffer.filled().first().copied();
-        if line.early.is_some() { Poll::Pending } else { Poll::Ready(()) }
+        Poll::Ready(())
     }
 }
 
@@ -182,14 +264,22 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let (mut line, before) = (self.line(), buffer.filled().len());
-        match line.early.take_if(|_| buffer.remaining() > 0) {
-            Some(byte) => buffer.put_slice(&[byte]),
-            None => ready!(Pin::new(&mut line.stream).poll_read(context, buffer))?,
-        }
-        if buffer.filled().len() > before {
-            self.pace.change(Phase::Idle, Phase::Head);
-        }
-        Poll::Ready(Ok(()))
+        let read = if buffer.remaining() > self.step {
+            let mut part = ReadBuf::new(buffer.initialize_unfilled_to(self.step));
+            let read = line.poll_read(context, &mut part);
+            let length = part.filled().len();
+            buffer.advance(length);
+            read
+        } else {
+            line.poll_read(context, buffer)
+        };
+        let has_read = buffer.filled().len() > before;
+        self.pace.change(|phase| match phase {
+            Phase::Sent | Phase::Idle if has_read => Some(Phase::Head),
+            Phase::Sent if read.is_pending() => Some(Phase::Idle),
+            _ => None,
+        });
+        read
     }
 }
 
@@ -199,11 +289,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        self.pace.wrote(Pin::new(&mut self.line().stream).poll_write(context, bytes))
+        self.poll_write_vectored(context, &[io::IoSlice::new(bytes)])
     }
 
     fn poll_flush(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.pace.wrote(Pin::new(&mut self.line().stream).poll_flush(context))
+        ready!(self.pace.wrote(Pin::new(&mut self.line().stream).poll_flush(context)))?;
+        self.pace.change(|phase| (phase == Phase::Sending).then_some(Phase::Sent));
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -215,6 +307,9 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
         context: &mut Context<'_>,
         pieces: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if self.pace.is_between_requests() {
+            return Poll::Ready(Ok(pieces.iter().map(|piece| piece.len()).sum()));
+        }
         self.pace.wrote(Pin::new(&mut self.line().stream).poll_write_vectored(context, pieces))
     }
 
@@ -243,6 +338,7 @@ mod tests {
         assert_eq!(begun.elapsed(), config.idle_timeout());
 
         drop(pace.begins());
+        stream.flush().await.unwrap();
         let slow = async {
             // A byte every second does not help.
             loop {

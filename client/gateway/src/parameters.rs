@@ -2,12 +2,26 @@
 //!
 //! Invariant: they may hold passwords, so nothing here can be printed.
 
+use std::sync::Arc;
+
+use crate::{
+    refusal::Refusal,
+    room::{Room, Share},
+};
+
+/// The most bytes of a form or a query string. A query and its bound values have 1 MiB each, and a byte can be encoded
+/// as three.
+pub(crate) const MAX_ENCODED_BYTES: usize = (6 << 20) + (64 << 10);
 /// The most parameters that are read; no client sends as many.
 const MOST: usize = 64;
 
 /// Names and values, decoded. A parameter that is there and empty counts as absent: some clients always send all.
 #[derive(Clone, Default)]
-pub(crate) struct Parameters(Vec<(String, String)>);
+pub(crate) struct Parameters {
+    pairs: Vec<Arc<(String, String)>>,
+    /// The memory of those from a long URL or a form. Clones share it, as they share the texts.
+    shares: Vec<Arc<Share>>,
+}
 
 impl Parameters {
     /// Those of a URL's query, or of a form.
@@ -19,11 +33,11 @@ impl Parameters {
 
     /// Takes in those of a form. What the URL says counts.
     pub(crate) fn add(&mut self, encoded: &str) {
-        let room = MOST.saturating_sub(self.0.len());
+        let room = MOST.saturating_sub(self.pairs.len());
         let pairs = encoded.split('&').filter(|pair| !pair.is_empty()).take(room);
-        self.0.extend(pairs.map(|pair| {
+        self.pairs.extend(pairs.map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(name), decode(value))
+            Arc::new((decode(name), decode(value)))
         }));
     }
 
@@ -33,19 +47,34 @@ impl Parameters {
         // The first delimiter needs no line break before it.
         let form = format!("\r\n{form}");
         let (parts, _) = form.split_once(&format!("{delimiter}--"))?;
-        for part in parts.split(&delimiter).skip(1).take(MOST.saturating_sub(self.0.len())) {
+        for part in parts.split(&delimiter).skip(1).take(MOST.saturating_sub(self.pairs.len())) {
             let (head, value) = part.split_once("\r\n\r\n")?;
             let mut headers = head.lines().filter_map(|line| line.split_once(':'));
             let (_, about) = headers.find(|it| it.0.eq_ignore_ascii_case("content-disposition"))?;
-            self.0.push((attribute(about, "name")?.to_owned(), value.to_owned()));
+            self.pairs.push(Arc::new((attribute(about, "name")?.to_owned(), value.to_owned())));
         }
         Some(())
     }
 
+    /// Takes in those of `encoded` by calling `add`, and counts their memory.
+    pub(crate) fn add_counted<T>(
+        &mut self,
+        encoded: &str,
+        room: &Room,
+        add: impl FnOnce(&mut Self, &str) -> T,
+    ) -> Result<T, Refusal> {
+        let (mut share, before) = (room.share(), self.pairs.len());
+        share.grow(decoded_length(encoded))?;
+        let added = add(self, encoded);
+        share.set(self.pairs[before..].iter().map(|it| it.0.capacity() + it.1.capacity()).sum())?;
+        self.shares.push(Arc::new(share));
+        Ok(added)
+    }
+
     /// The first value of this name that is not empty.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        let values = self.0.iter().filter(|(known, _)| known == name);
-        values.map(|(_, value)| value.as_str()).find(|value| !value.is_empty())
+        let values = self.pairs.iter().filter(|pair| pair.0 == name);
+        values.map(|pair| pair.1.as_str()).find(|value| !value.is_empty())
     }
 }
 
@@ -58,7 +87,7 @@ fn attribute<'h>(header: &'h str, name: &str) -> Option<&'h str> {
 
 /// Undoes percent-encoding, and `+` for a space. What is no encoding stands for itself.
 fn decode(text: &str) -> String {
-    let mut bytes = Vec::with_capacity(text.len());
+    let mut bytes = Vec::with_capacity(decoded_length(text));
     let mut rest = text.as_bytes();
     while let Some((first, behind)) = rest.split_first() {
         rest = behind;
@@ -74,7 +103,13 @@ fn decode(text: &str) -> String {
             other => *other,
         });
     }
-    String::from_utf8_lossy(&bytes).into_owned()
+    String::from_utf8(bytes)
+        .unwrap_or_else(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+}
+
+/// The length of a text after it is decoded, if its encoding is valid.
+fn decoded_length(text: &str) -> usize {
+    text.len().saturating_sub(2 * text.bytes().filter(|byte| *byte == b'%').count())
 }
 
 fn hex(digits: &[u8; 2]) -> Option<u8> {
@@ -105,6 +140,6 @@ mod tests {
     #[test]
     fn what_nobody_needs_takes_no_memory() {
         let all = Parameters::read(&"a=1&".repeat(100_000));
-        assert_eq!(all.0.len(), MOST);
+        assert_eq!(all.pairs.len(), MOST);
     }
 }

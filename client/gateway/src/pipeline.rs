@@ -14,7 +14,7 @@ use tokio::{task::yield_now, time::Instant};
 
 use crate::{
     access::Caller,
-    intake::{Batches, Intake},
+    intake::{BatchLimits, Batches, Intake},
     refusal::Refusal,
     room::Room,
     shared::Shared,
@@ -28,6 +28,8 @@ const FIRST_WINDOW: usize = 2;
 const MAX_WINDOW: usize = 32;
 /// Maximum number of batches that [`send`] sends without waiting for an answer.
 const MAX_UNANSWERED: usize = 16;
+/// What a row of a known series takes in a batch, roughly.
+const ROW_BYTES: usize = 128;
 
 /// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
 /// first batches; after the first answer, each further batch has its own `timeout_ms`.
@@ -37,6 +39,7 @@ pub(crate) async fn write(
     request: &mut impl Batches,
     deadline: Instant,
 ) -> Result<(), Refusal> {
+    request.intake().limits = BatchLimits::within(room);
     let mut pipeline = Pipeline {
         shared,
         room,
@@ -114,8 +117,11 @@ impl Pipeline<'_> {
             return Ok(());
         }
         let (store, to, begun) = (&self.shared.store, self.to, Instant::now());
-        let bytes = store::memory(&batch).saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
-        let share = self.room.take_for_work(bytes + kept_bytes)?;
+        let all = store::memory(&batch);
+        let bytes = all.saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
+        // An encoded part waits for the client's budget before that counts it.
+        let encoded = (bytes + ROW_BYTES * batch.rows()).min(all) / 2;
+        let share = self.room.take_for_work(bytes + encoded + kept_bytes)?;
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
         self.in_flight.push_back(Box::pin(async move {
             let mut written = Written::default();
@@ -186,6 +192,7 @@ pub(crate) async fn send(
     deadline: Instant,
     first_sent: &mut Option<Version>,
 ) -> Option<UnderWay> {
+    request.intake().limits = BatchLimits::within(&shared.room);
     let mut sent = Vec::new();
     while sent.len() < MAX_UNANSWERED
         && let Some(batch) = request.next_batch().ok()?

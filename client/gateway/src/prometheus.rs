@@ -20,6 +20,7 @@ use crate::{
     access::Caller,
     answer::{self, Answer, Dialect},
     body, destination,
+    intake::BatchLimits,
     known_series::CachedBatch,
     pipeline,
     refusal::Refusal,
@@ -29,6 +30,7 @@ use crate::{
     store::Destination,
 };
 
+pub(crate) mod fuzzing;
 mod labels;
 mod mapping;
 mod message;
@@ -96,12 +98,14 @@ async fn write_known(
     let wait = wait.min(deadline.saturating_duration_since(Instant::now()) / 2);
     let known = &shared.known_series;
     let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
+    // New series and encoded rows take about as much as their text, and a batch ends at its cost.
+    let share = room.take_for_work(bytes.len().min(BatchLimits::within(room).cost))?;
     let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
     let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline, first_sent).await else {
         return Ok(None);
     };
     known.keep(mapping.take_cached());
-    drop(turn);
+    drop((turn, share));
     if !sent.arrive(&mut mapping.intake, deadline).await? {
         return Ok(None);
     }

@@ -31,7 +31,7 @@ pub(crate) struct Refusal {
 }
 
 impl Refusal {
-    fn new(status: StatusCode, text: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, text: impl Into<String>) -> Self {
         Self { status, text: text.into() }
     }
 
@@ -77,6 +77,12 @@ impl Refusal {
         let harmful = FORBIDDEN.iter().any(|words| lower.contains(words));
         let text = if harmful { "not possible now; send it again".to_owned() } else { text };
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
+    }
+
+    /// A part of the gateway's memory is in use.
+    pub(crate) fn busy(what: &str) -> Self {
+        metrics::counter!("quorate_gateway_full_total").increment(1);
+        Self::passing(format!("busy: {what}{}", quorate_memory::advice()))
     }
 
     /// A call to the cluster failed.
@@ -143,7 +149,7 @@ mod tests {
     use quorate_protocol::code::Class;
 
     use super::*;
-    use crate::{dismissal, health};
+    use crate::health;
 
     /// A fault that the protocol calls passing never becomes one that makes senders drop their points.
     #[test]
@@ -176,9 +182,7 @@ mod tests {
             let refusal = Refusal::passing(text);
             assert!(!is_harmful(&refusal.text), "{refusal}");
         }
-        // These stand in answers as they are.
-        for text in [dismissal::PLAIN, dismissal::FULL, health::STARTING] {
-            assert!(!is_harmful(text), "{text}");
-        }
+        // This one stands in answers as it is.
+        assert!(!is_harmful(health::STARTING));
     }
 }

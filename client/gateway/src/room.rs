@@ -2,23 +2,36 @@
 //!
 //! Invariants: a request holds a share for everything that it keeps while it waits: its body in every form, and its
 //! batches. No request waits for room, because it would hold what others need meanwhile. A request that would not fit even
-//! into an idle gateway gets 413; one that only finds the room in use gets 503.
+//! into an idle gateway gets 413; one that only finds the room in use gets 503. The long texts of queries take at most
+//! half of the room, so that queries cannot keep writes out.
 
 use std::sync::{
     Arc,
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
+use quorate_memory::{Purpose, advice, has_room};
+
 use crate::refusal::Refusal;
+
+/// A query with a text of at most this many bytes does not compete with the long ones.
+const SHORT_QUERY: usize = 16 << 10;
 
 /// The room as one request sees it. Clones belong to the same request.
 #[derive(Clone, Debug)]
 pub(crate) struct Room {
     total: usize,
-    /// Bytes that all requests hold.
-    used: Arc<AtomicUsize>,
+    used: Arc<Used>,
     /// Bytes that this request holds.
     own: Arc<AtomicUsize>,
+    purpose: Purpose,
+}
+
+/// Bytes that all requests hold.
+#[derive(Debug, Default)]
+struct Used {
+    by_all: AtomicUsize,
+    by_queries: AtomicUsize,
 }
 
 /// Bytes that a request holds until this is dropped.
@@ -30,12 +43,42 @@ pub(crate) struct Share {
 
 impl Room {
     pub(crate) fn new(bytes: u32) -> Self {
-        Self { total: bytes as usize, used: Arc::default(), own: Arc::default() }
+        Self {
+            total: bytes as usize,
+            used: Arc::default(),
+            own: Arc::default(),
+            purpose: Purpose::Write,
+        }
     }
 
     /// The same room for a new request, which holds nothing yet.
     pub(crate) fn for_request(&self) -> Self {
-        Self { total: self.total, used: Arc::clone(&self.used), own: Arc::default() }
+        let (total, used) = (self.total, Arc::clone(&self.used));
+        Self { total, used, own: Arc::default(), purpose: Purpose::Write }
+    }
+
+    /// The same room for a new query.
+    pub(crate) fn for_query(&self) -> Self {
+        Self { purpose: Purpose::Query, ..self.for_request() }
+    }
+
+    /// The bytes of all requests together.
+    pub(crate) const fn total(&self) -> usize {
+        self.total
+    }
+
+    /// The most bytes of this request.
+    fn limit(&self) -> usize {
+        if self.purpose == Purpose::Query { self.total / 2 } else { self.total }
+    }
+
+    /// A share that belongs to no request, unless more than `ceiling` bytes would then be in use.
+    pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
+        add(&self.used.by_all, bytes, ceiling).then(|| {
+            let room = self.for_request();
+            room.own.store(bytes, Relaxed);
+            Share { room, bytes }
+        })
     }
 
     /// An empty share.
@@ -44,30 +87,37 @@ impl Room {
     }
 
     /// A share for something that the gateway builds, such as a batch. The sender has no say in its size, so it never makes
-    /// a request too large: it counts as a quarter of the room at most, which is more than any batch has by default.
+    /// a request too large: it counts as half of the room at most. Batches are cut to about a quarter.
     pub(crate) fn take_for_work(&self, bytes: usize) -> Result<Share, Refusal> {
         let mut share = self.share();
-        share.grow(bytes.min(self.total / 4).min(self.most()))?;
+        share.grow(bytes.min(self.total / 2).min(self.most()))?;
         Ok(share)
     }
 
-    /// Whether [`Self::take_for_work`] would succeed now, whatever the size.
+    /// Whether [`Self::take_for_work`] would succeed now for a batch of the usual sizes.
     pub(crate) fn has_spare(&self) -> bool {
-        self.used.load(Relaxed) + self.total / 4 <= self.total
+        self.used.by_all.load(Relaxed) + self.total / 4 <= self.total
     }
 
     /// How many more bytes this request could take if it were the only one.
     pub(crate) fn most(&self) -> usize {
-        self.total.saturating_sub(self.own.load(Relaxed))
+        self.limit().saturating_sub(self.own.load(Relaxed))
     }
 
     /// The answer to a request that needs more than [`Self::most`].
     pub(crate) fn too_small(&self) -> Refusal {
         Refusal::too_large(format!(
-            "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once",
-            self.total
+            "the request takes more than {} bytes of memory while it is read (buffer_bytes); send less at once{}",
+            self.limit(),
+            advice()
         ))
     }
+}
+
+/// Adds to a count, unless it would exceed `ceiling`.
+fn add(count: &AtomicUsize, bytes: usize, ceiling: usize) -> bool {
+    let with = |used: usize| Some(used + bytes).filter(|used| *used <= ceiling);
+    count.fetch_update(Relaxed, Relaxed, with).is_ok()
 }
 
 impl Share {
@@ -77,12 +127,20 @@ impl Share {
         if bytes > room.most() {
             return Err(room.too_small());
         }
-        let with = |used: usize| Some(used + bytes).filter(|used| *used <= room.total);
-        if room.used.fetch_update(Relaxed, Relaxed, with).is_err() {
-            metrics::counter!("quorate_gateway_full_total").increment(1);
-            return Err(Refusal::passing(
-                "busy: too many bytes of requests at once (buffer_bytes)",
-            ));
+        let Used { by_all, by_queries } = &*room.used;
+        let is_short = room.own.load(Relaxed) + bytes <= SHORT_QUERY;
+        // Some requests always get through, because the process may stay short of memory whatever they do.
+        let is_much = !is_short && by_all.load(Relaxed) + bytes > room.total / 8;
+        if is_much && !has_room(room.purpose, bytes as u64) {
+            return Err(Refusal::busy("the process is short of memory"));
+        }
+        if !add(by_all, bytes, room.total) {
+            return Err(Refusal::busy("too many bytes of requests at once (buffer_bytes)"));
+        }
+        let ceiling = if is_short { room.total } else { room.limit() };
+        if room.purpose == Purpose::Query && !add(by_queries, bytes, ceiling) {
+            by_all.fetch_sub(bytes, Relaxed);
+            return Err(Refusal::busy("too many long queries at once (buffer_bytes)"));
         }
         room.own.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
@@ -92,9 +150,35 @@ impl Share {
     /// Gives back what it has beyond so many bytes.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let freed = self.bytes.saturating_sub(bytes);
-        self.room.used.fetch_sub(freed, Relaxed);
+        self.room.used.by_all.fetch_sub(freed, Relaxed);
+        if self.room.purpose == Purpose::Query {
+            self.room.used.by_queries.fetch_sub(freed, Relaxed);
+        }
         self.room.own.fetch_sub(freed, Relaxed);
         self.bytes -= freed;
+    }
+
+    /// Takes or gives back bytes, so that it has so many.
+    pub(crate) fn set(&mut self, bytes: usize) -> Result<(), Refusal> {
+        self.shrink_to(bytes);
+        if bytes > self.bytes { self.grow(bytes - self.bytes) } else { Ok(()) }
+    }
+
+    /// Gives `vector` the capacity `wanted`, or as much of it as a request may have, but at least `needed`. The share
+    /// then counts that capacity.
+    pub(crate) fn reserve(
+        &mut self,
+        vector: &mut Vec<u8>,
+        needed: usize,
+        wanted: usize,
+    ) -> Result<(), Refusal> {
+        let most = self.bytes + self.room.most();
+        let capacity = wanted.min(most).max(needed);
+        // The old allocation lives until it has been copied. That alone makes no request too large.
+        self.set((capacity + vector.capacity()).min(most).max(capacity))?;
+        vector.reserve_exact(capacity - vector.len());
+        self.shrink_to(capacity);
+        Ok(())
     }
 
     pub(crate) const fn bytes(&self) -> usize {
@@ -127,6 +211,17 @@ mod tests {
         assert_eq!(status(unpacked.grow(70)), 200);
         drop(packed);
         assert_eq!([status(unpacked.grow(31)), status(unpacked.grow(30))], [413, 200]);
+    }
+
+    #[test]
+    fn long_queries_leave_room_for_short_ones_and_for_writes() {
+        let room = Room::new(1 << 20);
+        let [mut long, mut other] = [(); 2].map(|()| room.for_query().share());
+        assert_eq!([status(long.grow(513 << 10)), status(long.grow(512 << 10))], [413, 200]);
+        assert_eq!([status(other.grow(17 << 10)), status(other.grow(16 << 10))], [503, 200]);
+        assert_eq!(status(room.for_request().share().grow(496 << 10)), 200);
+        drop(long);
+        assert_eq!(status(other.grow(400 << 10)), 200);
     }
 
     #[test]

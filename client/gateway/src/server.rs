@@ -5,19 +5,15 @@
 //! gateway accepts no new requests and answers the requests in progress.
 
 use std::{
-    convert::Infallible,
     io,
     net::SocketAddr,
     sync::{Arc, OnceLock},
     time::{Duration, SystemTime},
 };
 
-use hyper::{server::conn::http1, service::service_fn};
-use hyper_util::rt::TokioIo;
 use quorate_client::Client;
 use quorate_influxql::Engine;
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
     net::{TcpListener, TcpSocket, TcpStream},
     sync::Semaphore,
     time::{Instant, sleep, timeout},
@@ -26,11 +22,12 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::Access,
+    allowance::Allowance,
     config::GatewayConfig,
-    dismissal::{FULL, dismiss},
-    exchange,
+    connection::{Connection, Connections},
+    dismissal::dismiss,
     known_series::KnownSeries,
-    pace::Pace,
+    refusal::Refusal,
     room::Room,
     shared::Shared,
     spare_batches::SpareBatches,
@@ -47,8 +44,6 @@ const RETRY_AFTER_SECONDS: u32 = 2;
 const DISMISSAL_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause after a connection that could not be accepted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
-/// The smallest buffer for request headers that hyper accepts.
-const MIN_HEAD_BYTES: usize = 8 << 10;
 
 /// Why a gateway does not start.
 #[derive(Debug, thiserror::Error)]
@@ -99,14 +94,15 @@ impl Gateway {
         let failed = |source| GatewayError::Bind { addr, source };
         let listener = listen(addr, config.max_connections).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
+        let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
         let shared = Arc::new(Shared {
             access: Access::start(&client, &config).await,
             engine: Engine::new(client.clone(), config.query.clone()),
             store: Store::new(client, config.clone()),
-            spare_batches: SpareBatches::new(config.known_series_bytes),
-            known_series: KnownSeries::new(config.known_series_bytes, config.known_series_copies),
+            spare_batches: SpareBatches::new(lines),
+            known_series: KnownSeries::new(prometheus, config.known_series_copies),
+            connections: Connections::new(&config),
             room: Room::new(config.buffer_bytes),
-            query_room: Room::new(config.buffer_bytes),
             senders: Default::default(),
             usages: Default::default(),
             started: (SystemTime::now(), Instant::now()),
@@ -122,6 +118,9 @@ impl Gateway {
                 tls.follow(pair, every).await;
             }));
         }
+        let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
+        let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
+        gateway.connections.spawn(freeing);
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
         gateway.connections.spawn(accept_all(listener, service, gateway.connections.clone()));
@@ -218,21 +217,30 @@ fn listen(addr: SocketAddr, waiting: u32) -> io::Result<TcpListener> {
 
 async fn accept_all(listener: TcpListener, service: Service, connections: TaskTracker) {
     let slots = service.shared.config.max_connections.max(1) as usize;
-    let (slots, dismissals) =
-        (Arc::new(Semaphore::new(slots)), Arc::new(Semaphore::new(MAX_DISMISSALS)));
+    let (slots, dismissals) = (
+        Arc::new(Semaphore::new(slots)),
+        Arc::new(Semaphore::new(MAX_DISMISSALS.min(slots.max(128) / 4))),
+    );
     let accepting = async {
         loop {
             let Some((stream, peer)) = accept(&listener).await else { continue };
             let service = service.clone();
-            let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else {
-                metrics::counter!("quorate_gateway_full_total").increment(1);
-                if let Ok(turn) = Arc::clone(&dismissals).try_acquire_owned() {
-                    connections.spawn(async move {
-                        service.stop.run_until_cancelled(service.dismiss(stream, peer)).await;
-                        drop(turn);
-                    });
+            let Shared { connections: memory, room, .. } = &*service.shared;
+            let slot = Arc::clone(&slots).try_acquire_owned();
+            let slot =
+                slot.map_err(|_| Refusal::busy("too many connections at once (max_connections)"));
+            let slot = match slot.and_then(|slot| Ok((slot, memory.open(room)?))) {
+                Ok(slot) => slot,
+                Err(refusal) => {
+                    if let Ok(turn) = Arc::clone(&dismissals).try_acquire_owned() {
+                        connections.spawn(async move {
+                            let dismissing = service.dismiss(stream, peer, &refusal);
+                            service.stop.run_until_cancelled(dismissing).await;
+                            drop(turn);
+                        });
+                    }
+                    continue;
                 }
-                continue;
             };
             connections.spawn(async move {
                 let open = metrics::gauge!("quorate_gateway_connections");
@@ -276,71 +284,32 @@ struct Service {
 
 impl Service {
     async fn serve(&self, stream: TcpStream, peer: SocketAddr) {
-        let Some(tls) = &self.tls else { return self.answer(stream, peer).await };
-        let accepting = tls.accept(stream, peer, self.shared.config.head_timeout());
+        let connection = Connection { shared: &self.shared, peer, stop: &self.stop };
+        // The boxes keep a task from taking the memory of all its states.
+        let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
+        let Ok(share) = self.shared.connections.handshake(&self.shared.room) else { return };
+        let accepting = Box::pin(tls.accept(stream, peer, self.shared.config.head_timeout()));
         // No request can arrive before the handshake is over, so a stop may interrupt the handshake.
-        if let Some(Some(stream)) = self.stop.run_until_cancelled(accepting).await {
-            self.answer(stream, peer).await;
-        }
+        let Some(Some(stream)) = self.stop.run_until_cancelled(accepting).await else { return };
+        drop(share);
+        Box::pin(connection.serve(Box::new(stream))).await;
     }
 
     /// Answers 503 on a connection for which there is no slot. Errors are ignored, because the sender retries after
     /// them too.
-    async fn dismiss(&self, stream: TcpStream, peer: SocketAddr) {
+    async fn dismiss(&self, stream: TcpStream, peer: SocketAddr, refusal: &Refusal) {
         let Some(tls) = &self.tls else {
-            let _ = dismiss(stream, FULL, RETRY_AFTER_SECONDS).await;
+            let _ = dismiss(stream, refusal, RETRY_AFTER_SECONDS).await;
             return;
         };
         if let Some(stream) = tls.accept(stream, peer, DISMISSAL_HANDSHAKE_TIMEOUT).await {
-            let _ = dismiss(stream, FULL, RETRY_AFTER_SECONDS).await;
-        }
-    }
-
-    /// Answers the requests of one connection until either side ends it.
-    async fn answer<S>(&self, stream: S, peer: SocketAddr)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
-        let (pace, config) = (Pace::new(), &self.shared.config);
-        let service = service_fn(|request| {
-            let (shared, pace) = (Arc::clone(&self.shared), pace.clone());
-            async move {
-                let answering = pace.begins();
-                let answer = exchange::answer(shared, (peer, pace), request).await;
-                Ok::<_, Infallible>(answer.map(|body| body.for_sending(answering)))
-            }
-        });
-        let stream = pace.clone().watch(stream);
-        let abandoned = stream.clone().abandoned();
-        let connection = http1::Builder::new()
-            // `pace` enforces this timeout itself, and keeps idle connections open.
-            .header_read_timeout(None)
-            // Some senders close their side early and never retry. Their requests must still be written.
-            .half_close(true)
-            .max_buf_size((config.max_head_bytes as usize).max(MIN_HEAD_BYTES))
-            .serve_connection(TokioIo::new(stream), service);
-        let overdue = pace.overdue(config);
-        tokio::pin!(connection, overdue, abandoned);
-        let mut stopping = false;
-        loop {
-            tokio::select! {
-                // The connection comes first, because it is what begins a query.
-                biased;
-                // A sender that disconnects, or does not speak HTTP, is not an error of the gateway.
-                _ = connection.as_mut() => return,
-                () = overdue.as_mut() => return,
-                () = abandoned.as_mut() => return,
-                () = self.stop.cancelled(), if !stopping => {
-                    stopping = true;
-                    connection.as_mut().graceful_shutdown();
-                }
-            }
+            let _ = dismiss(stream, refusal, RETRY_AFTER_SECONDS).await;
         }
     }
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use quorate_client::{
         Role,
         certs::{Authority, Config, UnixTime},
@@ -350,7 +319,7 @@ mod tests {
     use super::*;
 
     /// A gateway whose cluster never answers.
-    async fn start(config: GatewayConfig) -> (Gateway, std::net::UdpSocket) {
+    pub(crate) async fn start(config: GatewayConfig) -> (Gateway, std::net::UdpSocket) {
         let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
         let now = UnixTime::now();
         let ca = Authority::ephemeral("test", Config::default(), now).unwrap();

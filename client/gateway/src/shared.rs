@@ -5,11 +5,12 @@
 use std::{sync::OnceLock, time::SystemTime};
 
 use quorate_influxql::Engine;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use crate::{
-    access::Access, config::GatewayConfig, known_series::KnownSeries, room::Room, senders::Senders,
-    spare_batches::SpareBatches, store::Store, usage::Usages,
+    access::Access, allowance::UNUSED_FOR, config::GatewayConfig, connection::Connections,
+    known_series::KnownSeries, room::Room, senders::Senders, spare_batches::SpareBatches,
+    store::Store, usage::Usages,
 };
 
 /// The state that all requests of a gateway share.
@@ -17,9 +18,8 @@ pub(crate) struct Shared {
     pub(crate) config: GatewayConfig,
     pub(crate) store: Store,
     pub(crate) access: Access,
+    pub(crate) connections: Connections,
     pub(crate) room: Room,
-    /// The memory for the texts of running queries. It is apart from `room`, so that queries cannot keep writes out.
-    pub(crate) query_room: Room,
     pub(crate) engine: Engine,
     pub(crate) known_series: KnownSeries,
     pub(crate) spare_batches: SpareBatches,
@@ -31,6 +31,16 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
+    /// Frees the caches and the writers that no request has used for a while. Runs until it is dropped.
+    pub(crate) async fn free_unused(&self) {
+        loop {
+            sleep(UNUSED_FOR / 4).await;
+            self.known_series.free_unused();
+            self.spare_batches.free_unused();
+            self.store.free_unused();
+        }
+    }
+
     /// Extends a deadline after work that grows with the body. Without some time left, a large body would never be
     /// stored.
     pub(crate) fn with_time_left(&self, deadline: Instant) -> Instant {

@@ -7,12 +7,18 @@
 
 use std::{
     collections::VecDeque,
+    mem::take,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use quorate_client::Batch;
+use tokio::time::Instant;
 
-use crate::{census::Census, store};
+use crate::{
+    allowance::{Allowance, UNUSED_FOR},
+    census::Census,
+    store,
+};
 
 /// The most spare batches, which bounds the search among them.
 const MAX_SPARE: usize = 64;
@@ -27,6 +33,7 @@ struct History {
     database: String,
     census: Census,
     uses: usize,
+    given_back: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -37,12 +44,14 @@ struct State {
     bytes: usize,
     /// The number of calls of [`SpareBatches::lend`] that will get nothing.
     resting: usize,
+    /// Whether a request has asked for a batch lately.
+    is_in_use: bool,
 }
 
 /// The batches that wait for the next requests.
 #[derive(Clone, Debug)]
 pub(crate) struct SpareBatches {
-    max_bytes: usize,
+    allowance: Arc<Allowance>,
     state: Arc<Mutex<State>>,
 }
 
@@ -55,18 +64,34 @@ pub(crate) struct Loan {
 }
 
 impl SpareBatches {
-    pub(crate) fn new(max_bytes: u32) -> Self {
-        Self { max_bytes: max_bytes as usize, state: Arc::default() }
+    pub(crate) fn new(allowance: impl Into<Allowance>) -> Self {
+        Self { allowance: Arc::new(allowance.into()), state: Arc::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Drops the batches that no request has used for a while.
+    pub(crate) fn free_unused(&self) {
+        let mut state = self.state();
+        let is_old = |at: Instant| at.elapsed() >= UNUSED_FOR;
+        let old = state.spare.partition_point(|(_, it, _)| it.given_back.is_some_and(is_old));
+        let dropped: Vec<_> = state.spare.drain(..old).collect();
+        state.bytes -= dropped.iter().map(|(.., bytes)| bytes).sum::<usize>();
+        if state.bytes == 0 && !take(&mut state.is_in_use) {
+            self.allowance.release();
+        }
+        // Large batches are freed after the lock.
+        drop(state);
+    }
+
     /// A batch without rows, unless batches are not kept at present.
     pub(crate) fn lend(&self, database: &str) -> Option<(Batch, Loan)> {
         let mut state = self.state();
-        if self.max_bytes == 0 || state.resting > 0 {
+        state.is_in_use = true;
+        self.allowance.claim(state.bytes);
+        if self.allowance.most() == 0 || state.resting > 0 {
             state.resting = state.resting.saturating_sub(1);
             return None;
         }
@@ -92,14 +117,15 @@ impl Loan {
             return;
         }
         batch.clear_rows();
-        let (bytes, mut history) = (store::memory(&batch), std::mem::take(&mut self.history));
+        let (bytes, mut history) = (store::memory(&batch), take(&mut self.history));
         history.uses += 1;
         // Large batches are freed after the lock.
         let mut dropped = Vec::new();
         let mut state = self.from.state();
-        state.bytes = state.bytes - std::mem::take(&mut self.bytes) + bytes;
+        state.bytes = state.bytes - take(&mut self.bytes) + bytes;
+        history.given_back = Some(Instant::now());
         state.spare.push_back((batch, history, bytes));
-        while (state.bytes > self.from.max_bytes || state.spare.len() > MAX_SPARE)
+        while (state.bytes > self.from.allowance.most() || state.spare.len() > MAX_SPARE)
             && let Some((batch, history, bytes)) = state.spare.pop_front()
         {
             state.bytes -= bytes;
@@ -108,6 +134,8 @@ impl Loan {
             }
             dropped.push(batch);
         }
+        self.from.allowance.claim(state.bytes);
+        drop(state);
     }
 }
 
@@ -145,6 +173,21 @@ mod tests {
             [Some(10), Some(20)]
         );
         drop([spare.lend("a"), spare.lend("b")]);
+        assert_eq!(spare.state().bytes, 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn batches_that_nobody_uses_are_freed() {
+        let spare = SpareBatches::new(1 << 20);
+        request(&spare, "idle", 0..10);
+        for round in 0..4 {
+            assert_eq!(request(&spare, "busy", 0..10), Some(10 * round.min(1)));
+            tokio::time::sleep(UNUSED_FOR / 2).await;
+            spare.free_unused();
+        }
+        assert_eq!(spare.state().spare.len(), 1);
+        tokio::time::sleep(UNUSED_FOR).await;
+        spare.free_unused();
         assert_eq!(spare.state().bytes, 0);
     }
 

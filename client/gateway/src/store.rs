@@ -19,25 +19,29 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::{audit::Author, config::GatewayConfig, refusal::Refusal};
+use crate::{allowance::UNUSED_FOR, audit::Author, config::GatewayConfig, refusal::Refusal};
 
 mod reasons;
 
 pub(crate) use reasons::{Rejected, quoted};
 
-/// Memory of points that wait in one shared writer, in bytes.
+/// The most memory of points that wait in one shared writer, in bytes.
 const WRITER_BYTES: usize = 16 << 20;
 /// Larger batches are not shared, however few points they have, because other requests would wait for their bytes.
 const SHARED_BYTES: usize = 256 << 10;
 /// The same limit for a batch's rows as single points, each of which has its own copy of the series key.
 const POINT_BYTES: usize = 2 * SHARED_BYTES;
+/// The default of `shared_points`, for estimates.
+const SHARED_ROWS: usize = 200;
 /// Maximum number of times that a batch is split after half of its request's time is over. Splitting until the deadline
 /// would end in 503, and the sender would repeat the same rows for ever.
 const LATE_DIVISIONS: usize = 64;
 /// The memory in bytes of a measurement, a column, and a field of a single point, apart from names and values.
-const MEASUREMENT_BYTES: usize = 1 << 10;
+const MEASUREMENT_BYTES: usize = 3 << 9;
 const COLUMN_BYTES: usize = 256;
 const FIELD_BYTES: usize = 72;
+/// What a single point takes while it waits for its result, apart from its key and its fields.
+const PUSH_BYTES: usize = 384;
 /// InfluxDB's name for the policy that a new database has.
 pub(crate) const FIRST_POLICY: &str = "autogen";
 
@@ -253,10 +257,11 @@ impl Store {
     /// The shared writer of a destination. None if the maximum number of writers is busy, or if this writer has a large
     /// backlog. That backlog may be for one slow shard, for which other requests need not wait.
     fn writer(&self, to: &Destination) -> Option<Writer> {
+        let budget_bytes = WRITER_BYTES.min(self.config.buffer_bytes as usize / 4);
         let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((writer, used)) = writers.get_mut(to) {
             *used = Instant::now();
-            return Some(writer.clone()).filter(|it| it.waiting_bytes() < WRITER_BYTES / 2);
+            return Some(writer.clone()).filter(|it| it.waiting_bytes() < budget_bytes / 2);
         }
         if writers.len() >= self.config.shared_writers as usize {
             let idle = writers.iter().filter(|(_, (writer, _))| writer.waiting_bytes() == 0);
@@ -264,10 +269,16 @@ impl Store {
             writers.remove(&oldest);
         }
         let options = to.options(self.config.timeout());
-        let config = WriterConfig { options, budget_bytes: WRITER_BYTES, ..Default::default() };
+        let config = WriterConfig { options, budget_bytes, ..Default::default() };
         let writer = self.client.writer(&to.database, config);
         writers.insert(to.clone(), (writer.clone(), Instant::now()));
         Some(writer)
+    }
+
+    /// Drops the shared writers that no request has used for a while.
+    pub(crate) fn free_unused(&self) {
+        let mut writers = self.writers.lock().unwrap_or_else(PoisonError::into_inner);
+        writers.retain(|_, (it, used)| used.elapsed() < UNUSED_FOR || it.waiting_bytes() > 0);
     }
 
     /// The reason why a point was refused permanently.
@@ -302,9 +313,12 @@ pub(crate) fn memory(batch: &Batch) -> usize {
     let measurements = batch.measurements();
     let columns: usize = measurements.iter().map(|it| it.columns().len()).sum();
     let values = batch.approximate_bytes();
-    // A small batch is copied into single points.
-    let copies = if values <= SHARED_BYTES { point_bytes(batch).unwrap_or(0) } else { 0 };
-    values + MEASUREMENT_BYTES * measurements.len() + COLUMN_BYTES * columns + copies
+    // A small batch is copied into single points, and those into a shared batch.
+    let points = (values <= SHARED_BYTES).then(|| point_bytes(batch)).flatten();
+    let copies =
+        points.map_or(0, |bytes| bytes + values + PUSH_BYTES * batch.rows().min(SHARED_ROWS));
+    // Tables that grow by doubling have spare capacity.
+    values + values / 4 + MEASUREMENT_BYTES * measurements.len() + COLUMN_BYTES * columns + copies
 }
 
 /// The memory of the rows of a batch as single points, each with a key of its own; none if that is too much to share.

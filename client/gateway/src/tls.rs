@@ -15,7 +15,7 @@ use std::{
 };
 
 use rustls::{
-    ServerConfig,
+    ServerConfig, ServerConnection,
     crypto::aws_lc_rs,
     server::{ClientHello, ResolvesServerCert},
     sign::CertifiedKey,
@@ -31,7 +31,10 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 pub(crate) use pair::Pair;
 pub use pair::TlsError;
 
-use crate::dismissal::{PLAIN, dismiss};
+use crate::{
+    dismissal::{PLAIN, dismiss},
+    refusal::Refusal,
+};
 
 /// The least time between two looks at the files.
 const LEAST_POLL: Duration = Duration::from_millis(100);
@@ -45,6 +48,9 @@ const TELL_FAILURES_EVERY: Duration = Duration::from_secs(600);
 const HANDSHAKE: u8 = 22;
 /// Seconds after which somebody may come again who sent without TLS: sooner, nobody has mended the URL.
 const MENDED: u32 = 30;
+
+/// The most encrypted bytes that wait for a slow reader.
+const UNSENT_BYTES: usize = 32 << 10;
 
 /// The certificate that new connections get.
 #[derive(Debug)]
@@ -120,9 +126,10 @@ impl Tls {
             return Ok(None);
         }
         if first == [HANDSHAKE] {
-            return self.acceptor.accept(stream).await.map(Some);
+            let limit = |tls: &mut ServerConnection| tls.set_buffer_limit(Some(UNSENT_BYTES));
+            return self.acceptor.accept_with(stream, limit).await.map(Some);
         }
-        dismiss(stream, PLAIN, MENDED).await?;
+        dismiss(stream, &Refusal::passing(PLAIN), MENDED).await?;
         Err(io::Error::other("it sent HTTP without TLS; its URL must begin with https://"))
     }
 

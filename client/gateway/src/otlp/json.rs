@@ -14,7 +14,7 @@ use serde::de::{
 use super::schema::{Field, Kind, REQUEST};
 use crate::{body::Body, refusal::Refusal, room::Room, store::quoted};
 
-/// Room is taken in pieces of this size.
+/// Room is taken in pieces of at least this size.
 const PIECE: usize = 64 << 10;
 /// The protobuf is at most so many times as long as the JSON.
 const GROWTH: usize = 5;
@@ -39,7 +39,6 @@ pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
             "the body is no OTLP in JSON, line {line}, column {column}: {reason}"
         ))
     })?;
-    packer.body.share.shrink_to(packer.bytes.len());
     packer.body.bytes = Bytes::from(packer.bytes);
     Ok(packer.body)
 }
@@ -70,8 +69,8 @@ impl Packer<'_> {
             return Err(E::custom("no room"));
         }
         if needed > held && self.full.is_none() {
-            self.full =
-                self.body.share.grow((needed - held).max(PIECE).min(self.most - held)).err();
+            let wanted = held + (held / 2).max(PIECE);
+            self.full = self.body.share.reserve(&mut self.bytes, needed, wanted).err();
         }
         if self.full.is_some() {
             if !self.measures {

@@ -67,8 +67,9 @@ impl<'a> Message<'a> {
     }
 
     pub(super) fn read(version: Version, body: &'a [u8]) -> Self {
-        let symbols = symbols(version, body).collect();
-        Self { version, fields: Fields::of(body), body, symbols }
+        let mut places = Vec::with_capacity(symbols(version, body).count());
+        places.extend(symbols(version, body));
+        Self { version, fields: Fields::of(body), body, symbols: places }
     }
 
     /// The next series, as the wire has it.

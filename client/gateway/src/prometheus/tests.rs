@@ -5,7 +5,7 @@ use prost::Message as _;
 use quorate_client::Point;
 
 use super::{mapping::Mapping, message::Message, *};
-use crate::known_series::KnownSeries;
+use crate::{allowance::UNUSED_FOR, known_series::KnownSeries};
 use crate::{intake::Batches, wire::Malformed};
 
 mod messages;
@@ -290,6 +290,21 @@ fn what_is_learnt_is_bounded() {
     while let Some(batch) = mapping.next_batch().unwrap() {
         assert!(batch.approximate_bytes() < 3 << 20, "{}", batch.approximate_bytes());
         mapping.give_back(batch);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_is_learnt_is_freed_when_nobody_uses_it() {
+    let timeseries = vec![series(&[("a", "1")], &[(1.0, 0)])];
+    let body = Request1 { timeseries, metadata: Vec::new() }.encode_to_vec();
+    let kept = KnownSeries::new(4 << 20, 1);
+    for (pause, is_freed) in [(UNUSED_FOR / 2, false), (UNUSED_FOR, true)] {
+        let mut mapping = Mapping::new(Message::read(Version::V1, &body), kept.take());
+        read(&mut mapping).unwrap();
+        kept.keep(mapping.take_cached());
+        tokio::time::sleep(pause).await;
+        kept.free_unused();
+        assert_eq!(kept.take().known.is_empty(), is_freed);
     }
 }
 

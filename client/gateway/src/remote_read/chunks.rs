@@ -6,28 +6,52 @@
 //! Invariants: every value keeps its 64 bits. A frame has one series, and is smaller than the 50 MB that Prometheus
 //! accepts by default.
 
+use bytes::Bytes;
 use prost::Message;
+use quorate_influxql::{Budget, Error};
 
-use super::message::{Chunk, ChunkedReadResponse, ChunkedSeries, Sample, Series, XOR};
+use super::{
+    buffer::{Buffer, first_field, varint},
+    message::{Chunk, ChunkedReadResponse, ChunkedSeries, Sample, Series, XOR},
+};
 
 /// The samples of a full chunk, as in Prometheus's own storage.
 const CHUNK_SAMPLES: usize = 120;
 /// The most samples of a frame, each of which takes less than 20 bytes. Prometheus takes every frame for a series of its
 /// own, so a series continues in another frame only where it must.
 const FRAME_SAMPLES: usize = 20_000 * CHUNK_SAMPLES;
+/// The samples that are encoded between two pauses.
+const STEP_SAMPLES: usize = 32 * CHUNK_SAMPLES;
 /// The short codes for the change of an interval: the prefix, the bits of the prefix, and the bits of the change.
 const INTERVAL_CODES: [(u64, u32, u32); 3] = [(0b10, 2, 14), (0b110, 3, 17), (0b1110, 4, 20)];
 
-/// Appends the frames of a series that answers the query at this position.
-pub(super) fn append_frames(out: &mut Vec<u8>, query: usize, series: &Series) {
+/// The frames of a series that answers the query at this position.
+pub(super) async fn frames(query: usize, series: Series, budget: &Budget) -> Result<Bytes, Error> {
+    let (mut out, mut body) = (Buffer::new(budget), Buffer::new(budget));
+    let labels = ChunkedSeries { labels: series.labels, chunks: Vec::new() };
+    let tail = ChunkedReadResponse { series: None, query: query as u64 }.encode_to_vec();
     for samples in series.samples.chunks(FRAME_SAMPLES) {
-        let chunks = samples.chunks(CHUNK_SAMPLES).filter_map(chunk).collect();
-        let series = Some(ChunkedSeries { labels: series.labels.clone(), chunks });
-        let message = ChunkedReadResponse { series, query: query as u64 }.encode_to_vec();
-        out.extend(varint(message.len() as u64));
-        out.extend(crc32c::crc32c(&message).to_be_bytes());
-        out.extend(message);
+        body.clear();
+        body.encode(&labels).await?;
+        for (step, samples) in samples.chunks(STEP_SAMPLES).enumerate() {
+            if step > 0 {
+                budget.pause().await;
+            }
+            let chunks = samples.chunks(CHUNK_SAMPLES).filter_map(chunk).collect();
+            body.encode(&ChunkedSeries { labels: Vec::new(), chunks }).await?;
+        }
+        let head = first_field(body.as_ref().len());
+        let message = [&head[..], body.as_ref(), &tail[..]];
+        let length: usize = message.iter().map(|part| part.len()).sum();
+        let checksum = message.iter().fold(0, |sum, part| crc32c::crc32c_append(sum, part));
+        let prefix: Vec<u8> = varint(length as u64).chain(checksum.to_be_bytes()).collect();
+        out.reserve(prefix.len() + length).await?;
+        out.push(&prefix).await?;
+        for part in message {
+            out.push(part).await?;
+        }
     }
+    Ok(out.into_bytes())
 }
 
 fn chunk(samples: &[Sample]) -> Option<Chunk> {
@@ -48,11 +72,6 @@ fn chunk(samples: &[Sample]) -> Option<Chunk> {
     }
     let data = encoder.finish();
     Some(Chunk { first_time: first.time, last_time: previous.time, encoding: XOR, data })
-}
-
-fn varint(number: u64) -> impl Iterator<Item = u8> {
-    let rests = std::iter::successors(Some(number), |rest| (*rest >= 0x80).then_some(rest >> 7));
-    rests.map(|rest| if rest >= 0x80 { rest as u8 | 0x80 } else { rest as u8 })
 }
 
 /// Writes the bits of one chunk, the most significant first.

@@ -43,19 +43,6 @@ pub(super) struct LabelMatcher {
 }
 
 #[derive(Message)]
-pub(super) struct ReadResponse {
-    /// An encoded [`QueryResult`] for each query.
-    #[prost(bytes = "vec", repeated, tag = "1")]
-    pub(super) results: Vec<Vec<u8>>,
-}
-
-#[derive(Message)]
-pub(super) struct QueryResult {
-    #[prost(message, repeated, tag = "1")]
-    pub(super) series: Vec<Series>,
-}
-
-#[derive(Message)]
 pub(super) struct Series {
     /// The labels, sorted by name.
     #[prost(message, repeated, tag = "1")]

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use bytes::Bytes;
 use quorate_client::FieldType;
+use quorate_influxql::{Budget, Error, Held};
 use quorate_protocol::{
     map::{Database, Field, Measurement},
     point::key::SeriesName,
@@ -28,6 +29,8 @@ const EXPORTED_NAME: &str = "exported_name";
 const SCRAPED: &[u8] = b"prometheus";
 /// The characters that only separate words. Senders exchange them for each other, so they do not tell metrics apart.
 const SEPARATORS: &str = "_.-/ ";
+/// What a name takes in tables beside its text.
+const NAME_BYTES: usize = 192;
 
 /// The program that reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,21 +83,37 @@ pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterato
     })
 }
 
-/// The classic names that stand for different metrics of a database, such as `_` for both `%` and `€`.
-pub(super) fn ambiguous_names(database: &Database, reader: Reader) -> HashSet<String> {
+/// The classic names that stand for different metrics of a database, such as `_` for both `%` and `€`. Only a name that
+/// has lost characters can be one, and `held` counts those.
+pub(super) async fn ambiguous_names(
+    database: &Database,
+    reader: Reader,
+    (budget, held): (&Budget, &mut Held),
+) -> Result<HashSet<String>, Error> {
     let (mut spellings, mut ambiguous) = (HashMap::new(), HashSet::new());
-    let all = database.measurements.iter().flat_map(|measurement| metrics(measurement, reader));
-    for Metric { name, spelled, .. } in all {
-        if *spellings.entry(name.clone()).or_insert_with(|| spelled.clone()) != spelled {
-            ambiguous.insert(name);
+    for is_first_pass in [true, false] {
+        for measurement in &database.measurements {
+            for Metric { name, spelled, .. } in metrics(measurement, reader) {
+                match (spellings.get(&name), spelled) {
+                    (Some(known), spelled) if Some(known) != spelled.as_ref() => {
+                        ambiguous.insert(name);
+                    }
+                    (None, Some(spelled)) if is_first_pass => {
+                        held.set(held.bytes() + NAME_BYTES + 2 * name.len() + spelled.len())?;
+                        spellings.insert(name, spelled);
+                    }
+                    _ => {}
+                }
+            }
+            budget.pause().await;
         }
     }
-    ambiguous
+    Ok(ambiguous)
 }
 
 /// Whether a measurement may have a metric of this name. This spares a read the names of nearly all other measurements.
-pub(super) fn may_have(measurement: &[u8], name: &str) -> bool {
-    let mut letters = name.bytes().filter(u8::is_ascii_alphanumeric);
+pub(super) fn may_have(measurement: &[u8], name: &[u8]) -> bool {
+    let mut letters = name.iter().copied().filter(u8::is_ascii_alphanumeric);
     // A character that is spelled out adds letters to the name.
     let plain = measurement.iter().copied().take_while(|byte| !is_spelled(char::from(*byte)));
     let mut own = plain.filter(u8::is_ascii_alphanumeric);

@@ -5,7 +5,7 @@
 use futures_util::FutureExt;
 use proptest::prelude::*;
 use quorate_client::{Batch, FieldType, Level};
-use quorate_influxql::{Governor, Limits, Memory};
+use quorate_influxql::{Limits, Memory};
 use quorate_protocol::{
     line::{self, Options},
     select::Condition,
@@ -13,7 +13,6 @@ use quorate_protocol::{
 
 use self::decode::Decoded;
 use super::{
-    matcher::Matcher,
     message::{Label, LabelMatcher, ReadQuery},
     *,
 };
@@ -21,6 +20,7 @@ use crate::escape;
 
 mod decode;
 mod encoding;
+mod streams;
 
 const STALE: u64 = 0x7ff0_0000_0000_0002;
 const OPERATORS: [&str; 4] = ["=", "!=", "=~", "!~"];
@@ -58,12 +58,32 @@ fn ask(
     reader: Reader,
     limits: Limits,
 ) -> Result<Vec<u8>, Refusal> {
+    let pieces = async {
+        let source = Arc::new(memory.without_pushdown());
+        let pieces = open(&Governor::new(limits), source, request, reader)?;
+        pieces.map_ok(|piece| piece.to_vec()).map_err(refusal).try_concat().await
+    };
+    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(pieces)
+}
+
+fn open(
+    governor: &Governor,
+    source: Arc<dyn Source>,
+    request: &ReadRequest,
+    reader: Reader,
+) -> Result<Items<Bytes>, Refusal> {
     let from = Destination { database: "db".to_owned(), policy: None, level: Level::Quorum };
-    let (form, selectors) = decode(&request.encode_to_vec(), &from, reader)?;
-    let source = Arc::new(memory.without_pushdown());
-    let pieces = Governor::new(limits).run(move |budget| respond(form, selectors, source, budget));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
-    runtime.block_on(pieces.map_ok(|piece| piece.to_vec()).map_err(refusal).try_concat())
+    let held = governor.budget().hold();
+    match decode(&request.encode_to_vec(), &from, reader, held, &CancellationToken::new()) {
+        Ok(asked) => Ok(respond(governor, asked.form, asked.selectors, source)),
+        Err(Undecoded::Refused(refusal)) => Err(refusal),
+        Err(Undecoded::Crowded(error)) => Err(refusal(error)),
+    }
+}
+
+fn compiled(asked: Asked<'_>, reader: Reader) -> Matcher {
+    let mut held = Governor::new(Limits::default()).budget().hold();
+    Matcher::new(label_matcher(asked), reader, &mut held).unwrap()
 }
 
 /// The series of each query.
@@ -174,6 +194,27 @@ fn matchers_are_anchored_and_take_an_absent_label_for_an_empty_one() {
 }
 
 #[test]
+fn patterns_may_be_as_long_and_as_odd_as_in_prometheus() {
+    let pod = |at: usize| format!("checkout-service-{at:05}-7d9f8b6c5d");
+    let stored = (0..40).map(|at| format!("up,pod={}-abcde value={at} 0", pod(at * 100)));
+    let memory = lines(stored.collect::<Vec<_>>().join("\n"));
+    let list = |count, end: &str| (0..count).map(|at| pod(at) + end).collect::<Vec<_>>().join("|");
+    for (operator, pattern, count) in [
+        ("=~", format!("({}).*", list(130, "")), 2),
+        ("=~", format!("({})-[a-e]{{5}}", list(130, "")), 2),
+        ("=~", list(1_001, ".*"), 11),
+        ("=~", list(3_001, "-abcde"), 31),
+        ("!~", list(3_001, "-abcde"), 9),
+        ("=~", format!("{}|{}-abcde", "x".repeat(1 << 20), pod(0)), 1),
+        ("=~", r"[\w-]{1,300}".to_owned(), 40),
+        ("=~", r"(?P<name>\pL+)-.*0100-[[:alnum:]]+\Q-abcde".to_owned(), 1),
+    ] {
+        let found = read(&memory, &[("pod", operator, &pattern)], Reader::Current);
+        assert_eq!(found.len(), count, "{pattern:.60}");
+    }
+}
+
+#[test]
 fn a_dot_matches_a_newline_except_in_prometheus_2() {
     let memory = lines("m,__escaped__=t,t=a%0Ab value=1 0");
     assert_eq!(shown(&memory, &[("t", "=~", "a.b")], Reader::Current), ["m t=a\nb: 1"]);
@@ -243,7 +284,7 @@ fn metrics_that_would_share_a_name_have_their_characters_spelled_out() {
 fn nodes_get_the_matchers_as_conditions_on_the_stored_tags() {
     let condition = |asked: Asked<'_>, keys: &[&str]| {
         let keys = keys.iter().map(|key| key.as_bytes().to_vec()).collect();
-        Matcher::new(label_matcher(asked), Reader::Current).unwrap().condition(&keys)
+        compiled(asked, Reader::Current).condition(&keys)
     };
     assert_eq!(condition(("job", "=", "a"), &[]), Some(Condition::tag("job", "a")));
     assert_eq!(condition(("a_b", "=~", "x"), &["a.b"]), Some(Condition::tag("a.b", "x")));
@@ -260,7 +301,7 @@ fn a_read_beyond_a_limit_names_it_and_a_stream_needs_memory_for_few_series() {
         let request = ReadRequest { queries: vec![query(&[])], accepted: vec![accepted] };
         ask(&memory, &request, Reader::Current, limits).map(drop).map_err(|it| it.text)
     };
-    let little = Limits { memory_bytes: 20_000, ..Limits::default() };
+    let little = Limits { memory_bytes: 40_000, ..Limits::default() };
     assert_eq!(outcome(STREAMED_XOR_CHUNKS, little.clone()), Ok(()));
     for (accepted, limits, setting) in [
         (SAMPLES, little, "query.memory_bytes"),
@@ -330,7 +371,7 @@ proptest! {
         let mut expected = read(&memory, &[], reader);
         prop_assert_eq!(expected.iter().map(|series| series.1.len()).sum::<usize>(), batch.rows());
         for matcher in &asked {
-            let matcher = Matcher::new(label_matcher(*matcher), reader).unwrap();
+            let matcher = compiled(*matcher, reader);
             expected.retain(|(labels, _)| {
                 let labels: Vec<_> = labels.iter().cloned().map(|(name, value)| Label { name, value }).collect();
                 matcher.accepts_series(&labels)

@@ -3,10 +3,11 @@
 //! Invariant: the vector was recorded from Prometheus, so it checks the tests' decoder as well as the encoder.
 
 use proptest::prelude::*;
+use quorate_influxql::{Governor, Limits};
 
 use super::{
     super::{
-        chunks::append_frames,
+        chunks::frames,
         message::{Label, Sample, Series},
     },
     STALE, decode,
@@ -23,9 +24,9 @@ fn encode(samples: &[(i64, u64)]) -> Vec<u8> {
     let label = |(name, value): (&str, &str)| Label { name: name.into(), value: value.into() };
     let labels = [("__name__", "m"), ("job", "a")].map(label).into();
     let samples = samples.iter().map(|&(time, bits)| Sample { bits, time }).collect();
-    let mut frames = Vec::new();
-    append_frames(&mut frames, 0, &Series { labels, samples });
-    frames
+    let budget = Governor::new(Limits::default()).budget();
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    runtime.block_on(frames(0, Series { labels, samples }, &budget)).unwrap().to_vec()
 }
 
 #[test]

@@ -1,0 +1,76 @@
+//! The memory that the two caches of series share: that of line protocol, and that of Prometheus.
+//!
+//! Invariant: a cache may take what the other one does not claim. A cache claims what it holds, and room to grow to half
+//! of the total. So a cache that is alone gets everything, and two that need more get half each.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+/// A cache frees what no request has used for this long.
+pub(crate) const UNUSED_FOR: Duration = Duration::from_secs(30);
+
+/// The shared memory as one cache sees it.
+#[derive(Debug)]
+pub(crate) struct Allowance {
+    total: usize,
+    own: Arc<AtomicUsize>,
+    other: Arc<AtomicUsize>,
+}
+
+/// The allowance of a cache that is alone.
+impl From<usize> for Allowance {
+    fn from(total: usize) -> Self {
+        Self { total, own: Arc::default(), other: Arc::default() }
+    }
+}
+
+impl Allowance {
+    /// The allowances of two caches that share `total` bytes.
+    pub(crate) fn pair(total: usize) -> [Self; 2] {
+        let (one, two) = (Arc::default(), Arc::default());
+        let first = Self { total, own: Arc::clone(&one), other: Arc::clone(&two) };
+        [first, Self { total, own: two, other: one }]
+    }
+
+    /// The most bytes that the cache may hold now.
+    pub(crate) fn most(&self) -> usize {
+        self.total.saturating_sub(self.other.load(Relaxed))
+    }
+
+    /// Notes that the cache is in use and holds `bytes`.
+    pub(crate) fn claim(&self, bytes: usize) {
+        // The claim stays when a cache is emptied because it has outgrown its limit.
+        let wanted = (2 * bytes + self.total / 16).max(self.own.load(Relaxed));
+        self.own.store(wanted.min(self.total / 2).max(bytes), Relaxed);
+    }
+
+    /// Notes that the cache is empty and not in use.
+    pub(crate) fn release(&self) {
+        self.own.store(0, Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cache_gets_what_the_other_leaves_and_at_least_half() {
+        let [first, second] = Allowance::pair(1_600);
+        first.claim(first.most());
+        assert_eq!((first.most(), second.most()), (1_600, 0));
+        for _ in 0..5 {
+            second.claim(second.most());
+            first.claim(first.most());
+        }
+        assert_eq!((first.most(), second.most()), (800, 800));
+        second.release();
+        second.claim(10);
+        assert_eq!(first.most(), 1_480);
+    }
+}

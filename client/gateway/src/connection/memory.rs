@@ -1,0 +1,110 @@
+//! Counts the memory of connections.
+//!
+//! Invariants: an open connection holds a share for its task, and one that is in use a further share for its buffers.
+//! Large buffers only make a connection faster, so they take at most half of the connections' memory. A connection that
+//! finds no room for small buffers borrows it from the requests.
+
+use super::head::{self, STEP};
+use crate::{
+    config::GatewayConfig,
+    refusal::Refusal,
+    room::{Room, Share},
+};
+
+/// The memory of all connections is the base, and this much for each of `max_connections`. Waiting connections need
+/// less, and leave the rest to those in use.
+pub(crate) const CONNECTION_BYTES: u64 = 11 << 10;
+pub(crate) const BASE_BYTES: u64 = 2 << 20;
+
+/// The largest buffer for reading bodies.
+const WIDE: usize = 64 << 10;
+/// Hyper's buffer exists up to three times: with the head, with a piece of the body, and for the next piece.
+const COPIES: usize = 3;
+/// What a request takes beside those buffers: its state, its headers, and the buffer for the head of its answer.
+const REQUEST_BYTES: usize = 16 << 10;
+/// What a waiting connection takes, and what TLS adds to that and to a connection in use.
+const TASK_BYTES: usize = 3 << 10;
+const TLS_STATE_BYTES: usize = 7 << 10;
+const TLS_BUFFER_BYTES: usize = 64 << 10;
+
+/// The memory of a gateway's connections.
+#[derive(Debug)]
+pub(crate) struct Connections {
+    room: Room,
+    has_tls: bool,
+    wide: usize,
+}
+
+/// The right to the buffers of a connection that is in use.
+#[derive(Debug)]
+pub(crate) struct Buffers {
+    head_bytes: usize,
+    is_wide: bool,
+    _share: Share,
+    /// What a long head has added.
+    more: Option<Share>,
+}
+
+impl Connections {
+    pub(crate) fn new(config: &GatewayConfig) -> Self {
+        Self {
+            room: Room::new(u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX)),
+            has_tls: config.tls_cert.is_some(),
+            wide: WIDE.min(head::max_bytes(config)),
+        }
+    }
+
+    /// The share of a connection that has just been accepted.
+    pub(crate) fn open(&self, requests: &Room) -> Result<Share, Refusal> {
+        self.take(TASK_BYTES + usize::from(self.has_tls) * TLS_STATE_BYTES, requests)
+    }
+
+    /// The share of a TLS handshake.
+    pub(crate) fn handshake(&self, requests: &Room) -> Result<Share, Refusal> {
+        self.take(TLS_BUFFER_BYTES, requests)
+    }
+
+    /// Large buffers while memory is plentiful, and otherwise small ones.
+    pub(super) fn buffers(&self, requests: &Room) -> Result<Buffers, Refusal> {
+        let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
+        let wide = self.room.take_within(fixed + COPIES * self.wide, self.room.total() / 2);
+        let (head_bytes, is_wide, share) = match wide {
+            Some(share) => (self.wide, true, share),
+            None => (STEP, false, self.take(fixed + COPIES * STEP, requests)?),
+        };
+        Ok(Buffers { head_bytes, is_wide, _share: share, more: None })
+    }
+
+    fn take(&self, bytes: usize, requests: &Room) -> Result<Share, Refusal> {
+        let own = self.room.take_within(bytes, self.room.total());
+        own.or_else(|| requests.take_within(bytes, requests.total()))
+            .ok_or_else(|| Refusal::busy("too many requests at once (max_connections)"))
+    }
+}
+
+impl Buffers {
+    /// The size of hyper's buffer, and so of the longest head that hyper reads.
+    pub(super) const fn head_bytes(&self) -> usize {
+        self.head_bytes
+    }
+
+    /// The most bytes that hyper may read at once. Every head that is too long for hyper has at least as many.
+    pub(super) fn step(&self) -> usize {
+        self.head_bytes.min(WIDE)
+    }
+
+    /// Whether the buffers were granted because memory is plentiful, so that they may be kept between requests.
+    pub(super) const fn is_wide(&self) -> bool {
+        self.is_wide
+    }
+
+    /// Makes hyper's buffer large enough for a head of `bytes` bytes.
+    pub(super) fn widen(&mut self, bytes: usize, requests: &Room) -> Result<(), Refusal> {
+        if bytes > self.head_bytes {
+            let more = self.more.get_or_insert_with(|| requests.for_query().share());
+            more.grow(COPIES * (bytes - self.head_bytes))?;
+            self.head_bytes = bytes;
+        }
+        Ok(())
+    }
+}

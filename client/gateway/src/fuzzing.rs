@@ -1,0 +1,61 @@
+//! The gateway's parsers, for the fuzz targets in `tests/harness/fuzz`. Applications must not use this module, because
+//! it can change with any version.
+//!
+//! Invariant: each function reads its input with the code of the endpoint, and needs no cluster.
+
+use futures_util::FutureExt;
+use hyper::{HeaderMap, Method};
+use quorate_client::Batch;
+
+use crate::{
+    access, answer::Dialect, body, config::GatewayConfig, connection::head, destination,
+    intake::Batches, parameters::Parameters, room::Room, route,
+};
+pub use crate::{
+    otlp::fuzzing::{otlp_json, otlp_protobuf},
+    prometheus::fuzzing::{remote_write, remote_write_cached},
+    remote_read::fuzzing::remote_read,
+};
+
+/// Passes each batch of a request to `each`. Returns the number of refused points, or `None` if the request is malformed.
+pub(crate) fn drain(request: &mut impl Batches, each: &mut dyn FnMut(&Batch)) -> Option<usize> {
+    while let Some(batch) = request.next_batch().ok()? {
+        each(&batch);
+        request.give_back(batch);
+    }
+    let rejected = &request.intake().rejected;
+    drop((rejected.reasons(), rejected.hint()));
+    Some(rejected.points)
+}
+
+/// Reads bytes as a head that is too long for hyper. Returns whether the head is accepted.
+#[must_use]
+pub fn long_head(bytes: &[u8]) -> bool {
+    // A longer head would be decoded on another thread.
+    let (bytes, config) = (&bytes[..bytes.len().min(128 << 10)], GatewayConfig::default());
+    head::read(bytes, Room::new(1 << 20), &config).now_or_never().is_some_and(|it| it.is_ok())
+}
+
+/// Reads the target, the headers and the form of a request. Returns whether it shows a secret.
+pub fn request<'a>(
+    target: &str,
+    headers: impl Iterator<Item = (&'a str, &'a str)>,
+    form: &str,
+) -> bool {
+    let headers: HeaderMap =
+        headers.filter_map(|(name, value)| name.parse().ok().zip(value.parse().ok())).collect();
+    let (path, query) = target.split_once('?').unwrap_or((target, ""));
+    let mut parameters = Parameters::read(query);
+    let kind = headers.get("content-type").and_then(|kind| kind.to_str().ok());
+    if parameters.add_multipart(kind.unwrap_or_default(), form).is_none() {
+        parameters.add(form);
+    }
+    for method in [Method::GET, Method::POST] {
+        let _ = (route::endpoint(&method, path), access::is_browser(&method, &headers));
+    }
+    for dialect in [Dialect::V1, Dialect::V2] {
+        let _ = destination::of_lines(&GatewayConfig::default(), &parameters, dialect);
+    }
+    let _ = body::check_encoding(&headers);
+    access::fuzzing::shows_secret(&headers, &parameters)
+}

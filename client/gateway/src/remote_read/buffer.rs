@@ -1,0 +1,75 @@
+//! Encoded bytes of an answer.
+//!
+//! Invariant: a buffer counts as memory of its query before it grows, and until its last byte has been passed on.
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_influxql::{Budget, Error, Held};
+
+/// The most bytes of the key and the length that begin a field.
+const FIELD_HEAD: usize = 11;
+
+#[derive(Debug)]
+pub(super) struct Buffer {
+    bytes: Vec<u8>,
+    held: Held,
+}
+
+impl Buffer {
+    pub(super) fn new(budget: &Budget) -> Self {
+        Self { bytes: Vec::new(), held: budget.hold() }
+    }
+
+    /// Makes room for `more` bytes.
+    pub(super) async fn reserve(&mut self, more: usize) -> Result<(), Error> {
+        let (needed, old) = (self.bytes.len() + more, self.bytes.capacity());
+        if needed > old {
+            let capacity = needed.max(old + old / 2);
+            self.held.reserve(old + capacity).await?;
+            self.bytes.reserve_exact(capacity - self.bytes.len());
+            self.held.set(capacity)?;
+        }
+        Ok(())
+    }
+
+    pub(super) async fn push(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.reserve(bytes.len()).await?;
+        self.bytes.extend_from_slice(bytes);
+        Ok(())
+    }
+
+    /// Appends the fields of a message. Messages in a row are one message with the fields of all.
+    pub(super) async fn encode(&mut self, message: &impl Message) -> Result<(), Error> {
+        self.reserve(message.encoded_len()).await?;
+        // A vector always has room.
+        let _ = message.encode(&mut self.bytes);
+        Ok(())
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.bytes.clear();
+    }
+
+    pub(super) fn into_bytes(self) -> Bytes {
+        Bytes::from_owner(self)
+    }
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+/// The bytes that begin field 1 of a message, if its value has `length` bytes.
+pub(super) fn first_field(length: usize) -> Vec<u8> {
+    let mut head = Vec::with_capacity(FIELD_HEAD);
+    head.push(1 << 3 | 2);
+    head.extend(varint(length as u64));
+    head
+}
+
+pub(super) fn varint(number: u64) -> impl Iterator<Item = u8> {
+    let rests = std::iter::successors(Some(number), |rest| (*rest >= 0x80).then_some(rest >> 7));
+    rests.map(|rest| if rest >= 0x80 { rest as u8 | 0x80 } else { rest as u8 })
+}

@@ -1,0 +1,17 @@
+//! Reads unpacked requests of remote read for [`crate::fuzzing`].
+//!
+//! Invariant: the matchers are compiled, and nothing is read.
+
+use quorate_client::Level;
+use quorate_influxql::{Governor, Limits};
+use tokio_util::sync::CancellationToken;
+
+use super::{Destination, Reader, decode};
+
+/// Returns whether a request is accepted.
+#[must_use]
+pub fn remote_read(body: &[u8]) -> bool {
+    let from = Destination { database: "db".to_owned(), policy: None, level: Level::Quorum };
+    let held = Governor::new(Limits::default()).budget().hold();
+    decode(body, &from, Reader::Current, held, &CancellationToken::new()).is_ok()
+}

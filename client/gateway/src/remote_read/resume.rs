@@ -1,0 +1,178 @@
+//! A streamed answer that gives up its memory while nobody reads it.
+//!
+//! Prometheus opens the streams of all selectors of a query before it reads any. If each kept the list of its series,
+//! the open ones would use up the memory that the next one waits for. So a read that is not asked for its next series is
+//! dropped, and a new read later continues behind the last series that was sent.
+//!
+//! Invariants: every series is sent once, whole and in order. The time that a stream may stay unread doubles with each
+//! new read, so a slow reader causes few of them. The limits of time, series and rows hold for all reads together.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use quorate_influxql::{
+    Budget, Error, Governor, Limit,
+    source::{Items, Source},
+};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::{
+    chunks,
+    order::SortKey,
+    select::{Reading, Selector},
+};
+
+/// How long the first read of an answer may stay unread.
+const PATIENCE: Duration = Duration::from_millis(50);
+
+/// How far an answer has come.
+#[derive(Clone, Debug, Default)]
+struct Position {
+    /// The index of the selector, and its last series.
+    selector: usize,
+    last: Option<SortKey>,
+    /// The series and samples so far.
+    series: usize,
+    samples: usize,
+}
+
+/// The frames of each series, with the position behind them.
+type Frames = Items<(Bytes, Position)>;
+
+/// A read while its next series is not asked for, and since when.
+type Waiting = Arc<Mutex<Option<(Frames, Instant)>>>;
+
+struct Answer {
+    governor: Governor,
+    selectors: Arc<[Selector]>,
+    source: Arc<dyn Source>,
+    position: Position,
+    deadline: Instant,
+    patience: Duration,
+    waiting: Waiting,
+    watchdog: Option<AbortOnDropHandle<()>>,
+}
+
+/// The frames of an answer.
+pub(super) fn frames(
+    governor: Governor,
+    selectors: Arc<[Selector]>,
+    source: Arc<dyn Source>,
+) -> Items<Bytes> {
+    // The setting may be too large to add it to a time.
+    let timeout = Duration::from_millis(governor.limits().timeout_ms.min(u32::MAX.into()));
+    let answer = Answer {
+        governor,
+        selectors,
+        source,
+        position: Position::default(),
+        deadline: Instant::now() + timeout,
+        patience: PATIENCE / 2,
+        waiting: Waiting::default(),
+        watchdog: None,
+    };
+    let next = |mut answer: Answer| async { Ok(answer.next().await?.map(|it| (it, answer))) };
+    stream::try_unfold(answer, next).boxed()
+}
+
+impl Answer {
+    async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        let most = self.governor.limits().timeout_ms;
+        let late = || Error::Limit { limit: Limit::Time, most };
+        let waiting = lock(&self.waiting).take();
+        let mut next = None;
+        if let Some((mut frames, _)) = waiting {
+            match frames.try_next().await {
+                // A new read waits for its memory without holding any.
+                Err(Error::Limit { limit: Limit::TotalMemory, .. }) => {}
+                item => next = Some((item?, frames)),
+            }
+        }
+        let (item, frames) = match next {
+            Some(next) => next,
+            // The first read has the governor's time limit, whose error says what it waited for.
+            None if self.watchdog.is_none() => self.begin().await?,
+            None => timeout_at(self.deadline, self.begin()).await.map_err(|_| late())??,
+        };
+        let (Some((bytes, position)), now) = (item, Instant::now()) else { return Ok(None) };
+        if now >= self.deadline {
+            return Err(late());
+        }
+        self.position = position;
+        *lock(&self.waiting) = Some((frames, now));
+        Ok(Some(bytes))
+    }
+
+    /// Begins a read at the present position, and waits for its first series.
+    async fn begin(&mut self) -> Result<(Option<(Bytes, Position)>, Frames), Error> {
+        let (selectors, source) = (Arc::clone(&self.selectors), Arc::clone(&self.source));
+        let position = self.position.clone();
+        let mut frames = self.governor.run_repeatable(move |budget| {
+            let (selectors, source) = (Arc::clone(&selectors), budget.reading(Arc::clone(&source)));
+            let read = Read { selectors, source, budget, position: position.clone(), open: None };
+            let counted = read.budget.count(position.series, position.samples).err().map(Err);
+            let next = |mut read: Read| async { Ok(read.next().await?.map(|it| (it, read))) };
+            stream::iter(counted).chain(stream::try_unfold(read, next))
+        });
+        let first = frames.try_next().await?;
+        self.patience = self.patience.saturating_mul(2).min(self.deadline - Instant::now());
+        let watchdog = tokio::spawn(drop_unread(Arc::clone(&self.waiting), self.patience));
+        self.watchdog = Some(AbortOnDropHandle::new(watchdog));
+        Ok((first, frames))
+    }
+}
+
+/// Drops a read once it has waited for `patience`.
+async fn drop_unread(waiting: Waiting, patience: Duration) {
+    loop {
+        let since = lock(&waiting).as_ref().map(|(_, since)| *since);
+        sleep_until(since.unwrap_or_else(Instant::now) + patience.max(PATIENCE)).await;
+        let unread = lock(&waiting).take_if(|(_, still)| Some(*still) == since);
+        if unread.is_some() {
+            return;
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// One read of the selectors, from a position on.
+struct Read {
+    selectors: Arc<[Selector]>,
+    source: Arc<dyn Source>,
+    budget: Budget,
+    position: Position,
+    /// The selector that is being read.
+    open: Option<Reading>,
+}
+
+impl Read {
+    async fn next(&mut self) -> Result<Option<(Bytes, Position)>, Error> {
+        let Self { selectors, source, budget, position, open } = self;
+        while let Some(selector) = selectors.get(position.selector) {
+            let reading = match open {
+                Some(reading) => reading,
+                None => {
+                    let after = position.last.take();
+                    open.insert(selector.read(Arc::clone(source), budget.clone(), after).await?)
+                }
+            };
+            if let Some((key, series)) = reading.next().await? {
+                position.series += 1;
+                position.samples += series.samples.len();
+                let frames = chunks::frames(position.selector, series, budget).await?;
+                return Ok(Some((frames, Position { last: Some(key), ..position.clone() })));
+            }
+            *open = None;
+            position.selector += 1;
+        }
+        Ok(None)
+    }
+}

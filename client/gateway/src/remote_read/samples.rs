@@ -1,0 +1,97 @@
+//! The answer in the form of samples: a `ReadResponse` in a single block of snappy.
+//!
+//! The block begins with its length, so it cannot be streamed. But snappy packs each 64 KiB by itself, so the message is
+//! packed while it is read, and the lengths that precede its parts are put in between at the end.
+//!
+//! Invariant: only the packed answer is in memory as a whole.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use quorate_influxql::{Budget, Error, source::Source};
+
+use super::{
+    buffer::{Buffer, first_field, varint},
+    message::Series,
+    select::Selector,
+};
+
+/// The bytes that snappy packs at a time, and the samples that are encoded at a time.
+const BLOCK_BYTES: usize = 64 << 10;
+const STEP_SAMPLES: usize = 1_024;
+
+/// The pieces of the whole answer.
+pub(super) async fn answer(
+    selectors: Arc<[Selector]>,
+    source: Arc<dyn Source>,
+    budget: Budget,
+) -> Result<Vec<Bytes>, Error> {
+    let (mut packer, mut total) = (Packer::new(&budget), 0);
+    for selector in selectors.iter() {
+        let mut reading = selector.read(Arc::clone(&source), budget.clone(), None).await?;
+        let (first, mut length) = (packer.packed.len(), 0);
+        while let Some((_, series)) = reading.next().await? {
+            length += packer.add(series).await?;
+        }
+        packer.pack().await?;
+        let head = first_field(length);
+        packer.plain.push(&head).await?;
+        packer.pack().await?;
+        packer.packed[first..].rotate_right(1);
+        total += head.len() + length;
+    }
+    if u32::try_from(total).is_err() {
+        return Err(Error::statement("the answer has more than 4 GiB; shorten the time range"));
+    }
+    packer.packed.insert(0, varint(total as u64).collect());
+    Ok(packer.packed)
+}
+
+struct Packer {
+    plain: Buffer,
+    /// Blocks of snappy without their lengths.
+    packed: Vec<Bytes>,
+    encoder: snap::raw::Encoder,
+    budget: Budget,
+}
+
+impl Packer {
+    fn new(budget: &Budget) -> Self {
+        let (plain, encoder) = (Buffer::new(budget), snap::raw::Encoder::new());
+        Self { plain, packed: Vec::new(), encoder, budget: budget.clone() }
+    }
+
+    /// Adds a series of a `QueryResult`, and returns its bytes.
+    async fn add(&mut self, series: Series) -> Result<usize, Error> {
+        let length = series.encoded_len();
+        let head = first_field(length);
+        self.plain.push(&head).await?;
+        let mut part = Series { labels: series.labels, samples: Vec::new() };
+        for samples in series.samples.chunks(STEP_SAMPLES) {
+            part.samples.extend_from_slice(samples);
+            self.plain.encode(&part).await?;
+            part.clear();
+            if self.plain.as_ref().len() >= BLOCK_BYTES {
+                self.pack().await?;
+            }
+        }
+        Ok(head.len() + length)
+    }
+
+    async fn pack(&mut self) -> Result<(), Error> {
+        let plain = self.plain.as_ref();
+        if plain.is_empty() {
+            return Ok(());
+        }
+        let _work = self.budget.reserve(snap::raw::max_compress_len(plain.len())).await?;
+        let block = self.encoder.compress_vec(plain);
+        let block = block.map_err(|error| Error::statement(error.to_string()))?;
+        let mut packed = Buffer::new(&self.budget);
+        packed.push(&block[varint(plain.len() as u64).count()..]).await?;
+        self.packed.push(packed.into_bytes());
+        self.plain.clear();
+        self.budget.pause().await;
+        Ok(())
+    }
+}
