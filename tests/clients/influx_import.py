@@ -13,7 +13,7 @@ import threading
 import time
 from pathlib import Path
 
-from influxd import ADMIN, PASSWORD, PATIENCE_S, Influxd, influxd, proxy
+from influxd import ADMIN, PASSWORD, PATIENCE_S, Influxd, Statement, influxd, proxy
 
 SECOND = 1_000_000_000
 WEEK = 7 * 86_400 * SECOND
@@ -175,6 +175,31 @@ def a_plain_user_must_name_the_databases(server: Influxd) -> None:
     assert_has("shown", older + b'm a=2i,b=true,c="x",d=2 %d' % (4 * WEEK))
 
 
+def influxdb_holds_few_cursors(server: Influxd) -> None:
+    """Many series, fields, shards and measurements, and tags that no condition can name, as an admin and as a plain user."""
+    fields = ",".join(f"f{n}={n}i" for n in range(40))
+    lines = [f"many,dc=d{n % 3},host=it's\\ {n}\\x v={n} {n % 5 // 4 * WEEK}" for n in range(700)]
+    lines += [f"many,dc=d0,other={n} v={n} 1" for n in range(50)] + ["many v=1 1"]
+    lines += [f'unnamed,Time={n} s="{n}",v=1 1' for n in range(450)]
+    lines += [f"wide,host=h{n} {fields} 1" for n in range(20)]
+    lines += [f"long,host=h{n} {fields} {week * WEEK}" for n in range(2) for week in range(-1, 9)]
+    lines += [f"small{n},host=a v=1 1" for n in range(10)]
+    points = "\n".join(lines).encode()
+    server.run(f"CREATE DATABASE large; CREATE USER plain WITH PASSWORD '{PASSWORD}'; GRANT READ ON large TO plain")
+    server.write("large", points)
+    for user in (ADMIN, "plain"):
+        log: list[Statement] = []
+        with proxy(server, log=log) as url:
+            report = imported(url, "large", "--as", f"large_{user}", "--jobs", "16", INFLUX_USERNAME=user)
+        assert report["influxdb"] == report["copied"] == report["quorate"] == 3_261, report
+        assert_has(f"large_{user}", points)
+        shows = [it.text for it in log if it.text.startswith("SHOW")]
+        assert len(shows) < 10 and not any("/" in text for text in shows), shows
+        selects = [(it, server.cursors(it.text, "large")) for it in log if it.text.startswith("SELECT") and "_seriesKey" not in it.text]
+        most = max(sum(cursors for it, cursors in selects if it.began <= one.began < it.ended) for one, _ in selects)
+        assert 100 < most <= 1_280, most
+
+
 def access_is_checked(server: Influxd, pki: Path) -> None:
     """A wrong password, a user who is not an admin, and HTTPS."""
     assert b"INFLUX_PASSWORD" in quorate("import", "influx", server.url, code=1, INFLUX_USERNAME="nobody").stderr
@@ -214,6 +239,7 @@ def main() -> None:
         a_dry_run_finds_what_the_import_refuses(server)
         series_are_compared(server)
         a_plain_user_must_name_the_databases(server)
+        influxdb_holds_few_cursors(server)
         access_is_checked(server, Path(directory) / "pki")
     an_export_keeps_its_policies_apart()
     print("imports are exact, continue, catch up and report what they lack")

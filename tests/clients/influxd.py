@@ -64,6 +64,12 @@ class Influxd:
         results = json.loads(self.post("/query", b"", q=statements, db=database))["results"]
         assert not any("error" in result for result in results), results
 
+    def cursors(self, select: str, database: str) -> int:
+        """How many cursors InfluxDB opens for a statement."""
+        plan = self.post("/query", b"", q=f"EXPLAIN ANALYZE {select}", db=database, chunked="true")
+        assert b"execution_time" in plan, plan
+        return sum(map(int, re.findall(rb"cursors_\w+: (\d+)", plan)))
+
     def write(self, database: str, lines: bytes, policy: str = "") -> None:
         """Writes line protocol."""
         self.post("/write", lines, db=database, rp=policy)
@@ -101,30 +107,45 @@ def is_whole(answer: bytes) -> bool:
     return len(body) == int(length[1]) if length else body.endswith(b"\r\n0\r\n\r\n")
 
 
-def relay(client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl.SSLContext | None) -> None:
+@dataclass
+class Statement:
+    """A statement that the proxy has passed on, with the times between which InfluxDB worked on it."""
+
+    text: str
+    began: float
+    ended: float
+
+
+def relay(
+    client: socket.socket, port: int, breaks: Callable[[], bool], tls: ssl.SSLContext | None, log: list[Statement]
+) -> None:
     """Passes one connection on. Before each answer with points it asks `breaks` whether to cut that answer."""
     with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", port)) as server:
         with tls.wrap_socket(client, server_side=True) if tls else client as client:
             while request := client.recv(1 << 16):
                 while b"chunk_size" not in request and (more := client.recv(1 << 16)):
                     request += more
+                began, answer = time.monotonic(), b""
                 server.sendall(request)
-                answer = b""
                 while not is_whole(answer) and (more := server.recv(1 << 16)):
                     answer += more
+                form = urllib.parse.parse_qs(request.partition(b"\r\n\r\n")[2].decode())
+                log.append(Statement(form["q"][0], began, time.monotonic()))
                 if b"%3A%3Afield" in request and b"GROUP+BY+*" in request and breaks():
                     return client.sendall(answer[:-20])
                 client.sendall(answer)
 
 
 @contextlib.contextmanager
-def proxy(server: Influxd, breaks: Callable[[], bool] = bool, tls: ssl.SSLContext | None = None) -> Iterator[str]:
-    """Starts a proxy for the queries of an import, and yields its URL."""
+def proxy(
+    server: Influxd, breaks: Callable[[], bool] = bool, tls: ssl.SSLContext | None = None, log: list[Statement] | None = None
+) -> Iterator[str]:
+    """Starts a proxy for the queries of an import, and yields its URL. It adds each statement to `log`."""
 
     def accept() -> None:
         with contextlib.suppress(OSError):
             while True:
-                arguments = (listener.accept()[0], server.port, breaks, tls)
+                arguments = (listener.accept()[0], server.port, breaks, tls, [] if log is None else log)
                 threading.Thread(target=relay, args=arguments, daemon=True).start()
 
     with socket.create_server(("127.0.0.1", 0)) as listener:

@@ -1,8 +1,12 @@
-//! Reads the schema of InfluxDB: databases, policies, shard groups, field types, and tags with unusual characters.
+//! Reads the schema of InfluxDB: databases, policies, shard groups, field types, series, and tags with unusual characters.
 //!
-//! Invariant: the spans of a policy do not overlap, and cover all of its shard groups within the times of the import.
+//! Invariants: the spans of a policy do not overlap, and cover all of its shard groups within the times of the import. No
+//! `SHOW` statement is sent for each measurement, because InfluxDB looks at all measurements to answer one.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, HashMap, HashSet},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use chrono::DateTime;
@@ -10,9 +14,10 @@ use quorate_protocol::{change::PolicySpec, schema::FieldType};
 
 use crate::{
     error::Error,
-    influx::{Influx, Token, quote, sayable},
+    influx::{Influx, Row, Token, quote, sayable},
     options::{Event, ImportOptions},
     plan::fix_tag,
+    reader::{Column, Reader, Scope, Shards, key},
     span::Span,
     work::Sides,
 };
@@ -22,6 +27,8 @@ const INTERNAL: &str = "_internal";
 
 /// The types of each field of a measurement, with the newest type first.
 pub(crate) type Fields = BTreeMap<Bytes, Vec<FieldType>>;
+/// The keys of the series of each measurement.
+type Series = HashMap<Vec<u8>, Vec<Bytes>>;
 /// The times of the shard groups, by database and policy.
 type Groups = BTreeMap<(String, String), Vec<Span>>;
 
@@ -38,6 +45,7 @@ pub(crate) struct Database {
     pub(crate) name: String,
     /// The default policy comes first.
     pub(crate) policies: Vec<Policy>,
+    /// The tags whose key or one of whose values Quorate does not allow.
     pub(crate) tags: Vec<Tag>,
 }
 
@@ -47,7 +55,14 @@ pub(crate) struct Policy {
     pub(crate) spec: PolicySpec,
     /// The times at which the policy may have points.
     pub(crate) spans: Vec<Span>,
-    pub(crate) measurements: BTreeMap<Bytes, Fields>,
+    pub(crate) measurements: BTreeMap<Bytes, Measurement>,
+}
+
+/// A measurement in a policy of InfluxDB.
+#[derive(Debug)]
+pub(crate) struct Measurement {
+    pub(crate) fields: Fields,
+    pub(crate) reader: Arc<Reader>,
 }
 
 /// A tag key of a measurement.
@@ -69,20 +84,40 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
     let groups = shard_groups(influx, options).await?;
     let mut databases = Vec::new();
     for name in names {
-        let mut policies = Vec::new();
+        let (mut policies, mut tags) = (Vec::new(), BTreeMap::new());
         for spec in policy_specs(influx, &name).await? {
-            let groups = match &groups {
-                Some(all) => all.get(&(name.clone(), spec.name.clone())).cloned(),
-                None => Some(vec![Span::ALL]),
+            let own = groups.as_ref().map(|all| all.get(&(name.clone(), spec.name.clone())));
+            let (own, shards) = match own.map(|own| own.cloned().unwrap_or_default()) {
+                Some(own) if own.len() > 1 => (own, Shards::Listed),
+                Some(own) => (own, Shards::One),
+                None => (vec![Span::ALL], Shards::Hidden(spec.group_duration)),
             };
-            let spans = disjoint(groups.unwrap_or_default(), options.span);
-            let measurements = field_types(sides, &name, &spec.name).await?;
-            let mut policy = Policy { spec, spans, measurements };
-            put_newest_types_first(influx, &name, &mut policy).await?;
-            policies.push(policy);
+            let spans = disjoint(own, options.span);
+            let all = field_types(sides, &name, &spec.name).await?;
+            let mut series = if all.is_empty() {
+                Series::new()
+            } else {
+                series(influx, &name, &spec.name).await?
+            };
+            let mut measurements = BTreeMap::new();
+            for (measurement, fields) in all {
+                let keys = series.remove(&measurement[..]).unwrap_or_default();
+                find_odd_tags(&measurement, &keys, &mut tags);
+                let source = [spec.name.as_str(), &*String::from_utf8_lossy(&measurement)]
+                    .map(quote)
+                    .join(".");
+                let kinds = fields.values().map(Vec::as_slice);
+                let reader = Arc::new(Reader::new((&name, source.clone()), shards, kinds, &keys));
+                let mut known = Measurement { fields, reader };
+                if sayable(&measurement).is_some() {
+                    let sorted = put_newest_types_first(sides, &mut known, &spans).await;
+                    sorted.map_err(|error| error.reading(&name, &source))?;
+                }
+                measurements.insert(measurement, known);
+            }
+            policies.push(Policy { spec, spans, measurements });
         }
-        let tags = tags(sides, &name).await?;
-        databases.push(Database { name, policies, tags });
+        databases.push(Database { name, policies, tags: tags.into_values().collect() });
     }
     warn_of_continuous_queries(sides, &databases).await?;
     Ok(Catalog { databases, sees_all: groups.is_some() })
@@ -107,8 +142,7 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
         Err(Error::Denied(_)) => {
             options.emit(Event::Warning(
                 "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
-                 show, and it must count all shards of a measurement at once, which is slow for a \
-                 large database",
+                 show, and the import needs more queries to find the shards",
             ));
             return Ok(None);
         }
@@ -171,7 +205,37 @@ fn nanoseconds(text: &str) -> Result<u64, Error> {
 }
 
 fn is_excluded(options: &ImportOptions, measurement: &[u8]) -> bool {
-    options.excluded.iter().any(|name| *name == String::from_utf8_lossy(measurement))
+    options.excluded.contains(&*String::from_utf8_lossy(measurement))
+}
+
+/// Runs a `SHOW` statement on all measurements of a policy, and passes each row to `each`.
+///
+/// An empty name stands for all measurements. For a regular expression, InfluxDB would list all of them once for each that
+/// matches, so that serves only if the empty name gives no row.
+async fn show(
+    influx: &Influx,
+    (database, policy): (&str, &str),
+    what: &str,
+    mut each: impl FnMut(&Row) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let mut has_rows = false;
+    for (source, is_last) in [("\"\"", false), ("/(?s).*/", true)] {
+        let statement = format!("SHOW {what} FROM {}.{source}", quote(policy));
+        let read = async {
+            let mut answer = influx.query(database, &statement).await?;
+            while let Some(row) = answer.next().await? {
+                has_rows = true;
+                each(row)?;
+            }
+            Ok::<_, Error>(())
+        };
+        match read.await {
+            Ok(()) if !has_rows => {}
+            Err(Error::Statement(said)) if said.contains("invalid measurement") && !is_last => {}
+            ended => return ended,
+        }
+    }
+    Ok(())
 }
 
 /// The fields of each measurement in a policy. InfluxDB lists a field once for each type that it has in some shard.
@@ -180,10 +244,8 @@ async fn field_types(
     database: &str,
     policy: &str,
 ) -> Result<BTreeMap<Bytes, Fields>, Error> {
-    let statement = format!("SHOW FIELD KEYS FROM {}./(?s).*/", quote(policy));
-    let mut answer = sides.influx.query(database, &statement).await?;
     let mut measurements = BTreeMap::<Bytes, Fields>::new();
-    while let Some(row) = answer.next().await? {
+    let add = |row: &Row| {
         let name = row.text(1)?;
         let kind = (0..).map_while(FieldType::from_u8).find(|kind| kind.name() == name);
         let fields = measurements.entry(row.name.clone()).or_default();
@@ -192,28 +254,64 @@ async fn field_types(
         if !kinds.contains(&kind) {
             kinds.push(kind);
         }
-    }
+        Ok(())
+    };
+    show(&sides.influx, (database, policy), "FIELD KEYS", add).await?;
     measurements.retain(|name, _| !is_excluded(&sides.options, name));
     Ok(measurements)
 }
 
+async fn series(influx: &Influx, database: &str, policy: &str) -> Result<Series, Error> {
+    let mut series = Series::new();
+    let add = |row: &Row| {
+        let key = row.bytes(0)?;
+        series.entry(key::measurement(&key).into_owned()).or_default().push(key);
+        Ok(())
+    };
+    show(influx, (database, policy), "SERIES", add).await?;
+    Ok(series)
+}
+
+/// Adds the tags of these series that Quorate does not allow, by measurement and key.
+fn find_odd_tags(measurement: &Bytes, keys: &[Bytes], tags: &mut BTreeMap<(Bytes, Bytes), Tag>) {
+    for (key, value) in keys.iter().flat_map(|key| key::Tags::of(key).pairs) {
+        let odd_value = (*value != *fix_tag(&value)).then(|| Bytes::from(value.into_owned()));
+        if odd_value.is_some() || *key != *fix_tag(&key) {
+            let (measurement, key) = (measurement.clone(), Bytes::from(key.into_owned()));
+            let place = tags.entry((measurement.clone(), key.clone()));
+            let tag = place.or_insert(Tag { measurement, key, odd_value: None });
+            tag.odd_value = tag.odd_value.take().or(odd_value);
+        }
+    }
+}
+
 async fn put_newest_types_first(
-    influx: &Influx,
-    database: &str,
-    policy: &mut Policy,
+    sides: &Sides,
+    Measurement { fields, reader }: &mut Measurement,
+    spans: &[Span],
 ) -> Result<(), Error> {
-    for (measurement, fields) in &mut policy.measurements {
-        for (field, kinds) in fields {
-            let (Some(measurement), Some(field), 2..) =
-                (sayable(measurement), sayable(field), kinds.len())
-            else {
-                continue;
-            };
-            let source = format!("{}.{}", quote(&policy.spec.name), quote(measurement));
-            let last = last_value(influx, database, &source, (field, kinds), &policy.spans).await;
-            let last = last.map_err(|error| error.reading(database, &source))?;
-            let newest = last.kind(kinds);
-            kinds.sort_by_key(|kind| Some(*kind) != newest);
+    let mut mixed = Vec::new();
+    for (field, kinds) in fields {
+        if let (Some(field), 2..) = (sayable(field), kinds.len()) {
+            mixed.push((field, kinds));
+        }
+    }
+    let (mut spans, mut periods) = (spans.to_vec(), Vec::new());
+    while !mixed.is_empty() {
+        let Some(period) = periods.pop() else {
+            let Some(span) = spans.pop() else { break };
+            periods = reader.periods(sides, span).await?;
+            continue;
+        };
+        let scope = reader.scope(sides, period).await?;
+        for (field, kinds) in std::mem::take(&mut mixed) {
+            match last_value(sides, &scope, (field, kinds), period.span).await? {
+                Some(last) => {
+                    let newest = last.kind(kinds);
+                    kinds.sort_by_key(|kind| Some(*kind) != newest);
+                }
+                None => mixed.push((field, kinds)),
+            }
         }
     }
     Ok(())
@@ -224,91 +322,53 @@ async fn put_newest_types_first(
 /// A query over several shards casts or ignores the values of all types but one. So this finds the latest time of any type
 /// first, and then reads that time alone.
 async fn last_value(
-    influx: &Influx,
-    database: &str,
-    source: &str,
+    sides: &Sides,
+    scope: &Scope,
     (field, kinds): (&str, &[FieldType]),
-    spans: &[Span],
-) -> Result<Token, Error> {
-    for span in spans.iter().rev() {
-        let mut latest = None;
-        for kind in kinds {
-            let last = last_in(influx, database, source, (field, kind.name()), *span).await?;
-            latest = latest.max(last.map(|(time, _)| time));
-        }
-        if let Some(time) = latest {
-            let moment = Span { first: time, last: time };
-            let last = last_in(influx, database, source, (field, "field"), moment).await?;
-            return Ok(last.map_or(Token::Nil, |(_, value)| value));
-        }
+    span: Span,
+) -> Result<Option<Token>, Error> {
+    let column = |cast: &str| Column::new(format!("last({}::{cast})", quote(field)), kinds);
+    let mut latest = None;
+    for kind in kinds {
+        let last = last_in(sides, scope, column(kind.name()), span).await?;
+        latest = latest.max(last.map(|(time, _)| time));
     }
-    Ok(Token::Nil)
+    let Some(time) = latest else { return Ok(None) };
+    let last = last_in(sides, scope, column("field"), Span { first: time, last: time }).await?;
+    Ok(Some(last.map_or(Token::Nil, |(_, value)| value)))
 }
 
-/// The time and the value of the last point that a field has in a span, when it is read with this cast.
+/// The time and the value of the latest row that a call of `last` gives for any series in a span.
 async fn last_in(
-    influx: &Influx,
-    database: &str,
-    source: &str,
-    (field, cast): (&str, &str),
+    sides: &Sides,
+    scope: &Scope,
+    column: Column,
     span: Span,
 ) -> Result<Option<(i64, Token)>, Error> {
-    let statement = format!("SELECT last({}::{cast}) FROM {source} WHERE {span}", quote(field));
-    let (mut answer, mut last) = (influx.query(database, &statement).await?, None);
-    while let Some(row) = answer.next().await? {
-        let (time, cells) = row.timed()?;
-        last = Some((time, cells.first().cloned().ok_or_else(Error::malformed)?));
+    let (columns, mut last) = ([column], None::<(i64, Token)>);
+    let mut read = scope.read(&columns, span, "*");
+    while let Some(mut part) = read.next(sides).await? {
+        while let Some(row) = part.next().await? {
+            let (time, cells) = row.timed()?;
+            if last.as_ref().is_none_or(|(latest, _)| time > *latest) {
+                last = Some((time, cells.first().cloned().ok_or_else(Error::malformed)?));
+            }
+        }
     }
     Ok(last)
-}
-
-async fn tags(sides: &Sides, database: &str) -> Result<Vec<Tag>, Error> {
-    let (mut answer, mut tags) = (sides.influx.query(database, "SHOW TAG KEYS").await?, Vec::new());
-    while let Some(row) = answer.next().await? {
-        if !is_excluded(&sides.options, &row.name) {
-            tags.push(Tag { measurement: row.name.clone(), key: row.bytes(0)?, odd_value: None });
-        }
-    }
-    for own in tags.chunk_by_mut(|a, b| a.measurement == b.measurement) {
-        let name = own.first().and_then(|tag| sayable(&tag.measurement));
-        let Some(source) = name.map(quote) else { continue };
-        let found = find_odd_values(&sides.influx, database, &source, own).await;
-        found.map_err(|error| error.reading(database, &source))?;
-    }
-    Ok(tags)
-}
-
-/// Reads all values of the tags of a measurement. InfluxDB cannot filter them, because its conditions take keys such as
-/// `Time` and `_name` for something else.
-async fn find_odd_values(
-    influx: &Influx,
-    database: &str,
-    source: &str,
-    tags: &mut [Tag],
-) -> Result<(), Error> {
-    let statement = format!("SHOW TAG VALUES FROM {source} WITH KEY =~ /(?s).*/");
-    let mut answer = influx.query(database, &statement).await?;
-    while let Some(row) = answer.next().await? {
-        let (key, value) = (row.bytes(0)?, row.bytes(1)?);
-        if value != fix_tag(&value)
-            && let Some(tag) = tags.iter_mut().find(|tag| tag.key == key)
-        {
-            tag.odd_value.get_or_insert(value);
-        }
-    }
-    Ok(())
 }
 
 async fn warn_of_continuous_queries(sides: &Sides, databases: &[Database]) -> Result<(), Error> {
     let Some(first) = databases.first() else { return Ok(()) };
     let mut answer = sides.influx.query(&first.name, "SHOW CONTINUOUS QUERIES").await?;
+    let names = HashSet::<&[u8]>::from_iter(databases.iter().map(|it| it.name.as_bytes()));
     while let Some(row) = answer.next().await? {
-        if let Some(database) = databases.iter().find(|it| it.name.as_bytes() == row.name) {
+        if names.contains(&row.name[..]) {
             sides.options.emit(Event::Warning(&format!(
                 "the continuous query {:?} of database {:?} is not copied; run its SELECT INTO \
                  with 'quorate ql' on a timer",
                 row.text(0)?,
-                database.name
+                String::from_utf8_lossy(&row.name)
             )));
         }
     }

@@ -53,7 +53,7 @@ pub(crate) async fn compare(sides: &Sides, slice: &Slice, found: &Found) -> Resu
         let missing = influx.saturating_sub(quorate);
         return Ok(Counts { influx, quorate, missing, ..Counts::default() });
     }
-    let expected = slices::tally(sides, &slice.table, Some(slice.span)).await?;
+    let expected = slices::tally(sides, slice, Some(slice.span)).await?;
     Ok(find_columns(sides, slice, &expected).await?.against(&expected))
 }
 
@@ -63,13 +63,13 @@ pub(crate) async fn compare_after(
     slice: &Slice,
     copy: impl Future<Output = Result<Counts, Error>>,
 ) -> Result<Counts, Error> {
-    let mut expected = slices::tally(sides, &slice.table, Some(slice.span)).await?;
+    let mut expected = slices::tally(sides, slice, Some(slice.span)).await?;
     let copied = copy.await?;
     let found = find_columns(sides, slice, &expected).await?;
     if found.against(&expected).missing > 0 {
         let horizon = sides.options.horizon(slice.table.retention);
         let first = if slice.table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
-        let left = slices::tally(sides, &slice.table, slice.span.clip(first, i64::MAX)).await?;
+        let left = slices::tally(sides, slice, slice.span.clip(first, i64::MAX)).await?;
         for (column, count) in &mut expected {
             *count = left.get(column).map_or(0, |left| *left.min(count));
         }

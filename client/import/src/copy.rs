@@ -6,13 +6,14 @@
 
 use std::{
     mem,
+    ops::Range,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
 };
 
-use quorate_client::WriteOptions;
+use quorate_client::{WriteError, WriteOptions};
 use quorate_protocol::{
     batch::{Batch, ColumnRef, SeriesRef},
     code::Code,
@@ -23,8 +24,9 @@ use crate::{
     error::Error,
     influx::{Row, Token, quote},
     options::Event,
-    plan::{Table, fix_tag},
+    plan::{Field, Table, fix_tag},
     probe,
+    reader::Column,
     report::Counts,
     slices::Slice,
     work::{OUTAGE, Pool, Sides},
@@ -32,6 +34,8 @@ use crate::{
 
 /// The size at which a batch is written, counting eight bytes for each cell, and the bytes of strings and tags.
 const BATCH_BYTES: usize = 1 << 20;
+/// A write is repeated for this many times [`OUTAGE`] while the cluster answers but has no room for it.
+const BUSY_ROUNDS: u32 = 10;
 const FUTURE: &str = "points lie too far in the future; raise future_limit_s on the nodes, or \
                       leave the points out with --to";
 const SERIES: &str = "the database has too many series; raise shard.max_series_per_database on the \
@@ -71,15 +75,19 @@ async fn copy_once(
     advance: &(dyn Fn(u64) + Sync),
 ) -> Result<Counts, Error> {
     let table = &slice.table;
-    let mut answer = sides.influx.query(&table.source.database, &select(slice)).await?;
+    let columns = Vec::from_iter(table.fields.iter().map(column));
+    let mut parts = slice.scope.read(&columns, slice.span, "*");
     let (mut filling, mut writes, mut read) = (Filling::default(), Pool::new(1), 0);
-    while let Some(row) = answer.next().await? {
-        filling.push(table, row, sides.options.fix_names)?;
-        if filling.bytes >= BATCH_BYTES {
-            read += filling.counts.copied;
-            let full = mem::take(&mut filling);
-            writes.spawn(write(Arc::clone(sides), Arc::clone(table), full, mode)).await?;
-            advance(read);
+    while let Some(mut part) = parts.next(sides).await? {
+        let fields = part.columns.clone();
+        while let Some(row) = part.next().await? {
+            filling.push(table, fields.clone(), row, sides.options.fix_names)?;
+            if filling.bytes() >= BATCH_BYTES {
+                read += filling.counts.copied;
+                let full = mem::take(&mut filling);
+                writes.spawn(write(Arc::clone(sides), Arc::clone(table), full, mode)).await?;
+                advance(read);
+            }
         }
     }
     let mut counts = write(Arc::clone(sides), Arc::clone(table), filling, mode).await?;
@@ -87,12 +95,29 @@ async fn copy_once(
     Ok(counts)
 }
 
-/// The statement that reads a slice. `::field` tells a field from a tag of the same name, and casts nothing.
-fn select(slice: &Slice) -> String {
-    let Slice { table, span, .. } = slice;
-    let fields = table.fields.iter().map(|field| format!("{}::field", quote(&field.source)));
-    let fields = fields.collect::<Vec<_>>().join(", ");
-    format!("SELECT {fields} FROM {} WHERE {span} GROUP BY *", table.source)
+/// The column that reads a field. `::field` tells a field from a tag of the same name, and casts nothing.
+fn column(field: &Field) -> Column {
+    Column::new(format!("{}::field", quote(&field.source)), &field.kinds)
+}
+
+/// Writes a batch. A node with little memory can be busy for longer than an outage may last, while it compacts.
+async fn store(sides: &Sides, table: &Table, batch: &Batch) -> Result<(), WriteError> {
+    let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
+    let (client, mut round) = (&sides.client, 1);
+    loop {
+        let Err(error) = client.write(&table.target.database, batch, &options).await else {
+            return Ok(());
+        };
+        let is_busy = matches!(error.code(), Code::Busy | Code::DeadlineExceeded);
+        if !is_busy
+            || round == BUSY_ROUNDS
+            || client.current_map(client.options().timeout).await.is_err()
+        {
+            return Err(error);
+        }
+        sides.options.emit(Event::Retrying(&error.into()));
+        round += 1;
+    }
 }
 
 async fn write(
@@ -111,10 +136,7 @@ async fn write(
         }
         return Ok(counts);
     }
-    let options = WriteOptions::default().retention_policy(&table.target.policy).retry_for(OUTAGE);
-    let Err(error) = sides.client.write(&table.target.database, &batch, &options).await else {
-        return Ok(counts);
-    };
+    let Err(error) = store(&sides, &table, &batch).await else { return Ok(counts) };
     // These refusals concern the data, so the report gives them with their measurement.
     let refusals = error.failed.iter().map(|rows| match rows.code {
         Code::FutureTime => Some(FUTURE.to_owned()),
@@ -138,16 +160,31 @@ struct Filling {
     series: Option<(usize, SeriesRef)>,
     /// The batch's column for each target of each field, once it has a value.
     columns: Vec<Vec<Option<ColumnRef>>>,
-    bytes: usize,
+    /// The number of the batch's rows, and of its columns.
+    rows: usize,
+    width: usize,
+    /// The bytes of its strings and tags.
+    text: usize,
     /// The latest time of any row.
     latest: Option<i64>,
     counts: Counts,
 }
 
 impl Filling {
-    fn push(&mut self, table: &Table, row: &Row, fix_names: bool) -> Result<(), Error> {
+    const fn bytes(&self) -> usize {
+        8 * self.rows * (1 + self.width) + self.text
+    }
+
+    /// Adds a row that has the cells of these fields of the table.
+    fn push(
+        &mut self,
+        table: &Table,
+        fields: Range<usize>,
+        row: &Row,
+        fix_names: bool,
+    ) -> Result<(), Error> {
         let (time, cells) = row.timed()?;
-        if cells.len() != table.fields.len() {
+        if cells.len() != fields.len() {
             return Err(Error::malformed());
         }
         if self.columns.is_empty() {
@@ -163,18 +200,21 @@ impl Filling {
             return Ok(());
         };
         self.latest = self.latest.max(Some(time));
-        self.bytes += 8 * (1 + cells.len());
-        let fields = table.fields.iter().zip(&mut self.columns).zip(cells);
+        self.rows += 1;
+        let fields = table.fields[fields.clone()].iter().zip(&mut self.columns[fields]).zip(cells);
         for ((field, columns), cell) in fields.filter(|(_, cell)| **cell != Token::Nil) {
             let changed = || Error::TypeChanged(format!("{:?} of {}", field.source, table.source));
             let (target, value) = field.place(cell).ok_or_else(changed)?;
             let ((kind, name), known) =
                 field.targets.get(target).zip(columns.get_mut(target)).ok_or_else(changed)?;
             if let Value::String(text) = &value {
-                self.bytes += text.len();
+                self.text += text.len();
             }
             let column = known.map_or_else(|| measurement.column(name.as_bytes(), *kind), Ok);
-            let set = column.and_then(|column| measurement.set(row, *known.insert(column), value));
+            let set = column.and_then(|column| {
+                self.width += usize::from(known.replace(column).is_none());
+                measurement.set(row, column, value)
+            });
             if note(&mut self.counts, set).is_some() {
                 self.counts.copied += 1;
             }
@@ -188,7 +228,7 @@ impl Filling {
         row: &Row,
         fix_names: bool,
     ) -> Result<(usize, SeriesRef), PointError> {
-        self.bytes += row.tags.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
+        self.text += row.tags.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
         let position = self.batch.measurement_index(&table.target.measurement)?;
         let measurement = self.batch.measurement_mut(position);
         let series = match measurement.series(&row.tags) {

@@ -7,6 +7,7 @@
 use std::{mem, sync::Arc};
 
 use quorate_client::Client;
+use tokio::sync::Semaphore;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
@@ -19,6 +20,7 @@ use crate::{
     options::{Event, ImportOptions, Phase},
     plan::{self, Place, Plan, Table},
     probe,
+    reader::CURSORS,
     report::{Counts, MeasurementReport, Report},
     slices::{self, Slice},
     span::Span,
@@ -52,7 +54,8 @@ impl Import {
         options: ImportOptions,
     ) -> Result<Self, Error> {
         check(&options).map_err(|text| Error::Options(text.to_owned()))?;
-        let sides = Arc::new(Sides { influx, client: client.clone(), options });
+        let cursors = Semaphore::new(CURSORS);
+        let sides = Arc::new(Sides { influx, client: client.clone(), options, cursors });
         let Catalog { databases, sees_all } = catalog::read(&sides).await?;
         let map = client.current_map(client.options().timeout).await?;
         let mut plan = plan::plan(&databases, &map, &sides.options);
@@ -105,10 +108,8 @@ impl Import {
         }
         partials.extend(self.rehearse(lacking).await?);
         let mut report = self.report(partials);
-        for schema in &self.plan.schemas {
-            let probe = || probe::lacking_right(&self.sides.client, schema);
-            report.obstacles.extend(self.sides.retry(probe).await?);
-        }
+        let probe = || probe::lacking_rights(&self.sides.client, &self.plan.schemas);
+        report.obstacles.extend(self.sides.retry(probe).await?);
         Ok(report)
     }
 
@@ -117,8 +118,8 @@ impl Import {
     /// Success does not mean that every value was copied: see [`Counts::missing`] and [`Report::obstacles`].
     ///
     /// # Errors
-    /// If one of the sides refuses a request, or fails for more than a minute. Another run with the same state file
-    /// continues the import.
+    /// If one of the sides refuses a request, or fails for more than a minute, or the cluster stays busy for ten.
+    /// Another run with the same state file continues the import.
     pub async fn run(&self) -> Result<Report, Error> {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
@@ -134,16 +135,20 @@ impl Import {
     async fn count(&self) -> Result<(Vec<Slice>, Vec<Partial>), Error> {
         let steps = self.plan.tables.iter().map(|table| table.spans.len() as u64).sum();
         let mut pool = self.begin(Phase::Counting, steps);
+        let (mut slices, mut partials) = (Vec::new(), Vec::new());
+        let mut keep = |(found, expired): (Vec<Slice>, Option<Partial>)| {
+            slices.extend(found);
+            partials.extend(expired);
+        };
         for table in &self.plan.tables {
             for span in table.spans.iter() {
                 pool.spawn(count_span(Arc::clone(&self.sides), Arc::clone(table), *span)).await?;
+                pool.drain().for_each(&mut keep);
             }
         }
-        let (slices, partials): (Vec<Vec<Slice>>, Vec<Partial>) =
-            pool.finish().await?.into_iter().unzip();
-        let mut slices = slices.concat();
-        // In this order the cluster fills one shard group after another, and compacts each only once.
-        slices.sort_by_key(|slice| (slice.span, slice.table.index));
+        pool.finish().await?.into_iter().for_each(keep);
+        // In this order the cluster fills one shard group after another. It keeps few open, and compacts each only once.
+        slices.sort_by(|a, b| order(a).cmp(&order(b)));
         Ok((slices, partials))
     }
 
@@ -223,16 +228,29 @@ fn check(options: &ImportOptions) -> Result<(), &'static str> {
     }
 }
 
+fn order(slice: &Slice) -> (&str, &str, Span, usize) {
+    let Table { target, index, .. } = &*slice.table;
+    (&target.database, &target.policy, slice.span, *index)
+}
+
+/// The slices of a table within a span, and the count of its expired values if it has any.
 async fn count_span(
     sides: Arc<Sides>,
     table: Arc<Table>,
     span: Span,
-) -> Result<(Vec<Slice>, Partial), Error> {
-    let horizon = sides.options.horizon(table.retention);
-    let old = slices::count(&sides, &table, span.clip(i64::MIN, horizon.saturating_sub(1))).await?;
-    let slices = slices::count(&sides, &table, span.clip(horizon, i64::MAX)).await?;
+) -> Result<(Vec<Slice>, Option<Partial>), Error> {
+    let (horizon, reader) = (sides.options.horizon(table.retention), &table.reader);
+    let (mut slices, mut expired) = (Vec::new(), 0);
+    let periods = sides.retry(|| reader.periods(&sides, span)).await;
+    for period in periods.map_err(|error| table.explain(error))? {
+        let scope = sides.retry(|| reader.scope(&sides, period)).await;
+        let source = (&table, &scope.map_err(|error| table.explain(error))?);
+        let old = period.span.clip(i64::MIN, horizon.saturating_sub(1));
+        expired += slices::values(&slices::count(&sides, source, old).await?);
+        slices.extend(slices::count(&sides, source, period.span.clip(horizon, i64::MAX)).await?);
+    }
     sides.options.emit(Event::Advanced(1));
-    Ok((slices, (table.index, Counts { expired: slices::values(&old), ..Counts::default() })))
+    Ok((slices, (expired > 0).then(|| (table.index, Counts { expired, ..Counts::default() }))))
 }
 
 /// Copies a slice, and records it if that is complete. `shown` values count as progress already.

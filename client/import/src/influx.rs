@@ -7,6 +7,7 @@
 
 mod address;
 mod answer;
+pub mod fuzzing;
 mod msgpack;
 mod tls;
 
@@ -34,8 +35,11 @@ use tokio::{
     time::timeout,
 };
 
-use self::{address::Address, answer::Answer, tls::Tls};
-pub(crate) use self::{answer::Row, msgpack::Token};
+use self::{address::Address, tls::Tls};
+pub(crate) use self::{
+    answer::{Answer, Row},
+    msgpack::Token,
+};
 use crate::error::Error;
 
 const MSGPACK: &str = "application/x-msgpack";

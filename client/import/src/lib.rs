@@ -20,13 +20,14 @@
 //! copies a slice that lacks values once more.
 //!
 //! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
-//! InfluxDB stores them. Points are streamed, so memory grows only with the schema, the number of slices and the
-//! series of one slice. Dropping a future of this library, or killing the process, loses at most the work on the current
-//! slices.
+//! InfluxDB stores them. Points are streamed, so memory grows only with the schema, the series and the number of
+//! slices. InfluxDB holds a bounded number of cursors for all jobs together. Dropping a future of this library, or killing
+//! the process, loses at most the work on the current slices.
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
 // what the cluster gets, and `create` creates that. `slices`, `copy` and `compare` do the work of the other phases, and
-// `state` remembers the slices that were copied. `probe` asks the cluster what it would refuse.
+// `state` remembers the slices that were copied. `probe` asks the cluster what it would refuse. `reader` divides every
+// `SELECT` into statements that are small enough for InfluxDB.
 mod catalog;
 mod compare;
 mod copy;
@@ -37,12 +38,15 @@ mod influx;
 mod options;
 mod plan;
 mod probe;
+mod reader;
 mod report;
 mod slices;
 mod span;
 mod state;
 mod work;
 
+#[doc(hidden)]
+pub use crate::influx::fuzzing;
 pub use crate::{
     error::{Error, Problem},
     import::Import,

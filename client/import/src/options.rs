@@ -2,7 +2,7 @@
 //!
 //! Invariant: every option has a default, and by default an import changes no name, type or value.
 
-use std::{fmt, path::PathBuf, sync::Arc};
+use std::{collections::BTreeSet, fmt, path::PathBuf, sync::Arc};
 
 use quorate_client::Env;
 
@@ -55,7 +55,7 @@ pub enum Event<'a> {
 pub struct ImportOptions {
     pub(crate) databases: Vec<String>,
     pub(crate) rename: Option<String>,
-    pub(crate) excluded: Vec<String>,
+    pub(crate) excluded: BTreeSet<String>,
     pub(crate) span: Span,
     pub(crate) mixed_types: Option<MixedTypes>,
     pub(crate) fix_names: bool,
@@ -71,7 +71,7 @@ impl Default for ImportOptions {
         Self {
             databases: Vec::new(),
             rename: None,
-            excluded: Vec::new(),
+            excluded: BTreeSet::new(),
             span: Span::ALL,
             mixed_types: None,
             fix_names: false,
@@ -104,7 +104,7 @@ impl ImportOptions {
 
     /// Leaves out the measurements of this name. Each call adds a name.
     pub fn exclude(mut self, measurement: impl Into<String>) -> Self {
-        self.excluded.push(measurement.into());
+        self.excluded.insert(measurement.into());
         self
     }
 
@@ -146,7 +146,8 @@ impl ImportOptions {
         self
     }
 
-    /// How many queries InfluxDB gets at once, at least 1. The default is 4.
+    /// How many queries InfluxDB gets at once, at least 1. The default is 4. Queries for many series wait for each
+    /// other, so more jobs do not take more of InfluxDB's memory.
     pub fn jobs(mut self, jobs: usize) -> Self {
         self.jobs = jobs.max(1);
         self

@@ -25,6 +25,7 @@ use crate::{
     error::{Error, Problem},
     influx::{quote, sayable},
     options::ImportOptions,
+    reader::Reader,
     span::Span,
 };
 
@@ -65,6 +66,7 @@ pub(crate) struct Table {
     pub(crate) source: Place,
     pub(crate) target: Place,
     pub(crate) fields: Vec<Field>,
+    pub(crate) reader: Arc<Reader>,
     /// The times at which InfluxDB may have points.
     pub(crate) spans: Arc<[Span]>,
     /// The length of InfluxDB's shard groups, in nanoseconds.
@@ -150,7 +152,7 @@ impl Planner<'_> {
             let spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
             let retention = self.retention(&name, &spec, known);
             let spans: Arc<[Span]> = policy.spans.as_slice().into();
-            for (measurement, fields) in &policy.measurements {
+            for (measurement, catalog::Measurement { fields, reader }) in &policy.measurements {
                 let Some(measurement) = measurements.get(measurement) else { continue };
                 let place = |database: &str, policy: &str, measurement: &str| Place {
                     database: database.to_owned(),
@@ -163,6 +165,7 @@ impl Planner<'_> {
                     source: place(&source.name, &policy.spec.name, &measurement.source),
                     target: place(&name, &spec.name, &measurement.target),
                     fields: fields.cloned().collect(),
+                    reader: Arc::clone(reader),
                     spans: Arc::clone(&spans),
                     group_duration: spec.group_duration,
                     retention,
@@ -330,9 +333,9 @@ impl Measurement {
 /// The fields of all policies. The newest type in the default policy comes first, because senders write that one.
 fn merged_fields(source: &catalog::Database) -> BTreeMap<Bytes, Fields> {
     let mut all = BTreeMap::<Bytes, Fields>::new();
-    for (measurement, fields) in source.policies.iter().flat_map(|policy| &policy.measurements) {
+    for (measurement, known) in source.policies.iter().flat_map(|policy| &policy.measurements) {
         let merged = all.entry(measurement.clone()).or_default();
-        for (field, kinds) in fields {
+        for (field, kinds) in &known.fields {
             let merged = merged.entry(field.clone()).or_default();
             for kind in kinds {
                 if !merged.contains(kind) {

@@ -20,32 +20,36 @@ pub(crate) async fn is_too_late(client: &Client, time: i64) -> Result<bool, Erro
     is_refused(client.admin().change_metadata(change).await, Code::FutureTime)
 }
 
-/// Says which right the client lacks to import a database, if any.
-pub(crate) async fn lacking_right(
+/// Says which right the client lacks to import each of these databases, if any.
+pub(crate) async fn lacking_rights(
     client: &Client,
-    schema: &Schema,
-) -> Result<Option<String>, Error> {
-    let (map, admin, name) = (client.map(), client.admin(), &schema.name);
-    let is_ready = |known: &&quorate_protocol::map::Database| {
-        schema.policies.iter().all(|policy| known.policy_named(Some(&policy.name)).is_some())
-    };
-    let (answer, need) = match map.database_named(name).filter(is_ready) {
-        Some(known) => {
+    schemas: &[Schema],
+) -> Result<Vec<String>, Error> {
+    let (map, admin) = (client.map(), client.admin());
+    let (mut lacking, mut lacks_admin) = (Vec::new(), None);
+    for Schema { name, policies, .. } in schemas {
+        let is_ready = |known: &&quorate_protocol::map::Database| {
+            policies.iter().all(|policy| known.policy_named(Some(&policy.name)).is_some())
+        };
+        let (lacks, need) = if let Some(known) = map.database_named(name).filter(is_ready) {
             let change = Change::CreateGroups { policy: known.default_policy, times: Vec::new() };
-            (
-                admin.change_metadata(change).await.map(drop),
-                "to write to it needs the role write and a grant",
+            let lacks = is_refused(admin.change_metadata(change).await, Code::Unauthorised)?;
+            (lacks, "to write to it needs the role write and a grant")
+        } else {
+            // The answer holds all metadata, so it is asked for only once.
+            if lacks_admin.is_none() {
+                let export = admin.export_metadata(client.options().timeout).await;
+                lacks_admin = Some(is_refused(export, Code::Unauthorised)?);
+            }
+            (lacks_admin == Some(true), "to create it or its policies needs the role admin")
+        };
+        lacking.extend(lacks.then(|| {
+            format!(
+                "this certificate cannot import database {name:?}: {need}; --certs names another"
             )
-        }
-        None => {
-            let export = admin.export_metadata(client.options().timeout).await;
-            (export.map(drop), "to create it or its policies needs the role admin")
-        }
-    };
-    let text = || {
-        format!("this certificate cannot import database {name:?}: {need}; --certs names another")
-    };
-    Ok(is_refused(answer, Code::Unauthorised)?.then(text))
+        }));
+    }
+    Ok(lacking)
 }
 
 /// Whether the cluster has refused with this code. Any other final answer is a no.

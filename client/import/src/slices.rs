@@ -16,8 +16,9 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::{
     error::Error,
-    influx::{Influx, Row, Token, quote},
+    influx::{Row, Token, quote},
     plan::{Field, Table, fix_tag},
+    reader::{Column, Scope},
     span::Span,
     work::Sides,
 };
@@ -32,6 +33,7 @@ const FULL: u64 = 5_000_000;
 #[derive(Clone, Debug)]
 pub(crate) struct Slice {
     pub(crate) table: Arc<Table>,
+    pub(crate) scope: Scope,
     pub(crate) span: Span,
     pub(crate) values: u64,
     /// A hash of the counts and sums of all series. It changes if a value is added or moved to another series, or a number
@@ -48,6 +50,7 @@ pub(crate) type Tally = HashMap<u64, u64>;
 struct Call<'a> {
     text: String,
     field: &'a str,
+    kind: FieldType,
     is_count: bool,
 }
 
@@ -80,7 +83,7 @@ fn series_of(table: &Table, row: &Row) -> u64 {
 /// The slices of a table within a span, in order of time.
 pub(crate) async fn count(
     sides: &Sides,
-    table: &Arc<Table>,
+    (table, scope): (&Arc<Table>, &Scope),
     span: Option<Span>,
 ) -> Result<Vec<Slice>, Error> {
     let mut slices = Vec::new();
@@ -91,7 +94,7 @@ pub(crate) async fn count(
     ];
     for (first, last) in parts {
         if let Some(part) = span.and_then(|span| span.clip(first, last)) {
-            let counted = sides.retry(|| count_once(&sides.influx, table, part)).await;
+            let counted = sides.retry(|| count_once(sides, (table, scope), part)).await;
             slices.extend(counted.map_err(|error| table.explain(error))?);
         }
     }
@@ -103,54 +106,62 @@ pub(crate) fn values(slices: &[Slice]) -> u64 {
     slices.iter().map(|slice| slice.values).sum()
 }
 
-/// Counts the values of each series and field of a table within a span.
+/// Counts the values of each series and field within a span of a slice.
 pub(crate) async fn tally(
     sides: &Sides,
-    table: &Table,
+    slice: &Slice,
     span: Option<Span>,
 ) -> Result<Tally, Error> {
     let Some(span) = span else { return Ok(Tally::new()) };
-    let tally = sides.retry(|| tally_once(&sides.influx, table, span)).await;
-    tally.map_err(|error| table.explain(error))
+    let tally = sides.retry(|| tally_once(sides, slice, span)).await;
+    tally.map_err(|error| slice.table.explain(error))
 }
 
-async fn tally_once(influx: &Influx, table: &Table, span: Span) -> Result<Tally, Error> {
+async fn tally_once(sides: &Sides, slice: &Slice, span: Span) -> Result<Tally, Error> {
+    let Slice { table, scope, .. } = slice;
     let calls = Vec::from_iter(table.fields.iter().flat_map(calls).filter(|call| call.is_count));
-    let statement = select(table, &calls, span, "*");
-    let mut answer = influx.query(&table.source.database, &statement).await?;
-    let mut tally = Tally::new();
-    while let Some(row) = answer.next().await? {
-        let series = series_of(table, row);
-        for (call, cell) in calls.iter().zip(row.timed()?.1) {
-            if let Token::Integer(count @ 1..) = *cell {
-                *tally.entry(column(series, call.field)).or_default() += count as u64;
+    let (columns, mut tally) = (columns(&calls), Tally::new());
+    let mut read = scope.read(&columns, span, "*");
+    while let Some(mut part) = read.next(sides).await? {
+        let calls = &calls[part.columns.clone()];
+        while let Some(row) = part.next().await? {
+            let series = series_of(table, row);
+            for (call, cell) in calls.iter().zip(row.timed()?.1) {
+                if let Token::Integer(count @ 1..) = *cell {
+                    *tally.entry(column(series, call.field)).or_default() += count as u64;
+                }
             }
         }
     }
     Ok(tally)
 }
 
-async fn count_once(influx: &Influx, table: &Arc<Table>, span: Span) -> Result<Vec<Slice>, Error> {
+async fn count_once(
+    sides: &Sides,
+    (table, scope): (&Arc<Table>, &Scope),
+    span: Span,
+) -> Result<Vec<Slice>, Error> {
     let calls: Vec<Call<'_>> = table.fields.iter().flat_map(calls).collect();
     let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
-    let statement = select(table, &calls, span, groups);
-    let mut answer = influx.query(&table.source.database, &statement).await?;
-    let (mut hours, mut series) = (BTreeMap::<Span, Slice>::new(), 0);
-    while let Some(row) = answer.next().await? {
-        if row.begins_series {
-            series = series_of(table, row);
+    let (columns, mut hours, mut series) = (columns(&calls), BTreeMap::<Span, Slice>::new(), 0);
+    let mut read = scope.read(&columns, span, groups);
+    while let Some(mut part) = read.next(sides).await? {
+        let calls = &calls[part.columns.clone()];
+        while let Some(row) = part.next().await? {
+            if row.begins_series {
+                series = series_of(table, row);
+            }
+            let hour = hour((table, scope), span, calls, series, row)?;
+            hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
         }
-        let hour = hour(table, span, &calls, series, row)?;
-        hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
     }
     let mut slices = Vec::new();
     hours.into_values().for_each(|hour| append(&mut slices, hour));
     Ok(slices)
 }
 
-fn select(table: &Table, calls: &[Call<'_>], span: Span, groups: &str) -> String {
-    let calls = Vec::from_iter(calls.iter().map(|call| call.text.as_str())).join(", ");
-    format!("SELECT {calls} FROM {} WHERE {span} GROUP BY {groups}", table.source)
+fn columns(calls: &[Call<'_>]) -> Vec<Column> {
+    calls.iter().map(|call| Column::new(call.text.clone(), &[call.kind])).collect()
 }
 
 /// Whether a span lies before or after all whole hours.
@@ -165,6 +176,7 @@ fn calls(field: &Field) -> Vec<Call<'_>> {
     let call = |name, kind: FieldType| Call {
         text: format!("{name}({}::{})", quote(&field.source), kind.name()),
         field: &field.source,
+        kind,
         is_count: name == "count",
     };
     let (numbers, others): (Vec<FieldType>, Vec<FieldType>) =
@@ -176,7 +188,7 @@ fn calls(field: &Field) -> Vec<Call<'_>> {
 
 /// The slice for one row of the counts, which has one hour of one series.
 fn hour(
-    table: &Arc<Table>,
+    (table, scope): (&Arc<Table>, &Scope),
     within: Span,
     calls: &[Call<'_>],
     series: u64,
@@ -192,6 +204,8 @@ fn hour(
     let (mut values, mut fingerprint, mut census) = (0_u64, 0_u64, 0_u64);
     for (call, cell) in calls.iter().zip(cells) {
         let bits = match *cell {
+            // A count of 0 appears only beside another count of the same statement, so it depends on the division of the read.
+            Token::Integer(0) if call.is_count => continue,
             Token::Integer(number) => number as u64,
             Token::Float(number) => number.to_bits(),
             _ => continue,
@@ -204,7 +218,7 @@ fn hour(
         let seed = xxh3_64_with_seed(call.text.as_bytes(), series) ^ time.cast_unsigned();
         fingerprint = fingerprint.wrapping_add(xxh3_64_with_seed(&bits.to_le_bytes(), seed));
     }
-    Ok(Slice { table: Arc::clone(table), span, values, fingerprint, census })
+    Ok(Slice { table: Arc::clone(table), scope: scope.clone(), span, values, fingerprint, census })
 }
 
 /// Adds an hour to the last slice, or begins a new slice with it.
@@ -219,7 +233,10 @@ fn append(slices: &mut Vec<Slice>, hour: Slice) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::Place;
+    use crate::{
+        plan::Place,
+        reader::{Reader, Shards},
+    };
 
     /// The slices for rows of a time, a count and a sum, in groups of a day.
     fn slices(series: u64, rows: &[(i64, u64, f64)]) -> Vec<Slice> {
@@ -229,16 +246,19 @@ mod tests {
             source: place.clone(),
             target: place,
             fields: Vec::new(),
+            reader: Arc::new(Reader::new(("d", "m".into()), Shards::One, [].into_iter(), &[])),
             spans: Arc::new([]),
             group_duration: 24 * HOUR.cast_unsigned(),
             retention: 0,
         });
-        let call = |text: &str, is_count| Call { text: text.to_owned(), field: "f", is_count };
+        let (scope, kind) = (Scope::of(1, &[]), FieldType::Float);
+        let call =
+            |text: &str, is_count| Call { text: text.to_owned(), field: "f", kind, is_count };
         let (calls, mut slices) = ([call("count(f)", true), call("sum(f)", false)], Vec::new());
         for &(time, count, sum) in rows {
             let (time, count) = (Token::Integer(time.into()), Token::Integer(count.into()));
             let row = Row { cells: vec![time, count, Token::Float(sum)], ..Row::default() };
-            append(&mut slices, hour(&table, Span::ALL, &calls, series, &row).unwrap());
+            append(&mut slices, hour((&table, &scope), Span::ALL, &calls, series, &row).unwrap());
         }
         slices
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use quorate_client::{Client, backoff::Backoff};
-use tokio::{task::JoinSet, time::sleep};
+use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 
 use crate::{
     error::Error,
@@ -28,6 +28,8 @@ pub(crate) struct Sides {
     pub(crate) influx: Influx,
     pub(crate) client: Client,
     pub(crate) options: ImportOptions,
+    /// The cursors that InfluxDB may still open for this import.
+    pub(crate) cursors: Semaphore,
 }
 
 impl Sides {
@@ -87,6 +89,11 @@ impl<T: Send + 'static> Pool<T> {
         }
         self.tasks.spawn(task);
         Ok(())
+    }
+
+    /// Takes the results that have been collected so far.
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = T> {
+        self.results.drain(..)
     }
 
     /// Waits for all tasks, or for the first error.

@@ -7,7 +7,7 @@ use quorate_protocol::{
 };
 
 use super::*;
-use crate::{influx::Token, options::MixedTypes};
+use crate::{influx::Token, options::MixedTypes, reader::Shards};
 
 const DAY: u64 = 86_400_000_000_000;
 
@@ -18,8 +18,13 @@ fn policy(name: &str, fields: &[(&'static str, &[FieldType])]) -> catalog::Polic
     catalog::Policy {
         spec: PolicySpec { name, duration, group_duration: DAY, replication: 0 },
         spans: Vec::new(),
-        measurements: [("m".into(), fields.collect())].into(),
+        measurements: [("m".into(), measurement(fields.collect()))].into(),
     }
+}
+
+fn measurement(fields: Fields) -> catalog::Measurement {
+    let reader = Reader::new(("db", String::new()), Shards::One, [].into_iter(), &[]);
+    catalog::Measurement { fields, reader: Arc::new(reader) }
 }
 
 fn database(name: &str, policies: Vec<catalog::Policy>) -> catalog::Database {
@@ -126,10 +131,12 @@ fn limits_are_problems_that_count_what_the_cluster_has() {
     let names = |count: usize| (0..count).map(|number| Bytes::from(format!("n{number:05}")));
     let check = |fields: usize, measurements: usize, policies: usize| {
         let mut first = policy("autogen", &[]);
+        first.measurements.extend(
+            names(measurements).map(|it| (it, measurement([("f".into(), vec![Float])].into()))),
+        );
         first
             .measurements
-            .extend(names(measurements).map(|it| (it, [("f".into(), vec![Float])].into())));
-        first.measurements.insert("m".into(), names(fields).map(|it| (it, vec![Float])).collect());
+            .insert("m".into(), measurement(names(fields).map(|it| (it, vec![Float])).collect()));
         let others = (0..policies).map(|number| policy(&format!("p{number}"), &[]));
         let source = [database("db", [first].into_iter().chain(others).collect())];
         plan(&source, &cluster(Float, 30 * DAY), &ImportOptions::default())

@@ -1,0 +1,328 @@
+//! Reads a measurement with statements that are small enough for InfluxDB.
+//!
+//! Before the first row of a `SELECT`, InfluxDB opens a cursor for every series, column and shard, and each cursor decodes
+//! a block of up to 1,000 values. So a read is divided by shards, by groups of series, and by columns.
+//!
+//! Invariants: the statements of a read select each value exactly once. The statements of all jobs together hold at most
+//! [`CURSORS`] cursors, unless one column of one group needs more because it lies in several shards. A wrong estimate of
+//! series or shards changes only the size of a statement, and never its result.
+
+mod groups;
+pub(crate) mod key;
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{placement::group_bounds, schema::FieldType};
+use tokio::sync::SemaphorePermit;
+
+use self::groups::{Group, Sizes};
+use crate::{
+    error::Error,
+    influx::{Answer, Row},
+    span::Span,
+    work::Sides,
+};
+
+/// The cursors that InfluxDB may have open for an import. A cursor on numbers takes about 20 kB.
+pub(crate) const CURSORS: usize = 1_280;
+/// The cursors of a usual statement. Larger statements are no faster.
+const STATEMENT: usize = CURSORS / 4;
+/// A cursor on strings counts as this many, which allows for strings of about 130 bytes.
+const STRING: usize = 8;
+/// The chunks of an answer take as much memory as this many more series would.
+const CHUNKS: usize = 3;
+/// A measurement with many fields is divided by columns, so that its groups need not be smaller than this.
+const SMALLEST_GROUP: usize = 8;
+/// The most series of one shard that are listed. InfluxDB needs about 2 kB for each.
+const LISTED: usize = 10_000;
+
+/// What is known about the shards of a policy.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Shards {
+    /// The policy has only one.
+    One,
+    /// Each span of the policy is one of several shards.
+    Listed,
+    /// The user may not list them. New shards have this duration.
+    Hidden(u64),
+}
+
+/// An expression in a `SELECT`.
+pub(crate) struct Column {
+    pub(crate) text: String,
+    weight: usize,
+}
+
+impl Column {
+    /// An expression that reads a field with these types.
+    pub(crate) fn new(text: String, kinds: &[FieldType]) -> Self {
+        Self { text, weight: weight(kinds) }
+    }
+}
+
+fn weight(kinds: &[FieldType]) -> usize {
+    if kinds.contains(&FieldType::String) { STRING } else { 1 }
+}
+
+/// One measurement in one policy of InfluxDB.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    database: String,
+    /// The source of a `SELECT`.
+    source: String,
+    shards: Shards,
+    /// The weights of all fields together.
+    width: usize,
+    sizes: Sizes,
+    /// The series of all shards.
+    series: usize,
+    groups: Arc<[Group]>,
+}
+
+/// A range of time, with the number of shards that InfluxDB opens for it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Period {
+    pub(crate) span: Span,
+    shards: usize,
+}
+
+/// The series and shards of a measurement in one [`Period`].
+#[derive(Clone, Debug)]
+pub(crate) struct Scope {
+    reader: Arc<Reader>,
+    groups: Arc<[Group]>,
+    shards: usize,
+}
+
+/// The statements of a read that are still to be sent.
+pub(crate) struct Read<'a> {
+    scope: &'a Scope,
+    columns: &'a [Column],
+    span: Span,
+    group_by: &'a str,
+    /// The group and the first column of the next statement.
+    next: (usize, usize),
+}
+
+/// The answer to one statement of a read. Its cursors count as open until it is dropped.
+pub(crate) struct Part<'a> {
+    /// The positions of its columns among those of the read.
+    pub(crate) columns: Range<usize>,
+    answer: Answer,
+    _cursors: Option<SemaphorePermit<'a>>,
+}
+
+impl Part<'_> {
+    pub(crate) async fn next(&mut self) -> Result<Option<&Row>, Error> {
+        self.answer.next().await
+    }
+}
+
+impl Reader {
+    /// A reader for the series with these keys. `fields` has the types of each field.
+    pub(crate) fn new<'a>(
+        (database, source): (&str, String),
+        shards: Shards,
+        fields: impl Iterator<Item = &'a [FieldType]>,
+        keys: &[Bytes],
+    ) -> Self {
+        let weights = Vec::from_iter(fields.map(weight));
+        let width = weights.iter().sum::<usize>().max(1);
+        let sizes = Sizes {
+            usual: (STATEMENT / width).saturating_sub(CHUNKS).max(SMALLEST_GROUP),
+            most: CURSORS / weights.into_iter().max().unwrap_or(1) - CHUNKS,
+        };
+        let (database, groups) = (database.to_owned(), groups::divide(keys, sizes).into());
+        Self { database, source, shards, width, sizes, series: keys.len(), groups }
+    }
+
+    /// Divides a span of the policy into periods that have one shard each, or few enough for one statement.
+    pub(crate) async fn periods(&self, sides: &Sides, span: Span) -> Result<Vec<Period>, Error> {
+        let Shards::Hidden(duration) = self.shards else {
+            return Ok(vec![Period { span, shards: 1 }]);
+        };
+        let few = (STATEMENT / (self.width * (self.series + CHUNKS))).max(1);
+        let (mut periods, mut open) = (Vec::<Period>::new(), vec![span]);
+        while let Some(span) = open.pop() {
+            let shards = self.count_shards(sides, span).await?;
+            match (halves(span, duration).filter(|_| shards > few), periods.last_mut()) {
+                (Some([early, late]), _) => open.extend([late, early]),
+                (None, Some(last)) if last.shards + shards <= few.max(last.shards).max(shards) => {
+                    (last.span.last, last.shards) = (span.last, last.shards + shards);
+                }
+                (None, _) => periods.push(Period { span, shards }),
+            }
+        }
+        Ok(periods)
+    }
+
+    /// Asks for the plan of a statement that selects no series. Any user who may read the database gets it.
+    async fn count_shards(&self, sides: &Sides, span: Span) -> Result<usize, Error> {
+        let source = &self.source;
+        let statement =
+            format!("EXPLAIN SELECT f::float FROM {source} WHERE {span} AND \" \"::tag = ' '");
+        let (mut answer, mut shards) = (sides.influx.query(&self.database, &statement).await?, 0);
+        while let Some(row) = answer.next().await? {
+            if let Some(number) = row.text(0)?.strip_prefix("NUMBER OF SHARDS: ") {
+                shards = number.parse::<u32>().map_err(|_| Error::malformed())? as usize;
+            }
+        }
+        Ok(shards)
+    }
+
+    /// Chooses the groups for a period. Where series come and go, a shard has few of them, and gets groups of its own.
+    /// Otherwise the work would grow with the product of all series and all shards.
+    pub(crate) async fn scope(
+        self: &Arc<Self>,
+        sides: &Sides,
+        period: Period,
+    ) -> Result<Scope, Error> {
+        let mut groups = Arc::clone(&self.groups);
+        // InfluxDB lists the keys with the time 0, and so lists none for a span that ends before it.
+        if groups.len() > 1 && !matches!(self.shards, Shards::One) && period.span.last >= 0 {
+            let limit = LISTED.min(self.series / 2);
+            match self.first_keys(sides, period.span, limit).await {
+                Ok(keys) if keys.len() < limit => groups = groups::divide(&keys, self.sizes).into(),
+                // `max-select-series` refuses the list of a large shard, and may still allow its groups.
+                Ok(_) | Err(Error::Statement(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(Scope { reader: Arc::clone(self), groups, shards: period.shards.max(1) })
+    }
+
+    /// The keys of the first series in the shards of a span. This is what `SHOW SERIES` runs if it has a condition on time.
+    async fn first_keys(
+        &self,
+        sides: &Sides,
+        span: Span,
+        limit: usize,
+    ) -> Result<Vec<Bytes>, Error> {
+        let source = &self.source;
+        let statement =
+            format!("SELECT _seriesKey FROM {source} WHERE {span} GROUP BY * SLIMIT {limit}");
+        // A listed series takes a tenth of a cursor's memory, and one that is only sorted a hundredth.
+        let mut part = self.send(sides, &statement, 0..1, limit / 10 + self.series / 100).await?;
+        let mut keys = Vec::new();
+        while let Some(row) = part.next().await? {
+            keys.push(row.bytes(1)?);
+        }
+        Ok(keys)
+    }
+
+    /// Waits until InfluxDB may open so many more cursors, and sends a statement.
+    async fn send<'a>(
+        &self,
+        sides: &'a Sides,
+        statement: &str,
+        columns: Range<usize>,
+        cursors: usize,
+    ) -> Result<Part<'a>, Error> {
+        // The semaphore is never closed.
+        let cursors = sides.cursors.acquire_many(cursors.min(CURSORS) as u32).await.ok();
+        let answer = sides.influx.query(&self.database, statement).await?;
+        Ok(Part { columns, answer, _cursors: cursors })
+    }
+}
+
+/// Divides a span near its middle, where a shard group of this duration begins. None if it lies within one such group.
+fn halves(span: Span, duration: u64) -> Option<[Span; 2]> {
+    let (start, end) = group_bounds(span.first.midpoint(span.last), duration);
+    let cut = if start > span.first { start } else { end };
+    Some([span.clip(i64::MIN, cut - 1)?, span.clip(cut, i64::MAX)?])
+}
+
+impl Scope {
+    /// Reads columns within a span of the period. `group_by` must include `*`.
+    pub(crate) const fn read<'a>(
+        &'a self,
+        columns: &'a [Column],
+        span: Span,
+        group_by: &'a str,
+    ) -> Read<'a> {
+        Read { scope: self, columns, span, group_by, next: (0, 0) }
+    }
+}
+
+impl Read<'_> {
+    /// Sends the next statement. The caller must have dropped the part before, because this may wait for its cursors.
+    pub(crate) async fn next<'s>(&mut self, sides: &'s Sides) -> Result<Option<Part<'s>>, Error> {
+        let Some((statement, columns, cursors)) = self.next_statement() else { return Ok(None) };
+        self.scope.reader.send(sides, &statement, columns, cursors).await.map(Some)
+    }
+
+    /// The next statement, with its columns and the number of its cursors.
+    fn next_statement(&mut self) -> Option<(String, Range<usize>, usize)> {
+        let Self { scope, span, group_by, next: (position, first), .. } = *self;
+        let Group { condition, page, series } = scope.groups.get(position)?;
+        let (mut texts, mut cursors) = (Vec::new(), 0);
+        for column in self.columns.get(first..).filter(|rest| !rest.is_empty())? {
+            let more = column.weight * ((*series).max(1) * scope.shards + CHUNKS);
+            if cursors > 0 && cursors + more > STATEMENT {
+                break;
+            }
+            texts.push(column.text.as_str());
+            cursors += more;
+        }
+        let end = first + texts.len();
+        self.next = if end < self.columns.len() { (position, end) } else { (position + 1, 0) };
+        let (texts, source) = (texts.join(", "), &scope.reader.source);
+        let statement = format!(
+            "SELECT {texts} FROM {source} WHERE {span}{condition} GROUP BY {group_by}{page}"
+        );
+        Some((statement, first..end, cursors))
+    }
+}
+
+#[cfg(test)]
+impl Scope {
+    /// The scope of so many series with fields of these types, in one shard.
+    pub(crate) fn of(series: usize, kinds: &[FieldType]) -> Self {
+        let keys =
+            Vec::from_iter((0..series).map(|n| format!("m,a={},b={}", n / 50, n % 50).into()));
+        let fields = kinds.iter().map(std::slice::from_ref);
+        let reader = Arc::new(Reader::new(("d", "m".to_owned()), Shards::One, fields, &keys));
+        Self { groups: Arc::clone(&reader.groups), reader, shards: 1 }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn statements_are_small_and_their_number_is_linear() {
+        for kind in [FieldType::Float, FieldType::String] {
+            for (series, fields) in [(1, 1_024), (600, 20), (1_000, 1), (10_000, 1), (10_000, 10)] {
+                let scope = Scope::of(series, &vec![kind; fields]);
+                let columns = Vec::from_iter((0..fields).map(|_| Column::new("f".into(), &[kind])));
+                let (mut read, mut cells, mut statements) =
+                    (scope.read(&columns, Span::ALL, "*"), 0, 0);
+                while let (group, Some((_, columns, cursors))) =
+                    (read.next.0, read.next_statement())
+                {
+                    let own = scope.groups[group].series * columns.len();
+                    assert!(own * weight(&[kind]) < cursors && cursors <= CURSORS);
+                    (cells, statements) = (cells + own, statements + 1);
+                }
+                assert_eq!(cells, series * fields);
+                let least = (series + CHUNKS) * fields * weight(&[kind]) / STATEMENT;
+                assert!(statements <= 2 * least, "{series} {fields} {statements}");
+            }
+        }
+    }
+
+    #[test]
+    fn halving_ends_at_shard_groups() {
+        const HOUR: i64 = 3_600_000_000_000;
+        for time in [Span::ALL.first, -1, 0, Span::ALL.last] {
+            let mut span = Span::ALL;
+            while let Some([early, late]) = halves(span, HOUR.cast_unsigned()) {
+                assert_eq!((early.last + 1, late.first % HOUR), (late.first, 0));
+                span = if time <= early.last { early } else { late };
+            }
+            assert!(span.last - span.first < HOUR && span.clip(time, time).is_some());
+        }
+    }
+}

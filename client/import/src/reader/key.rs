@@ -1,0 +1,83 @@
+//! Reads the series keys that InfluxDB lists, such as `cpu,host=a`.
+//!
+//! Invariant: a key gives the tags that InfluxDB's answers show for its series, because InfluxDB reads them from the key
+//! in the same way.
+
+use std::borrow::Cow;
+
+/// A name without its escapes.
+pub(crate) type Name<'a> = Cow<'a, [u8]>;
+
+/// The tags of a series.
+pub(crate) struct Tags<'a> {
+    pub(crate) pairs: Vec<(Name<'a>, Name<'a>)>,
+    /// Whether InfluxDB's index may have other tags. A backslash at the end of a name looks like an escape in the key.
+    pub(super) is_ambiguous: bool,
+}
+
+impl<'a> Tags<'a> {
+    pub(crate) fn of(key: &'a [u8]) -> Self {
+        let (mut rest, mut tags) =
+            (cut(key, b',').1, Self { pairs: Vec::new(), is_ambiguous: false });
+        while let Some(text) = rest {
+            let (name, after) = cut(text, b'=');
+            let (value, after) = cut(after.unwrap_or_default(), b',');
+            tags.is_ambiguous |=
+                value.is_empty() || cut(name, b',').1.or(cut(value, b'=').1).is_some();
+            if !value.is_empty() {
+                tags.pairs.push((unescape(name, b",= "), unescape(value, b",= ")));
+            }
+            rest = after;
+        }
+        tags
+    }
+
+    /// The value of a tag. It is empty if the series lacks the tag.
+    pub(super) fn value(&self, key: &[u8]) -> &[u8] {
+        self.pairs.iter().find(|pair| *pair.0 == *key).map_or(&[], |pair| &pair.1)
+    }
+}
+
+pub(crate) fn measurement(key: &[u8]) -> Name<'_> {
+    unescape(cut(key, b',').0, b", ")
+}
+
+/// The text before the first separator that is not escaped, and the text after it.
+fn cut(text: &[u8], separator: u8) -> (&[u8], Option<&[u8]>) {
+    let is_separator = |at: &usize| text[*at] == separator && !text[..*at].ends_with(b"\\");
+    match (0..text.len()).find(is_separator) {
+        Some(at) => (&text[..at], Some(&text[at + 1..])),
+        None => (text, None),
+    }
+}
+
+fn unescape<'a>(text: &'a [u8], escaped: &[u8]) -> Name<'a> {
+    if !text.contains(&b'\\') {
+        return Cow::Borrowed(text);
+    }
+    let is_escape =
+        |at: usize| text[at] == b'\\' && text.get(at + 1).is_some_and(|it| escaped.contains(it));
+    Cow::Owned((0..text.len()).filter(|at| !is_escape(*at)).map(|at| text[at]).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_separators_are_escaped() {
+        let key = br#"a\ "b"\,c\d\=,k\ \=\,"=v\ \=\\,"\w,z=C:\"#;
+        assert_eq!(*measurement(key), *br#"a "b",c\d\="#);
+        let tags = Tags::of(key);
+        assert_eq!((tags.pairs.len(), tags.is_ambiguous), (2, false));
+        assert_eq!(tags.value(br#"k =,""#), br#"v =\,"\w"#);
+        assert_eq!((tags.value(b"z"), tags.value(b"y")), (&br"C:\"[..], &b""[..]));
+    }
+
+    #[test]
+    fn a_backslash_before_a_separator_is_ambiguous() {
+        for key in [r"m,disk=C:\,host=a", r"m,disk\=C", r"m,disk\=C,host=a"] {
+            assert!(Tags::of(key.as_bytes()).is_ambiguous, "{key}");
+        }
+    }
+}
