@@ -3,7 +3,7 @@
 //! Invariant: where a collector stops depends only on the rows, and not on the pieces in which they came. It always takes
 //! at least one time or window before it cuts, so continuing a cut answer makes progress.
 
-use std::{cmp::Ordering, ops::Range};
+use std::{cmp::Ordering, collections::BTreeMap, ops::Range, sync::Arc};
 
 use bytes::Bytes;
 
@@ -42,10 +42,11 @@ struct Field {
 #[derive(Debug)]
 struct Picked {
     field: FieldId,
-    /// Its position in [`Pick::fields`], if the pick names fields.
+    /// Its position among the sorted names of [`Pick::fields`], if the pick names fields.
     named: Option<usize>,
     value: Value,
-    row: Rows,
+    /// Fields that pick the same row share it, because it holds a value of each of them.
+    row: Arc<Rows>,
 }
 
 /// The result of one series so far. Each output uses the members that it needs.
@@ -127,21 +128,27 @@ impl Collector {
     }
 
     fn add_picked(&mut self, rows: &Rows, pick: &Pick) -> Option<Stop> {
+        let mut names = Vec::from_iter(&pick.fields);
+        names.sort_unstable();
+        names.dedup();
         for (start, range) in pick.grid.split(&rows.times) {
             if !self.enter_window(start) {
                 return Some(Stop { edge: rows.times[range.start], is_cut: true });
             }
+            let mut copies = BTreeMap::new();
             for column in &rows.columns {
-                let named = pick.fields.iter().position(|name| *name == column.name);
-                if pick.fields.is_empty() || named.is_some() {
-                    self.pick(rows, (column, named), range.clone(), pick.selector);
+                let named = names.binary_search(&&column.name).ok();
+                if names.is_empty() || named.is_some() {
+                    self.pick((rows, &mut copies), (column, named), range.clone(), pick.selector);
                 }
             }
         }
-        let is_picked = |name: &Bytes| {
-            self.picks.iter().filter_map(|it| pick.fields.get(it.named?)).any(|it| it == name)
-        };
-        if pick.grid.every() != 0 || pick.fields.is_empty() || !pick.fields.iter().all(is_picked) {
+        if pick.grid.every() != 0 || names.is_empty() {
+            return None;
+        }
+        let mut is_picked = vec![false; names.len()];
+        self.picks.iter().filter_map(|it| it.named).for_each(|at| is_picked[at] = true);
+        if is_picked.contains(&false) {
             return None;
         }
         let times = self.picks.iter().map(|picked| picked.row.times[0]);
@@ -153,10 +160,10 @@ impl Collector {
         Some(Stop { edge, is_cut: false })
     }
 
-    /// Lets one field pick from some rows of the open window.
+    /// Lets one field pick from some rows of the open window. `copies` has those that other fields have picked.
     fn pick(
         &mut self,
-        rows: &Rows,
+        (rows, copies): (&Rows, &mut BTreeMap<usize, Arc<Rows>>),
         (column, named): (&Column, Option<usize>),
         range: Range<usize>,
         selector: Selector,
@@ -170,8 +177,10 @@ impl Collector {
             Selector::Last => rows.times[row] > best.row.times[0],
         };
         let field = column.field;
-        let picked =
-            || Picked { field, named, value: value.to_value(), row: rows.range(row..row + 1) };
+        let mut picked = || {
+            let copy = copies.entry(row).or_insert_with(|| Arc::new(rows.range(row..row + 1)));
+            Picked { field, named, value: value.to_value(), row: Arc::clone(copy) }
+        };
         match self.picks.binary_search_by_key(&field, |picked| picked.field) {
             Ok(at) if beats(&self.picks[at]) => self.picks[at] = picked(),
             Ok(_) => {}
@@ -236,7 +245,9 @@ impl Collector {
             self.size.bytes += PARTIAL_BYTES + length(&partial.first.1) + length(&partial.last.1);
         }
         if !self.picks.is_empty() {
-            let rows = Rows::merge(self.picks.drain(..).map(|picked| picked.row).collect());
+            // Only the last field that has picked a row gets it.
+            let rows = self.picks.drain(..).filter_map(|picked| Arc::into_inner(picked.row));
+            let rows = Rows::merge(rows.collect());
             self.size.add(&rows, 0..rows.len());
             self.pieces.push(rows);
         }
@@ -308,5 +319,37 @@ impl Size {
     /// Rows hold a slot for every field, so a sparse series is also limited by its cells.
     fn is_below(&self, most: usize) -> bool {
         self.bytes < most && self.rows.saturating_mul(self.fields.len()) < most
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::Version;
+
+    #[test]
+    fn a_row_that_many_fields_pick_is_copied_once() {
+        let column = |number: u32| {
+            let mut column =
+                Column::new(FieldId(number), format!("f{number}").into(), FieldType::Integer);
+            column.present.push(true);
+            assert!(column.values.push(Value::Integer(number.into())));
+            column
+        };
+        let rows = Rows {
+            times: vec![1],
+            versions: vec![Version(1)],
+            columns: (1..=50).map(column).collect(),
+        };
+        let output = Output::Picked(Pick {
+            selector: Selector::Last,
+            fields: Vec::new(),
+            grid: Grid::WHOLE,
+        });
+        let mut collector = Collector::new(1 << 20);
+        collector.add(&output, &rows);
+        assert_eq!(Arc::strong_count(&collector.picks[0].row), 50);
+        collector.close_window();
+        assert_eq!(collector.pieces, [rows]);
     }
 }
