@@ -1,6 +1,7 @@
 //! Commands that delete data say how much, and ask on a terminal. Reads name the other policies that have points.
 
 mod commands;
+mod measurements;
 mod slips;
 mod writes;
 

@@ -425,6 +425,19 @@ impl Change {
         }
     }
 
+    /// Like [`Self::minor`], but it also considers the content. A later version has given some conditions of deletions a
+    /// meaning that earlier members would miss.
+    #[must_use]
+    pub fn required_minor(&self) -> u16 {
+        match self {
+            Self::Delete { request, .. } => request.minor(),
+            Self::Restore { step: RestoreStep::Deletions { deletions, .. } } => {
+                deletions.iter().map(|it| it.request.minor()).fold(self.minor(), u16::max)
+            }
+            _ => self.minor(),
+        }
+    }
+
     /// How it travels: in postcard, which later versions may append to.
     ///
     /// # Errors

@@ -7,25 +7,36 @@
 //! records agree. A record that covers a value also covers every value that lost against it, so filtering before and
 //! after a merge gives the same rows. A covered value stays covered for as long as a shard can hold it.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    hash::series_hash,
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, Version},
     select::{Condition, Matcher, SelectionError},
 };
 
 mod cover;
 mod part;
+mod scope;
 mod set;
+mod shared_map;
 #[cfg(test)]
 mod tests;
+mod weight;
 
 pub use self::{
     cover::Cover,
     part::{CoveredRows, StripError, Stripped},
     set::Deletions,
+    weight::weight_of,
 };
+
+/// In the condition of a deletion, the tag with this key has the name of the measurement as its value. One record can thus
+/// apply to many measurements. No series has such a tag, and reads do not know it. It came with minor 4.
+pub const MEASUREMENT_KEY: &[u8] = b"\nmeasurement";
 
 /// The values that a deletion is about, whatever their versions. All names are unescaped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,16 +74,74 @@ impl Predicate {
     /// written, so the answer may be a false no, but never a false yes.
     #[must_use]
     pub fn includes(&self, other: &Self) -> bool {
+        self.inclusion_test()(other)
+    }
+
+    /// [`Self::includes`], prepared for many other predicates. Each part of this condition must be a part of the other's,
+    /// or list all measurements that the other predicate can match.
+    fn inclusion_test(&self) -> impl Fn(&Self) -> bool {
         fn wider<T: PartialEq>(one: Option<&T>, other: Option<&T>) -> bool {
             one.is_none() || one == other
         }
-        let required = conjuncts(&other.tags);
-        self.from <= other.from
-            && other.to <= self.to
-            && wider(self.policy.as_ref(), other.policy.as_ref())
-            && wider(self.measurement.as_ref(), other.measurement.as_ref())
-            && wider(self.field.as_ref(), other.field.as_ref())
-            && conjuncts(&self.tags).iter().all(|part| required.contains(part))
+        let (mut lists, mut parts) = (Vec::new(), Vec::new());
+        for part in conjuncts(&self.tags) {
+            match listed_measurements(part) {
+                Some(names) => lists.push(BTreeSet::from_iter(names)),
+                None => parts.push((hash_of(part), part)),
+            }
+        }
+        move |other| {
+            let theirs = conjuncts(&other.tags);
+            let is_within = |names: &BTreeSet<&Bytes>| {
+                let named = other.measurement.as_ref().map(std::slice::from_ref);
+                let mut lists = theirs.iter().filter_map(listed_measurements).chain(named);
+                lists.any(|list| list.iter().all(|name| names.contains(name)))
+            };
+            let has_parts = || {
+                let by_hash: BTreeMap<_, _> = theirs.iter().map(|it| (hash_of(it), it)).collect();
+                // The search of all parts is only for two parts with the same hash.
+                parts
+                    .iter()
+                    .all(|(hash, part)| by_hash.get(hash) == Some(part) || theirs.contains(part))
+            };
+            self.from <= other.from
+                && other.to <= self.to
+                && wider(self.policy.as_ref(), other.policy.as_ref())
+                && wider(self.measurement.as_ref(), other.measurement.as_ref())
+                && wider(self.field.as_ref(), other.field.as_ref())
+                && lists.iter().all(is_within)
+                && (parts.is_empty() || has_parts())
+        }
+    }
+
+    /// Whether the condition tests [`MEASUREMENT_KEY`].
+    #[must_use]
+    pub fn tests_measurement(&self) -> bool {
+        fn tests(condition: &Condition) -> bool {
+            match condition {
+                Condition::All(parts) | Condition::Any(parts) => parts.iter().any(tests),
+                Condition::Not(inner) => tests(inner),
+                Condition::TagIn { key, .. } | Condition::TagMatches { key, .. } => {
+                    key == MEASUREMENT_KEY
+                }
+                Condition::TagsEqual(one, other) => {
+                    one == MEASUREMENT_KEY || other == MEASUREMENT_KEY
+                }
+                Condition::Field { .. } | Condition::FieldMatches { .. } => false,
+            }
+        }
+        tests(&self.tags)
+    }
+
+    /// The measurements that the predicate names, if nothing else limits it but the name of a field.
+    #[must_use]
+    pub fn whole_measurements(&self) -> Option<&[Bytes]> {
+        let is_always = (self.from, self.to) == (i64::MIN, i64::MAX) && self.policy.is_none();
+        match (&self.measurement, conjuncts(&self.tags)) {
+            (Some(name), []) if is_always => Some(std::slice::from_ref(name)),
+            (None, [only]) if is_always => listed_measurements(only),
+            _ => None,
+        }
     }
 
     /// Whether only the names of a measurement and a field limit the predicate.
@@ -109,6 +178,19 @@ fn conjuncts(condition: &Condition) -> &[Condition] {
     }
 }
 
+/// The names in a condition that is a list of measurements.
+fn listed_measurements(condition: &Condition) -> Option<&[Bytes]> {
+    match condition {
+        Condition::TagIn { key, values } if key == MEASUREMENT_KEY => Some(values),
+        _ => None,
+    }
+}
+
+/// Equal conditions have equal hashes.
+fn hash_of(condition: &Condition) -> u64 {
+    series_hash(&postcard::to_allocvec(condition).unwrap_or_default())
+}
+
 /// A deletion as an admin asks for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeletionRequest {
@@ -119,18 +201,23 @@ pub struct DeletionRequest {
     /// The values to delete.
     pub predicate: Predicate,
     /// Whether the field, or all fields of the measurement, also lose their types. The predicate must then name a
-    /// measurement, perhaps a field, and nothing else.
+    /// measurement or list several under [`MEASUREMENT_KEY`], perhaps name a field, and have nothing else.
     pub drops: bool,
 }
 
 impl DeletionRequest {
+    /// The minor version of the protocol that all members must speak, so that they agree on what the request covers.
+    #[must_use]
+    pub fn minor(&self) -> u16 {
+        if self.predicate.tests_measurement() { 4 } else { 3 }
+    }
+
     /// Checks what can be checked without a map.
     ///
     /// # Errors
     /// See [`DeletionError`].
     pub fn check(&self) -> Result<(), DeletionError> {
-        let is_whole = self.predicate.measurement.is_some() && self.predicate.is_by_names_alone();
-        if self.drops && !is_whole {
+        if self.drops && self.predicate.whole_measurements().is_none() {
             return Err(DeletionError::PartialDrop);
         }
         self.predicate.matcher().map(drop)

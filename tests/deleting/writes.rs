@@ -18,7 +18,7 @@ use quorate_tests::harness::{
 };
 use tokio::time::sleep;
 
-fn batch(lines: &str) -> Batch {
+pub(super) fn batch(lines: &str) -> Batch {
     let mut batch = Batch::new();
     assert!(
         line::parse_into(&mut batch, lines.as_bytes(), line::Options::default()).errors.is_empty()
@@ -27,7 +27,7 @@ fn batch(lines: &str) -> Batch {
 }
 
 /// Three nodes with these lines in the database `db`, an admin, and a client whose clock is `skew_ms` ahead.
-async fn start(seed: u64, lines: &str, skew_ms: i64) -> (Cluster, Client, Client) {
+pub(super) async fn start(seed: u64, lines: &str, skew_ms: i64) -> (Cluster, Client, Client) {
     let mut cluster = Cluster::simulated(3, seed).await;
     let admin = cluster.client().await;
     create_database(&admin, "db", 3).await;
@@ -38,7 +38,7 @@ async fn start(seed: u64, lines: &str, skew_ms: i64) -> (Cluster, Client, Client
 }
 
 /// Cuts the second client of [`start`] off from all nodes.
-fn cut_off(cluster: &Cluster) {
+pub(super) fn cut_off(cluster: &Cluster) {
     // The cluster has one client of its own.
     cluster.ids().into_iter().for_each(|node| cluster.net().partition(host(node), client_host(3)));
 }

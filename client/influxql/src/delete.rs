@@ -5,10 +5,14 @@
 //! first deletion. Deleting from a measurement that does not exist is no error. A statement without a condition drops its
 //! measurements, because InfluxDB forgets a measurement with its last series; it does not if it keeps to one policy.
 
-use std::ops::Range;
+mod measurements;
 
+use std::{collections::HashSet, ops::Range};
+
+use bytes::Bytes;
 use quorate_client::{Client, Level, admin::DeleteQuery};
 use quorate_protocol::{
+    code::Code,
     map::{Database, Measurement},
     select::Condition,
 };
@@ -22,6 +26,24 @@ use crate::{
     source::{self, Source},
 };
 
+/// A statement that has passed all checks.
+struct Checked {
+    /// What it deletes in each of its measurements.
+    query: DeleteQuery,
+    /// The names of its measurements, ascending. `None` stands for all.
+    names: Option<Vec<Bytes>>,
+    /// Whether it drops the measurements.
+    drops: bool,
+}
+
+impl Checked {
+    /// One query for each measurement, or one for all.
+    fn queries(&self) -> impl Iterator<Item = DeleteQuery> {
+        let each = self.names.iter().flatten().map(|name| self.query.clone().measurement(name));
+        each.chain(self.names.is_none().then(|| self.query.clone()))
+    }
+}
+
 /// Runs a statement in this policy, or in all.
 pub(crate) async fn run(
     client: &Client,
@@ -29,18 +51,20 @@ pub(crate) async fn run(
     context: &Context,
     policy: Option<&str>,
 ) -> Result<(), Error> {
-    match loss(client, statement, context, policy).await? {
-        Some(Loss::Values(queries)) => {
-            for query in &queries {
-                client.admin().delete(query).await?;
+    let Some(checked) = check(client, statement, context, policy).await? else { return Ok(()) };
+    if let Some(names @ [_, _, ..]) = checked.names.as_deref() {
+        match measurements::delete_together(client, &checked, names, &statement.from).await {
+            Err(error) if error.code() == Code::Unsupported => {
+                measurements::check_one_by_one(&checked.query, names.len())?;
             }
+            done => return Ok(done?),
         }
-        Some(Loss::Measurements(queries)) => {
-            for DeleteQuery { database, measurement, .. } in queries {
-                client.admin().drop_measurement(&database, measurement.unwrap_or_default()).await?;
-            }
-        }
-        _ => {}
+    }
+    for query in checked.queries() {
+        match query.measurement.as_ref().filter(|_| checked.drops) {
+            Some(name) => client.admin().drop_measurement(&query.database, name).await?,
+            None => client.admin().delete(&query).await?,
+        };
     }
     Ok(())
 }
@@ -52,11 +76,24 @@ pub(crate) async fn loss(
     context: &Context,
     policy: Option<&str>,
 ) -> Result<Option<Loss>, Error> {
+    Ok(check(client, statement, context, policy).await?.map(|checked| {
+        let queries = checked.queries().collect();
+        if checked.drops { Loss::Measurements(queries) } else { Loss::Values(queries) }
+    }))
+}
+
+/// Returns `None` if the statement selects nothing.
+async fn check(
+    client: &Client,
+    statement: &Delete,
+    context: &Context,
+    policy: Option<&str>,
+) -> Result<Option<Checked>, Error> {
     // An older map could lack a measurement, which would then keep its points.
     client.confirm(Level::Quorum).await?;
     let map = client.map();
     let database = source::database(&map, context.database.as_deref())?;
-    let measurements = selected(database, statement);
+    let measurements = measurements::selected(database, &statement.from);
     let mut query = DeleteQuery::all(&database.name);
     if let Some(policy) = policy {
         check_policy(database, policy, statement.kind)?;
@@ -69,17 +106,14 @@ pub(crate) async fn loss(
     if query.from >= query.to || measurements.is_empty() && !statement.from.is_empty() {
         return Ok(None);
     }
-    let is_drop = statement.condition.is_none() && policy.is_none();
-    let queries: Vec<_> = if statement.from.is_empty() && !is_drop {
-        vec![query]
-    } else {
-        measurements.iter().map(|it| query.clone().measurement(&it.name)).collect()
-    };
-    let condition = statement.condition.as_ref();
+    let drops = statement.condition.is_none() && policy.is_none();
+    let has_names = drops || !measurements::is_all(&statement.from);
+    let names = has_names.then(|| measurements.iter().map(|it| it.name.clone()).collect());
+    let (checked, condition) = (Checked { query, names, drops }, statement.condition.as_ref());
     if let Some(time) = condition.and_then(|it| plan::doubtful_time(it, context.now)) {
-        check_start(client, &queries, time).await?;
+        check_start(client, &checked, time).await?;
     }
-    Ok(Some(if is_drop { Loss::Measurements(queries) } else { Loss::Values(queries) }))
+    Ok(Some(checked))
 }
 
 fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(), Error> {
@@ -95,8 +129,8 @@ fn check_policy(database: &Database, policy: &str, kind: DeleteKind) -> Result<(
 }
 
 /// Refuses deletions that begin at the Unix epoch only because of how `time` is written.
-async fn check_start(client: &Client, queries: &[DeleteQuery], time: &Expr) -> Result<(), Error> {
-    for query in queries {
+async fn check_start(client: &Client, checked: &Checked, time: &Expr) -> Result<(), Error> {
+    for query in checked.queries() {
         if query.reaches_from_epoch_beyond_1970(client).await? {
             return Err(Error::statement(format!(
                 "the time {time} counts nanoseconds from the start of 1970, so all later points would be deleted; write a \
@@ -108,14 +142,6 @@ async fn check_start(client: &Client, queries: &[DeleteQuery], time: &Expr) -> R
     Ok(())
 }
 
-fn selected<'d>(database: &'d Database, statement: &Delete) -> Vec<&'d Measurement> {
-    let is_selected = |measurement: &&Measurement| {
-        let name = String::from_utf8_lossy(&measurement.name);
-        statement.from.is_empty() || statement.from.iter().any(|from| from.matches(&name))
-    };
-    database.measurements.iter().map(|it| &**it).filter(is_selected).collect()
-}
-
 /// The times and the series that a `WHERE` selects in these measurements.
 fn filter(
     kind: DeleteKind,
@@ -123,11 +149,11 @@ fn filter(
     measurements: &[&Measurement],
     now: i64,
 ) -> Result<(Range<i64>, Condition), Error> {
+    let fields = measurements.iter().flat_map(|measurement| &measurement.fields);
+    let fields: HashSet<&[u8]> = fields.map(|field| &field.name[..]).collect();
     let is_field = |expr: &Expr| match expr {
         Expr::Name { cast: Some(cast), .. } => *cast != Cast::Tag,
-        Expr::Name { name, .. } => {
-            measurements.iter().any(|measurement| measurement.field(name.as_bytes()).is_some())
-        }
+        Expr::Name { name, .. } => fields.contains(name.as_bytes()),
         _ => false,
     };
     let is_measurement =

@@ -8,7 +8,7 @@ use std::ops::RangeBounds;
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
-    deletion::{Deletion, DeletionRequest, Predicate},
+    deletion::{Deletion, DeletionRequest, MEASUREMENT_KEY, Predicate},
     message::{Delete, Deleted, ListDeletions},
     select::Condition,
 };
@@ -97,6 +97,9 @@ impl Admin<'_> {
     /// before the call, and points can be written to the same series and times again. The nodes free the space in the
     /// background. [`Client::preview_delete`](crate::Client::preview_delete) is the dry run.
     ///
+    /// To delete from several measurements at once, test [`MEASUREMENT_KEY`] in the condition. The dry run does not know that
+    /// key, and no member may run a version before protocol 1.4.
+    ///
     /// ```no_run
     /// # async fn example(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
     /// use quorate_client::admin::DeleteQuery;
@@ -141,6 +144,20 @@ impl Admin<'_> {
         self.send_deletion(&DeleteQuery::all(database).measurement(measurement), true).await
     }
 
+    /// Like [`Self::drop_measurement`], for many measurements at once. It drops all of them or none.
+    ///
+    /// # Errors
+    /// As [`Self::delete`]. [`Code::Unsupported`] while a member runs a version before protocol 1.4, and
+    /// [`Code::TooLarge`] if the names take about 1 MiB or more.
+    pub async fn drop_measurements(
+        self,
+        database: &str,
+        names: Vec<Bytes>,
+    ) -> Result<Deleted, Error> {
+        let listed = Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values: names };
+        self.send_deletion(&DeleteQuery::all(database).condition(listed), true).await
+    }
+
     /// Lists the deletions and drops that the cluster keeps for a database, oldest first. The cluster forgets a deletion
     /// when its shard groups are gone, or when a later deletion includes it.
     ///
@@ -169,7 +186,7 @@ impl Admin<'_> {
         let payload = payload.map_err(|why| Error::refused(Code::Internal, why.to_string()))?;
         let deadline = Instant::now() + self.core.config.meta_timeout;
         let request = |meta_index, deadline_ms| Delete { meta_index, deadline_ms };
-        let answer = self.core.ask_until(Delete::MINOR, request, payload.into(), deadline).await;
+        let answer = self.core.ask_until(wanted.minor(), request, payload.into(), deadline).await;
         let (connection, (deleted, _)) = answer.map_err(explain)?;
         let timeout = deadline.saturating_duration_since(Instant::now());
         self.core.versions.move_past(deleted.version, &connection, timeout).await;

@@ -110,7 +110,7 @@ impl Context {
         leader: NodeId,
         deadline: Instant,
     ) -> Result<(Proposed, Bytes), Failure> {
-        if self.connection(leader).is_some_and(|it| it.welcome().minor < change.minor()) {
+        if self.connection(leader).is_some_and(|it| it.welcome().minor < change.required_minor()) {
             let nodes = self.name_of(leader);
             return Err(self.meta_failure(&MetaError::Earlier { nodes }));
         }

@@ -94,7 +94,7 @@ impl Gate {
             Change::Replace { old, .. } => Some(*old),
             _ => None,
         };
-        self.check_minor(map, change.minor(), lost)
+        self.check_minor(map, change.required_minor(), lost)
     }
 
     pub(super) fn check_minor(

@@ -218,7 +218,7 @@ impl RaftStateMachine<Types> for Machine {
                 EntryPayload::Blank => Outcome::Done,
                 // A step of its own for each command, so that all nodes know the same indexes.
                 EntryPayload::Normal(command) => {
-                    next.level = next.level.max(command.change.minor());
+                    next.level = next.level.max(command.change.required_minor());
                     let before = Arc::clone(&next.map);
                     let outcome = state::apply(Arc::make_mut(&mut next.map), index, &command);
                     inherited::note(&mut next.inherited, (&before, &next.map), &command);

@@ -146,7 +146,7 @@ fn go_on(
     for row in store.log.range(txn, &(behind..))? {
         let entry: Entry = unseal("log entry", row?.1)?;
         if let EntryPayload::Normal(command) = &entry.payload {
-            level = level.max(command.change.minor());
+            level = level.max(command.change.required_minor());
             state::apply(&mut map, entry.log_id.index, command);
         }
         last = last.max(entry.log_id.index);

@@ -70,7 +70,7 @@ impl Core {
         request: &DeletionRequest,
         deadline: Instant,
     ) -> Result<Version, Failure> {
-        self.check_all_speak(map, Delete::MINOR)?;
+        self.check_all_speak(map, request.minor())?;
         // A spool may hold batches of any version up to now, which no node has seen.
         let now = Version(self.cx.clocks.now());
         let deadline = deadline.min(Instant::now() + ANSWER);
@@ -170,9 +170,16 @@ impl Core {
             return Err(self.cx.failure(Code::Unauthorised, detail));
         }
         let newer = map.deletions_in(request.database).filter(|it| request.version <= it.version);
-        let whole = newer.map(Deletion::predicate).filter(|it| it.is_by_names_alone());
-        let names = whole.map(|predicate| (&predicate.measurement, &predicate.field));
-        Ok((DropList {}, self.encoded(&names.collect::<Vec<_>>())?))
+        let mut names: Vec<(Option<&Bytes>, &Option<Bytes>)> = Vec::new();
+        for predicate in newer.map(Deletion::predicate) {
+            match predicate.whole_measurements() {
+                Some(listed) => names.extend(listed.iter().map(|it| (Some(it), &predicate.field))),
+                None => {
+                    names.extend(predicate.is_by_names_alone().then_some((None, &predicate.field)))
+                }
+            }
+        }
+        Ok((DropList {}, self.encoded(&names)?))
     }
 
     pub(super) async fn map_at(&self, index: MetaIndex) -> Result<Arc<ClusterMap>, Failure> {
@@ -187,7 +194,7 @@ impl Core {
 }
 
 fn recorded<'m>(map: &'m ClusterMap, request: &DeletionRequest) -> Option<&'m Deletion> {
-    map.deletions_in(request.database).find(|known| known.request.nonce == request.nonce)
+    map.deletions_of(request.database)?.of_nonce(request.nonce)
 }
 
 /// Names a shard that the deletion affects and for which these nodes are too few, with its other owners.
@@ -196,11 +203,11 @@ fn shortfall(
     request: &DeletionRequest,
     nodes: &BTreeSet<NodeId>,
 ) -> Option<String> {
-    let mut affected = map.shards().filter(|place| {
-        place.database.id == request.database
-            && request.predicate.overlaps(place.policy.id, place.group.start, place.group.end)
+    let groups = map.database(request.database)?.policies.iter().flat_map(|policy| {
+        policy.groups.iter().filter(|it| request.predicate.overlaps(policy.id, it.start, it.end))
     });
-    let shard = affected.find(|place| !meets_every_quorum(map, place.shard, nodes))?.shard;
+    let mut affected = groups.flat_map(|group| &group.shards);
+    let shard = affected.find(|shard| !meets_every_quorum(map, shard, nodes))?;
     let others = shard.owners.iter().filter(|owner| !nodes.contains(owner));
     let others: Vec<String> = others.map(|owner| map.name_of(*owner)).collect();
     Some(format!("too few owners of shard {} answer (not {})", shard.id, others.join(", ")))

@@ -2,136 +2,65 @@
 //!
 //! Invariants: the index finds every record that applies to a series, and the record's own matcher decides. A series
 //! costs nothing for records of other measurements, and one search for each tag key that records require. Sets share
-//! their parts, so adding a record copies only lists of pointers, and compiles only that record.
+//! their parts, so adding or removing a record takes about the same time however many others there are.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::{borrow::Cow, sync::Arc};
 
 use bytes::Bytes;
 
-use super::{Cover, Deletion, DeletionError};
+use super::{
+    Cover, Deletion, DeletionError, MEASUREMENT_KEY, Predicate, conjuncts, hash_of,
+    listed_measurements,
+    scope::{Entries, Entry, Scope},
+    shared_map::SharedMap,
+};
 use crate::{
     hash::series_hash,
     id::{DatabaseId, DeletionId, FieldId, PolicyId, Version},
-    point::key::{escape_measurement, escape_tag, measurement_of, tags_of},
+    point::key::{escape_measurement, escape_tag, measurement_of, unescape_measurement},
     select::Matcher,
 };
-
-/// A record with its compiled condition.
-#[derive(Debug)]
-struct Entry {
-    deletion: Deletion,
-    matcher: Matcher,
-}
-
-impl Entry {
-    /// The key of its scope.
-    fn measurement(&self) -> Vec<u8> {
-        let mut escaped = Vec::new();
-        let name = self.deletion.predicate().measurement.as_deref();
-        escape_measurement(&mut escaped, name.unwrap_or_default());
-        escaped
-    }
-}
-
-/// An escaped tag key, and the hash of an escaped value.
-type Tag = (Vec<u8>, u64);
-
-/// The records of one measurement, or those of all measurements.
-#[derive(Clone, Debug, Default)]
-struct Scope {
-    /// The records that require no particular tag value.
-    general: Vec<Arc<Entry>>,
-    /// The other records, by escaped tag key and then ascending by the hash of the value.
-    by_tag: BTreeMap<Vec<u8>, Vec<(u64, Arc<Entry>)>>,
-}
-
-impl Scope {
-    fn add(&mut self, entry: &Arc<Entry>) {
-        let Some(tags) = self.required_tags(&entry.matcher) else {
-            return self.general.push(Arc::clone(entry));
-        };
-        for (key, value) in tags {
-            let listed = self.by_tag.entry(key).or_default();
-            let at = listed.partition_point(|(known, _)| *known <= value);
-            listed.insert(at, (value, Arc::clone(entry)));
-        }
-    }
-
-    /// Tags of which every matching series has at least one. Among alternatives, this picks the tags that list the
-    /// fewest records, so that a tag which many records share does not make their list long.
-    fn required_tags(&self, matcher: &Matcher) -> Option<Vec<Tag>> {
-        match matcher {
-            Matcher::TagIn(key, values) if !values.iter().any(Bytes::is_empty) => {
-                let tag = |value: &Bytes| (escaped(key), series_hash(&escaped(value)));
-                Some(values.iter().map(tag).collect())
-            }
-            Matcher::All(parts) => {
-                let listed = |(key, value): &Tag| 1 + self.listed(key, *value).count();
-                let choices = parts.iter().filter_map(|part| self.required_tags(part));
-                choices.min_by_key(|tags| tags.iter().map(listed).sum::<usize>())
-            }
-            Matcher::Any(parts) => {
-                let each = parts.iter().map(|part| self.required_tags(part));
-                Some(each.collect::<Option<Vec<_>>>()?.concat())
-            }
-            _ => None,
-        }
-    }
-
-    fn listed(&self, key: &[u8], value: u64) -> impl Iterator<Item = &Entry> + use<'_> {
-        let listed = self.by_tag.get(key).map_or(&[][..], Vec::as_slice);
-        let first = listed.partition_point(|(known, _)| *known < value);
-        let equal = listed[first..].iter().take_while(move |(known, _)| *known == value);
-        equal.map(|(_, entry)| &**entry)
-    }
-
-    /// The records that may apply to a series, some perhaps twice.
-    fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {
-        let tags = tags_of(series).filter(|(key, _)| self.by_tag.contains_key(*key));
-        let listed = tags.flat_map(|(key, value)| self.listed(key, series_hash(value)));
-        self.general.iter().map(|entry| &**entry).chain(listed)
-    }
-
-    /// Keeps the records that pass a test. Returns whether any are left.
-    fn retain(&mut self, stays: impl Fn(&Entry) -> bool) -> bool {
-        self.general.retain(|entry| stays(entry));
-        self.by_tag.retain(|_, listed| {
-            listed.retain(|(_, entry)| stays(entry));
-            !listed.is_empty()
-        });
-        !self.general.is_empty() || !self.by_tag.is_empty()
-    }
-}
-
-fn escaped(name: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(name.len());
-    escape_tag(&mut out, name);
-    out
-}
 
 /// The deletions of one database, or some of them.
 #[derive(Clone, Debug, Default)]
 pub struct Deletions {
     database: DatabaseId,
-    /// Ascending by id.
-    entries: Vec<Arc<Entry>>,
+    entries: Entries<DeletionId>,
     /// By escaped measurement. The empty name, which no measurement has, stands for all of them.
-    scopes: BTreeMap<Bytes, Arc<Scope>>,
+    scopes: SharedMap<Bytes, Arc<Scope>>,
+    by_nonce: SharedMap<(u128, DeletionId), ()>,
+    /// Each record under each of its [`restrictions`], and then by its first time.
+    by_restriction: SharedMap<(u64, i64, DeletionId), ()>,
     version: Version,
+    weight: usize,
+    /// The number of records that test [`MEASUREMENT_KEY`].
+    testing_names: usize,
     /// Every field id that a record has retired, even if that record was removed since.
-    retired: Arc<BTreeSet<FieldId>>,
+    retired: SharedMap<FieldId, ()>,
+}
+
+/// The key of a record's scope.
+fn scope_of(deletion: &Deletion) -> Bytes {
+    let mut escaped = Vec::new();
+    escape_measurement(
+        &mut escaped,
+        deletion.predicate().measurement.as_deref().unwrap_or_default(),
+    );
+    escaped.into()
+}
+
+/// Hashes of what a predicate demands of every predicate that it includes. The first stands for no demand.
+fn restrictions(predicate: &Predicate) -> impl Iterator<Item = u64> {
+    let names = predicate.measurement.iter().chain(&predicate.field).map(|name| series_hash(name));
+    let parts = conjuncts(&predicate.tags).iter().filter(|it| listed_measurements(it).is_none());
+    [0].into_iter().chain(names).chain(parts.map(hash_of))
 }
 
 impl PartialEq for Deletions {
     fn eq(&self, other: &Self) -> bool {
-        let same = |(one, other): (&Arc<Entry>, &Arc<Entry>)| {
-            Arc::ptr_eq(one, other) || one.deletion == other.deletion
-        };
         (self.database, self.len()) == (other.database, other.len())
-            && self.entries.iter().zip(&other.entries).all(same)
+            // The newest records differ first.
+            && self.iter().rev().zip(other.iter().rev()).all(|(a, b)| std::ptr::eq(a, b) || a == b)
     }
 }
 
@@ -164,23 +93,65 @@ impl Deletions {
 
     /// The records, ascending by id.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Deletion> {
-        self.entries.iter().map(|entry| &entry.deletion)
+        self.entries.iter().map(|(_, entry)| &entry.deletion)
     }
 
     /// The records with a higher id than this one, ascending, each with its compiled condition.
     pub fn after(&self, id: DeletionId) -> impl Iterator<Item = (&Deletion, &Matcher)> {
-        self.entries_after(id).iter().map(|entry| (&entry.deletion, &entry.matcher))
+        self.entries_after(id).map(|entry| (&entry.deletion, &entry.matcher))
     }
 
-    fn entries_after(&self, id: DeletionId) -> &[Arc<Entry>] {
-        &self.entries[self.entries.partition_point(|entry| entry.deletion.id <= id)..]
+    fn entries_after(&self, id: DeletionId) -> impl Iterator<Item = &Arc<Entry>> {
+        self.entries.from(move |known| *known <= id).map(|(_, entry)| entry)
     }
 
     /// The record with this id.
     #[must_use]
     pub fn get(&self, id: DeletionId) -> Option<&Deletion> {
-        let at = self.entries.binary_search_by_key(&id, |entry| entry.deletion.id).ok()?;
-        self.entries.get(at).map(|entry| &entry.deletion)
+        self.entries.get(&id).map(|entry| &entry.deletion)
+    }
+
+    /// The record of the request with this nonce.
+    #[must_use]
+    pub fn of_nonce(&self, nonce: u128) -> Option<&Deletion> {
+        let ((found, id), ()) = self.by_nonce.from(|known| known.0 < nonce).next()?;
+        self.get(*id).filter(|_| *found == nonce)
+    }
+
+    /// The records whose predicates this one [includes](Predicate::includes), whatever their versions.
+    #[must_use]
+    pub fn included_in(&self, predicate: &Predicate) -> Vec<&Deletion> {
+        let known = self.may_be_included_in(predicate).into_iter().filter_map(|id| self.get(id));
+        let includes = predicate.inclusion_test();
+        known.filter(|it| includes(it.predicate())).collect()
+    }
+
+    /// The records that begin within the predicate's times, and have the rarest of its restrictions.
+    pub(super) fn may_be_included_in(&self, predicate: &Predicate) -> Vec<DeletionId> {
+        let Predicate { from, to, .. } = *predicate;
+        let listed = |hash: u64| {
+            let later = self.by_restriction.from(move |it| (it.0, it.1) < (hash, from));
+            later.take_while(move |(it, ())| it.0 == hash && it.1 < to).map(|(it, ())| it.2)
+        };
+        let hashes: Vec<u64> = restrictions(predicate).collect();
+        let mut lists: Vec<_> = hashes.iter().copied().map(listed).collect();
+        // All lists are walked in step, so the search ends with the shortest.
+        loop {
+            if let Some(shortest) = lists.iter_mut().position(|list| list.next().is_none()) {
+                return listed(hashes[shortest]).collect();
+            }
+        }
+    }
+
+    /// The records that another set lacks, ascending by id. It is fast if one set was made from the other.
+    pub fn missing_in<'s>(&'s self, other: &'s Self) -> impl Iterator<Item = &'s Deletion> {
+        self.entries.missing_in(&other.entries).map(|entry| &entry.deletion)
+    }
+
+    /// The sum of the [weights](Deletion::weight) of the records.
+    #[must_use]
+    pub const fn weight(&self) -> usize {
+        self.weight
     }
 
     /// The highest id, or 0 for an empty set.
@@ -199,7 +170,7 @@ impl Deletions {
     #[must_use]
     pub fn may_cover(&self, version: Version, mut fields: impl Iterator<Item = FieldId>) -> bool {
         version <= self.version
-            || !self.retired.is_empty() && fields.any(|field| self.retired.contains(&field))
+            || !self.retired.is_empty() && fields.any(|field| self.retired.get(&field).is_some())
     }
 
     /// Adds a record, in the place of the one with the same id.
@@ -208,33 +179,53 @@ impl Deletions {
     /// Its predicate is not valid. The set is then unchanged.
     pub fn insert(&mut self, deletion: Deletion) -> Result<(), DeletionError> {
         let matcher = deletion.predicate().matcher()?;
-        if self.get(deletion.id).is_some() {
-            self.remove(&[deletion.id]);
-        }
+        self.remove(&[deletion.id]);
         self.add(Arc::new(Entry { deletion, matcher }));
         Ok(())
     }
 
     fn add(&mut self, entry: Arc<Entry>) {
-        Arc::make_mut(self.scopes.entry(entry.measurement().into()).or_default()).add(&entry);
-        self.version = self.version.max(entry.deletion.version);
-        if !entry.deletion.retired.is_empty() {
-            Arc::make_mut(&mut self.retired).extend(&entry.deletion.retired);
+        let (deletion, id, predicate) =
+            (&entry.deletion, entry.deletion.id, entry.deletion.predicate());
+        self.change_scope(deletion, |scope| scope.add(&entry));
+        self.by_nonce.insert((deletion.request.nonce, id), ());
+        for hash in restrictions(predicate) {
+            self.by_restriction.insert((hash, predicate.from, id), ());
         }
-        let at = self.entries.partition_point(|known| known.deletion.id < entry.deletion.id);
-        self.entries.insert(at, entry);
+        deletion.retired.iter().for_each(|field| self.retired.insert(*field, ()));
+        self.version = self.version.max(deletion.version);
+        self.weight += deletion.weight();
+        self.testing_names += usize::from(predicate.tests_measurement());
+        self.entries.insert(id, entry);
+    }
+
+    fn change_scope(&mut self, deletion: &Deletion, change: impl FnOnce(&mut Scope)) {
+        let name = scope_of(deletion);
+        let mut scope = self.scopes.remove(&name).unwrap_or_default();
+        change(Arc::make_mut(&mut scope));
+        if !scope.is_empty() {
+            self.scopes.insert(name, scope);
+        }
     }
 
     /// Removes the records with these ids.
     pub fn remove(&mut self, ids: &[DeletionId]) {
-        let ids: BTreeSet<DeletionId> = ids.iter().copied().collect();
-        let stays = |entry: &Entry| !ids.contains(&entry.deletion.id);
-        let gone = self.entries.iter().filter(|entry| !stays(entry));
-        let names: BTreeSet<Vec<u8>> = gone.map(|entry| entry.measurement()).collect();
-        self.entries.retain(|entry| stays(entry));
-        self.scopes
-            .retain(|name, scope| !names.contains(&name[..]) || Arc::make_mut(scope).retain(stays));
-        self.version = self.iter().map(|deletion| deletion.version).max().unwrap_or_default();
+        let mut had_highest_version = false;
+        for &id in ids {
+            let Some(entry) = self.entries.remove(&id) else { continue };
+            let (deletion, predicate) = (&entry.deletion, entry.deletion.predicate());
+            self.change_scope(deletion, |scope| scope.remove(id, &entry.matcher));
+            self.by_nonce.remove(&(deletion.request.nonce, id));
+            for hash in restrictions(predicate) {
+                self.by_restriction.remove(&(hash, predicate.from, id));
+            }
+            had_highest_version |= deletion.version == self.version;
+            self.weight -= deletion.weight();
+            self.testing_names -= usize::from(predicate.tests_measurement());
+        }
+        if had_highest_version {
+            self.version = self.iter().map(|deletion| deletion.version).max().unwrap_or_default();
+        }
     }
 
     /// The set of those records after `id` that pass a test, such as the records that one shard still has to apply. It
@@ -242,7 +233,7 @@ impl Deletions {
     #[must_use]
     pub fn subset(&self, id: DeletionId, passes: impl Fn(&Deletion) -> bool) -> Self {
         let mut subset = Self::new(self.database);
-        for entry in self.entries_after(id).iter().filter(|entry| passes(&entry.deletion)) {
+        for entry in self.entries_after(id).filter(|entry| passes(&entry.deletion)) {
             subset.add(Arc::clone(entry));
         }
         subset
@@ -255,13 +246,17 @@ impl Deletions {
     }
 
     fn scopes_of(&self, measurement: &[u8]) -> impl Iterator<Item = &Arc<Scope>> + use<'_> {
-        [self.scopes.get(b"".as_slice()), self.scopes.get(measurement)].into_iter().flatten()
+        let scope = |name: &[u8]| {
+            let next = self.scopes.from(|known| known[..] < *name).next();
+            next.filter(|(known, _)| known[..] == *name).map(|(_, scope)| scope)
+        };
+        [scope(b""), scope(measurement)].into_iter().flatten()
     }
 
-    /// The records that apply to the series with this canonical key in this policy. An empty cover allocates nothing.
+    /// The records that apply to the series with this canonical key in this policy.
     #[must_use]
     pub fn cover(&self, policy: PolicyId, series: &[u8]) -> Cover<'_> {
-        let mut found = Vec::new();
+        let (mut found, series) = (Vec::new(), &*self.with_name(series));
         for Entry { deletion, matcher } in self.candidates(series) {
             let in_policy = deletion.predicate().policy.is_none_or(|own| own == policy);
             if in_policy && matcher.decide(series) == Some(true) {
@@ -269,6 +264,18 @@ impl Deletions {
             }
         }
         Cover::new(found)
+    }
+
+    /// The key of a series as conditions see it: with the name of its measurement as its first tag, if any record tests that.
+    fn with_name<'k>(&self, series: &'k [u8]) -> Cow<'k, [u8]> {
+        if self.testing_names == 0 {
+            return series.into();
+        }
+        let (measurement, tags) = series.split_at(measurement_of(series).len());
+        let mut key = [measurement, b",", MEASUREMENT_KEY, b"="].concat();
+        escape_tag(&mut key, &unescape_measurement(measurement));
+        key.extend(tags);
+        key.into()
     }
 
     fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {

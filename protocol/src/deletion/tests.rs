@@ -26,11 +26,18 @@ fn set(deletions: impl IntoIterator<Item = Deletion>) -> Deletions {
     set
 }
 
+fn listing(names: &[&str]) -> Condition {
+    let values = names.iter().map(|name| Bytes::copy_from_slice(name.as_bytes())).collect();
+    Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values }
+}
+
 fn conditions() -> impl Strategy<Value = Condition> {
     let key = || prop::sample::select(&["k 1", "k2"][..]);
     let leaf = prop_oneof![
         (key(), prop::sample::select(&VALUES[..])).prop_map(|(k, v)| Condition::tag(k, v)),
         key().prop_map(|key| Condition::tag_matches(key, "^y")),
+        prop::sample::subsequence(&NAMES[..], 1..=2).prop_map(|names| listing(&names)),
+        Just(Condition::tag_matches(MEASUREMENT_KEY, "^a b$")),
     ];
     leaf.prop_recursive(2, 6, 3, |inner| {
         prop_oneof![
@@ -89,10 +96,12 @@ fn values(part: Option<&EncodedBatch>) -> Vec<(Bytes, i64, Bytes)> {
 
 fn is_match(predicate: &Predicate, (key, time, field): &(Bytes, i64, Bytes)) -> bool {
     let name = crate::point::key::unescape_measurement(measurement_of(key));
+    let escaped = measurement_of(key);
+    let named = [escaped, b",", MEASUREMENT_KEY, b"=", escaped, &key[escaped.len()..]].concat();
     predicate.overlaps(POLICY, *time, time + 1)
         && predicate.measurement.as_ref().is_none_or(|own| *own == name)
         && predicate.field.as_ref().is_none_or(|own| own == field)
-        && predicate.matcher().unwrap().decide(key) == Some(true)
+        && predicate.matcher().unwrap().decide(&named) == Some(true)
 }
 
 proptest! {
@@ -119,6 +128,32 @@ proptest! {
         named.sort();
         expected.dedup();
         prop_assert_eq!(named, expected);
+    }
+
+    #[test]
+    fn the_index_finds_every_included_record(drawn in prop::collection::vec(predicates(), 1..30)) {
+        let mut deletions = set((1..).zip(&drawn).map(|(id, it)| deletion(id, it.clone(), id, Vec::new())));
+        for one in drawn {
+            let wider = Predicate { field: None, policy: None, from: 0, ..one.clone() };
+            let mut found: Vec<_> = deletions.included_in(&wider).iter().map(|it| it.id).collect();
+            found.sort_unstable();
+            let plain = deletions.iter().filter(|it| wider.includes(it.predicate()));
+            prop_assert_eq!(&found, &Vec::from_iter(plain.map(|it| it.id)));
+            deletions.remove(&found);
+            prop_assert_eq!(deletions.weight(), deletions.iter().map(Deletion::weight).sum::<usize>());
+            prop_assert_eq!(deletions.version().0, deletions.newest().0);
+        }
+        prop_assert!(deletions.is_empty() && deletions.of_nonce(0).is_none() && !deletions.concern(b"m"));
+    }
+
+    #[test]
+    fn a_list_of_measurements_covers_exactly_its_names(one in r"[a,= \\]{0,4}a", other in r"[a,= \\]{0,4}a") {
+        let predicate = Predicate { tags: listing(&[&one]), ..Predicate::default() };
+        let deletions = set([deletion(1, predicate, 1, Vec::new())]);
+        for name in [&one, &other] {
+            let key = crate::point::key::series_key(name.as_bytes(), &[("k", "v")]).unwrap();
+            prop_assert_eq!(deletions.cover(POLICY, &key).is_empty(), *name != one);
+        }
     }
 
     #[test]
@@ -162,12 +197,32 @@ fn ten_thousand_deletions_cost_another_series_next_to_nothing() {
 }
 
 #[test]
+fn a_new_deletion_is_compared_with_few_of_the_earlier_ones() {
+    let of_host = |n: i64| Predicate {
+        tags: Condition::tag("host", format!("h{n}")),
+        ..Predicate::default()
+    };
+    let of_time = |n: i64| Predicate { from: n, to: n + 1, ..of_host(0) };
+    let of_name =
+        |n: i64| Predicate { measurement: Some(format!("m{n}").into()), ..Predicate::default() };
+    let all = (1..=500).flat_map(|n| [of_host(n), of_time(n), of_name(n)]);
+    let deletions = set((1..).zip(all).map(|(id, it)| deletion(id, it, id, Vec::new())));
+    for new in [of_host(7), of_time(7), of_name(7)] {
+        assert_eq!(deletions.may_be_included_in(&new).len(), 1);
+    }
+}
+
+#[test]
 fn a_request_that_cannot_be_meant_is_refused() {
     let check = |predicate, drops| {
         DeletionRequest { nonce: 0, database: DatabaseId(1), predicate, drops }.check()
     };
     let cpu = || Predicate { measurement: Some("cpu".into()), ..Predicate::default() };
     assert_eq!(check(cpu(), true), Ok(()));
+    let listed = |tags| Predicate { tags, ..Predicate::default() };
+    assert_eq!(check(listed(listing(&["a", "b"])), true), Ok(()));
+    let partial = listing(&["a"]).and(Condition::tag("k", "v"));
+    assert_eq!(check(listed(partial), true), Err(DeletionError::PartialDrop));
     assert_eq!(check(Predicate::default(), true), Err(DeletionError::PartialDrop));
     assert_eq!(check(Predicate { from: 0, ..cpu() }, true), Err(DeletionError::PartialDrop));
     assert_eq!(check(Predicate { from: 1, to: 1, ..cpu() }, false), Err(DeletionError::EmptyRange));

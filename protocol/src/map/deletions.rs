@@ -47,10 +47,12 @@ impl ClusterMap {
 
     /// Removes records from the set of a database.
     pub fn remove_deletions(&mut self, database: DatabaseId, ids: &[DeletionId]) {
-        let found = self.deletions.iter_mut().find(|set| set.database() == database);
-        if let Some(set) = found.filter(|_| !ids.is_empty()) {
-            Arc::make_mut(set).remove(ids);
+        let found = self.deletions.binary_search_by_key(&database, |set| set.database());
+        if let Some(at) = found.ok().filter(|_| !ids.is_empty()) {
+            Arc::make_mut(&mut self.deletions[at]).remove(ids);
+            if self.deletions[at].is_empty() {
+                self.deletions.remove(at);
+            }
         }
-        self.deletions.retain(|set| !set.is_empty());
     }
 }

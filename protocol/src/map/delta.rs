@@ -442,15 +442,10 @@ fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapCh
 
 /// A record never changes, so its id stands for it.
 fn deletions(old: Option<&Arc<Deletions>>, new: &Deletions, changes: &mut Vec<MapChange>) {
-    let mut known = old.into_iter().flat_map(|old| old.iter()).map(|it| it.id).peekable();
-    let mut gone = Vec::new();
-    for deletion in new.iter() {
-        gone.extend(std::iter::from_fn(|| known.next_if(|id| *id < deletion.id)));
-        if known.next_if_eq(&deletion.id).is_none() {
-            changes.push(MapChange::Deletion(Box::new(deletion.clone())));
-        }
-    }
-    gone.extend(known);
+    let none = Deletions::default();
+    let old = old.map_or(&none, Arc::as_ref);
+    changes.extend(new.missing_in(old).map(|it| MapChange::Deletion(Box::new(it.clone()))));
+    let gone: Vec<DeletionId> = old.missing_in(new).map(|it| it.id).collect();
     if !gone.is_empty() {
         changes.push(MapChange::DeletionsGone { database: new.database(), deletions: gone });
     }

@@ -4,6 +4,7 @@
 //! before agreeing to it.
 
 use quorate_client::{admin::DeleteQuery, read::Condition};
+use quorate_protocol::deletion::MEASUREMENT_KEY;
 
 use crate::time::format_time;
 
@@ -24,7 +25,9 @@ pub(crate) fn values(query: &DeleteQuery) -> String {
 
 /// The same for a drop of the query's field or measurement.
 pub(crate) fn dropped(query: &DeleteQuery) -> String {
-    let measurement = quoted(query.measurement.as_deref().unwrap_or_default());
+    let Some(measurement) = query.measurement.as_deref().map(quoted) else {
+        return format!("{}, with their types", values(query));
+    };
     match &query.field {
         Some(field) => format!("field {} of {measurement} with its type", quoted(field)),
         None => format!("measurement {measurement} with the types of its fields"),
@@ -56,14 +59,18 @@ fn text(condition: &Condition) -> String {
         Condition::Not(inner) => format!("not ({})", text(inner)),
         Condition::TagIn { key, values } => {
             let values: Vec<String> = values.iter().map(|value| quoted(value)).collect();
-            format!("{} = {}", quoted(key), values.join("|"))
+            format!("{} = {}", tag(key), values.join("|"))
         }
-        Condition::TagMatches { key, pattern } => format!("{} =~ {pattern:?}", quoted(key)),
+        Condition::TagMatches { key, pattern } => format!("{} =~ {pattern:?}", tag(key)),
         Condition::TagsEqual(one, other) => format!("{} = tag {}", quoted(one), quoted(other)),
         Condition::Field { name, .. } | Condition::FieldMatches { name, .. } => {
             format!("a test of field {}", quoted(name))
         }
     }
+}
+
+fn tag(key: &[u8]) -> String {
+    if key == MEASUREMENT_KEY { "the measurement".to_owned() } else { quoted(key) }
 }
 
 fn quoted(name: &[u8]) -> String {

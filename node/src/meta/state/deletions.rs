@@ -2,31 +2,22 @@
 //!
 //! Invariants: a request is recorded once. Ids grow within a database, so its newest record is kept for as long as the
 //! database is. Any other record is forgotten only if a later one includes it, or if its groups are gone. The records of
-//! a cluster take at most [`MAX_BYTES`].
+//! a cluster take at most [`Deletion::MAX_TOTAL_WEIGHT`].
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use bytes::Bytes;
 use quorate_protocol::{
     change::Outcome,
     code::Code,
-    deletion::{Deletion, DeletionError, DeletionRequest, Predicate},
+    deletion::{Deletion, DeletionError, DeletionRequest, weight_of},
     id::{DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, Version},
     map::{ClusterMap, Database, Policy},
-    select::Condition,
 };
 
 use super::{Refusal, refuse};
 
-/// What the records of a cluster may weigh together: about 100,000 records that name one series each. Every node keeps
-/// them in memory, and they travel in a snapshot.
-const MAX_BYTES: usize = 16 << 20;
 /// What one record may weigh.
 const MAX_RECORD_BYTES: usize = 1 << 20;
-/// The weight of a record without its names, of one name without its bytes, and of a compiled regular expression.
-const RECORD_BYTES: usize = 112;
-const NAME_BYTES: usize = 8;
-const PATTERN_BYTES: usize = 4 << 10;
 
 pub(super) fn delete(
     map: &mut ClusterMap,
@@ -37,32 +28,41 @@ pub(super) fn delete(
     let (id, predicate) = (request.database, &request.predicate);
     let database =
         map.database(id).ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
-    if map.deletions_in(id).any(|known| known.request.nonce == request.nonce) {
+    if is_recorded(map, id, request.nonce) {
         return Ok(Outcome::Done);
     }
     if predicate.policy.is_some_and(|policy| database.policy(policy).is_none()) {
         return Err(refuse(Code::PolicyNotFound, "no such policy"));
     }
     request.check().map_err(invalid)?;
-    let is_included =
-        |known: &&Deletion| known.version <= version && predicate.includes(known.predicate());
-    let included: Vec<&Deletion> = map.deletions_in(id).filter(is_included).collect();
+    let mut included =
+        map.deletions_of(id).map(|set| set.included_in(predicate)).unwrap_or_default();
+    included.retain(|known| known.version <= version);
     let dropped = dropped_fields(database, request);
     let inherited = included.iter().flat_map(|known| &known.retired);
     let mut retired: Vec<FieldId> = inherited.chain(&dropped).copied().collect();
     retired.sort_unstable();
     let deletion = record(map, (index, at_ns), request.clone(), version, retired);
-    check_room(map, [&deletion], included.iter().copied().map(weight).sum())?;
+    check_room(map, [&deletion], included.iter().copied().map(Deletion::weight).sum())?;
 
     let included: Vec<DeletionId> = included.iter().map(|known| known.id).collect();
     map.insert_deletion(deletion).map_err(invalid)?;
     map.remove_deletions(id, &included);
-    if let Some(measurement) = predicate.measurement.as_ref().filter(|_| !dropped.is_empty())
+    if !dropped.is_empty()
         && let Some(database) = map.database_mut(id)
     {
-        database.remove_fields(measurement, &dropped);
+        database.measurements.retain_mut(|known| {
+            if known.fields.iter().any(|field| dropped.contains(&field.id)) {
+                Arc::make_mut(known).fields.retain(|field| !dropped.contains(&field.id));
+            }
+            !known.fields.is_empty()
+        });
     }
     Ok(Outcome::Done)
+}
+
+fn is_recorded(map: &ClusterMap, database: DatabaseId, nonce: u128) -> bool {
+    map.deletions_of(database).is_some_and(|set| set.of_nonce(nonce).is_some())
 }
 
 /// Gives a restored database the deletions of its snapshot, under new ids. Its groups must exist already, and the
@@ -74,8 +74,7 @@ pub(super) fn restore(
     database: DatabaseId,
     deletions: &[Deletion],
 ) -> Result<(), Refusal> {
-    let known: BTreeSet<u128> = map.deletions_in(database).map(|it| it.request.nonce).collect();
-    let deletions = deletions.iter().filter(|it| !known.contains(&it.request.nonce));
+    let deletions = deletions.iter().filter(|it| !is_recorded(map, database, it.request.nonce));
     check_room(map, deletions.clone(), 0)?;
     let mut restored = map.clone();
     for Deletion { request, version, retired, .. } in deletions {
@@ -128,12 +127,11 @@ fn record(
     Deletion { id, request, version, retired, index, at_ns, next_group }
 }
 
-fn dropped_fields(database: &Database, request: &DeletionRequest) -> Vec<FieldId> {
-    let Predicate { measurement, field, .. } = &request.predicate;
-    let measurement = measurement.as_ref().filter(|_| request.drops);
-    let known = measurement.and_then(|name| database.measurement(name));
-    let fields = known.into_iter().flat_map(|known| &known.fields);
-    fields.filter(|it| field.as_ref().is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
+fn dropped_fields(database: &Database, request: &DeletionRequest) -> BTreeSet<FieldId> {
+    let names = request.predicate.whole_measurements().filter(|_| request.drops);
+    let known = names.into_iter().flatten().filter_map(|name| database.measurement(name));
+    let (fields, only) = (known.flat_map(|known| &known.fields), request.predicate.field.as_ref());
+    fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
 }
 
 /// Refuses new records that do not fit, once records of the weight `freed` are gone.
@@ -142,49 +140,23 @@ fn check_room<'d>(
     new: impl IntoIterator<Item = &'d Deletion>,
     freed: usize,
 ) -> Result<(), Refusal> {
-    let kept = map.deletions.iter().flat_map(|set| set.iter());
-    let mut total = kept.map(weight).sum::<usize>() - freed;
+    let mut total = map.deletions.iter().map(|set| set.weight()).sum::<usize>() - freed;
     for deletion in new {
         if weight_of(&deletion.predicate().tags) > MAX_RECORD_BYTES {
             let detail = "the condition of the deletion is too large; split it into several";
             return Err(refuse(Code::TooLarge, detail));
         }
-        total += weight(deletion);
+        total += deletion.weight();
     }
-    if total <= MAX_BYTES {
+    if total <= Deletion::MAX_TOTAL_WEIGHT {
         return Ok(());
     }
     let detail = format!(
         "the cluster keeps {} MiB of deletions, which is the limit; 'quorate deletions DATABASE' lists them, and a \
          wider deletion, such as of a whole measurement or time range, replaces those that it includes",
-        MAX_BYTES >> 20
+        Deletion::MAX_TOTAL_WEIGHT >> 20
     );
     Err(refuse(Code::LimitExceeded, detail))
-}
-
-/// Roughly the memory that a record takes.
-fn weight(deletion: &Deletion) -> usize {
-    let Predicate { measurement, field, tags, .. } = deletion.predicate();
-    let names = weight_of_names(measurement.iter().chain(field));
-    RECORD_BYTES + names + weight_of(tags) + 4 * deletion.retired.len()
-}
-
-fn weight_of(condition: &Condition) -> usize {
-    match condition {
-        Condition::All(parts) | Condition::Any(parts) => {
-            NAME_BYTES + parts.iter().map(weight_of).sum::<usize>()
-        }
-        Condition::Not(inner) => NAME_BYTES + weight_of(inner),
-        Condition::TagIn { key, values } => weight_of_names(values.iter().chain([key])),
-        Condition::TagsEqual(one, other) => weight_of_names([one, other]),
-        Condition::TagMatches { key, pattern } => PATTERN_BYTES + key.len() + pattern.len(),
-        // No record tests a field.
-        Condition::Field { .. } | Condition::FieldMatches { .. } => 0,
-    }
-}
-
-fn weight_of_names<'n>(names: impl IntoIterator<Item = &'n Bytes>) -> usize {
-    names.into_iter().map(|name| NAME_BYTES + name.len()).sum()
 }
 
 fn invalid(error: DeletionError) -> Refusal {

@@ -1,7 +1,7 @@
 //! Which deletions the map keeps, and what a drop does to the fields.
 
 use quorate_protocol::{
-    deletion::{Deletion, DeletionRequest, Predicate},
+    deletion::{Deletion, DeletionRequest, MEASUREMENT_KEY, Predicate},
     id::{FieldId, Version},
     select::Condition,
 };
@@ -67,6 +67,24 @@ fn a_record_replaces_only_those_that_it_includes() {
     cluster.apply(Change::DropDatabase { name: "db".to_owned() });
     assert_eq!(cluster.map.deletions, []);
     assert_eq!(cluster.refused(delete(6, host("a"), false)), Code::DatabaseNotFound);
+}
+
+#[test]
+fn a_drop_of_several_measurements_replaces_their_records_and_spares_the_others() {
+    let mut cluster = Cluster::new();
+    let fields = ["m", "n", "o"].map(|name| field(name, "v", FieldType::Float)).into();
+    cluster.apply(Change::RegisterFields { database: DB, fields });
+    cluster.apply(delete(1, host("a"), false));
+    cluster.apply(delete(2, names("o", Some("w")), false));
+    let values = vec!["m".into(), "n".into(), "unknown".into()];
+    let tags = Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values };
+    let drop = delete(3, Predicate { tags, ..Predicate::default() }, true);
+    assert_eq!((drop.minor(), drop.required_minor()), (3, 4));
+    assert_eq!(cluster.apply(drop), Outcome::Done);
+    assert_eq!(nonces(&cluster), [2, 3]);
+    assert_eq!(newest(&cluster).retired, [1, 2].map(FieldId));
+    let left = cluster.map.databases[0].measurements.iter().map(|it| &it.name[..]);
+    assert_eq!(Vec::from_iter(left), [b"o"]);
 }
 
 #[test]

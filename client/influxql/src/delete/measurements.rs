@@ -1,0 +1,107 @@
+//! Finds the measurements of a statement that deletes, and deletes from many of them with one record.
+//!
+//! Invariants: a record never applies to a measurement that `FROM` does not match, even if that measurement is created
+//! meanwhile. A statement with a condition is one record, so it takes effect in all its measurements or in none.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_client::{Client, admin::DeleteQuery};
+use quorate_protocol::{
+    deletion::{Deletion, MEASUREMENT_KEY, weight_of},
+    map::{Database, Measurement},
+    pattern,
+    select::Condition,
+};
+
+use super::Checked;
+use crate::{Pattern, ast::Matcher, error::Error};
+
+/// The most bytes of names in one drop, with the overhead of each. It is half of what a record may have.
+const DROP_BYTES: usize = 512 << 10;
+/// The most measurements of a statement while each needs a record of its own. More would outlast the request.
+const ONE_BY_ONE: usize = 1_000;
+
+/// The measurements that `FROM` selects, ascending by name.
+pub(super) fn selected<'d>(database: &'d Database, from: &[Matcher]) -> Vec<&'d Measurement> {
+    let (mut found, mut patterns) = (BTreeMap::new(), Vec::new());
+    for matcher in from {
+        match matcher {
+            Matcher::Name(name) => {
+                found.extend(database.measurement(name.as_bytes()).map(|it| (&it.name, it)))
+            }
+            Matcher::Regex(pattern) => patterns.push(pattern),
+        }
+    }
+    if from.is_empty() || !patterns.is_empty() {
+        let all = database.measurements.iter().map(|it| (&it.name, &**it));
+        found.extend(
+            all.filter(|(name, _)| from.is_empty() || patterns.iter().any(|it| it.finds(name))),
+        );
+    }
+    found.into_values().collect()
+}
+
+/// Whether `FROM` matches every name that a measurement can have.
+pub(super) fn is_all(from: &[Matcher]) -> bool {
+    let is_any = |it: &Matcher| matches!(it, Matcher::Regex(it) if ["", ".", ".*", ".+"].contains(&it.text()));
+    from.is_empty() || from.iter().any(is_any)
+}
+
+/// Deletes from the measurements with these names, which `from` has selected. A drop of very long names takes several
+/// records. If it fails half-way, the same statement finds only the measurements that are left.
+pub(super) async fn delete_together(
+    client: &Client,
+    checked: &Checked,
+    names: &[Bytes],
+    from: &[Matcher],
+) -> Result<(), quorate_client::Error> {
+    if !checked.drops {
+        let query = checked.query.clone().condition(condition(names, from));
+        return client.admin().delete(&query).await.map(drop);
+    }
+    let longest = names.iter().map(Bytes::len).max().unwrap_or(0);
+    for names in names.chunks(DROP_BYTES.div_ceil(longest + 8)) {
+        client.admin().drop_measurements(&checked.query.database, names.to_vec()).await?;
+    }
+    Ok(())
+}
+
+/// The condition that selects these measurements: their names, or else the patterns of `from` if those weigh less. The
+/// cluster keeps the record for a long time, and has room for few lists of thousands of names.
+fn condition(names: &[Bytes], from: &[Matcher]) -> Condition {
+    let listed = |values| Condition::TagIn { key: Bytes::from_static(MEASUREMENT_KEY), values };
+    let by_patterns = || {
+        let (mut named, mut any) = (Vec::new(), Vec::new());
+        for matcher in from {
+            match matcher {
+                Matcher::Name(name) => named.push(Bytes::from(name.clone())),
+                Matcher::Regex(it) => {
+                    let text = Pattern::translate(it.text()).ok()?;
+                    pattern::compile(&text).ok()?;
+                    any.push(Condition::tag_matches(MEASUREMENT_KEY, text));
+                }
+            }
+        }
+        any.extend((!named.is_empty()).then(|| listed(named)));
+        // For a program that does not know the key, its value is empty. The condition must then select nothing.
+        Some(Condition::Any(any).and(!Condition::tag(MEASUREMENT_KEY, "")))
+    };
+    // Nodes match the bytes of a name, and a statement matches its text.
+    let are_texts = names.iter().all(|name| str::from_utf8(name).is_ok());
+    let by_names = listed(names.to_vec());
+    let by_patterns = are_texts.then(by_patterns).flatten();
+    by_patterns.filter(|it| weight_of(it) < weight_of(&by_names)).unwrap_or(by_names)
+}
+
+/// Refuses a statement that could not finish with one record for each measurement, which earlier nodes need.
+pub(super) fn check_one_by_one(query: &DeleteQuery, measurements: usize) -> Result<(), Error> {
+    let most = ONE_BY_ONE.min(Deletion::MAX_TOTAL_WEIGHT / 2 / weight_of(&query.condition).max(1));
+    if measurements <= most {
+        return Ok(());
+    }
+    Err(Error::statement(format!(
+        "nothing was deleted: while a node runs an earlier version, this statement can delete from {most} measurements, and \
+         FROM selects {measurements}; upgrade all nodes, or select fewer measurements"
+    )))
+}

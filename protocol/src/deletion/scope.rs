@@ -1,0 +1,114 @@
+//! The records of one measurement, or those of all measurements, indexed by a tag value that they require.
+//!
+//! Invariant: the candidates of a series include every record of the scope whose condition holds for it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+
+use super::{Deletion, shared_map::SharedMap};
+use crate::{
+    hash::series_hash,
+    id::DeletionId,
+    point::key::{escape_tag, tags_of},
+    select::Matcher,
+};
+
+/// Lists of records are compared only up to this length.
+const LONG: usize = 64;
+
+/// A record with its compiled condition.
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) deletion: Deletion,
+    pub(super) matcher: Matcher,
+}
+
+pub(super) type Entries<K> = SharedMap<K, Arc<Entry>>;
+
+/// An escaped tag key, and the hash of an escaped value.
+type Tag = (Vec<u8>, u64);
+
+#[derive(Clone, Debug, Default)]
+pub(super) struct Scope {
+    /// The records that require no particular tag value.
+    general: Entries<DeletionId>,
+    /// The other records, by escaped tag key and then by the hash of the value.
+    by_tag: BTreeMap<Vec<u8>, Entries<(u64, DeletionId)>>,
+}
+
+impl Scope {
+    pub(super) fn is_empty(&self) -> bool {
+        self.general.is_empty() && self.by_tag.is_empty()
+    }
+
+    pub(super) fn add(&mut self, entry: &Arc<Entry>) {
+        let id = entry.deletion.id;
+        let Some(tags) = self.required_tags(&entry.matcher) else {
+            return self.general.insert(id, Arc::clone(entry));
+        };
+        for (key, value) in tags {
+            self.by_tag.entry(key).or_default().insert((value, id), Arc::clone(entry));
+        }
+    }
+
+    /// Removes a record from the lists of all tags that [`Self::add`] could have picked.
+    pub(super) fn remove(&mut self, id: DeletionId, matcher: &Matcher) {
+        self.general.remove(&id);
+        match matcher {
+            Matcher::All(parts) | Matcher::Any(parts) => {
+                parts.iter().for_each(|part| self.remove(id, part));
+            }
+            Matcher::TagIn(key, values) => {
+                let key = escaped(key);
+                let Some(listed) = self.by_tag.get_mut(&key) else { return };
+                for value in values {
+                    listed.remove(&(series_hash(&escaped(value)), id));
+                }
+                if listed.is_empty() {
+                    self.by_tag.remove(&key);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Tags of which every matching series has at least one. Among alternatives, this picks the tags that list the
+    /// fewest records, so that a tag which many records share does not make their list long.
+    fn required_tags(&self, matcher: &Matcher) -> Option<Vec<Tag>> {
+        match matcher {
+            Matcher::TagIn(key, values) if !values.iter().any(Bytes::is_empty) => {
+                let tag = |value: &Bytes| (escaped(key), series_hash(&escaped(value)));
+                Some(values.iter().map(tag).collect())
+            }
+            Matcher::All(parts) => {
+                let listed = |(key, value): &Tag| 1 + self.listed(key, *value).take(LONG).count();
+                let choices = parts.iter().filter_map(|part| self.required_tags(part));
+                choices.min_by_key(|tags| tags.iter().map(listed).sum::<usize>())
+            }
+            Matcher::Any(parts) => {
+                let each = parts.iter().map(|part| self.required_tags(part));
+                Some(each.collect::<Option<Vec<_>>>()?.concat())
+            }
+            _ => None,
+        }
+    }
+
+    fn listed(&self, key: &[u8], value: u64) -> impl Iterator<Item = &Entry> + use<'_> {
+        let from = self.by_tag.get(key).map(move |listed| listed.from(move |it| it.0 < value));
+        from.into_iter().flatten().take_while(move |((hash, _), _)| *hash == value).map(|it| &*it.1)
+    }
+
+    /// The records that may apply to a series, some perhaps twice.
+    pub(super) fn candidates<'s>(&'s self, series: &[u8]) -> impl Iterator<Item = &'s Entry> {
+        let tags = tags_of(series).filter(|(key, _)| self.by_tag.contains_key(*key));
+        let listed = tags.flat_map(|(key, value)| self.listed(key, series_hash(value)));
+        self.general.iter().map(|(_, entry)| &**entry).chain(listed)
+    }
+}
+
+fn escaped(name: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(name.len());
+    escape_tag(&mut out, name);
+    out
+}

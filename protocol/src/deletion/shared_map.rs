@@ -1,0 +1,126 @@
+//! An ordered map whose copies share most of their memory.
+//!
+//! Every metadata command copies the cluster map, so a plain map of deletions would make each deletion cost as much as all
+//! earlier ones. This map is a list of shared chunks, and a change copies only its own chunk.
+//!
+//! Invariants: no chunk is empty or longer than [`CHUNK`], and the keys ascend through all chunks.
+
+use std::sync::Arc;
+
+const CHUNK: usize = 128;
+
+#[derive(Clone, Debug)]
+pub(super) struct SharedMap<K, V> {
+    chunks: Vec<Arc<Vec<(K, V)>>>,
+}
+
+impl<K, V> Default for SharedMap<K, V> {
+    fn default() -> Self {
+        Self { chunks: Vec::new() }
+    }
+}
+
+impl<K: Ord + Clone, V: Clone> SharedMap<K, V> {
+    pub(super) fn len(&self) -> usize {
+        self.chunks.iter().map(|chunk| chunk.len()).sum()
+    }
+
+    pub(super) const fn is_empty(&self) -> bool {
+        self.chunks.is_empty()
+    }
+
+    /// The chunk and the position in it at which a key is, or belongs. `is_before` holds for all lower keys.
+    fn position(&self, is_before: impl Fn(&K) -> bool) -> (usize, usize) {
+        let is_passed = |chunk: &Arc<Vec<(K, V)>>| chunk.last().is_some_and(|it| is_before(&it.0));
+        let chunk = self.chunks.partition_point(is_passed).min(self.chunks.len().saturating_sub(1));
+        let items = self.chunks.get(chunk).map_or(&[][..], |items| &items[..]);
+        (chunk, items.partition_point(|(key, _)| is_before(key)))
+    }
+
+    pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &(K, V)> {
+        self.chunks.iter().flat_map(|chunk| chunk.iter())
+    }
+
+    /// The items from the first key for which `is_before` does not hold.
+    pub(super) fn from<F: Fn(&K) -> bool>(
+        &self,
+        is_before: F,
+    ) -> impl Iterator<Item = &(K, V)> + use<'_, K, V, F> {
+        let (chunk, mut at) = self.position(is_before);
+        self.chunks[chunk..].iter().flat_map(move |items| &items[std::mem::take(&mut at)..])
+    }
+
+    pub(super) fn get(&self, key: &K) -> Option<&V> {
+        self.from(|known| known < key).next().filter(|it| it.0 == *key).map(|it| &it.1)
+    }
+
+    /// Sets the value of a key.
+    pub(super) fn insert(&mut self, key: K, value: V) {
+        let (chunk, at) = self.position(|known| *known < key);
+        let Some(items) = self.chunks.get_mut(chunk).map(Arc::make_mut) else {
+            return self.chunks.push(Arc::new(vec![(key, value)]));
+        };
+        match items.get_mut(at).filter(|it| it.0 == key) {
+            Some(known) => known.1 = value,
+            None => items.insert(at, (key, value)),
+        }
+        if items.len() > CHUNK {
+            let upper = items.split_off(CHUNK / 2);
+            items.shrink_to_fit();
+            self.chunks.insert(chunk + 1, Arc::new(upper));
+        }
+    }
+
+    pub(super) fn remove(&mut self, key: &K) -> Option<V> {
+        self.get(key)?;
+        let (chunk, at) = self.position(|known| known < key);
+        let items = Arc::make_mut(&mut self.chunks[chunk]);
+        let (_, value) = items.remove(at);
+        if items.is_empty() {
+            self.chunks.remove(chunk);
+        }
+        Some(value)
+    }
+
+    /// The values whose keys the other map lacks. It does not look into the chunks that both maps share.
+    pub(super) fn missing_in<'m>(&'m self, other: &'m Self) -> impl Iterator<Item = &'m V> {
+        let mut theirs = other.chunks.iter().peekable();
+        let own = self.chunks.iter().filter(move |chunk| {
+            while theirs.next_if(|it| !Arc::ptr_eq(it, chunk) && it[0].0 < chunk[0].0).is_some() {}
+            theirs.next_if(|it| Arc::ptr_eq(it, chunk)).is_none()
+        });
+        own.flat_map(|chunk| chunk.iter()).filter(|it| other.get(&it.0).is_none()).map(|it| &it.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    #[test]
+    fn it_agrees_with_a_plain_map_and_leaves_its_copies_alone() {
+        let (mut shared, mut plain) = (SharedMap::default(), BTreeMap::new());
+        for step in 0..3_000_u64 {
+            let (old, old_plain, key) =
+                (shared.clone(), plain.clone(), step * step % 1_009 + step % 2);
+            if step % 3 == 0 || step > 2_000 {
+                assert_eq!(shared.remove(&key), plain.remove(&key));
+            } else {
+                shared.insert(key, step);
+                plain.insert(key, step);
+            }
+            assert!(old.iter().copied().eq(old_plain.clone()));
+            assert!(
+                shared.from(|it| *it < key).map(|it| &it.1).eq(plain.range(key..).map(|it| it.1))
+            );
+            let only = |one: &BTreeMap<u64, u64>, other: &BTreeMap<u64, u64>| {
+                one.get(&key).filter(|_| !other.contains_key(&key)).copied()
+            };
+            assert!(shared.missing_in(&old).copied().eq(only(&plain, &old_plain)));
+            assert!(old.missing_in(&shared).copied().eq(only(&old_plain, &plain)));
+            assert_eq!(shared.len(), plain.len());
+        }
+    }
+}
