@@ -2,6 +2,7 @@
 
 mod file_systems;
 mod losses;
+mod many;
 mod processes;
 
 use std::{

@@ -9,6 +9,7 @@ mod greeter;
 mod health;
 pub(crate) mod metadata_requests;
 mod refusals;
+mod shard_finder;
 pub(crate) mod topology;
 pub(crate) mod versions;
 

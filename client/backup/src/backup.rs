@@ -10,7 +10,7 @@ mod owners;
 mod plan;
 mod shard;
 
-use std::{collections::BTreeMap, path::Path, sync::Arc};
+use std::{cell::LazyCell, collections::BTreeMap, path::Path, sync::Arc};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use quorate_client::Client;
@@ -66,8 +66,7 @@ pub async fn backup(
             copy_all(&run, &target, &due, &mut copies).await?;
             let earlier = std::mem::replace(&mut metadata, export(&run, only).await?);
             keep_earlier_databases(&mut metadata, &earlier);
-            let is_gone = |id| metadata.databases.iter().all(|database| database.id != id);
-            let gone = earlier.databases.iter().filter(|database| is_gone(database.id));
+            let gone = earlier.databases.iter().filter(|database| !has(&metadata, database.id));
             dropped_databases.extend(gone.map(|database| database.name.clone()));
             if let Some(name) = only.filter(|_| metadata.databases.is_empty()) {
                 return Err(Error::NoDatabase(name.to_owned()));
@@ -121,9 +120,12 @@ async fn copy_all(
 /// Leaves out the databases that appeared after the run began. One that a restore has just finished has old data, which the
 /// run has not copied.
 fn keep_earlier_databases(metadata: &mut Metadata, earlier: &Metadata) {
-    let was_there = |id: DatabaseId| earlier.databases.iter().any(|database| database.id == id);
-    metadata.databases.retain(|database| was_there(database.id));
-    metadata.deletions.retain(|deletion| was_there(deletion.request.database));
+    metadata.databases.retain(|database| has(earlier, database.id));
+    metadata.deletions.retain(|deletion| has(earlier, deletion.request.database));
+}
+
+fn has(metadata: &Metadata, database: DatabaseId) -> bool {
+    metadata.databases.binary_search_by_key(&database, |it| it.id).is_ok()
 }
 
 /// Leaves out the groups that were created after the run began.
@@ -138,9 +140,12 @@ fn keep_copied_groups(metadata: &mut Metadata, copies: &BTreeMap<ShardId, Copied
 
 /// The shards that may have lost values to a deletion after this index, ascending.
 fn deleted_from(after: MetaIndex, later: &Metadata) -> Vec<ShardId> {
-    let new: Vec<&Deletion> = later.deletions.iter().filter(|it| it.index > after).collect();
+    let mut new = BTreeMap::<DatabaseId, Vec<&Deletion>>::new();
+    for deletion in later.deletions.iter().filter(|it| it.index > after) {
+        new.entry(deletion.request.database).or_default().push(deletion);
+    }
     shards(later, |database, policy, group| {
-        let mut own = new.iter().filter(|deletion| deletion.request.database == database.id);
+        let mut own = new.get(&database.id).into_iter().flatten();
         own.any(|deletion| deletion.request.predicate.overlaps(policy.id, group.start, group.end))
     })
 }
@@ -153,14 +158,15 @@ fn manifest(
 ) -> Manifest {
     let mut manifest = Manifest::default();
     // A lost shard may have kept files that are older than any deletion.
-    let ever_deleted = deleted_from(MetaIndex(0), &metadata);
+    let ever_deleted = LazyCell::new(|| deleted_from(MetaIndex(0), &metadata));
     for copy in shards(&metadata, |_, _, _| true).iter().filter_map(|id| copies.get(id)) {
-        let inexact = if copy.is_lost { &ever_deleted } else { inexact };
+        let inexact = if copy.is_lost { &ever_deleted[..] } else { inexact };
         let is_exact = inexact.binary_search(&copy.entry.shard).is_err();
         manifest.shards.push(ShardEntry { is_exact, ..copy.entry });
         manifest.lost.extend(copy.is_lost.then_some(copy.entry.shard));
         manifest.values += copy.values;
         manifest.bytes += copy.bytes;
     }
+    drop(ever_deleted);
     Manifest { metadata, ..manifest }
 }

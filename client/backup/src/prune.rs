@@ -15,7 +15,7 @@ use quorate_protocol::id::{DatabaseId, ShardId};
 use crate::{
     directory::Directory,
     error::{Error, or_damage},
-    format::{FileName, Kind, Manifest, shards},
+    format::{FileName, Kind, Manifest},
 };
 
 /// The result of [`prune`].
@@ -98,9 +98,11 @@ impl Part {
         match *self {
             Self::All => lost.is_empty(),
             Self::Database(id) => {
-                let own = shards(metadata, |database, _, _| database.id == id);
-                metadata.databases.iter().any(|database| database.id == id)
-                    && !own.into_iter().any(|shard| manifest.is_lost(shard))
+                let found = metadata.databases.binary_search_by_key(&id, |it| it.id);
+                found.is_ok_and(|at| {
+                    let groups = metadata.databases[at].policies.iter().flat_map(|it| &it.groups);
+                    !groups.flat_map(|it| &it.shards).any(|shard| manifest.is_lost(shard.id))
+                })
             }
             Self::Shard(id) => {
                 !manifest.is_lost(id) && entries.binary_search_by_key(&id, |it| it.shard).is_ok()

@@ -15,10 +15,10 @@ use std::{path::Path, sync::Arc, time::Duration};
 use futures_util::{StreamExt, stream};
 use quorate_client::{Client, admin};
 use quorate_protocol::{
-    id::ShardId,
     map::{ClusterMap, Database, Group, Policy},
     restore::{Metadata, Unfinished, is_new},
 };
+use tokio::time::{Instant, timeout_at};
 
 use self::choose::{Chosen, Stored, choose};
 use crate::{
@@ -30,8 +30,10 @@ use crate::{
 
 /// [`Restore::expiring`] looks this far ahead.
 const SOON: Duration = Duration::from_secs(24 * 3600);
-/// The most shards that one metadata command marks as loaded.
-const MARKED_AT_ONCE: usize = 256;
+/// Each command that marks shards as loaded costs the nodes time for every shard of the cluster. So shards are marked in
+/// about this many batches, and besides when the last batch is [`MARK_AFTER`] ago.
+const MARKED_BATCHES: usize = 32;
+const MARK_AFTER: Duration = Duration::from_secs(2);
 
 /// The options of a [`Restore`].
 #[derive(Clone, Debug, Default)]
@@ -153,10 +155,7 @@ impl Restore {
     /// than [`Transfer::patience`]. The unfinished databases then stay under their working names.
     pub async fn run(self) -> Result<Restored, Error> {
         let (run, admin) = (&self.run, self.run.client.admin());
-        let mut restores = Vec::new();
-        for source in &self.chosen.metadata.databases {
-            restores.push(self.begin(source).await?);
-        }
+        let restores = self.begin().await?;
         // Every shard of the metadata has an index; `choose` has checked that.
         let stored =
             |shard: &admin::RestoredShard| Some((*shard, self.chosen.shards.get(&shard.source)?));
@@ -224,16 +223,19 @@ impl Restore {
         (expiring.values > 0).then_some(expiring)
     }
 
-    async fn begin(&self, source: &Database) -> Result<admin::Restore, Error> {
-        let (mut wanted, origin) = (source.clone(), self.chosen.origin(source));
+    async fn begin(&self) -> Result<Vec<admin::Restore>, Error> {
+        let mut wanted: Vec<Database> = self.sources().cloned().collect();
         if self.options.keep_expired {
-            wanted.policies.iter_mut().for_each(|policy| Arc::make_mut(policy).duration = 0);
+            let policies = wanted.iter_mut().flat_map(|database| &mut database.policies);
+            policies.for_each(|policy| Arc::make_mut(policy).duration = 0);
         }
-        let (admin, name) = (self.run.client.admin(), self.name_of(source));
-        self.run.retry(|| admin.begin_restore(&self.chosen.metadata, &wanted, name, origin)).await
+        let sources =
+            Vec::from_iter(wanted.iter().map(|it| (it, self.name_of(it), self.chosen.origin(it))));
+        let admin = self.run.client.admin();
+        self.run.retry(|| admin.begin_restores(&self.chosen.metadata, &sources)).await
     }
 
-    /// Loads the shards that are not loaded yet. Each is marked at once, so that its replicas are made meanwhile.
+    /// Loads the shards that are not loaded yet. They are marked on the way, so that their replicas are made meanwhile.
     async fn load_all(&self, shards: &[(admin::RestoredShard, &Stored)]) -> Result<(), Error> {
         let Self { run, chosen, .. } = self;
         let due = shards.iter().filter(|(shard, _)| !shard.is_loaded);
@@ -241,13 +243,30 @@ impl Restore {
             .map(|(shard, stored)| load::load(run, &chosen.directory, *shard, &stored.index))
             .collect();
         run.reached(Phase::Copying, shards.len() - loads.len(), shards.len());
-        let mut ended =
-            stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE).ready_chunks(MARKED_AT_ONCE);
-        while let Some(results) = ended.next().await {
-            let loaded: Vec<ShardId> = results.iter().flatten().copied().collect();
+        let batch = loads.len().div_ceil(MARKED_BATCHES);
+        let (mut ended, mut loaded) =
+            (stream::iter(loads).buffer_unordered(SHARDS_AT_ONCE), Vec::new());
+        let mut due = Instant::now() + MARK_AFTER;
+        loop {
+            let next = if loaded.is_empty() {
+                Ok(ended.next().await)
+            } else {
+                timeout_at(due, ended.next()).await
+            };
+            if let Ok(Some(Ok(shard))) = next {
+                loaded.push(shard);
+                if loaded.len() < batch && Instant::now() < due {
+                    continue;
+                }
+            }
             run.retry(|| run.client.admin().mark_loaded(&loaded)).await?;
-            results.into_iter().try_for_each(|result| result.map(|_| run.shard_done()))?;
+            loaded.drain(..).for_each(|_| run.shard_done());
+            due = Instant::now() + MARK_AFTER;
+            match next {
+                Ok(None) => return Ok(()),
+                Ok(Some(Err(error))) => return Err(error),
+                Ok(Some(Ok(_))) | Err(_) => {}
+            }
         }
-        Ok(())
     }
 }

@@ -14,7 +14,7 @@ use quorate_protocol::{
     consistency::Level,
     deletion::Deletion,
     grant::{ClientGrants, DatabaseGrant},
-    id::{DatabaseId, NodeId, PolicyId, ShardId},
+    id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
     map::{ClusterMap, Database, Policy, Shard, ShardPlace},
     message::{MovePlan, PlannedMove},
     restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
@@ -28,6 +28,8 @@ use crate::{cluster, error::Error};
 
 /// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
 const COMMAND_BYTES: usize = 256 << 10;
+/// The most retired field ids in a restored deletion. An id takes at most five bytes.
+const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
 /// A database that is being restored; see [`Admin::begin_restore`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +73,40 @@ impl Admin<'_> {
         name: &str,
         origin: u64,
     ) -> Result<Restore, Error> {
+        self.begin_on(&self.first_owners().await?, metadata, (source, name, origin)).await
+    }
+
+    /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which nodes
+    /// have room, because they answer that with a plan for all shards.
+    ///
+    /// # Errors
+    /// As [`Self::begin_restore`].
+    pub async fn begin_restores(
+        self,
+        metadata: &Metadata,
+        sources: &[(&Database, &str, u64)],
+    ) -> Result<Vec<Restore>, Error> {
+        let (owners, mut restores) = (self.first_owners().await?, Vec::new());
+        for source in sources {
+            restores.push(self.begin_on(&owners, metadata, *source).await?);
+        }
+        Ok(restores)
+    }
+
+    async fn begin_on(
+        self,
+        owners: &[NodeId],
+        metadata: &Metadata,
+        (source, name, origin): (&Database, &str, u64),
+    ) -> Result<Restore, Error> {
+        // An earlier node would take such a deletion, and not know which measurements it is about.
+        let minor = recorded_in(metadata, source).map(|it| it.request.minor()).max().unwrap_or(0);
+        if let Some(earlier) = self.core.pool.up().iter().find(|it| it.welcome().minor < minor) {
+            let node = self.core.name_of(earlier.node());
+            let detail =
+                format!("node {node} runs an earlier version than the backup needs; upgrade it");
+            return Err(Error::refused(Code::Unsupported, detail));
+        }
         let default = source.policy(source.default_policy);
         let step = RestoreStep::Begin {
             name: name.to_owned(),
@@ -90,7 +126,7 @@ impl Admin<'_> {
                 .extend(measurement.fields.iter().map(|it| (measurement.name.clone(), it.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;
-        let groups = place(source, new, &self.first_owners().await?);
+        let groups = place(source, new, owners);
         self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
         let deletions = deletions_of(metadata, source, new);
         self.take_steps(deletions, |deletions| RestoreStep::Deletions { database, deletions })
@@ -128,8 +164,8 @@ impl Admin<'_> {
         if restores.iter().any(|restore| map.database(restore.database).is_none()) {
             return Err(changed());
         }
-        let is_restored =
-            |place: &ShardPlace<'_>| restores.iter().any(|it| it.database == place.database.id);
+        let restored: BTreeSet<DatabaseId> = restores.iter().map(|it| it.database).collect();
+        let is_restored = |place: &ShardPlace<'_>| restored.contains(&place.database.id);
         // The first move of a shard is the one that runs, or is next.
         let next: BTreeMap<_, _> = plan.moves.iter().rev().map(|it| (it.shard, it)).collect();
         let to_live = plan.moves.iter().filter(|it| it.to.is_some_and(|to| up.contains(&to)));
@@ -224,6 +260,7 @@ impl Admin<'_> {
 
     /// The members that can take the first copies of shards.
     async fn first_owners(self) -> Result<Vec<NodeId>, Error> {
+        self.core.reached(Instant::now() + self.core.config.meta_timeout).await?;
         self.core.first_dials(Instant::now() + self.core.config.connect_timeout).await;
         let up = self.members_up();
         if up.is_empty() {
@@ -311,8 +348,28 @@ fn deletions_of(metadata: &Metadata, source: &Database, new: &Database) -> Vec<D
         }
         Some(deletion)
     };
-    let of_source = metadata.deletions.iter().filter(|it| it.request.database == source.id);
-    of_source.filter_map(renumber).collect()
+    recorded_in(metadata, source).filter_map(renumber).flat_map(split_retired).collect()
+}
+
+fn recorded_in<'m>(
+    metadata: &'m Metadata,
+    source: &'m Database,
+) -> impl Iterator<Item = &'m Deletion> {
+    metadata.deletions.iter().filter(|it| it.request.database == source.id)
+}
+
+/// Divides the retired ids of a record among equal records, so that each fits into a command.
+fn split_retired(mut deletion: Deletion) -> Vec<Deletion> {
+    let retired = std::mem::take(&mut deletion.retired);
+    if retired.is_empty() {
+        return vec![deletion];
+    }
+    let part = |(ids, number): (&[FieldId], u128)| {
+        let mut part = Deletion { retired: ids.to_vec(), ..deletion.clone() };
+        part.request.nonce ^= number;
+        part
+    };
+    retired.chunks(RETIRED_AT_ONCE).zip(0..).map(part).collect()
 }
 
 /// Pairs the shards of a database with those of its restored copy. Returns `None` if the copy lacks some.
@@ -366,6 +423,25 @@ mod tests {
         assert!(!judge(1, &[1], &[], &[1]), "the shard is not loaded");
         assert!(!judge(3, &[1, 2], &[2], &[1]), "a read at quorum needs node 2");
         assert!(!judge(4, &[1, 2, 3], &[3], &[1, 3]), "node 3 is not filled");
+    }
+
+    #[test]
+    fn a_drop_of_many_fields_is_restored_in_records_that_fit_a_command() {
+        use quorate_protocol::deletion::{DeletionRequest, Predicate};
+
+        let (database, predicate) = (DatabaseId(1), Predicate::default());
+        let whole = Deletion {
+            id: 1.into(),
+            request: DeletionRequest { nonce: 7, database, predicate, drops: false },
+            version: 1.into(),
+            retired: (0..=2 * RETIRED_AT_ONCE as u32).map(FieldId).collect(),
+            index: 1.into(),
+            at_ns: 0,
+            next_group: 1.into(),
+        };
+        let parts = split_retired(whole.clone());
+        assert_eq!(BTreeSet::from_iter(parts.iter().map(|it| it.request.nonce)).len(), 3);
+        assert!(parts.iter().flat_map(|it| &it.retired).eq(&whole.retired));
     }
 
     #[test]

@@ -8,6 +8,7 @@ use bytes::{Buf, Bytes};
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId, ShardId, Version},
+    map::{ClusterMap, ShardPlace},
     message::{Digest, Digested, ShardList, ShardState, Shards, Span, Spanned, Verified, Verify},
 };
 use quorate_transport::connection::Reply;
@@ -82,6 +83,13 @@ pub struct BucketDigest {
 }
 
 impl Admin<'_> {
+    /// Like [`ClusterMap::shard`], for programs that visit all shards. The client keeps an index, so that finding a shard does
+    /// not take longer in a larger map.
+    #[must_use]
+    pub fn find_shard(self, map: &ClusterMap, shard: ShardId) -> Option<ShardPlace<'_>> {
+        self.core.topology.shards.find(map, shard)
+    }
+
     /// Returns the digests of one node's copy of a shard: one for each bucket of time that has values.
     ///
     /// # Errors
@@ -114,7 +122,7 @@ impl Admin<'_> {
         let deadline = Instant::now() + timeout;
         let connection = self.connection_for_backups(node).await?;
         let map = self.core.topology.map();
-        let epoch = map.shard(shard).map(|place| place.shard.epoch);
+        let epoch = self.find_shard(&map, shard).map(|place| place.shard.epoch);
         let epoch =
             epoch.ok_or_else(|| Error::refused(Code::ShardGone, format!("shard {shard}")))?;
         let request = range.request(shard, map.index);

@@ -15,6 +15,8 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
+use super::shard_finder::ShardFinder;
+
 /// Why the updates from a node were not applied.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MapError {
@@ -32,6 +34,7 @@ pub(crate) struct Topology {
     fetched_by: Mutex<Option<Identity>>,
     /// When the client chose its cluster among those of its seeds.
     pub(crate) chosen_at: OnceLock<Instant>,
+    pub(crate) shards: ShardFinder,
 }
 
 impl Topology {
@@ -41,6 +44,7 @@ impl Topology {
             wanted: watch::Sender::new(MetaIndex(0)),
             fetched_by: Mutex::default(),
             chosen_at: OnceLock::new(),
+            shards: ShardFinder::default(),
         }
     }
 

@@ -27,7 +27,7 @@ impl StoredRows {
     pub(crate) fn new(core: &Arc<Core>, id: ShardId, times: Range<i64>) -> Result<Self, Error> {
         let map = core.topology.map();
         let gone = || Error::refused(Code::ShardGone, format!("shard {id}"));
-        let place = map.shard(id).ok_or_else(gone)?;
+        let place = core.topology.shards.find(&map, id).ok_or_else(gone)?;
         let mut owners = place.shard.owners.clone();
         let budget = Budget::new(PAGE_BYTES, Level::Quorum.required(owners.len()));
         // Different shards begin with different owners, so that all nodes share the work.

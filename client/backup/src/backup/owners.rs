@@ -40,7 +40,7 @@ impl<'a> Owners<'a> {
     /// Returns `None` if the shard is gone.
     pub(super) fn of(client: &'a Client, id: ShardId) -> Option<Self> {
         let map = client.map();
-        let place = map.shard(id)?;
+        let place = client.admin().find_shard(&map, id)?;
         Some(Self { client, shard: place.shard.clone(), times: place.group.start..place.group.end })
     }
 
@@ -142,7 +142,7 @@ impl<'a> Owners<'a> {
                 Err(error) => errors.push(error),
             }
         }
-        if self.client.map().shard(*id).is_none_or(|place| place.shard.epoch != *epoch) {
+        if Self::of(self.client, *id).is_none_or(|now| now.shard.epoch != *epoch) {
             let detail = format!("the owners of shard {id} have changed");
             return Err(Error::Refused { code: Code::StaleEpoch, detail });
         }

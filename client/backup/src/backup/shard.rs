@@ -74,7 +74,7 @@ pub(super) async fn copy(
     while let Some(owners) = Owners::of(&run.client, shard) {
         let is_lost = match copy.attempt(&owners).await {
             Ok(is_lost) => is_lost,
-            Err(Error::Cluster(_)) if run.client.map().shard(shard).is_none() => break,
+            Err(Error::Cluster(_)) if Owners::of(&run.client, shard).is_none() => break,
             // Waiting would not help, and the other shards must still be saved.
             Err(Error::Cluster(_)) if owners.are_too_few_sound().await => true,
             Err(error) => {

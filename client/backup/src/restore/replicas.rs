@@ -78,7 +78,7 @@ async fn compare(run: &Run, shard: ShardId, stored: &Stored) -> Result<Compared,
         code,
         detail: format!("restored shard {shard} {what}"),
     };
-    let place = map.shard(shard).ok_or_else(|| refused(Code::ShardGone, "is gone"))?;
+    let place = admin.find_shard(&map, shard).ok_or_else(|| refused(Code::ShardGone, "is gone"))?;
     let ask = |node| admin.shard_digest(shard, node, DigestRange::default(), DIGEST_TIMEOUT);
     let answers = join_all(Vec::from_iter(place.shard.owners.iter().copied().map(ask))).await;
     let (mut expected, mut replicas) = (stored.index.sum(), 0);

@@ -1,0 +1,92 @@
+//! Finds a shard in a map by its id, without a search of all shards.
+//!
+//! Invariant: the index only says where to look. The map decides, so the answer is right for any map.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, PoisonError},
+};
+
+use quorate_protocol::{
+    id::{DatabaseId, PolicyId, ShardId},
+    map::{ClusterMap, ShardPlace},
+};
+
+/// The database, the policy and the start of the group of each shard, which never change. It is filled at its first use.
+#[derive(Default)]
+pub(crate) struct ShardFinder(Mutex<HashMap<ShardId, Address>>);
+
+type Address = (DatabaseId, PolicyId, i64);
+
+impl ShardFinder {
+    pub(crate) fn find<'m>(&self, map: &'m ClusterMap, id: ShardId) -> Option<ShardPlace<'m>> {
+        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(place) = index.get(&id).and_then(|address| look_at(map, *address, id)) {
+            return Some(place);
+        }
+        let place = map.shard(id)?;
+        let address =
+            |it: ShardPlace<'_>| (it.shard.id, (it.database.id, it.policy.id, it.group.start));
+        *index = map.shards().map(address).collect();
+        Some(place)
+    }
+}
+
+fn look_at(
+    map: &ClusterMap,
+    (database, policy, start): Address,
+    id: ShardId,
+) -> Option<ShardPlace<'_>> {
+    let database = map.database(database)?;
+    let policy = database.policy(policy)?;
+    let group = policy.group_at(start)?;
+    let shard = group.shards.iter().find(|shard| shard.id == id)?;
+    Some(ShardPlace { database, policy, group, shard })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use quorate_protocol::map::{Database, Group, Policy, Shard};
+
+    use super::*;
+
+    /// A map with one shard in each group, which has its start as its id.
+    fn map(starts: impl Iterator<Item = u64>) -> ClusterMap {
+        let group = |id: u64| {
+            let shards = vec![Shard { id: ShardId(id), epoch: 1.into(), owners: Vec::new() }];
+            let start = id.cast_signed();
+            Arc::new(Group { id: id.into(), start, end: start + 1, shards, truncation: None })
+        };
+        let (id, name, groups) = (PolicyId(1), String::new(), starts.map(group).collect());
+        let policy = Policy {
+            id,
+            name,
+            duration: 0,
+            group_duration: 1,
+            replication: 1,
+            groups,
+            deleted: Vec::new(),
+        };
+        let (name, policies) = (String::new(), vec![Arc::new(policy)]);
+        let database = Database {
+            id: DatabaseId(1),
+            name,
+            default_policy: id,
+            policies,
+            measurements: Vec::new(),
+        };
+        ClusterMap { databases: vec![Arc::new(database)], ..ClusterMap::default() }
+    }
+
+    #[test]
+    fn one_search_indexes_all_shards_and_the_map_decides() {
+        let (finder, old, new) = (ShardFinder::default(), map(1..100), map(50..200));
+        let start = |map, id| finder.find(map, ShardId(id)).map(|place| place.group.start);
+        assert_eq!(start(&old, 7), Some(7));
+        let index = finder.0.lock().unwrap().clone();
+        assert!((1..100).map(ShardId).all(|id| look_at(&old, index[&id], id).is_some()));
+        assert_eq!([start(&new, 7), start(&new, 150), start(&old, 150)], [None, Some(150), None]);
+    }
+}
