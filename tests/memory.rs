@@ -1,6 +1,7 @@
 //! Tests that count allocations. They have their own binary, because counting would slow down all simulated clusters.
 
 mod fuzz;
+mod query_memory;
 mod texts;
 
 use quorate_tests::harness::fuzz::allocator::Counting;

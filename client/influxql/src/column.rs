@@ -3,7 +3,7 @@
 //! Invariants: a column has one slot and one bit of presence for each row, and the slot of a null means nothing.
 //! Floats are finite, because a computation that has no finite result gives null.
 
-use std::ops::Range;
+use std::{iter::repeat_n, ops::Range};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -15,6 +15,9 @@ use quorate_protocol::{
 mod frame;
 
 pub(crate) use self::frame::Frame;
+
+/// What a shared buffer of text takes beside the text.
+pub(crate) const BUFFER_BYTES: usize = 48;
 
 /// Evaluates an expression for the vector inside [`Values`], whatever its type.
 macro_rules! typed {
@@ -186,15 +189,60 @@ impl Column {
         Self { values, present: self.present.clone() }
     }
 
-    /// Roughly how much memory the column holds. For strings, this visits every row.
+    /// Copies the texts into a buffer of their own, so that they keep no larger one alive.
+    pub(crate) fn detach(&mut self) {
+        let mut buffer = Vec::with_capacity(self.text_bytes());
+        let Values::String(slots) = &mut self.values else { return };
+        let repeats = || slots.chunk_by(is_same_text);
+        repeats().for_each(|same| buffer.extend_from_slice(&same[0]));
+        let (mut buffer, mut copies) = (Bytes::from(buffer), Vec::with_capacity(slots.len()));
+        repeats()
+            .for_each(|same| copies.extend(repeat_n(buffer.split_to(same[0].len()), same.len())));
+        *slots = copies;
+    }
+
+    /// How much memory the column holds. For strings, this visits every row.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        let text = match &self.values {
-            Values::String(slots) => slots.iter().map(Bytes::len).sum(),
-            _ => 0,
-        };
-        typed!(&self.values, slots => size_of_val(slots.as_slice())) + text + self.len() / 8
+        self.slot_bytes() + self.text_bytes()
     }
+
+    /// The memory of the slots and their presence, including the unused ones.
+    pub(crate) fn slot_bytes(&self) -> usize {
+        typed!(&self.values, slots => capacity_bytes(slots) + slots.capacity() / 4)
+    }
+
+    /// The memory of the texts. Neighbours that share their text count it once.
+    pub(crate) fn text_bytes(&self) -> usize {
+        let Values::String(slots) = &self.values else { return 0 };
+        BUFFER_BYTES + slots.chunk_by(is_same_text).map(|same| same[0].len()).sum::<usize>()
+    }
+
+    /// The memory that the slots newly take if so many rows are added.
+    pub(crate) fn growth(&self, rows: usize) -> usize {
+        typed!(&self.values, slots => growth(slots, rows))
+    }
+}
+
+fn is_same_text(one: &Bytes, other: &Bytes) -> bool {
+    std::ptr::eq(&one[..], &other[..])
+}
+
+/// The memory of a vector.
+pub(crate) const fn capacity_bytes<T>(vector: &Vec<T>) -> usize {
+    vector.capacity() * size_of::<T>()
+}
+
+/// The size of the buffer to which a vector moves if it gets `more` elements, or 0 if they fit. The old buffer exists
+/// beside it for a moment.
+pub(crate) fn growth<T>(vector: &Vec<T>, more: usize) -> usize {
+    let (needed, capacity) = (vector.len() + more, vector.capacity());
+    if needed <= capacity {
+        return 0;
+    }
+    // Elements that are added one by one make the capacity double several times.
+    let doubled = capacity.max(1) * needed.div_ceil(capacity.max(1)).next_power_of_two();
+    doubled * size_of::<T>()
 }
 
 impl From<Values> for Column {

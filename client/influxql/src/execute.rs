@@ -4,15 +4,17 @@
 //! `gather` regroups the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
 //! through `lane`s, `join`s those, and computes the columns.
 //!
-//! Invariants: work is done only when the next chunk is asked for. Every buffer is counted in the query's budget, and
-//! every loop pauses there.
+//! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
+//! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
 
 mod collect;
 mod filler;
 mod gather;
+mod group;
 mod into;
 mod join;
 mod lane;
+mod output;
 mod piece;
 mod scan;
 mod shape;
@@ -44,7 +46,7 @@ use crate::{
     Context,
     ast::{Order, Select},
     error::Error,
-    limits::Budget,
+    limits::{Budget, Held},
     plan::{Kinds, Plan, Setting, TagKeys},
     result::{Chunk, Chunks, Series},
     source::Source,
@@ -85,6 +87,8 @@ struct Answer {
     zone: Option<chrono_tz::Tz>,
     /// The first chunk, which was computed to find out whether the plan holds.
     first: Option<Chunk>,
+    /// The memory of the last chunk, which its reader has until it asks for the next.
+    last: Option<Held>,
 }
 
 impl Answer {
@@ -129,7 +133,17 @@ impl Answer {
         let measurements: Box<dyn Iterator<Item = _> + Send> =
             if run.descending { Box::new(names.rev()) } else { Box::new(names) };
         let (run, zone) = (Arc::clone(run), select.zone);
-        Self { run, plan, columns, measurements, current: None, series: None, zone, first: None }
+        Self {
+            run,
+            plan,
+            columns,
+            measurements,
+            current: None,
+            series: None,
+            zone,
+            first: None,
+            last: None,
+        }
     }
 
     /// The next chunk, counted against the limits of an answer.
@@ -143,6 +157,7 @@ impl Answer {
         if let Some(first) = self.first.take() {
             return Ok(Some(first));
         }
+        self.last = None;
         loop {
             if let Some((name, stage)) = &mut self.current
                 && let Some(piece) = stage.next().await?
@@ -161,7 +176,8 @@ impl Answer {
                 };
                 let series = known.map_or_else(describe, |(_, series)| series);
                 self.series = Some((Arc::clone(&piece.group), Arc::clone(&series)));
-                let frame = piece.into_frame();
+                let (frame, held) = piece.into_frame();
+                self.last = Some(held);
                 return Ok(Some(Chunk {
                     series,
                     continues,
@@ -201,19 +217,25 @@ async fn plan(
     if wanted.is_empty() {
         return plan;
     }
+    drop(plan);
     let lists: Vec<_> =
         wanted.into_iter().map(|(query, keys)| list_tag_keys(run, query, keys)).collect();
-    stream::iter(lists).buffer_unordered(LISTS_AT_ONCE).try_collect::<()>().await?;
+    let _held: Vec<Held> =
+        stream::iter(lists).buffer_unordered(LISTS_AT_ONCE).try_collect().await?;
     Plan::new(select, setting, keys)
 }
 
-async fn list_tag_keys(run: &Run, query: &Query, keys: &mut Vec<String>) -> Result<(), Error> {
-    let mut names = run.reader().list(query.clone(), Listed::TagKeys);
+async fn list_tag_keys(run: &Run, query: &Query, keys: &mut Vec<String>) -> Result<Held, Error> {
+    let mut held = run.budget.hold();
+    let mut names = run.reader(&*run.source).list(query.clone(), Listed::TagKeys);
     while let Some(name) = names.try_next().await? {
         let key = name.get(measurement_of(&name).len() + 1..).unwrap_or_default();
+        // Planning copies each key a few times.
+        held.reserve(held.bytes() + 4 * (size_of::<String>() + key.len())).await?;
         keys.push(text(&unescape_tag(key)));
+        run.budget.pause().await;
     }
-    Ok(())
+    Ok(held)
 }
 
 fn text(bytes: &[u8]) -> String {

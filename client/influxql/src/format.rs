@@ -137,6 +137,9 @@ impl Encoder {
             self.writer.row(&mut self.out, &self.chunk, self.row);
             self.row += 1;
         }
+        if self.row == rows {
+            (self.chunk.times, self.chunk.columns, self.row) = (None, Vec::new(), 0);
+        }
     }
 
     fn take_text(&mut self) -> Vec<u8> {

@@ -1,6 +1,6 @@
 //! `SELECT INTO`: turns the chunks of an answer into batches of points.
 //!
-//! Invariants: a writer holds less than [`BATCH_BYTES`] between calls. The tags of a series stay tags, every column
+//! Invariants: a writer holds less than one batch between calls. The tags of a series stay tags, every column
 //! becomes a field, and a null is left out. A row of only nulls is neither written nor counted.
 
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use crate::{
     result::{Chunk, Series},
 };
 
-/// The size at which a batch is handed out to be written.
+/// The size of a batch if the query has enough memory.
 pub(crate) const BATCH_BYTES: usize = 1 << 20;
 
 /// The series of some rows. Unlike the names in a [`Chunk`], it keeps bytes that are not UTF-8.
@@ -33,14 +33,22 @@ pub(crate) struct Origin {
 pub(crate) struct Writer {
     measurement: Option<String>,
     batch: Batch,
+    /// The size of `batch`, and the size at which it is handed out to be written.
+    bytes: usize,
+    full: usize,
     written: usize,
 }
 
 impl Writer {
     /// A writer into this measurement. With `None`, which stands for `:MEASUREMENT`, each series keeps its name.
     #[must_use]
-    pub(crate) fn new(measurement: Option<String>) -> Self {
-        Self { measurement, batch: Batch::new(), written: 0 }
+    pub(crate) fn new(measurement: Option<String>, batch_bytes: usize) -> Self {
+        Self { measurement, batch: Batch::new(), bytes: 0, full: batch_bytes, written: 0 }
+    }
+
+    /// The size of the rows that were not handed out yet.
+    pub(crate) const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Takes in the rows of a chunk. Returns a batch when one is full, which the caller must write.
@@ -53,7 +61,9 @@ impl Writer {
             let name = String::from_utf8_lossy(name);
             Error::statement(format!("INTO cannot write to the measurement {name:?}: {cause}"))
         })?;
-        let is_full = self.batch.approximate_bytes() >= BATCH_BYTES;
+        let bytes = self.batch.approximate_bytes();
+        let is_full = bytes >= self.full;
+        self.bytes = if is_full { 0 } else { bytes };
         Ok(is_full.then(|| std::mem::replace(&mut self.batch, Batch::new())))
     }
 
@@ -133,7 +143,7 @@ mod tests {
         let y = Column::collect([Some(0.5), None, Some(2.5)].into_iter());
         let chunk = chunk(vec![1, 2, 3], vec![x, y]);
         for (target, name) in [(None, "cpu"), (Some("copy".to_owned()), "copy")] {
-            let mut writer = Writer::new(target);
+            let mut writer = Writer::new(target, BATCH_BYTES);
             assert!(writer.push(&cpu(), &chunk).unwrap().is_none());
             let (batch, reply) = writer.finish();
             let expected =
@@ -145,7 +155,7 @@ mod tests {
 
     #[test]
     fn a_long_answer_is_handed_out_in_bounded_batches() {
-        let (mut writer, mut rows) = (Writer::new(None), 0);
+        let (mut writer, mut rows) = (Writer::new(None, BATCH_BYTES), 0);
         for start in (0..200_000).step_by(10_000) {
             let times: Vec<i64> = (start..start + 10_000).collect();
             let chunk = chunk(times.clone(), vec![Values::Integer(times).into()]);
@@ -161,7 +171,7 @@ mod tests {
     #[test]
     fn a_time_that_cannot_be_stored_is_an_error() {
         let chunk = chunk(vec![i64::MIN], vec![Values::Integer(vec![1]).into()]);
-        let error = Writer::new(None).push(&cpu(), &chunk).unwrap_err().to_string();
+        let error = Writer::new(None, BATCH_BYTES).push(&cpu(), &chunk).unwrap_err().to_string();
         assert!(error.starts_with("INTO cannot write to the measurement \"cpu\""), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! The operators of a query: pure, synchronous functions over [columns](crate::column).
+//! The operators of a query: pure functions over [columns](crate::column).
 //!
 //! Invariants: an operator never panics on its data. Types are checked beforehand, with the `result` and `kind`
 //! methods. An operator fails only if an integer result does not fit its type, and a float that is not finite becomes

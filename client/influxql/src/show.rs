@@ -12,6 +12,7 @@ mod scope;
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::ready,
+    mem::take,
     sync::Arc,
 };
 
@@ -20,28 +21,35 @@ use futures_util::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use quorate_protocol::{
     batch::Values,
     map::ClusterMap,
-    point::key::{measurement_of, tags_of, unescape_measurement, unescape_tag},
+    point::key::{measurement_of, tags_of, unescape_measurement, unescaped_tag},
     select::Listed,
 };
 
 use self::scope::Scope;
 use crate::{
     ast::{Keys, Matcher, Page, Show, Subject},
+    column::{Column, capacity_bytes, growth},
     engine::Context,
     error::Error,
     limits::{Budget, Held},
-    result::{CHUNK_ROWS, Chunk, Chunks, Series},
+    result::{Chunk, Chunks, Series},
     source::Source,
 };
 
-/// Roughly what an entry of a sorted list takes beside its text.
+/// Roughly what an entry of an ordered map takes beside its text.
 const ENTRY_BYTES: usize = 128;
+
+/// A chunk of series keys ends at this share of the query's memory.
+const CHUNK_SHARE: usize = 128;
+
+/// The most rows in a chunk of a list.
+const LIST_ROWS: usize = 2_048;
 
 /// A row of a list. A list with one column uses only the first text.
 type Row = [Bytes; 2];
 
-/// The rows of each measurement.
-type Lists = BTreeMap<Bytes, BTreeSet<Row>>;
+/// The ordered rows of each measurement.
+type Lists = BTreeMap<Bytes, Vec<Row>>;
 
 pub(crate) fn run(
     source: Arc<dyn Source>,
@@ -84,25 +92,33 @@ async fn start(
     budget: Budget,
 ) -> Result<Chunks, Error> {
     let mut held = budget.hold();
-    let scope = Scope::new(source, map, show, context, budget).await?;
+    let scope = Arc::new(Scope::new(source, map, show, context, budget).await?);
     let chunks = match &show.subject {
         _ if show.cardinality.is_some() => count::count(&scope, show, &mut held).await?,
         Subject::Measurements => measurements(&scope, show.rows, &mut held).await?,
         Subject::Series => series_keys(&scope, show.rows),
         Subject::FieldKeys => {
-            let fields = |name: Bytes| (name.clone(), scope.fields(&name));
-            let lists = scope.measurements().into_iter().map(fields).collect();
-            by_measurement(lists, &["fieldKey", "fieldType"], show)
+            let scope = Arc::clone(&scope);
+            let names = show.series.of(scope.measurements());
+            let fields = move |name: Bytes| (name.clone(), Vec::from_iter(scope.fields(&name)));
+            by_measurement(names.map(fields), &["fieldKey", "fieldType"], show.rows)
         }
         Subject::TagKeys | Subject::TagValues(_) => {
             let keys = show.subject == Subject::TagKeys;
             let most = show.rows.limit.map_or(usize::MAX, |it| it.saturating_add(show.rows.offset));
             let lists = tags(&scope, listed(&show.subject), most, &mut held).await?;
-            by_measurement(lists, if keys { &["tagKey"] } else { &["key", "value"] }, show)
+            let columns: &[&str] = if keys { &["tagKey"] } else { &["key", "value"] };
+            by_measurement(show.series.of(lists), columns, show.rows)
         }
     };
     // The memory stays on the account until the answer has been sent.
-    Ok(chunks.inspect(move |_| _ = held.bytes()).boxed())
+    let mut last = scope.budget.hold();
+    let counted = move |chunk: Result<Chunk, Error>| {
+        let _kept = (&held, &scope);
+        last.force(chunk.iter().flat_map(|it| &it.columns).map(Column::slot_bytes).sum());
+        chunk
+    };
+    Ok(chunks.map(counted).boxed())
 }
 
 /// What to ask the index for.
@@ -125,15 +141,18 @@ fn listed(subject: &Subject) -> Listed {
 async fn measurements(scope: &Scope, page: Page, held: &mut Held) -> Result<Chunks, Error> {
     let mut names = Vec::from_iter(scope.measurements());
     if let Some(test) = &scope.filter.whole {
-        let lists = tags(scope, Listed::TagValues(test.tag_keys()), usize::MAX, held).await?;
-        for name in std::mem::take(&mut names) {
-            if test.holds_for_measurement(&name, lists.get(&name)) {
+        let mut lists = tags(scope, Listed::TagValues(test.tag_keys()), usize::MAX, held).await?;
+        for name in take(&mut names) {
+            let rows = lists.remove(&name);
+            let bytes = rows.as_ref().map_or(0, capacity_bytes);
+            let _copy = scope.budget.reserve(2 * bytes).await?;
+            if test.holds_for_measurement(&name, rows.map(BTreeSet::from_iter).as_ref()) {
                 names.push(name);
             }
             scope.budget.pause().await;
         }
     }
-    let rows = page.of(names).map(|name| [name, Bytes::new()]).collect();
+    let rows = page.of(names).map(|name| [name, Bytes::new()]);
     Ok(stream::iter(table(heading(Some(b"measurements"), &["name"]), rows).map(Ok)).boxed())
 }
 
@@ -146,60 +165,92 @@ fn series_keys(scope: &Scope, page: Page) -> Chunks {
         ready(Ok(skips))
     };
     let keys = scope.names(&Listed::Series).try_skip_while(skipped);
-    let batches = keys.take(page.limit.unwrap_or(usize::MAX)).try_chunks(CHUNK_ROWS).enumerate();
-    let chunk =
-        move |(at, keys): (usize, Result<Vec<Bytes>, stream::TryChunksError<Bytes, Error>>)| {
-            let columns = vec![Values::String(keys.map_err(|failed| failed.1)?).into()];
-            Ok(Chunk { series: Arc::clone(&series), continues: at > 0, times: None, columns })
-        };
-    batches.map(chunk).boxed()
+    let keys = keys.take(page.limit.unwrap_or(usize::MAX)).fuse();
+    let most = scope.budget.most_bytes() / CHUNK_SHARE;
+    let batches =
+        stream::try_unfold((keys, scope.budget.hold()), move |(mut keys, mut held)| async move {
+            let (mut batch, mut bytes) = (Vec::new(), 0);
+            while batch.len() < LIST_ROWS
+                && bytes <= most
+                && let Some(key) = keys.try_next().await?
+            {
+                bytes += key.len() + 2 * size_of::<Bytes>();
+                held.reserve(bytes).await?;
+                batch.push(Bytes::copy_from_slice(&key));
+            }
+            Ok((!batch.is_empty()).then_some((batch, (keys, held))))
+        });
+    let chunk = move |(at, keys): (usize, Result<Vec<Bytes>, Error>)| {
+        let columns = vec![Values::String(keys?).into()];
+        Ok(Chunk { series: Arc::clone(&series), continues: at > 0, times: None, columns })
+    };
+    batches.enumerate().map(chunk).boxed()
 }
 
 /// Collects the first tag keys or tags of each measurement, at most `most` of them.
 async fn tags(scope: &Scope, listed: Listed, most: usize, held: &mut Held) -> Result<Lists, Error> {
-    let size = |[key, value]: &Row| ENTRY_BYTES + key.len() + value.len();
-    let (mut lists, mut names) = (Vec::<(Bytes, Vec<Row>)>::new(), scope.names(&listed));
-    while let Some(name) = names.try_next().await? {
+    let (mut lists, mut names) = (Lists::new(), scope.names(&listed));
+    let (mut measurement, mut rows) = (Vec::new(), Vec::<Row>::new());
+    loop {
+        let name = names.try_next().await?;
+        // The names of a measurement follow each other.
+        if name.as_ref().is_none_or(|name| measurement_of(name) != measurement) {
+            if !rows.is_empty() {
+                held.reserve(held.bytes() + ENTRY_BYTES + measurement.len()).await?;
+                let rows = first_rows(take(&mut rows), most, held).await?;
+                lists.insert(unescape_measurement(&measurement).into(), rows);
+            }
+            measurement = name.as_deref().map(measurement_of).unwrap_or_default().to_vec();
+        }
+        let Some(name) = name else { return Ok(lists) };
         let Some((key, value)) = tags_of(&name).last() else { continue };
-        let row = [key, value].map(|part| plain(&name, part));
-        if !scope.filter.shows(&row[0], &row[1]) {
+        let (key, value) = (unescaped_tag(key), unescaped_tag(value));
+        if !scope.filter.shows(&key, &value) {
             continue;
         }
-        // The names of a measurement follow each other.
-        let measurement = measurement_of(&name);
-        if lists.last().is_none_or(|(last, _)| last != measurement) {
-            lists.push((name.slice_ref(measurement), Vec::new()));
-        }
-        let Some((_, rows)) = lists.last_mut() else { continue };
-        let mut bytes = held.bytes() + size(&row);
+        // The texts are copied, because they would keep the pages of the read alive.
+        let known = rows.last().map(|[known, _]| known).filter(|known| known[..] == key[..]);
+        let row = [
+            known.map_or_else(|| Bytes::copy_from_slice(&key), Bytes::clone),
+            Bytes::copy_from_slice(&value),
+        ];
+        let (others, texts) = (held.bytes() - capacity_bytes(&rows), text_bytes(&row));
+        held.reserve(held.bytes() + texts + growth(&rows, 1)).await?;
         rows.push(row);
+        held.reserve(others + texts + capacity_bytes(&rows)).await?;
         // Escapes change the order, so a later name may still be among the first.
         if rows.len() / 2 > most {
-            rows.sort();
-            bytes -= rows.drain(most..).map(|row| size(&row)).sum::<usize>();
+            rows = first_rows(rows, most, held).await?;
         }
-        held.set(bytes)?;
     }
-    let sorted = |(measurement, mut rows): (Bytes, Vec<Row>)| {
-        rows.sort();
-        rows.truncate(most);
-        (unescape_measurement(&measurement).into(), BTreeSet::from_iter(rows))
-    };
-    Ok(lists.into_iter().map(sorted).collect())
 }
 
-/// A tag key or value of a name without its escapes. It shares the memory of the name if it has none.
-fn plain(name: &Bytes, part: &[u8]) -> Bytes {
-    if part.contains(&b'\\') { unescape_tag(part).into() } else { name.slice_ref(part) }
+fn text_bytes([key, value]: &Row) -> usize {
+    key.len() + value.len().next_multiple_of(16)
+}
+
+/// Sorts rows, and frees all but the first `most`.
+async fn first_rows(mut rows: Vec<Row>, most: usize, held: &mut Held) -> Result<Vec<Row>, Error> {
+    let bytes = capacity_bytes(&rows);
+    let sorted = held.compute(bytes, move |_| {
+        rows.sort_unstable();
+        let freed: usize = rows.drain(most.min(rows.len())..).map(|row| text_bytes(&row)).sum();
+        (rows, freed)
+    });
+    let (rows, freed) = sorted.await?;
+    held.set(held.bytes() - freed)?;
+    Ok(rows)
 }
 
 /// One series for each measurement that has rows.
-fn by_measurement(lists: Lists, columns: &'static [&'static str], show: &Show) -> Chunks {
-    let page = show.rows;
-    let series = move |(name, rows): (Bytes, BTreeSet<Row>)| {
-        table(heading(Some(&name), columns), page.of(rows).collect())
-    };
-    stream::iter(show.series.of(lists).flat_map(series).map(Ok)).boxed()
+fn by_measurement(
+    lists: impl Iterator<Item = (Bytes, Vec<Row>)> + Send + 'static,
+    columns: &'static [&'static str],
+    page: Page,
+) -> Chunks {
+    let series =
+        move |(name, rows): (Bytes, Vec<Row>)| table(heading(Some(&name), columns), page.of(rows));
+    stream::iter(lists.flat_map(series).map(Ok)).boxed()
 }
 
 fn heading(name: Option<&[u8]>, columns: &[&str]) -> Series {
@@ -211,16 +262,21 @@ fn heading(name: Option<&[u8]>, columns: &[&str]) -> Series {
 }
 
 /// The chunks of one series. Without rows, there are none.
-fn table(series: Series, rows: Vec<Row>) -> std::vec::IntoIter<Chunk> {
+fn table(series: Series, mut rows: impl Iterator<Item = Row>) -> impl Iterator<Item = Chunk> {
     let series = Arc::new(series);
-    let chunk = |(at, rows): (usize, &[Row])| {
-        let keys = rows.iter().map(|[key, _]| key.clone()).collect();
-        let values = rows.iter().map(|[_, value]| value.clone()).collect();
+    (0..).map_while(move |at: usize| {
+        let rows = rows.by_ref().take(LIST_ROWS);
+        let (keys, values): (Vec<_>, Vec<_>) = rows.map(|[key, value]| (key, value)).unzip();
+        let has_rows = !keys.is_empty();
         let columns = [keys, values].into_iter().take(series.columns.len());
         let columns = columns.map(|texts| Values::String(texts).into()).collect();
-        Chunk { series: Arc::clone(&series), continues: at > 0, times: None, columns }
-    };
-    Vec::from_iter(rows.chunks(CHUNK_ROWS).enumerate().map(chunk)).into_iter()
+        has_rows.then(|| Chunk {
+            series: Arc::clone(&series),
+            continues: at > 0,
+            times: None,
+            columns,
+        })
+    })
 }
 
 #[cfg(test)]

@@ -113,6 +113,12 @@ impl Source for Client {
         items(async move { Self::list(&client, query, listed).await })
     }
 
+    fn within(&self, query: &Query, bytes: usize) -> Option<(Arc<dyn Source>, usize)> {
+        let useful = self.read_bytes(query);
+        let bytes = bytes.min(*useful.end()).max(*useful.start());
+        Some((Arc::new(self.with_read_bytes(bytes)), bytes))
+    }
+
     fn write<'a>(
         &'a self,
         database: &'a str,

@@ -5,7 +5,12 @@
 //! look for errors in it, so that format ends properly. Readers of chunks and of CSV may skip an error, as the Python
 //! client does, so in those formats the connection breaks too.
 
-use std::{mem::take, sync::Arc, time::Duration, vec};
+use std::{
+    mem::{replace, take},
+    sync::Arc,
+    time::Duration,
+    vec,
+};
 
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
@@ -16,6 +21,7 @@ use quorate_influxql::{
 };
 use tokio::{
     sync::watch,
+    task::yield_now,
     time::{Instant, timeout_at},
 };
 
@@ -53,6 +59,8 @@ pub(super) struct Reply {
     encoder: Encoder,
     /// The bytes of text so far.
     sent: usize,
+    /// Whether a statement has begun.
+    has_begun: bool,
     /// Whether an `INTO` has begun. Running it twice may store other values, so no client must be told to retry.
     has_written: bool,
     /// The log entry of the running statement, if that manages or deletes.
@@ -95,6 +103,7 @@ impl Reply {
             state: State::Ready,
             encoder,
             sent: 0,
+            has_begun: false,
             has_written: false,
             entry: None,
             _memory: Box::new(memory),
@@ -121,7 +130,13 @@ impl Reply {
                 State::Ended => return None,
                 state => match (self.waiting.next(), state) {
                     (None, _) => return Some(Ok(self.encoder.finish().into())),
-                    (Some(statement), State::Ready) => self.begin(statement),
+                    (Some(statement), State::Ready) => {
+                        // Statements that each end within their turn would never yield.
+                        if replace(&mut self.has_begun, true) {
+                            yield_now().await;
+                        }
+                        self.begin(statement)
+                    }
                     (Some(_), _) => {
                         self.encoder.end_statement(None, Some("not executed"));
                         State::Failed

@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use quorate_protocol::batch::{Presence, Values};
 
-use super::Column;
+use super::{Column, capacity_bytes, growth};
 
 /// Some rows of a series.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -82,14 +82,24 @@ impl Frame {
         }
     }
 
-    /// Orders the rows by time. Rows of one time keep their order, and runs that are in order are only merged.
-    pub(crate) fn sort(&mut self, descending: bool) {
+    /// The numbers of the rows by time, unless the rows are in order. Rows of one time keep their order, and runs that
+    /// are in order are only merged.
+    pub(crate) fn order(&self, descending: bool) -> Option<Vec<usize>> {
         let key = |time: &i64| if descending { !*time } else { *time };
-        if !self.times.is_sorted_by_key(key) {
+        (!self.times.is_sorted_by_key(key)).then(|| {
             let mut rows: Vec<usize> = (0..self.len()).collect();
             rows.sort_by_key(|row| key(&self.times[*row]));
-            *self = self.take(&rows);
-        }
+            rows
+        })
+    }
+
+    /// Orders the rows by time, and frees all but the first `count` of them.
+    pub(crate) fn keep_first(&mut self, count: usize, descending: bool) {
+        *self = match self.order(descending) {
+            Some(rows) => self.take(&rows[..count.min(rows.len())]),
+            None => self.slice(0..count),
+        };
+        self.columns.iter_mut().for_each(Column::detach);
     }
 
     /// Puts the columns of frames side by side, with nulls where a frame lacks a time. All frames must be in the
@@ -120,10 +130,25 @@ impl Frame {
         self.columns.iter().map(|column| column.take(&rows)).collect()
     }
 
-    /// Roughly how much memory the frame holds.
+    /// How much memory the frame holds.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
-        size_of_val(self.times.as_slice()) + self.columns.iter().map(Column::bytes).sum::<usize>()
+        self.slot_bytes() + self.text_bytes()
+    }
+
+    /// The memory without that of texts. This does not visit the rows.
+    pub(crate) fn slot_bytes(&self) -> usize {
+        let slots: usize = self.columns.iter().map(Column::slot_bytes).sum();
+        capacity_bytes(&self.times) + capacity_bytes(&self.columns) + slots
+    }
+
+    pub(crate) fn text_bytes(&self) -> usize {
+        self.columns.iter().map(Column::text_bytes).sum()
+    }
+
+    /// The memory that the frame newly takes for the slots of so many further rows.
+    pub(crate) fn growth(&self, rows: usize) -> usize {
+        growth(&self.times, rows) + self.columns.iter().map(|it| it.growth(rows)).sum::<usize>()
     }
 }
 

@@ -1,36 +1,59 @@
 //! Takes in rows in any order, and gives them out by group: sorted by time, or reduced.
 //!
-//! Invariant: a reduced row is not kept, so the memory of an aggregate grows with its windows and not with its input.
+//! Invariants: a reduced row is not kept, so the memory of an aggregate grows with its windows and not with its input.
+//! A buffer's new size is counted before the buffer grows, and the memory for sorting before the sort begins.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{collections::BTreeMap, mem::take, sync::Arc};
 
 use bytes::Bytes;
 use quorate_protocol::aggregate::FieldWindows;
-use tokio::task::spawn_blocking;
 
-use super::piece::{Group, Piece, Run};
+use super::{
+    group::{self, Key},
+    output::{Order, Output},
+    piece::{Group, Piece, Run},
+};
 use crate::{
     column::{Column, Frame},
     error::Error,
-    limits::Held,
-    operator::{Aggregator, Overflow},
+    limits::{Budget, Held},
+    operator::Aggregator,
     plan::tree::{Reduction, Slot, Work},
 };
-
-/// A group above this size takes too long to sort for a thread that writes share.
-const LARGE_BYTES: usize = 1 << 20;
 
 /// How many rows beyond twice a `LIMIT` are gathered before they are sorted and cut.
 const SPARE_ROWS: usize = 1_024;
 
+/// What sorting takes for each row: its number, and as much again for merging.
+const SORT_BYTES: usize = 2 * size_of::<usize>();
+
+/// The memory of a group without its key and its rows.
+const GROUP_BYTES: usize = size_of::<State>() + 2 * size_of::<Box<State>>();
+
 pub(super) struct Collector {
-    run: Arc<Run>,
     work: Arc<Work>,
-    /// The position of each group in `states`.
-    groups: BTreeMap<Group, usize>,
-    states: Vec<State>,
+    groups: BTreeMap<Key, Box<State>>,
+    /// The group that is being given out.
+    output: Option<(Group, Output)>,
+    room: Room,
+}
+
+/// What is added to a group.
+pub(super) enum Input<'a> {
+    Rows(Frame),
+    /// The partial aggregates of one series. Its fields ascend by id, and the slots say which reduction reads which.
+    Partials(&'a [Slot], &'a [FieldWindows]),
+}
+
+/// The memory of a collector.
+struct Room {
+    run: Arc<Run>,
+    /// The size of the groups.
     bytes: usize,
+    /// While rows are added, this stays at the most that was needed.
     held: Held,
+    /// Whether the input can be read again if memory is short.
+    can_repeat: bool,
 }
 
 /// What is known of one group. Only the member that the work needs is used.
@@ -43,114 +66,141 @@ struct State {
 }
 
 impl Collector {
-    pub(super) fn new(work: Work, run: &Arc<Run>) -> Self {
-        let (run, work, held) = (Arc::clone(run), Arc::new(work), run.budget.hold());
-        Self { run, work, groups: BTreeMap::new(), states: Vec::new(), bytes: 0, held }
+    pub(super) fn new(work: Work, run: &Arc<Run>, can_repeat: bool) -> Self {
+        let room = Room { run: Arc::clone(run), bytes: 0, held: run.budget.hold(), can_repeat };
+        Self { work: Arc::new(work), groups: BTreeMap::new(), output: None, room }
     }
 
     pub(super) fn groups(&self) -> usize {
         self.groups.len()
     }
 
+    /// The most memory that the rows so far have needed.
     pub(super) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// The size that the collector should keep to, if its input can be divided.
-    pub(super) fn fair_bytes(&self) -> usize {
-        self.run.budget.fair_bytes()
-    }
-
-    /// Counts what was added against the limits.
-    pub(super) fn account(&mut self) -> Result<(), Error> {
-        self.held.set(self.bytes)
+        self.room.held.bytes()
     }
 
     pub(super) fn clear(&mut self) {
-        (self.groups, self.states, self.bytes) = Default::default();
-        self.held = self.run.budget.hold();
+        (self.groups, self.output, self.room.bytes) = Default::default();
+        self.room.held = self.room.run.budget.hold();
     }
 
-    pub(super) fn add_rows(&mut self, group: &[Bytes], frame: Frame) {
-        if frame.is_empty() {
-            return;
-        }
-        let (descending, most) = (self.run.descending, self.run.budget.limits().memory_bytes);
-        self.update(group, |state, work| match work {
-            Work::Sort { keep } => {
-                state.bytes += frame.bytes();
-                state.rows.append(frame);
-                if keep.is_some_and(|keep| state.rows.len() / 2 > keep.saturating_add(SPARE_ROWS)) {
-                    state.sort(descending, *keep);
-                    state.bytes = state.rows.bytes();
-                }
-            }
-            Work::Reduce { reductions, beside, .. } => {
-                let beside: Vec<&Column> =
-                    frame.columns.get(beside.clone()).into_iter().flatten().collect();
-                state.reduce(reductions, most, |aggregator, column| {
-                    if let Some(column) = frame.columns.get(column) {
-                        aggregator.push(&frame.times, column, &beside);
-                    }
-                });
-            }
-        });
+    /// The group that comes last in the answer.
+    pub(super) fn last(&self) -> Option<&Key> {
+        let mut keys = self.groups.keys();
+        if self.room.run.descending { keys.next() } else { keys.next_back() }
     }
 
-    /// Adds the partial aggregates of one series. Its fields ascend by id, and `slots` say which reduction reads which.
-    pub(super) fn add_partials(
+    /// Forgets the rows of the group that comes last in the answer, and returns its key.
+    pub(super) fn forget_last(&mut self) -> Option<Key> {
+        let descending = self.room.run.descending;
+        let (key, state) =
+            if descending { self.groups.pop_first() } else { self.groups.pop_last() }?;
+        self.room.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
+        self.room.held.force(self.room.bytes);
+        Some(key)
+    }
+
+    /// Adds rows to a group. If the input `is_divisible`, this returns false instead of taking more than a fair share of
+    /// memory, and the group is then incomplete.
+    pub(super) async fn add(
         &mut self,
-        group: &[Bytes],
-        slots: &[Slot],
-        fields: &[FieldWindows],
-    ) {
-        let most = self.run.budget.limits().memory_bytes;
-        self.update(group, |state, work| {
-            let Work::Reduce { reductions, .. } = work else { return };
-            state.reduce(reductions, most, |aggregator, column| {
-                if let Some(Slot::Field(id, _)) = slots.get(column)
-                    && let Ok(found) = fields.binary_search_by_key(id, |field| field.field)
-                {
-                    for (start, partial) in &fields[found].windows {
-                        aggregator.push_partial(*start, partial);
-                    }
-                }
-            });
-        });
-    }
-
-    /// Takes out the group that comes first in the answer.
-    pub(super) async fn pop(&mut self) -> Result<Option<Piece>, Error> {
-        let descending = self.run.descending;
-        let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
-        let Some((group, position)) = next else { return Ok(None) };
-        let (state, work) = (std::mem::take(&mut self.states[position]), Arc::clone(&self.work));
-        self.bytes -= state.bytes;
-        let frames = if state.bytes > LARGE_BYTES {
-            spawn_blocking(move || state.finish(&work, descending))
-                .await
-                .map_err(|_| Error::Interrupted)??
-        } else {
-            state.finish(&work, descending)?
-        };
-        if self.groups.is_empty() {
-            self.clear();
+        key: &[u8],
+        input: Input<'_>,
+        is_divisible: bool,
+    ) -> Result<bool, Error> {
+        if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
+            return Ok(true);
         }
-        self.held.set(self.bytes)?;
-        Piece::new(group, frames, &self.run.budget).map(Some)
+        let (room, work) = (&mut self.room, &*self.work);
+        // Copying a known key in vain costs less than searching twice for a new one.
+        let state = self.groups.entry(key.into()).or_insert_with(|| {
+            let state = State::new(work);
+            room.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
+            Box::new(state)
+        });
+        let fits = match (work, input) {
+            (Work::Sort { keep }, Input::Rows(frame)) => {
+                state.append(frame, *keep, room, is_divisible).await?
+            }
+            (Work::Sort { .. }, Input::Partials(..)) => true,
+            (Work::Reduce { reductions, beside, .. }, input) => {
+                let beside = match &input {
+                    Input::Rows(frame) => frame.columns.get(beside.clone()).unwrap_or_default(),
+                    Input::Partials(..) => &[],
+                };
+                let beside = Vec::from_iter(beside);
+                state.reduce(reductions, (&input, &beside), room, is_divisible).await?
+            }
+        };
+        Ok(fits && room.make(0, is_divisible).await?)
     }
 
-    fn update(&mut self, group: &[Bytes], change: impl FnOnce(&mut State, &Work)) {
-        // Copying a known group in vain costs less than searching twice for a new one.
-        let position = *self.groups.entry(detached(group)).or_insert_with(|| {
-            self.bytes += size_of::<State>() + bytes_of(group);
-            self.states.push(State::new(&self.work));
-            self.states.len() - 1
-        });
-        let state = &mut self.states[position];
-        self.bytes -= state.bytes;
-        change(state, &self.work);
-        self.bytes += state.bytes;
+    /// Takes out the next rows of the group that comes first in the answer.
+    pub(super) async fn pop(&mut self) -> Result<Option<Piece>, Error> {
+        if self.output.is_none() {
+            self.output = self.finish_first().await?;
+        }
+        let Some((group, output)) = &mut self.output else { return Ok(None) };
+        let (group, frames) = (Arc::clone(group), output.next(&self.room.run));
+        let ends_group = output.has_ended();
+        if ends_group {
+            self.skip(&group);
+        }
+        let piece = Piece::new(group, frames, &self.room.run.budget).await?;
+        Ok(Some(Piece { ends_group, ..piece }))
+    }
+
+    /// Gives out no more rows of the present group if it begins with these values.
+    pub(super) fn skip(&mut self, group: &[Bytes]) {
+        if self.output.take_if(|(present, _)| present.starts_with(group)).is_some() {
+            self.room.held.force(self.room.bytes);
+        }
+    }
+
+    async fn finish_first(&mut self) -> Result<Option<(Group, Output)>, Error> {
+        let (descending, work) = (self.room.run.descending, Arc::clone(&self.work));
+        let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
+        let Some((key, state)) = next else { return Ok(None) };
+        let Room { bytes, held, .. } = &mut self.room;
+        held.reserve(*bytes + state.finishing_bytes()).await?;
+        *bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
+        let size = state.bytes;
+        let output =
+            held.compute(size, move |budget| state.finish(&work, descending, budget)).await??;
+        held.reserve(*bytes + output.bytes()).await?;
+        Ok(Some((group::values_of(key), output)))
+    }
+}
+
+impl Room {
+    /// Makes room for the groups and `more` bytes, unless a divisible input should rather be divided.
+    async fn make(&mut self, more: usize, is_divisible: bool) -> Result<bool, Error> {
+        let bytes = self.bytes + more;
+        if bytes <= self.held.bytes() {
+            return Ok(true);
+        }
+        if is_divisible {
+            let budget = &self.run.budget;
+            if bytes > budget.fair_bytes() {
+                return Ok(false);
+            }
+            // A smaller slice is better than a wait, as long as it stays worth a read.
+            if bytes > budget.most_bytes() / 32 {
+                return Ok(self.held.set(bytes).is_ok());
+            }
+        }
+        match self.can_repeat {
+            true => self.held.reserve_for_repeatable(bytes).await?,
+            false => self.held.reserve(bytes).await?,
+        }
+        Ok(true)
+    }
+
+    /// Notes that a part of a group has changed its size.
+    const fn resize(&mut self, group: &mut usize, before: usize, after: usize) {
+        self.bytes = self.bytes + after - before;
+        *group = *group + after - before;
     }
 }
 
@@ -160,56 +210,106 @@ impl State {
         let aggregators = reductions
             .iter()
             .map(|it| Aggregator::new(it.aggregate, it.kind, grid.clone(), beside.len()));
-        Self { aggregators: aggregators.collect(), ..Self::default() }
+        let aggregators = Vec::from_iter(aggregators);
+        Self {
+            bytes: aggregators.iter().map(Aggregator::bytes).sum(),
+            aggregators,
+            ..Self::default()
+        }
     }
 
-    /// Feeds each aggregator from its column. This stops above `most` bytes, because the state will then be given up.
-    fn reduce(
+    /// Keeps rows for sorting. Of many more than `keep`, it keeps only the first.
+    async fn append(
+        &mut self,
+        frame: Frame,
+        keep: Option<usize>,
+        room: &mut Room,
+        is_divisible: bool,
+    ) -> Result<bool, Error> {
+        let (len, text) = (self.rows.len() + frame.len(), frame.text_bytes());
+        let keep = keep.filter(|keep| len / 2 > keep.saturating_add(SPARE_ROWS));
+        let copy = keep.map_or(0, |_| self.bytes + frame.bytes());
+        let growth = frame.slot_bytes() + self.rows.growth(frame.len()).max(len * SORT_BYTES);
+        if !room.make(text + growth + copy, is_divisible).await? {
+            return Ok(false);
+        }
+        let before = self.rows.slot_bytes();
+        self.rows.append(frame);
+        room.resize(&mut self.bytes, before, self.rows.slot_bytes() + text);
+        if let Some(keep) = keep {
+            let (mut rows, descending, before) =
+                (take(&mut self.rows), room.run.descending, self.bytes);
+            let first = move |_: &Budget| {
+                rows.keep_first(keep, descending);
+                rows
+            };
+            self.rows = room.held.compute(before, first).await?;
+            room.resize(&mut self.bytes, before, self.rows.bytes());
+        }
+        Ok(true)
+    }
+
+    /// Feeds each aggregator from its column.
+    async fn reduce(
         &mut self,
         reductions: &[Reduction],
-        most: u64,
-        feed: impl Fn(&mut Aggregator, usize),
-    ) {
-        self.bytes = 0;
-        for (aggregator, reduction) in self.aggregators.iter_mut().zip(reductions) {
-            if self.bytes as u64 <= most {
-                feed(aggregator, reduction.column);
+        (input, beside): (&Input<'_>, &[&Column]),
+        room: &mut Room,
+        is_divisible: bool,
+    ) -> Result<bool, Error> {
+        for (number, (aggregator, it)) in self.aggregators.iter_mut().zip(reductions).enumerate() {
+            let before = aggregator.bytes();
+            match input {
+                Input::Rows(frame) => {
+                    let Some(column) = frame.columns.get(it.column) else { continue };
+                    if !room.make(aggregator.growth(&frame.times), is_divisible).await? {
+                        return Ok(false);
+                    }
+                    aggregator.push(&frame.times, column, beside);
+                }
+                Input::Partials(slots, fields) => {
+                    let Some(Slot::Field(id, _)) = slots.get(it.column) else { continue };
+                    let Ok(at) = fields.binary_search_by_key(id, |it| it.field) else { continue };
+                    let windows = &fields[at].windows;
+                    if !room.make(aggregator.growth_by_windows(windows.len()), is_divisible).await?
+                    {
+                        return Ok(false);
+                    }
+                    windows.iter().for_each(|(start, it)| aggregator.push_partial(*start, it));
+                }
             }
-            self.bytes += aggregator.bytes();
+            room.resize(&mut self.bytes, before, aggregator.bytes());
+            if number % 4 == 3 {
+                room.run.budget.pause().await;
+            }
         }
+        Ok(true)
     }
 
-    fn sort(&mut self, descending: bool, keep: Option<usize>) {
-        self.rows.sort(descending);
-        if let Some(keep) = keep.filter(|keep| *keep < self.rows.len()) {
-            self.rows = self.rows.slice(0..keep);
-        }
+    /// The memory that [`Self::finish`] takes beside that of the state.
+    fn finishing_bytes(&self) -> usize {
+        self.rows.len() * SORT_BYTES
+            + self.aggregators.iter().map(Aggregator::result_bytes).sum::<usize>()
     }
 
-    fn finish(mut self, work: &Work, descending: bool) -> Result<Vec<Frame>, Overflow> {
+    fn finish(self, work: &Work, descending: bool, budget: &Budget) -> Result<Output, Error> {
         match work {
             Work::Sort { keep } => {
-                self.sort(descending, *keep);
-                Ok(vec![self.rows])
+                let order = self.rows.order(descending).map_or(Order::Forward, Order::Listed);
+                Ok(Output::new(vec![self.rows], order, *keep))
             }
             Work::Reduce { reductions, .. } => {
-                let results = self.aggregators.into_iter().zip(reductions);
-                let mut frames: Vec<_> = results
-                    .map(|(aggregator, it)| aggregator.finish(it.stamp))
-                    .collect::<Result<_, _>>()?;
-                frames.iter_mut().filter(|_| descending).for_each(Frame::reverse);
-                Ok(frames)
+                let results =
+                    self.aggregators.into_iter().zip(reductions).map(|(aggregator, it)| {
+                        if budget.has_ended() {
+                            Err(Error::Interrupted)
+                        } else {
+                            Ok(aggregator.finish(it.stamp)?)
+                        }
+                    });
+                let order = if descending { Order::Backward } else { Order::Forward };
+                Ok(Output::new(results.collect::<Result<_, Error>>()?, order, None))
             }
         }
     }
-}
-
-/// A copy of a group that does not keep alive the pages from which its values were cut.
-pub(super) fn detached(group: &[Bytes]) -> Group {
-    group.iter().map(|value| Bytes::copy_from_slice(value)).collect()
-}
-
-/// Roughly how much memory a group takes as the key of a map.
-pub(super) fn bytes_of(group: &[Bytes]) -> usize {
-    4 * size_of::<Group>() + size_of_val(group) + group.iter().map(Bytes::len).sum::<usize>()
 }

@@ -6,10 +6,14 @@
 use crate::{
     column::Frame,
     error::{Error, Limit},
-    limits::Limits,
+    limits::{Budget, Held},
     operator::{Fill, fill},
     plan::tree::Filling,
 };
+
+/// What the time or a value of a window takes while a line is drawn, and for how many windows that is counted at once.
+const LINE_BYTES: usize = 40;
+const LINE_STEP: usize = 256;
 
 /// Where a frame stands in its group, and how many rows are wanted now.
 #[derive(Clone, Copy)]
@@ -50,7 +54,7 @@ impl Filler {
         filling: &Filling,
         frame: Frame,
         position: Position,
-        limits: &Limits,
+        budget: &Budget,
     ) -> Result<Frame, Error> {
         if !frame.is_empty() {
             let needed = self.returned.saturating_sub(1);
@@ -66,21 +70,21 @@ impl Filler {
         let first = self.returned.saturating_sub(1);
         let mut starts = self.rows.times[first..self.returned].to_vec();
         let repeated = starts.len();
-        self.advance(filling, &mut starts, position, limits)?;
-        let bytes = size_of_val(&starts[..]) * self.rows.columns.len();
-        limits.check(Limit::Memory, bytes as u64)?;
+        let _line = self.advance(filling, &mut starts, position, budget)?;
         let filled = fill(self.rows.slice(first..self.returned), &starts, &filling.fill);
         Ok(if repeated == 0 { filled } else { filled.slice(repeated..filled.len()) })
     }
 
-    /// Adds the starts of the next windows, whether they have a row or not.
+    /// Adds the starts of the next windows, whether they have a row or not. Returns the memory for filling those that
+    /// were not wanted yet.
     fn advance(
         &mut self,
         filling: &Filling,
         starts: &mut Vec<i64>,
         position: Position,
-        limits: &Limits,
-    ) -> Result<(), Error> {
+        budget: &Budget,
+    ) -> Result<Held, Error> {
+        let mut held = budget.hold();
         let (end, mut is_on_line) = (starts.len() + position.wanted, false);
         loop {
             let row = self.rows.times.get(self.returned).copied();
@@ -92,15 +96,18 @@ impl Filler {
             let next = empty.or(row);
             self.has_more = next.is_some();
             let Some(start) = next.filter(|_| is_on_line || starts.len() < end) else {
-                return Ok(());
+                return Ok(held);
             };
+            if starts.len() >= end && starts.len().is_multiple_of(LINE_STEP) {
+                held.set((starts.len() + LINE_STEP) * LINE_BYTES * (1 + self.rows.columns.len()))?;
+            }
             is_on_line =
                 filling.fill == Fill::Linear && self.returned > 0 && empty.and(row).is_some();
             self.filled += u64::from(empty.is_some());
             self.returned += usize::from(empty.is_none());
             self.cursor = Some(start);
             starts.push(start);
-            limits.check(Limit::Windows, self.filled)?;
+            budget.limits().check(Limit::Windows, self.filled)?;
         }
     }
 

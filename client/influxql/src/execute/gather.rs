@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    collect::Collector,
+    collect::{Collector, Input},
+    group::key_of,
     piece::{Group, Peeked, Piece, Pieces, Run},
     scan::Scanning,
     shape,
@@ -34,7 +35,8 @@ impl Pieces for Gathering {
         Box::pin(async move {
             loop {
                 if let Some(piece) = self.collector.pop().await? {
-                    return Ok(Some(piece));
+                    // A merge collects a group in several rounds.
+                    return Ok(Some(Piece { ends_group: false, ..piece }));
                 }
                 for (feed, _) in &mut self.feeds {
                     feed.load().await?;
@@ -43,12 +45,13 @@ impl Pieces for Gathering {
                 let first =
                     self.run.first(heads.filter_map(|head| head.group.get(..self.dimensions)));
                 let Some(group) = first.map(Group::from) else { return Ok(None) };
-                if self.merges { self.merge(&group)? } else { self.collect(&group).await? }
+                if self.merges { self.merge(&group).await? } else { self.collect(&group).await? }
             }
         })
     }
 
     fn skip(&mut self, group: &[Bytes]) {
+        self.collector.skip(group);
         self.feeds.iter_mut().for_each(|(feed, _)| feed.pieces.skip(group));
     }
 }
@@ -75,16 +78,17 @@ impl Gathering {
             feeds,
             dimensions,
             merges,
-            collector: Collector::new(work, run),
+            collector: Collector::new(work, run, false),
         }
     }
 
     /// Collects all rows of a group.
     async fn collect(&mut self, group: &[Bytes]) -> Result<(), Error> {
+        let key = key_of(group);
         for (feed, _) in &mut self.feeds {
             while let Some(piece) = feed.head.take_if(|head| head.group.starts_with(group)) {
-                self.collector.add_rows(group, piece.into_frame());
-                self.collector.account()?;
+                self.collector.add(&key, Input::Rows(piece.into_frame().0), false).await?;
+                self.run.budget.pause().await;
                 feed.load().await?;
             }
         }
@@ -92,20 +96,21 @@ impl Gathering {
     }
 
     /// Collects the rows of a group up to the time that all feeds have reached.
-    fn merge(&mut self, group: &[Bytes]) -> Result<(), Error> {
+    async fn merge(&mut self, group: &[Bytes]) -> Result<(), Error> {
         let heads = self.feeds.iter().filter_map(|(feed, _)| feed.head_in(group));
         let reached = self.run.first(heads.filter_map(|head| head.times().last().copied()));
+        let key = key_of(group);
         for (feed, taken) in &mut self.feeds {
             let Some(head) = feed.head_in(group) else { continue };
             let end = reached.map_or(0, |reached| self.run.count_until(head.times(), reached));
             let rows = head.frames.first().map(|frame| frame.slice(*taken..end));
-            self.collector.add_rows(group, rows.unwrap_or_default());
             *taken = end;
             if end == head.times().len() {
                 (feed.head, *taken) = (None, 0);
             }
+            self.collector.add(&key, Input::Rows(rows.unwrap_or_default()), false).await?;
         }
-        self.collector.account()
+        Ok(())
     }
 }
 
@@ -121,10 +126,11 @@ impl Pieces for Subquery {
         Box::pin(async move {
             while let Some(piece) = self.stage.next().await? {
                 let group = Arc::clone(&piece.group);
-                let frame = shape::computed(&self.shape, &group, piece.into_frame())?;
+                let (frame, _held) = piece.into_frame();
+                let frame = shape::computed(&self.shape, &group, frame, &self.run.budget).await?;
                 // An empty piece would not tell a merge which time this feed has reached.
                 if !frame.is_empty() {
-                    return Piece::new(group, vec![frame], &self.run.budget).map(Some);
+                    return Piece::new(group, vec![frame], &self.run.budget).await.map(Some);
                 }
             }
             Ok(None)

@@ -13,12 +13,19 @@ use super::{Answer, piece::Run, plan, setting, text};
 use crate::{
     Context,
     ast::{Expr, Select, Target},
+    column::Column,
     error::Error,
-    into::{Origin, Writer},
+    into::{BATCH_BYTES, Origin, Writer},
     plan::{Kinds, Plan, TagKeys},
     result::{Chunk, Series},
     source,
 };
+
+/// What a row of a batch takes beside its values.
+const ROW_BYTES: usize = 16;
+
+/// A batch takes this many times its size while its buffers double, and while the client sorts and encodes it.
+const COPIES: usize = 4;
 
 /// Runs the statement and writes its rows. Returns the reply that says how many they were.
 pub(super) async fn write(
@@ -51,7 +58,9 @@ pub(super) async fn write(
         }
     }
     let floats = if shared.has_calls() { shared.float_columns() } else { BTreeSet::new() };
-    let mut writer = Writer::new(target.measurement.clone());
+    let batch_bytes = BATCH_BYTES.min(run.budget.most_bytes() / 64);
+    let mut writer = Writer::new(target.measurement.clone(), batch_bytes);
+    let mut held = run.budget.hold();
     for (kinds, measurements) in parts {
         let mut answer = Answer::new(run, plan_for(&kinds), measurements, select);
         while let Some(mut chunk) = answer.next().await? {
@@ -60,15 +69,20 @@ pub(super) async fn write(
                 keep_floats(&mut chunk, &floats, existing);
             }
             let tags = &answer.plan.tag_columns;
-            let chunks = if tags.is_empty() {
-                vec![(origin, chunk)]
-            } else {
-                (0..chunk.len()).map(|row| tagged(&origin, &chunk, row, tags)).collect()
-            };
-            for (origin, chunk) in chunks {
-                if let Some(batch) = writer.push(&origin, &chunk)? {
+            let bytes =
+                chunk.columns.iter().map(Column::bytes).sum::<usize>() + ROW_BYTES * chunk.len();
+            held.reserve(COPIES * (writer.bytes() + bytes)).await?;
+            for row in 0..if tags.is_empty() { 1 } else { chunk.len() } {
+                let full = if tags.is_empty() {
+                    writer.push(&origin, &chunk)?
+                } else {
+                    let (origin, chunk) = tagged(&origin, &chunk, row, tags);
+                    writer.push(&origin, &chunk)?
+                };
+                if let Some(batch) = full {
                     run.source.write(&database.name, &policy.name, context.level, &batch).await?;
                 }
+                run.budget.pause().await;
             }
         }
     }

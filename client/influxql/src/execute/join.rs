@@ -5,7 +5,7 @@
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
-use super::piece::{Run, rows_at_once};
+use super::piece::Run;
 use crate::{
     column::{Column, Frame},
     operator::Fill,
@@ -37,7 +37,7 @@ struct Queue {
 
 impl Join {
     /// A join whose frames will be turned into `outputs` columns.
-    pub(super) fn new(lanes: &[Lane], fill: Fill, outputs: usize) -> Self {
+    pub(super) fn new(lanes: &[Lane], fill: Fill, outputs: usize, run: &Run) -> Self {
         let queues = lanes
             .iter()
             .map(|lane| Queue {
@@ -48,7 +48,7 @@ impl Join {
             .collect();
         let columns: Vec<_> =
             lanes.iter().flat_map(|lane| &lane.kinds).map(|kind| (*kind, None)).collect();
-        let rows = rows_at_once(columns.len().max(outputs));
+        let rows = run.rows_at_once(columns.len().max(outputs));
         Self { queues, rows, bytes: 0, fill, columns }
     }
 

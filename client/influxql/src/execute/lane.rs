@@ -10,7 +10,7 @@ use super::filler::{Filler, Position};
 use crate::{
     column::Frame,
     error::Error,
-    limits::Limits,
+    limits::Budget,
     operator::{Aggregator, Overflow, Transformer},
     plan::tree::{Reduction, Step},
 };
@@ -39,7 +39,7 @@ impl Memory {
         steps: &[Step],
         mut frame: Frame,
         mut position: Position,
-        limits: &Limits,
+        budget: &Budget,
     ) -> Result<Frame, Error> {
         self.has_all |= position.is_last;
         position.is_last = self.has_all;
@@ -49,7 +49,7 @@ impl Memory {
                 Step::Reduce(reduction, grid) => {
                     memory.reduce(*reduction, grid, frame, position)?
                 }
-                Step::Fill(filling) => memory.filler.push(filling, frame, position, limits)?,
+                Step::Fill(filling) => memory.filler.push(filling, frame, position, budget)?,
                 Step::Transform(transform) => {
                     let transformer =
                         memory.transformer.get_or_insert_with(|| Transformer::new(*transform));

@@ -18,13 +18,8 @@ use crate::{
     source::Source,
 };
 
-/// The most values in a frame that is computed in one step.
-const CELLS: usize = 1 << 18;
-
-/// The most rows of so many columns that are computed in one step.
-pub(super) fn rows_at_once(columns: usize) -> usize {
-    (CELLS / columns.max(1)).clamp(1, CHUNK_ROWS)
-}
+/// The least and the most values in a frame that is computed in one step.
+const CELLS: (usize, usize) = (1 << 8, 1 << 18);
 
 /// The unescaped values of a group's dimensions.
 pub(super) type Group = Arc<[Bytes]>;
@@ -40,10 +35,25 @@ pub(super) struct Run {
 }
 
 impl Run {
-    /// The source, for a read.
-    pub(super) fn reader(&self) -> &dyn Source {
+    /// Notes a read of the query's source, or of one that filters it.
+    pub(super) fn reader<'s>(&self, source: &'s dyn Source) -> &'s dyn Source {
         self.has_read.store(true, Relaxed);
-        &*self.source
+        source
+    }
+
+    /// The most rows of so many columns that are computed in one step.
+    pub(super) fn rows_at_once(&self, columns: usize) -> usize {
+        (self.cells() / columns.max(1)).clamp(1, CHUNK_ROWS)
+    }
+
+    /// The bytes of text after which a step takes no further row.
+    pub(super) fn text_at_once(&self) -> usize {
+        self.cells() * 4
+    }
+
+    /// The copies that a step makes are counted only after it, so a step takes a small share of the query's memory.
+    fn cells(&self) -> usize {
+        (self.budget.most_bytes() / 1_024).clamp(CELLS.0, CELLS.1)
     }
 
     /// The group or the time that comes first in the answer.
@@ -64,14 +74,17 @@ pub(super) struct Piece {
     pub(super) frames: Vec<Frame>,
     /// Set if the group is known to have no further piece.
     pub(super) ends_group: bool,
-    _held: Held,
+    pub(super) held: Held,
 }
 
 impl Piece {
-    pub(super) fn new(group: Group, frames: Vec<Frame>, budget: &Budget) -> Result<Self, Error> {
-        let mut held = budget.hold();
-        held.set(frames.iter().map(Frame::bytes).sum())?;
-        Ok(Self { group, frames, ends_group: false, _held: held })
+    pub(super) async fn new(
+        group: Group,
+        frames: Vec<Frame>,
+        budget: &Budget,
+    ) -> Result<Self, Error> {
+        let held = budget.reserve(frames.iter().map(Frame::bytes).sum()).await?;
+        Ok(Self { group, frames, ends_group: false, held })
     }
 
     /// The times of a piece of rows.
@@ -79,9 +92,9 @@ impl Piece {
         self.frames.first().map_or(&[], |frame| &frame.times)
     }
 
-    /// The frame of a piece of rows.
-    pub(super) fn into_frame(self) -> Frame {
-        self.frames.into_iter().next().unwrap_or_default()
+    /// The frame of a piece of rows, and its memory.
+    pub(super) fn into_frame(self) -> (Frame, Held) {
+        (self.frames.into_iter().next().unwrap_or_default(), self.held)
     }
 }
 

@@ -1,41 +1,43 @@
 //! Reads one measurement, and turns the cluster's order, by series key, into that of the answer, by group and time.
 //!
 //! A scan first tries to read everything at once, which is all that a dashboard's query ever does. If that takes more
-//! than a fair share of memory, the scan gives up, lists the groups from the index, and reads them in slices.
+//! than a fair share of memory, the scan stops, and lists from the index the groups that it has not finished. It passes on
+//! the groups before those, and reads the others in slices.
 //!
-//! Invariant: nothing of a slice is passed on before all of it has been read.
+//! Invariant: no row of a group is passed on before all series of the group have been read up to its time.
 
-use std::{
-    collections::{BTreeSet, VecDeque},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, future::BoxFuture, stream};
 use quorate_client::{Query, read::SeriesWindows};
 use quorate_protocol::{
-    point::key::{escape_tag, tags_of, unescape_tag},
     rows::Rows,
     select::{Condition, Grid, Listed},
 };
 
 use super::{
-    collect::{Collector, bytes_of, detached},
-    piece::{Group, Piece, Pieces, Run, rows_at_once},
+    collect::{Collector, Input},
+    group::{self, Grouper, Key},
+    piece::{Piece, Pieces, Run},
     shape,
-    slices::{Overflow, Slice, Slices},
+    slices::{Listing, Overflow, Slice, Slices},
 };
 use crate::{
     ast::Page,
     error::{Error, Limit},
     limits::Held,
     plan::tree::{Scan, Work},
-    source::Items,
+    source::{Items, Source},
 };
+
+/// How often a read is tried while other queries have the memory for it.
+const ATTEMPTS: usize = 20;
 
 pub(super) struct Scanning {
     run: Arc<Run>,
     scan: Box<Scan>,
+    source: Arc<dyn Source>,
     grouper: Grouper,
     collector: Collector,
     /// What remains to be read; `None` before the first read.
@@ -55,30 +57,31 @@ impl Pieces for Scanning {
         Box::pin(async move {
             loop {
                 if let Some(mut piece) = self.collector.pop().await? {
-                    piece.ends_group = !self.slices.as_ref().is_some_and(Slices::is_within_group);
+                    piece.ends_group &= !self.slices.as_ref().is_some_and(Slices::is_within_group);
                     return Ok(Some(piece));
                 }
-                // This future is made for every group, so it does not contain the large ones of reads.
+                // This future is made for every group, so it does not contain the large one of a read.
                 match self.slices.as_ref().map(Slices::current) {
-                    None => self.slices = Some(Box::pin(self.begin()).await?),
-                    Some(Some(slice)) => Box::pin(self.read_slice(slice)).await?,
                     Some(None) => return Ok(None),
+                    slice => Box::pin(self.read_next(slice.flatten())).await?,
                 }
             }
         })
     }
 
     fn skip(&mut self, group: &[Bytes]) {
-        self.slices.iter_mut().for_each(|slices| slices.skip(group));
+        self.collector.skip(group);
+        self.slices.iter_mut().for_each(|slices| slices.skip(&group::key_of(group)));
     }
 }
 
 impl Scanning {
     pub(super) fn new(scan: Box<Scan>, run: &Arc<Run>) -> Self {
         let (grouper, collector) =
-            (Grouper::new(&scan.dimensions), Collector::new(scan.work.clone(), run));
+            (Grouper::new(&scan.dimensions), Collector::new(scan.work.clone(), run, true));
         Self {
             run: Arc::clone(run),
+            source: scan.source(Arc::clone(&run.source), &run.budget),
             scan,
             grouper,
             collector,
@@ -87,83 +90,149 @@ impl Scanning {
         }
     }
 
+    /// Reads a slice, or begins the scan. If queries wait for each other's memory, this one drops its rows and reads again.
+    async fn read_next(&mut self, slice: Option<Slice>) -> Result<(), Error> {
+        let mut attempts = 1..ATTEMPTS;
+        loop {
+            let outcome = match &slice {
+                Some(slice) => self.read_slice(slice).await,
+                None => self.begin().await.map(|slices| self.slices = Some(slices)),
+            };
+            if !outcome.as_ref().is_err_and(Error::is_crowded) || attempts.next().is_none() {
+                return outcome;
+            }
+            self.collector.clear();
+            if slice.is_none() {
+                self.held.set(0)?;
+            }
+            if !self.run.budget.give_way().await {
+                return outcome;
+            }
+        }
+    }
+
     /// Reads everything if that is possible, and returns what remains.
     async fn begin(&mut self) -> Result<Slices, Error> {
         if self.scan.dimensions.is_empty() {
-            let groups = [Group::default()].into_iter().skip(self.scan.series.offset);
-            return Ok(self.slices_of(groups.collect()));
+            let groups = [Key::default()].into_iter().skip(self.scan.series.offset).collect();
+            return Ok(self.slices_of(Listing { groups, ..Listing::default() }));
         }
         if self.scan.series != Page::default() {
-            return self.list().await;
+            let listing = self.page().await?;
+            return Ok(self.slices_of(listing));
         }
-        let Some(seen) = self.read(self.scan.query.clone(), &[], true).await? else {
-            return Ok(self.slices_of(VecDeque::new()));
+        let Some((seen, series)) = self.read(self.scan.query.clone(), None).await? else {
+            return Ok(self.slices_of(Listing::default()));
         };
-        let mut slices = self.list().await?;
-        slices.overflowed(seen);
+        let listing = self.unfinished(&series).await?;
+        let mut slices = self.slices_of(listing);
+        slices.overflowed(None, seen);
         Ok(slices)
     }
 
-    fn slices_of(&self, groups: VecDeque<Group>) -> Slices {
+    fn slices_of(&self, listing: Listing) -> Slices {
         let grid = match &self.scan.work {
             Work::Sort { .. } => Grid::new(1, 0),
             Work::Reduce { grid, .. } => grid.as_deref().cloned().unwrap_or(Grid::WHOLE),
         };
-        Slices::new(groups, self.scan.query.from..self.scan.query.to, grid, self.run.descending)
+        Slices::new(listing, self.scan.query.from..self.scan.query.to, grid, self.run.descending)
     }
 
-    /// Lists the groups from the index. As in InfluxDB, `SLIMIT` and `SOFFSET` count them in ascending order.
-    async fn list(&mut self) -> Result<Slices, Error> {
+    /// The groups of `SLIMIT` and `SOFFSET`. As in InfluxDB, those count in ascending order.
+    async fn page(&mut self) -> Result<Listing, Error> {
         let Page { limit, offset } = self.scan.series;
         let wanted = limit.map_or(usize::MAX, |limit| limit.saturating_add(offset));
+        let mut groups = BTreeSet::new();
+        self.list(&mut groups, &[], wanted.saturating_add(1)).await?;
+        let greater = if groups.len() > wanted { groups.pop_last() } else { None };
+        let less = (0..offset).map_while(|_| groups.pop_first()).last();
+        let (before, after) = if self.run.descending { (greater, less) } else { (less, greater) };
+        Ok(Listing { before, groups, after })
+    }
+
+    /// The groups that remain after a read has stopped at a series. The collector keeps those that come before them.
+    async fn unfinished(&mut self, series: &Bytes) -> Result<Listing, Error> {
+        let mut groups = BTreeSet::from([Key::from(self.grouper.of(series))]);
+        self.list(&mut groups, series, usize::MAX).await?;
+        let first = self.run.first(groups.first().into_iter().chain(groups.last())).cloned();
+        while let (Some(first), Some(last)) = (&first, self.collector.last())
+            && self.run.first([first, last].into_iter()) == Some(first)
+        {
+            self.list_last_collected(&mut groups).await?;
+        }
+        Ok(Listing { before: self.collector.last().cloned(), groups, after: None })
+    }
+
+    /// Adds the groups of the series from the key `from` on, and keeps the `most` least ones.
+    async fn list(
+        &mut self,
+        groups: &mut BTreeSet<Key>,
+        from: &[u8],
+        most: usize,
+    ) -> Result<(), Error> {
         let query = Query {
             pick: None,
             limit_per_series: None,
             newest_first: false,
             ..self.scan.query.clone()
         };
-        let mut keys = self.run.reader().list(query, Listed::Series);
-        let (mut groups, mut bytes) = (BTreeSet::<Group>::new(), 0);
-        while let Some(key) = keys.try_next().await? {
-            let group = self.grouper.of(&key);
-            if !groups.contains(group) && shape::selects(&self.scan.selector, &key) {
-                bytes += bytes_of(group);
-                groups.insert(detached(group));
-            }
-            if groups.len() > wanted {
-                bytes -= groups.pop_last().map_or(0, |last| bytes_of(&last));
-            }
-            self.run.budget.limits().check(Limit::Series, groups.len() as u64)?;
-            self.held.set(bytes)?;
+        let mut keys = self.run.reader(&*self.source).list(query, Listed::Series);
+        while let Some(series) = keys.try_next().await? {
             self.run.budget.pause().await;
+            if series[..] < *from
+                || !shape::selects(&self.scan.selector, &series, &self.run.budget).await?
+            {
+                continue;
+            }
+            let key = Key::from(self.grouper.of(&series));
+            if groups.len() == most && groups.last().is_some_and(|last| *last <= key) {
+                continue;
+            }
+            self.note(groups, key).await?;
+            if groups.len() > most
+                && let Some(last) = groups.pop_last()
+            {
+                self.held.set(self.held.bytes() - group::bytes_of(&last))?;
+            }
+            // A long list needs the memory of the rows, which can be read again.
+            if self.held.bytes() > self.run.budget.most_bytes() / 2 {
+                self.list_last_collected(groups).await?;
+            }
         }
-        let groups = groups.into_iter().skip(offset);
-        Ok(self.slices_of(if self.run.descending {
-            groups.rev().collect()
-        } else {
-            groups.collect()
-        }))
+        Ok(())
     }
 
-    async fn read_slice(
-        &mut self,
-        Slice { groups, times, is_divisible }: Slice,
-    ) -> Result<(), Error> {
-        let mut query = Query { from: times.start, to: times.end, ..self.scan.query.clone() };
-        // With several dimensions this also selects other groups, which `read` leaves out.
-        let tests = self.scan.dimensions.iter().enumerate().map(|(dimension, key)| {
-            let values: BTreeSet<_> =
-                groups.iter().filter_map(|group| group.get(dimension)).cloned().collect();
-            Condition::TagIn { key: key.clone().into(), values: values.into_iter().collect() }
+    /// Gives up the rows of the last group that was collected, so that a slice reads them again.
+    async fn list_last_collected(&mut self, groups: &mut BTreeSet<Key>) -> Result<(), Error> {
+        let Some(key) = self.collector.forget_last() else { return Ok(()) };
+        self.run.budget.pause().await;
+        self.note(groups, key).await
+    }
+
+    async fn note(&mut self, groups: &mut BTreeSet<Key>, key: Key) -> Result<(), Error> {
+        let bytes = group::bytes_of(&key);
+        if groups.insert(key) {
+            // One group more than a page tells where the page ends.
+            self.run.budget.limits().check(Limit::Series, groups.len() as u64 - 1)?;
+            self.held.reserve(self.held.bytes() + bytes).await?;
+        }
+        Ok(())
+    }
+
+    async fn read_slice(&mut self, slice: &Slice) -> Result<(), Error> {
+        let mut query =
+            Query { from: slice.times.start, to: slice.times.end, ..self.scan.query.clone() };
+        let tests = self.scan.dimensions.iter().zip(&slice.values).map(|(key, values)| {
+            Condition::TagIn { key: key.clone().into(), values: values.clone() }
         });
         query.condition = query.condition.take().into_iter().chain(tests).reduce(Condition::and);
-        let overflow = self.read(query, &groups, is_divisible).await?;
-        match (&mut self.slices, overflow) {
-            (Some(slices), Some(seen)) => slices.overflowed(seen),
-            (Some(slices), None) => {
-                slices.completed(self.collector.bytes(), self.collector.fair_bytes())
-            }
-            (None, _) => {}
+        let overflow = self.read(query, Some(slice)).await?;
+        let Some(slices) = &mut self.slices else { return Ok(()) };
+        if let Some((seen, _)) = overflow {
+            self.collector.clear();
+            slices.overflowed(Some(slice), seen);
+        } else {
+            slices.completed(slice, self.collector.bytes(), self.run.budget.fair_bytes());
         }
         Ok(())
     }
@@ -171,9 +240,14 @@ impl Scanning {
     /// What the cluster answers, with rows cut into pieces that are quick to work on.
     fn items(&self, query: Query) -> Items<Item> {
         if let Some(grid) = self.scan.partials.clone() {
-            return self.run.reader().windows(query, grid).map_ok(Item::Partials).boxed();
+            return self
+                .run
+                .reader(&*self.source)
+                .windows(query, grid)
+                .map_ok(Item::Partials)
+                .boxed();
         }
-        let most = rows_at_once(self.scan.shape.slots.len());
+        let most = self.run.rows_at_once(self.scan.shape.slots.len());
         let cut = move |(key, mut rows): (Bytes, Rows)| {
             let len = rows.len();
             stream::iter((0..len).step_by(most).map(move |start| {
@@ -185,49 +259,48 @@ impl Scanning {
                 Ok(Item::Rows(key.clone(), piece))
             }))
         };
-        self.run.reader().rows(query).map_ok(cut).try_flatten().boxed()
+        self.run.reader(&*self.source).rows(query).map_ok(cut).try_flatten().boxed()
     }
 
-    /// Collects the answer to a query, for the given consecutive groups or else for all. A divisible read is given up
-    /// when it overflows.
+    /// Collects the answer to a query, for the groups of a slice or else for all. A divisible read stops when it
+    /// overflows, and then also returns the key of the series at which it stopped.
     async fn read(
         &mut self,
         query: Query,
-        groups: &[Group],
-        is_divisible: bool,
-    ) -> Result<Option<Overflow>, Error> {
+        slice: Option<&Slice>,
+    ) -> Result<Option<(Overflow, Bytes)>, Error> {
         let mut items = self.items(query);
-        let ends = groups.iter().min().zip(groups.iter().max());
+        let Self { run, scan, grouper, collector, .. } = self;
+        let is_divisible = slice.is_none_or(|slice| slice.is_divisible);
         let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
-        let (mut series, mut key) = (0, Bytes::new());
+        let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
         while let Some(item) = items.try_next().await? {
-            self.run.budget.pause().await;
-            if *item.key() != key {
-                (series, key) = (series + 1, item.key().clone());
-                self.run.budget.limits().check(Limit::Series, series)?;
+            run.budget.pause().await;
+            if *item.key() != series {
+                (count, series) = (count + 1, item.key().clone());
+                run.budget.limits().check(Limit::Series, count)?;
+                key = grouper.of(&series);
+                // A series that is newer than the list can belong to a group that an earlier slice has passed.
+                is_wanted = slice.is_none_or(|it| *it.ends[0] <= *key && *key <= *it.ends[1])
+                    && shape::selects(&scan.selector, &series, &run.budget).await?;
             }
-            let group = self.grouper.of(&key);
-            let is_outside =
-                ends.is_some_and(|(least, most)| group < &least[..] || group > &most[..]);
-            if is_outside || !shape::selects(&self.scan.selector, &key) {
-                continue;
-            }
-            let Some((first, last)) = item.times() else { continue };
+            let Some((first, last)) = item.times().filter(|_| is_wanted) else { continue };
             (earliest, latest) = (earliest.min(first), latest.max(last));
-            match item {
-                Item::Rows(key, rows) => {
-                    self.collector.add_rows(group, shape::stored(&self.scan.shape, &key, rows)?)
+            let fits = match item {
+                Item::Rows(_, rows) => {
+                    let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;
+                    collector.add(key, Input::Rows(frame), is_divisible).await?
                 }
-                Item::Partials(series) => {
-                    self.collector.add_partials(group, &self.scan.shape.slots, &series.fields)
+                Item::Partials(it) => {
+                    collector
+                        .add(key, Input::Partials(&scan.shape.slots, &it.fields), is_divisible)
+                        .await?
                 }
+            };
+            if !fits {
+                let seen = Overflow { groups: collector.groups(), earliest, latest };
+                return Ok(Some((seen, Bytes::copy_from_slice(&series))));
             }
-            if is_divisible && self.collector.bytes() > self.collector.fair_bytes() {
-                let groups = self.collector.groups();
-                self.collector.clear();
-                return Ok(Some(Overflow { groups, earliest, latest }));
-            }
-            self.collector.account()?;
         }
         Ok(None)
     }
@@ -252,31 +325,5 @@ impl Item {
                 ends.reduce(|one, other| (one.0.min(other.0), one.1.max(other.1)))
             }
         }
-    }
-}
-
-/// Finds the group of a series.
-struct Grouper {
-    /// The escaped keys of the dimensions.
-    keys: Vec<Vec<u8>>,
-    values: Vec<Bytes>,
-}
-
-impl Grouper {
-    fn new(dimensions: &[String]) -> Self {
-        let mut keys = vec![Vec::new(); dimensions.len()];
-        keys.iter_mut().zip(dimensions).for_each(|(key, name)| escape_tag(key, name.as_bytes()));
-        Self { keys, values: vec![Bytes::new(); dimensions.len()] }
-    }
-
-    fn of(&mut self, series: &Bytes) -> &[Bytes] {
-        for (key, value) in self.keys.iter().zip(&mut self.values) {
-            *value = match tags_of(series).find(|(tag, _)| *tag == &key[..]) {
-                Some((_, escaped)) if escaped.contains(&b'\\') => unescape_tag(escaped).into(),
-                Some((_, plain)) => series.slice_ref(plain),
-                None => Bytes::new(),
-            };
-        }
-        &self.values
     }
 }

@@ -15,26 +15,36 @@ use quorate_protocol::{
 
 use crate::{
     column::{Column, Frame},
-    operator::Overflow,
+    error::Error,
+    limits::Budget,
     plan::tree::{Shape, Slot},
 };
 
-/// Shapes the rows of the series with this key.
-pub(super) fn stored(shape: &Shape, key: &Bytes, rows: Rows) -> Result<Frame, Overflow> {
-    let frame = columns(shape, key, rows);
-    if shape.filter.is_none() {
-        return Ok(frame);
+/// Shapes the rows of the series with this key. The result does not keep the pages of the read alive.
+pub(super) async fn stored(
+    shape: &Shape,
+    key: &Bytes,
+    rows: Rows,
+    budget: &Budget,
+) -> Result<Frame, Error> {
+    let mut frame = columns(shape, key, rows);
+    if shape.filter.is_some() {
+        frame = existing(shape, filtered(shape, frame, budget).await?);
     }
-    let frame = filtered(shape, frame)?;
+    let slots = frame.columns.iter_mut().zip(&shape.slots);
+    slots
+        .filter(|(_, slot)| matches!(slot, Slot::Field(..)))
+        .for_each(|(column, _)| column.detach());
+    Ok(frame)
+}
+
+/// The rows that have one of the selected fields.
+fn existing(shape: &Shape, frame: Frame) -> Frame {
     let mut exists = Presence::none(frame.len());
     let fields =
         frame.columns.iter().zip(&shape.slots).filter(|(_, slot)| matches!(slot, Slot::Field(..)));
     fields.for_each(|(column, _)| exists.union(&column.present));
-    Ok(if exists.is_all() {
-        frame
-    } else {
-        frame.take(&exists.runs().flatten().collect::<Vec<_>>())
-    })
+    if exists.is_all() { frame } else { frame.take(&exists.runs().flatten().collect::<Vec<_>>()) }
 }
 
 /// The column of each slot.
@@ -70,16 +80,19 @@ fn columns(shape: &Shape, key: &Bytes, rows: Rows) -> Frame {
 }
 
 /// Whether the series with this key passes a filter that reads only tags.
-pub(super) fn selects(selector: &Shape, key: &Bytes) -> bool {
-    selector.filter.as_ref().is_none_or(|filter| {
-        let frame = columns(selector, key, Rows { times: vec![0], ..Rows::default() });
-        // Tags are texts, so nothing can overflow here.
-        filter.evaluate(&frame).is_ok_and(|mask| mask.value(0) == Some(Value::Boolean(true)))
-    })
+pub(super) async fn selects(selector: &Shape, key: &Bytes, budget: &Budget) -> Result<bool, Error> {
+    let Some(filter) = &selector.filter else { return Ok(true) };
+    let frame = columns(selector, key, Rows { times: vec![0], ..Rows::default() });
+    Ok(filter.compute(&frame, budget).await?.value(0) == Some(Value::Boolean(true)))
 }
 
 /// Shapes the rows of a subquery's group.
-pub(super) fn computed(shape: &Shape, group: &[Bytes], frame: Frame) -> Result<Frame, Overflow> {
+pub(super) async fn computed(
+    shape: &Shape,
+    group: &[Bytes],
+    frame: Frame,
+    budget: &Budget,
+) -> Result<Frame, Error> {
     let len = frame.len();
     let columns = shape.slots.iter().map(|slot| {
         let column = match slot {
@@ -93,7 +106,11 @@ pub(super) fn computed(shape: &Shape, group: &[Bytes], frame: Frame) -> Result<F
         };
         column.unwrap_or_else(|| fixed(slot, len))
     });
-    filtered(shape, Frame { columns: columns.collect(), times: frame.times })
+    let frame = Frame { columns: columns.collect(), times: frame.times };
+    let mut frame = filtered(shape, frame, budget).await?;
+    // A few rows must not keep the texts of all alive.
+    frame.columns.iter_mut().filter(|_| shape.filter.is_some()).for_each(Column::detach);
+    Ok(frame)
 }
 
 /// The column of a slot that does not depend on the source.
@@ -104,9 +121,9 @@ fn fixed(slot: &Slot, len: usize) -> Column {
     }
 }
 
-fn filtered(shape: &Shape, mut frame: Frame) -> Result<Frame, Overflow> {
+async fn filtered(shape: &Shape, mut frame: Frame, budget: &Budget) -> Result<Frame, Error> {
     let Some(filter) = &shape.filter else { return Ok(frame) };
-    let mask = filter.evaluate(&frame)?;
+    let mask = filter.compute(&frame, budget).await?;
     frame.columns.truncate(shape.kept);
     Ok(frame.filter(&mask))
 }

@@ -4,16 +4,21 @@
 //! slice with room to spare the next one is larger. The reads that are given up are thus a bounded share of all.
 //!
 //! Invariants: the completed slices cover every group and time once, in the order of the answer. No window is divided.
+//! The groups of a slice have the same values up to some dimension, and are all that have certain values in that one. So
+//! a short condition selects exactly these groups, and all slices together cost the nodes what one read would.
 
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use quorate_protocol::select::Grid;
 
-use super::piece::Group;
+use super::group::{Key, parts, shared, value_of};
 
 /// By how much a slice shrinks or grows at most in one step.
 const FACTOR: usize = 4;
+
+/// The most groups in a slice.
+const GROUPS: usize = 1 << 16;
 
 /// The most bytes that the values of a slice's groups take in a request, and what each value takes beside its text.
 const REQUEST_BYTES: usize = 16 << 10;
@@ -28,19 +33,29 @@ pub(super) struct Overflow {
 }
 
 /// The next part to read.
-#[derive(Debug, PartialEq, Eq)]
 pub(super) struct Slice {
-    /// Consecutive groups, in the order of the answer.
-    pub(super) groups: Vec<Group>,
+    /// The number of its groups, and the least and the greatest of them.
+    count: usize,
+    pub(super) ends: [Key; 2],
+    /// The values that the groups have in each of the first dimensions.
+    pub(super) values: Vec<Vec<Bytes>>,
     pub(super) times: Range<i64>,
     /// Whether a smaller slice can be tried if this one overflows.
     pub(super) is_divisible: bool,
 }
 
+/// Consecutive groups, and their neighbours in the order of the answer, which are not to be read.
+#[derive(Default)]
+pub(super) struct Listing {
+    pub(super) before: Option<Key>,
+    pub(super) groups: BTreeSet<Key>,
+    pub(super) after: Option<Key>,
+}
+
 pub(super) struct Slices {
-    /// The groups that remain, in the order of the answer.
-    groups: VecDeque<Group>,
-    /// How many of them are read together.
+    /// The groups that remain.
+    listing: Listing,
+    /// How many of them are read together at most.
     together: usize,
     times: Range<i64>,
     /// Where time may be cut.
@@ -61,22 +76,44 @@ struct Cut {
 }
 
 impl Slices {
-    pub(super) fn new(
-        groups: VecDeque<Group>,
+    pub(super) const fn new(
+        listing: Listing,
         times: Range<i64>,
         grid: Grid,
         descending: bool,
     ) -> Self {
-        Self { together: groups.len(), groups, times, grid, descending, cut: None }
+        Self { listing, together: GROUPS, times, grid, descending, cut: None }
     }
 
     /// The slice to read now, or `None` at the end.
     pub(super) fn current(&self) -> Option<Slice> {
-        let groups: Vec<Group> = self.groups.iter().take(self.count()).cloned().collect();
+        let first = self.groups().next()?;
+        // A value that an earlier slice has begun is finished first, and one that does not fit whole is left for later.
+        let begun = self.listing.before.as_ref().map_or(0, |before| shared(before, first));
+        let fitting = self.groups().take(self.together).take_while(|it| shared(first, it) >= begun);
+        let next = self.groups().nth(fitting.count()).or(self.listing.after.as_ref());
+        let depth = next.map_or(0, |next| shared(first, next)).max(begun);
+        let is_whole =
+            |group: &&Key| next.is_none_or(|next| next != *group && shared(group, next) <= depth);
+        let (mut varying, mut bytes, mut count, mut last) = (Vec::new(), 0, 0, first);
+        for group in self.groups().take_while(is_whole) {
+            if let Some(part) = parts(group).nth(depth).filter(|part| varying.last() != Some(part))
+            {
+                bytes += part.len() + VALUE_OVERHEAD;
+                if bytes > REQUEST_BYTES && count > 0 {
+                    break;
+                }
+                varying.push(part);
+            }
+            (count, last) = (count + 1, group);
+        }
+        let common = parts(first).take(depth).map(|part| vec![value_of(part)]);
+        let values = common.chain([varying.into_iter().map(value_of).collect()]).collect();
         let can_cut =
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
-        let is_divisible = groups.len() > 1 || can_cut;
-        (!groups.is_empty()).then(|| Slice { groups, times: self.current_times(), is_divisible })
+        let (ends, times) =
+            ([first.min(last), first.max(last)].map(Key::clone), self.current_times());
+        Some(Slice { count, ends, values, times, is_divisible: count > 1 || can_cut })
     }
 
     /// Whether the first group is being read in slices of time.
@@ -84,10 +121,11 @@ impl Slices {
         self.cut.is_some()
     }
 
-    /// Makes the current slice smaller.
-    pub(super) fn overflowed(&mut self, seen: Overflow) {
-        let (count, tried) = (self.count(), self.current_times());
-        self.together = (count / FACTOR).min(seen.groups / 2).max(1);
+    /// Makes the next slice smaller than the one that has overflowed, or than a read of all groups.
+    pub(super) fn overflowed(&mut self, slice: Option<&Slice>, seen: Overflow) {
+        let count = slice.map_or(self.listing.groups.len().max(seen.groups), |slice| slice.count);
+        let tried = self.current_times();
+        self.together = (count / FACTOR).min(seen.groups / 2).clamp(1, GROUPS);
         if count == 1 {
             let rest = self.cut.take().map_or(self.times.clone(), |cut| cut.rest);
             let anchor = if self.descending { seen.latest } else { seen.earliest };
@@ -99,13 +137,13 @@ impl Slices {
     }
 
     /// Moves past the current slice, which took `bytes` where `fair` were allowed.
-    pub(super) fn completed(&mut self, bytes: usize, fair: usize) {
+    pub(super) fn completed(&mut self, slice: &Slice, bytes: usize, fair: usize) {
         let factor =
             (fair / 2).checked_div(bytes).map_or(FACTOR * FACTOR, |it| it.clamp(1, FACTOR));
-        let (count, read) = (self.count(), self.current_times());
+        let (count, read) = (slice.count, &slice.times);
         let Some(Cut { rest, anchor, .. }) = self.cut.take() else {
-            self.groups.drain(..count);
-            self.together = count.saturating_mul(factor);
+            (0..count).for_each(|_| self.pass_group());
+            self.together = (count * factor).clamp(self.together, GROUPS);
             return;
         };
         let (rest, next) = match self.descending {
@@ -113,29 +151,30 @@ impl Slices {
             false => (read.end..rest.end, read.end),
         };
         if rest.is_empty() {
-            self.groups.pop_front();
+            self.pass_group();
         } else {
             let width = next.abs_diff(anchor).saturating_mul(factor as u64).saturating_sub(1);
             self.cut = Some(Cut { rest, anchor: next, width, is_shortest: false });
         }
     }
 
-    /// Leaves out the remaining times of a group that is being read.
-    pub(super) fn skip(&mut self, group: &[Bytes]) {
-        if self.groups.front().is_some_and(|first| first.starts_with(group))
-            && self.cut.take().is_some()
-        {
-            self.groups.pop_front();
+    /// Leaves out the remaining times of a group that is being read, if its key begins like this.
+    pub(super) fn skip(&mut self, key: &[u8]) {
+        let is_first = self.groups().next().is_some_and(|first| first.starts_with(key));
+        if is_first && self.cut.take().is_some() {
+            self.pass_group();
         }
     }
 
-    /// The number of groups in the current slice.
-    fn count(&self) -> usize {
-        let sizes = self.groups.iter().take(self.together).scan(0, |bytes, group| {
-            *bytes += group.iter().map(|value| value.len() + VALUE_OVERHEAD).sum::<usize>();
-            (*bytes <= REQUEST_BYTES).then_some(())
-        });
-        sizes.count().max(1).min(self.groups.len())
+    /// The groups that remain, in the order of the answer.
+    fn groups(&self) -> impl Iterator<Item = &Key> {
+        let mut groups = self.listing.groups.iter();
+        std::iter::from_fn(move || if self.descending { groups.next_back() } else { groups.next() })
+    }
+
+    fn pass_group(&mut self) {
+        let Listing { before, groups, .. } = &mut self.listing;
+        *before = if self.descending { groups.pop_last() } else { groups.pop_first() };
     }
 
     fn current_times(&self) -> Range<i64> {

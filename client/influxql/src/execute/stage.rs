@@ -24,6 +24,9 @@ use crate::{
     plan::tree::{Lane, Node, Part, Stage},
 };
 
+/// A buffer that doubles takes this many times its size while it is copied.
+const DOUBLING: usize = 3;
+
 pub(super) struct Staging {
     run: Arc<Run>,
     branches: Vec<Peeked>,
@@ -44,7 +47,7 @@ impl Pieces for Staging {
             loop {
                 if let Some(frame) = self.join.next(&self.run) {
                     self.run.budget.pause().await;
-                    match self.output(frame)? {
+                    match self.output(frame).await? {
                         Some(piece) => return Ok(Some(piece)),
                         None => continue,
                     }
@@ -73,7 +76,7 @@ impl Staging {
             Node::Gather(gather) => Peeked::new(Gathering::new(gather, run)),
         });
         let (branches, join) =
-            (branches.collect(), Join::new(&lanes, fill, columns.len().max(width)));
+            (branches.collect(), Join::new(&lanes, fill, columns.len().max(width), run));
         let lanes = lanes.into_iter().map(|lane| (lane, Memory::default())).collect();
         let (run, held) = (Arc::clone(run), run.budget.hold());
         Self { run, branches, lanes, join, held, columns, rows, series, current: None }
@@ -128,24 +131,26 @@ impl Staging {
         let (is_last, wanted) =
             (needs_input && head.as_ref().is_none_or(|head| head.ends_group), self.join.rows());
         let position = Position { descending: self.run.descending, is_last, wanted };
-        let mut frames = head.map(|piece| piece.frames).unwrap_or_default();
+        let (mut frames, _held) = head.map(|piece| (piece.frames, piece.held)).unzip();
         let mut remembered = 0;
         for (number, (lane, memory)) in self.lanes.iter_mut().enumerate() {
             let resumes = memory.has_more() && self.join.waiting(number) < Some(wanted);
             if lane.branch == branch && (needs_input || resumes) {
-                let frame = part(&mut frames, lane.part);
-                let frame = memory.push(&lane.steps, frame, position, self.run.budget.limits())?;
+                let frame = part(frames.as_deref_mut().unwrap_or_default(), lane.part);
+                let frame = memory.push(&lane.steps, frame, position, &self.run.budget)?;
                 self.join.push(number, frame, memory.has_ended());
             }
             remembered += memory.bytes();
-            self.held.set(remembered + self.join.bytes())?;
+            let bytes = DOUBLING * (remembered + self.join.bytes());
+            self.held.reserve(bytes.max(self.held.bytes())).await?;
             self.run.budget.pause().await;
         }
+        self.held.set(DOUBLING * (remembered + self.join.bytes()))?;
         Ok(())
     }
 
     /// Applies `LIMIT` and `OFFSET` to joined rows, and computes the columns of those that remain.
-    fn output(&mut self, frame: Frame) -> Result<Option<Piece>, Error> {
+    async fn output(&mut self, frame: Frame) -> Result<Option<Piece>, Error> {
         let Some((group, page)) = &mut self.current else { return Ok(None) };
         let (group, rows) = (Arc::clone(group), paged(page, frame.len()));
         if page.limit == Some(0) {
@@ -162,9 +167,15 @@ impl Staging {
         {
             frame.columns
         } else {
-            self.columns.iter().map(|column| column.evaluate(&frame)).collect::<Result<_, _>>()?
+            let mut columns = Vec::with_capacity(self.columns.len());
+            for column in self.columns.iter() {
+                columns.push(column.compute(&frame, &self.run.budget).await?);
+            }
+            columns
         };
-        Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget).map(Some)
+        Piece::new(group, vec![Frame { times: frame.times, columns }], &self.run.budget)
+            .await
+            .map(Some)
     }
 }
 

@@ -119,7 +119,7 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
         for order in ["", " ORDER BY time DESC", " LIMIT 70 OFFSET 9"] {
             let text = format!("{text}{order}");
             let (whole, few) = ask(&source, Limits::default(), &text).await.unwrap();
-            let little = Limits { memory_bytes: 32 << 10, ..Limits::default() };
+            let little = Limits { memory_bytes: 56 << 10, ..Limits::default() };
             let (sliced, more) = ask(&source, little, &text).await.expect(&text);
             assert!(sliced == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
             assert!(
@@ -154,6 +154,24 @@ async fn a_long_gap_is_filled_in_pieces() {
         let (rows, _) = ask(&source, limits.clone(), &text).await.unwrap();
         assert!(rows.iter().map(|row| row.1).eq((0..25_000).map(|second| second * SECOND)));
         assert_eq!(rows[24_999].2, [last]);
+    }
+}
+
+#[tokio::test]
+async fn a_long_expression_yields_within_one_piece_of_rows() {
+    let (memory, mut batch) = (Memory::new("db", &["autogen"]), Batch::new());
+    for time in 0..2_000 {
+        batch.push(&Point::builder("m").field("v", time).field("w", -1).at(time).unwrap());
+    }
+    memory.write("db", "autogen", Level::Quorum, &batch).await.unwrap();
+    let engine = Engine::over(Arc::new(memory), Limits::default());
+    let context = Context { database: Some("db".into()), ..Context::default() };
+    let terms: String = (0..3_000).map(|term| format!(" OR v + {term} < w")).collect();
+    let text = format!("SELECT v FROM m WHERE v > w{terms}");
+    let mut answer = engine.run(&parse(&text, &Bound::default()).unwrap()[0], &context);
+    // All rows come in one piece, so without pauses in the expression the answer would take only a few polls.
+    for _ in 0..30 {
+        assert!(futures_util::FutureExt::now_or_never(answer.next()).is_none());
     }
 }
 

@@ -152,7 +152,10 @@ impl Account {
             }
             _ => (Class::Large, self.pools.most()),
         };
-        let bytes = lacked.max(self.grant).saturating_mul(GROWTH).min(most);
+        // A query that asks for everything has to wait until the pool is empty, so it approaches that by halves.
+        let known = lacked.max(self.grant);
+        let halfway = if known > most / 4 * 3 { most } else { known.midpoint(most) };
+        let bytes = known.saturating_mul(GROWTH).min(halfway);
         let helps = self.phase == Phase::Repeatable && !self.had_all;
         helps.then_some(Need { class, bytes, is_short: self.is_short })
     }
@@ -187,7 +190,7 @@ impl Account {
         has_moved
     }
 
-    fn trim(&mut self, grant: u64) {
+    pub(super) fn trim(&mut self, grant: u64) {
         if grant < self.grant {
             self.pool().take_back(self.grant - grant, false);
             (self.grant, self.peak) = (grant, self.peak.min(grant));

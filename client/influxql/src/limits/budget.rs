@@ -12,7 +12,7 @@ use std::{
 };
 
 use tokio::{
-    task::yield_now,
+    task::{spawn_blocking, yield_now},
     time::{Instant, sleep},
 };
 
@@ -32,6 +32,12 @@ const RETRY: Duration = Duration::from_millis(20);
 
 /// How many times in a row it asks although no running query can free any memory.
 const PATIENCE: u32 = 50;
+
+/// The same for a holder that can give up its work and repeat it. It gives up first, so the others need not fail.
+const SHORT_PATIENCE: u32 = 2;
+
+/// Sorting more than this takes too long for a thread that writes share.
+const LARGE_BYTES: usize = 1 << 20;
 
 /// The account of one query. Clones share it.
 #[derive(Clone, Debug)]
@@ -115,6 +121,21 @@ impl Budget {
         if has_room { Ok(()) } else { Err(self.limits().exceeded(Limit::TotalMemory)) }
     }
 
+    /// Lets other queries have what this one has freed, and waits while they take it. Returns false at once for a query
+    /// that can start again, because that frees more.
+    pub(crate) async fn give_way(&self) -> bool {
+        {
+            let mut account = self.account();
+            if account.phase == Phase::Repeatable {
+                return false;
+            }
+            let bytes = account.bytes;
+            account.trim(bytes);
+        }
+        sleep(2 * RETRY).await;
+        true
+    }
+
     /// Whether the query has ended. Work on another thread asks this, because it is not dropped with the query.
     pub(crate) fn has_ended(&self) -> bool {
         self.account().phase == Phase::Idle
@@ -182,17 +203,45 @@ impl Held {
     /// # Errors
     /// The query would hold too much, or waiting does not help.
     pub async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        self.reserve_with(bytes, PATIENCE).await
+    }
+
+    /// Like [`Self::reserve`], for work that is repeated after [`Budget::give_way`] if this fails.
+    pub(crate) async fn reserve_for_repeatable(&mut self, bytes: usize) -> Result<(), Error> {
+        self.reserve_with(bytes, SHORT_PATIENCE).await
+    }
+
+    async fn reserve_with(&mut self, bytes: usize, patience: u32) -> Result<(), Error> {
         match self.set(bytes) {
             Err(error)
                 if error.is_crowded() && self.budget.account().phase != Phase::Repeatable =>
             {
-                Box::pin(self.wait_for(bytes)).await
+                Box::pin(self.wait_for(bytes, patience)).await
             }
             outcome => outcome,
         }
     }
 
-    async fn wait_for(&mut self, bytes: usize) -> Result<(), Error> {
+    /// Does work on `bytes` of this memory that cannot pause, and does it on another thread if that is much. The memory
+    /// stays counted until the work ends, even if the query ends first.
+    pub(crate) async fn compute<T: Send + 'static>(
+        &mut self,
+        bytes: usize,
+        work: impl FnOnce(&Budget) -> T + Send + 'static,
+    ) -> Result<T, Error> {
+        if bytes <= LARGE_BYTES {
+            return Ok(work(&self.budget));
+        }
+        let empty = self.budget.hold();
+        let held = std::mem::replace(self, empty);
+        let done =
+            spawn_blocking(move || (!held.budget.has_ended()).then(|| (work(&held.budget), held)));
+        let (result, held) = done.await.ok().flatten().ok_or(Error::Interrupted)?;
+        *self = held;
+        Ok(result)
+    }
+
+    async fn wait_for(&mut self, bytes: usize, patience: u32) -> Result<(), Error> {
         let budget = self.budget.clone();
         let pool = budget.pools().of(Class::Large);
         let is_in_pool = !budget.has_ended() && budget.account().class == Class::Large;
@@ -203,7 +252,7 @@ impl Held {
             in_vain = if pool.is_stuck() { in_vain + 1 } else { 0 };
             match self.set(bytes) {
                 Err(error)
-                    if error.is_crowded() && in_vain < PATIENCE && began.elapsed() < timeout => {}
+                    if error.is_crowded() && in_vain < patience && began.elapsed() < timeout => {}
                 outcome => return outcome,
             }
         }

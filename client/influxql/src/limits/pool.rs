@@ -175,9 +175,9 @@ impl Pool {
         self.size / (state.queries + state.queue.len() as u64).max(1)
     }
 
-    /// Whether a further query may come in. A quarter stays free, so that the queries in the pool can grow.
+    /// Whether a further query may come in. Those in the pool keep room to grow by a third.
     fn welcomes(&self, state: &State, bytes: u64) -> bool {
-        state.queries == 0 || state.granted.saturating_add(bytes) <= self.size / 4 * 3
+        state.queries == 0 || (state.granted + state.granted / 3).saturating_add(bytes) <= self.size
     }
 
     fn grant(&self, state: &mut State, from: u64, to: u64) -> bool {

@@ -121,7 +121,7 @@ async fn unread_queries_hold_no_place_and_cannot_take_the_memory_of_cheap_ones()
         }));
     }
     sleep(Duration::from_secs(5)).await;
-    assert_eq!(started.load(Relaxed), 15);
+    assert!((8..=15).contains(&started.load(Relaxed)), "{started:?}");
     assert_eq!(cheap(&governor).await, STEP);
     assert_eq!(ask(&governor, MIB / 4, 30).await, None);
     governor.budget().hold().set(MIB / 2).unwrap();

@@ -83,7 +83,7 @@ mod tests {
             let work = async move {
                 for _ in 0..20 {
                     assert_eq!(computing.fetch_add(1, SeqCst), 0);
-                    std::thread::sleep(std::time::Duration::from_micros(50));
+                    std::thread::sleep(Duration::from_micros(50));
                     computing.fetch_sub(1, SeqCst);
                     yield_now().await;
                 }

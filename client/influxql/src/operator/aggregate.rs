@@ -4,7 +4,12 @@
 //! of floats, and from which of several rows with the same time and value is selected. So the series of a group
 //! can be read one after another. Only `integral` needs its rows in order.
 
-use std::{collections::BTreeMap, fmt::Debug, ops::Range, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt::Debug,
+    ops::Range,
+    sync::Arc,
+};
 
 use quorate_protocol::{aggregate::Partial, point::Value, schema::FieldType, select::Grid};
 
@@ -16,7 +21,7 @@ use self::{
     tally::Tally,
 };
 use super::{Overflow, is_number};
-use crate::column::{Column, Frame};
+use crate::column::{Column, Frame, capacity_bytes, growth};
 
 mod integral;
 mod ranked;
@@ -200,10 +205,40 @@ impl Aggregator {
         self.reducer.add_partial(start, partial);
     }
 
-    /// Roughly how much memory the open windows hold.
+    /// How much memory the open windows hold.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
         size_of::<Self>() + self.reducer.bytes()
+    }
+
+    /// The memory that buffers may newly take if rows with these times are pushed. The copies of texts and of the columns
+    /// beside a selector come on top.
+    pub(crate) fn growth(&self, times: &[i64]) -> usize {
+        let spanned = self.grid.as_ref().zip(times.first().zip(times.last()));
+        let windows = spanned.and_then(|(grid, (first, last))| {
+            first.abs_diff(*last).checked_div(grid.every()).map(|whole| whole.saturating_add(2))
+        });
+        let mut rest = times;
+        let mut runs = std::iter::from_fn(|| {
+            let window = self.window(*rest.first()?);
+            let rows = 1 + rest[1..].iter().take_while(|time| window.contains(time)).count();
+            rest = &rest[rows..];
+            Some((window.start, rows))
+        });
+        self.reducer.growth(windows.unwrap_or(1).min(times.len() as u64) as usize, &mut runs)
+    }
+
+    /// Like [`Self::growth`], for the partials of so many windows.
+    pub(crate) fn growth_by_windows(&self, windows: usize) -> usize {
+        self.reducer.growth(windows, &mut std::iter::empty())
+    }
+
+    /// The most memory that [`Self::finish`] takes beside [`Self::bytes`].
+    pub(crate) fn result_bytes(&self) -> usize {
+        let slot = if self.result == FieldType::String { size_of::<Value>() } else { 8 };
+        let (rows, scratch) = self.reducer.results();
+        // The columns of the result double as they grow.
+        scratch + 3 * rows * (8 + slot + self.beside * size_of::<Value>())
     }
 
     /// Closes the windows before that of `time`, and gives their results as [`Self::finish`] does. No later row
@@ -304,12 +339,22 @@ trait Reducer: Debug + Send + Sync {
 
     fn bytes(&self) -> usize;
 
+    /// What buffers may newly take for rows in at most so many windows. `runs` has the start of each window, and the
+    /// number of its rows.
+    fn growth(&self, windows: usize, runs: &mut dyn Iterator<Item = (i64, usize)>) -> usize;
+
+    /// The most rows that closing all windows gives, and the memory that it takes to put them in order.
+    fn results(&self) -> (usize, usize);
+
     /// Gives the results of the windows that start before a time, or of all, and forgets them.
     fn close(&mut self, before: Option<i64>, output: &mut Output);
 }
 
 /// A function's state for one window, if its windows do not depend on each other.
 trait State: Clone + Debug + Send + Sync + 'static {
+    /// Whether the memory of the state grows with its rows.
+    const GROWS: bool = false;
+
     fn add(&mut self, run: &Run<'_>);
 
     fn add_partial(&mut self, _partial: &Partial) {}
@@ -317,6 +362,16 @@ trait State: Clone + Debug + Send + Sync + 'static {
     /// The memory that the state holds outside itself. This is asked often, so it must not visit the values.
     fn bytes(&self) -> usize {
         0
+    }
+
+    /// What a state that [grows](Self::GROWS) may newly take for so many further rows.
+    fn growth(&self, _rows: usize) -> usize {
+        0
+    }
+
+    /// The most rows that the state gives, and the memory that it takes to put them in order.
+    fn results(&self) -> (usize, usize) {
+        (1, 0)
     }
 
     fn emit(self, output: &mut Output);
@@ -332,6 +387,26 @@ struct Windows<S> {
     late: BTreeMap<i64, S>,
     /// The sum of the states' [`State::bytes`].
     held: usize,
+}
+
+/// The memory of an ordered map with so many entries. A node has room for eleven, and may be half empty.
+const fn tree_bytes<T>(len: usize) -> usize {
+    if len == 0 { 0 } else { (2 * len + 11) * size_of::<T>() }
+}
+
+/// The memory of a hash table with room for so many entries.
+const fn table_bytes<T>(capacity: usize) -> usize {
+    if capacity == 0 {
+        0
+    } else {
+        (capacity * 8).div_ceil(7).next_power_of_two() * (size_of::<T>() + 1)
+    }
+}
+
+/// The size of the table to which a hash map moves if it gets `more` entries, or 0 if they fit.
+fn table_growth<K, V>(map: &HashMap<K, V>, more: usize) -> usize {
+    let needed = map.len() + more;
+    if needed <= map.capacity() { 0 } else { table_bytes::<(K, V)>(needed) }
 }
 
 fn windows(empty: impl State) -> Box<dyn Reducer> {
@@ -378,8 +453,30 @@ impl<S: State> Reducer for Windows<S> {
     }
 
     fn bytes(&self) -> usize {
-        let slots = self.states.capacity() + 2 * self.late.len();
-        self.held + size_of::<Self>() + slots * size_of::<(i64, S)>()
+        let late = tree_bytes::<(i64, S)>(self.late.len());
+        self.held + size_of::<Self>() + capacity_bytes(&self.states) + late
+    }
+
+    fn growth(&self, windows: usize, runs: &mut dyn Iterator<Item = (i64, usize)>) -> usize {
+        let of_run = |(start, rows): (i64, usize)| {
+            let early = self.states.binary_search_by_key(&start, |(start, _)| *start).ok();
+            let known = early.map(|at| &self.states[at].1).or_else(|| self.late.get(&start));
+            known.unwrap_or(&self.empty).growth(rows)
+        };
+        growth(&self.states, windows) + if S::GROWS { runs.map(of_run).sum() } else { 0 }
+    }
+
+    fn results(&self) -> (usize, usize) {
+        let windows = self.states.len() + self.late.len();
+        let merging = if self.late.is_empty() { 0 } else { 3 * windows * size_of::<(i64, S)>() };
+        if !S::GROWS {
+            return (windows, merging);
+        }
+        let states = self.states.iter().map(|(_, state)| state).chain(self.late.values());
+        let (rows, scratch) = states
+            .map(S::results)
+            .fold((0, 0), |(rows, most), (more, scratch)| (rows + more, scratch.max(most)));
+        (rows, merging + scratch)
     }
 
     fn close(&mut self, before: Option<i64>, output: &mut Output) {

@@ -5,19 +5,25 @@
 
 use std::borrow::Cow;
 
+use futures_util::{FutureExt, future::BoxFuture};
 use quorate_protocol::{
     batch::Values,
     point::{Value, ValueRef},
     schema::FieldType,
 };
 
-use super::{Math, Overflow, is_number};
+use super::{Math, is_number};
 use crate::{
     ast::{Operator, Pattern},
     column::{Column, Frame},
+    error::Error,
+    limits::Budget,
 };
 
 mod binary;
+
+/// How much text a regular expression searches between two pauses.
+const SEARCHED_BYTES: usize = 4 << 10;
 
 /// An expression whose names have been resolved to the columns of a frame.
 #[derive(Clone, Debug)]
@@ -100,53 +106,123 @@ impl Expression {
         }
     }
 
-    /// The value of the expression at each row of a frame.
-    pub(crate) fn evaluate(&self, frame: &Frame) -> Result<Column, Overflow> {
-        self.column(frame).map(Cow::into_owned)
+    /// The value of the expression at each row of a frame. This does not pause, so it is for frames of one row.
+    pub(crate) fn evaluate(&self, frame: &Frame) -> Result<Column, Error> {
+        let column = self.column(frame, None).now_or_never().unwrap_or(Err(Error::Interrupted));
+        column.map(Cow::into_owned)
     }
 
-    fn column<'a>(&self, frame: &'a Frame) -> Result<Cow<'a, Column>, Overflow> {
-        let nulls = || Column::nulls(FieldType::Float, frame.len());
+    /// Like [`Self::evaluate`], but pauses between the terms, and counts the columns that wait for another one.
+    pub(crate) async fn compute(&self, frame: &Frame, budget: &Budget) -> Result<Column, Error> {
+        self.column(frame, Some(budget)).await.map(Cow::into_owned)
+    }
+
+    async fn column<'a>(
+        &'a self,
+        frame: &'a Frame,
+        budget: Option<&'a Budget>,
+    ) -> Result<Cow<'a, Column>, Error> {
         Ok(Cow::Owned(match self {
-            Self::Column(column) => {
-                let column = frame.columns.get(*column);
-                return Ok(column.map_or_else(|| Cow::Owned(nulls()), Cow::Borrowed));
+            Self::Column(column) if *column < frame.columns.len() => {
+                return Ok(Cow::Borrowed(&frame.columns[*column]));
             }
-            Self::Null => nulls(),
+            Self::Column(_) | Self::Null => Column::nulls(FieldType::Float, frame.len()),
             Self::Literal(value) => Column::constant(value, frame.len()),
-            Self::Binary(operator, left, right) => {
-                binary::apply(*operator, &*left.column(frame)?, &*right.column(frame)?)?
-            }
-            Self::All(parts) => Self::connect(parts, frame, true)?,
-            Self::Any(parts) => Self::connect(parts, frame, false)?,
-            Self::Math(math, arguments) => {
-                let arguments = arguments.iter().map(|part| part.column(frame));
-                let arguments = arguments.collect::<Result<Vec<_>, _>>()?;
-                let ends = arguments.first().zip(arguments.last());
-                ends.map_or_else(nulls, |(first, second)| math.apply(first, second))
-            }
-            Self::Matches { input, regex, negated } => {
-                let input = input.column(frame)?;
-                let passes = |row| match input.get(row) {
-                    Some(ValueRef::String(text)) => regex.finds(text) != *negated,
-                    _ => false,
-                };
-                Values::Boolean((0..frame.len()).map(passes).collect()).into()
-            }
+            _ => self.operation(frame, budget).await?,
         }))
     }
 
+    /// Computes an expression that has other expressions as its parts.
+    fn operation<'a>(
+        &'a self,
+        frame: &'a Frame,
+        budget: Option<&'a Budget>,
+    ) -> BoxFuture<'a, Result<Column, Error>> {
+        Box::pin(async move {
+            let column = match self {
+                Self::Binary(operator, left, right) => {
+                    let (left, right) = Self::both(left, right, frame, budget).await?;
+                    binary::apply(*operator, &left, &right)?
+                }
+                Self::All(parts) => Self::connect(parts, frame, true, budget).await?,
+                Self::Any(parts) => Self::connect(parts, frame, false, budget).await?,
+                Self::Math(math, arguments) => match &arguments[..] {
+                    [] => Column::nulls(FieldType::Float, frame.len()),
+                    [only] => {
+                        let only = only.column(frame, budget).await?;
+                        math.apply(&only, &only)
+                    }
+                    [first, .., last] => {
+                        let (first, last) = Self::both(first, last, frame, budget).await?;
+                        math.apply(&first, &last)
+                    }
+                },
+                Self::Matches { input, regex, negated } => {
+                    let input = input.column(frame, budget).await?;
+                    let (mut passes, mut searched) = (vec![false; frame.len()], 0);
+                    for (row, passes) in passes.iter_mut().enumerate() {
+                        let Some(ValueRef::String(text)) = input.get(row) else { continue };
+                        (*passes, searched) =
+                            (regex.finds(text) != *negated, searched + text.len());
+                        if searched >= SEARCHED_BYTES {
+                            searched = 0;
+                            pause(budget).await;
+                        }
+                    }
+                    Values::Boolean(passes).into()
+                }
+                Self::Column(_) | Self::Null | Self::Literal(_) => {
+                    self.column(frame, budget).await?.into_owned()
+                }
+            };
+            pause(budget).await;
+            Ok(column)
+        })
+    }
+
+    async fn both<'a>(
+        first: &'a Self,
+        second: &'a Self,
+        frame: &'a Frame,
+        budget: Option<&'a Budget>,
+    ) -> Result<(Cow<'a, Column>, Cow<'a, Column>), Error> {
+        let first = first.column(frame, budget).await?;
+        let is_leaf = matches!(second, Self::Column(_) | Self::Null | Self::Literal(_));
+        let _held = match (&first, budget) {
+            (Cow::Owned(first), Some(budget)) if !is_leaf => {
+                Some(budget.reserve(first.slot_bytes()).await?)
+            }
+            _ => None,
+        };
+        Ok((first, second.column(frame, budget).await?))
+    }
+
     /// `AND` or `OR`: a row keeps the value `neutral` unless a part has the other one. Null counts as false.
-    fn connect(parts: &[Self], frame: &Frame, neutral: bool) -> Result<Column, Overflow> {
+    async fn connect(
+        parts: &[Self],
+        frame: &Frame,
+        neutral: bool,
+        budget: Option<&Budget>,
+    ) -> Result<Column, Error> {
         let mut rows = vec![neutral; frame.len()];
-        for part in parts {
-            let part = part.column(frame)?;
+        for (number, part) in parts.iter().enumerate() {
+            let part = part.column(frame, budget).await?;
             for (row, result) in rows.iter_mut().enumerate() {
                 if matches!(part.get(row), Some(ValueRef::Boolean(true))) != neutral {
                     *result = !neutral;
                 }
             }
+            // A part that is only a name or a constant does not pause by itself.
+            if number % 16 == 15 {
+                pause(budget).await;
+            }
         }
         Ok(Values::Boolean(rows).into())
+    }
+}
+
+async fn pause(budget: Option<&Budget>) {
+    if let Some(budget) = budget {
+        budget.pause().await;
     }
 }

@@ -32,11 +32,6 @@ impl Key {
             (Self::Rank(rank), _) => Value::Unsigned(rank),
         }
     }
-
-    /// The memory that the key holds outside itself.
-    pub(super) fn bytes(&self) -> usize {
-        if let Self::Text(text) = self { text.len() } else { 0 }
-    }
 }
 
 impl From<Value> for Key {

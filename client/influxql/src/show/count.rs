@@ -76,7 +76,7 @@ async fn tally(
                 return;
             }
             let tally = tallies.entry(group(&series, named, &dimensions)).or_insert_with(|| {
-                bytes += ENTRY_BYTES * (1 + dimensions.len()) + key.len();
+                bytes += ENTRY_BYTES * (2 + dimensions.len()) + key.len();
                 Tally::default()
             });
             if !repeats || tally.seen.insert(name.to_vec()) {
@@ -84,7 +84,7 @@ async fn tally(
                 bytes += usize::from(repeats) * (ENTRY_BYTES + name.len());
             }
         });
-        held.set(bytes)?;
+        held.reserve(bytes).await?;
     }
     Ok(tallies)
 }

@@ -28,12 +28,15 @@ use crate::{
     ast::{Matcher, Measurement, Show, Subject},
     engine::Context,
     error::Error,
-    limits::Budget,
+    limits::{Budget, Held},
     source::{self, Items, Source},
 };
 
 /// Up to this many measurements of a policy are read one by one. For more, one read of the whole index is cheaper.
 const SEPARATE_READS: usize = 8;
+
+/// What a selected measurement takes in the scope, and in the copies for its reads and its answer.
+const NAME_BYTES: usize = 160;
 
 pub(super) struct Scope {
     source: Arc<dyn Source>,
@@ -43,6 +46,8 @@ pub(super) struct Scope {
     selected: BTreeMap<(String, Option<String>), BTreeSet<Bytes>>,
     pub(super) filter: Filter,
     pub(super) budget: Budget,
+    /// The memory of the filter and of the names.
+    _held: Held,
 }
 
 impl Scope {
@@ -53,17 +58,32 @@ impl Scope {
         context: &Context,
         budget: Budget,
     ) -> Result<Self, Error> {
+        let mut held = budget.reserve(Filter::most_bytes(show)).await?;
         let (filter, level) = (Filter::new(show, context.now)?, context.level);
+        let source = filter.source(source, &budget);
         let mut selected = BTreeMap::<_, BTreeSet<Bytes>>::new();
         for from in Vec::from_iter(show.sources()) {
             let named = show.database_of(from).or(context.database.as_deref());
             let database = source::database(&map, named)?;
             let place = (database.name.clone(), policy(database, show, from, context)?);
-            let names = matching(database, from.map(|from| &from.name), &filter);
-            selected.entry(place).or_default().extend(names);
-            budget.pause().await;
+            let (names, matcher) =
+                (selected.entry(place).or_default(), from.map(|from| &from.name));
+            let candidates = match matcher {
+                Some(Matcher::Name(name)) => {
+                    Vec::from_iter(database.measurement(name.as_bytes()).map(|it| &it.name))
+                }
+                _ => database.measurements.iter().map(|it| &it.name).collect(),
+            };
+            for name in candidates {
+                let is_selected =
+                    matcher.is_none_or(|it| matches(it, name)) && filter.selects(name);
+                if is_selected && names.insert(name.clone()) {
+                    held.reserve(held.bytes() + NAME_BYTES).await?;
+                }
+                budget.pause().await;
+            }
         }
-        Ok(Self { source, map, level, selected, filter, budget })
+        Ok(Self { source, map, level, selected, filter, budget, _held: held })
     }
 
     pub(super) fn measurements(&self) -> BTreeSet<Bytes> {
@@ -132,17 +152,6 @@ fn policy(
         source::policy(database, named)?;
     }
     Ok(None)
-}
-
-fn matching(database: &Database, matcher: Option<&Matcher>, filter: &Filter) -> Vec<Bytes> {
-    let mut names: Vec<Bytes> = match matcher {
-        Some(Matcher::Name(name)) => {
-            database.measurement(name.as_bytes()).iter().map(|it| it.name.clone()).collect()
-        }
-        _ => database.measurements.iter().map(|it| it.name.clone()).collect(),
-    };
-    names.retain(|name| matcher.is_none_or(|it| matches(it, name)) && filter.selects(name));
-    names
 }
 
 /// Ascending lists while they are merged.

@@ -5,6 +5,7 @@ use quorate_protocol::{
 };
 
 use super::*;
+use crate::result::CHUNK_ROWS;
 use crate::{Bound, Engine, Limits, error::Limit, memory::Memory, parse};
 
 const DEFAULT: &str = "cpu,host=a\\ b,dc=x v=1,s=\"t\" 10
@@ -126,7 +127,8 @@ async fn a_long_list_is_streamed_or_stays_within_the_memory_limit() {
     let context = context();
     let series = chunks(&engine, "SHOW SERIES FROM /^m/", &context).await.unwrap();
     let shape = Vec::from_iter(series.iter().map(|chunk| (chunk.len(), chunk.continues)));
-    assert_eq!(shape, [(CHUNK_ROWS, false), (1, true)]);
+    assert_eq!(shape.iter().map(|(rows, _)| rows).sum::<usize>(), CHUNK_ROWS + 1);
+    assert!(shape.len() > 1 && shape.iter().enumerate().all(|(at, it)| it.1 == (at > 0)));
     let first = chunks(&engine, "SHOW TAG VALUES WITH KEY = id LIMIT 5", &context).await;
     assert_eq!(first.unwrap().len(), 20);
     let all = chunks(&engine, "SHOW TAG VALUES WITH KEY = id", &context).await;

@@ -6,7 +6,10 @@
 use std::ops::Range;
 
 use super::{Output, Reducer, Run};
-use crate::operator::{finite, key::each_float};
+use crate::{
+    column::{capacity_bytes, growth},
+    operator::{finite, key::each_float},
+};
 
 #[derive(Debug)]
 pub(super) struct Integral {
@@ -51,7 +54,15 @@ impl Reducer for Integral {
     }
 
     fn bytes(&self) -> usize {
-        self.ended.capacity() * size_of::<(i64, f64)>()
+        size_of::<Self>() + capacity_bytes(&self.ended)
+    }
+
+    fn growth(&self, windows: usize, _: &mut dyn Iterator<Item = (i64, usize)>) -> usize {
+        growth(&self.ended, windows)
+    }
+
+    fn results(&self) -> (usize, usize) {
+        (self.ended.len() + 1, 0)
     }
 
     fn close(&mut self, before: Option<i64>, output: &mut Output) {

@@ -4,7 +4,7 @@
 
 use super::{Output, Run, State};
 use crate::{
-    column::Column,
+    column::{Column, capacity_bytes, growth},
     operator::{
         finite,
         key::{Key, distance, each_rank},
@@ -16,12 +16,18 @@ use crate::{
 pub(super) struct Median(Vec<u64>);
 
 impl State for Median {
+    const GROWS: bool = true;
+
     fn add(&mut self, run: &Run<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |_, rank| self.0.push(rank));
     }
 
     fn bytes(&self) -> usize {
-        self.0.capacity() * size_of::<u64>()
+        capacity_bytes(&self.0)
+    }
+
+    fn growth(&self, rows: usize) -> usize {
+        growth(&self.0, rows)
     }
 
     fn emit(mut self, output: &mut Output) {
@@ -45,30 +51,38 @@ pub(super) struct Percentile {
     /// For each row: the rank of its value, its time, and its place in `beside`.
     rows: Vec<(u64, i64, usize)>,
     beside: Vec<Column>,
-    beside_bytes: usize,
+    text_bytes: usize,
 }
 
 impl Percentile {
     pub(super) const fn new(percent: f64) -> Self {
-        Self { percent, rows: Vec::new(), beside: Vec::new(), beside_bytes: 0 }
+        Self { percent, rows: Vec::new(), beside: Vec::new(), text_bytes: 0 }
     }
 }
 
 impl State for Percentile {
+    const GROWS: bool = true;
+
     fn add(&mut self, run: &Run<'_>) {
         each_rank(&run.column.values, run.rows.clone(), |row, rank| {
             self.rows.push((rank, run.times[row], self.rows.len()));
         });
         self.beside.resize_with(run.beside.len(), || Column::new(run.column.kind()));
         for (kept, column) in self.beside.iter_mut().zip(run.beside) {
-            let more = column.slice(run.rows.clone());
-            self.beside_bytes += more.bytes();
+            let mut more = column.slice(run.rows.clone());
+            more.detach();
+            self.text_bytes += more.text_bytes();
             kept.extend(&more, 0..more.len());
         }
     }
 
     fn bytes(&self) -> usize {
-        self.rows.capacity() * size_of::<(u64, i64, usize)>() + self.beside_bytes
+        let slots: usize = self.beside.iter().map(Column::slot_bytes).sum();
+        capacity_bytes(&self.rows) + capacity_bytes(&self.beside) + slots + self.text_bytes
+    }
+
+    fn growth(&self, rows: usize) -> usize {
+        growth(&self.rows, rows) + self.beside.iter().map(|it| it.growth(rows)).sum::<usize>()
     }
 
     fn emit(mut self, output: &mut Output) {

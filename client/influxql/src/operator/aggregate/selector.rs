@@ -16,8 +16,11 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::{Output, Run, State};
-use crate::operator::key::{Key, each_rank};
+use super::{Output, Run, State, table_bytes, table_growth, tree_bytes};
+use crate::{
+    column::BUFFER_BYTES,
+    operator::key::{Key, each_rank},
+};
 
 /// Which rows a selector prefers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +88,10 @@ impl Row {
     /// The memory that the row holds outside itself.
     fn bytes(&self) -> usize {
         let values = self.beside.iter().chain([&self.value]).flatten();
-        let text = values.map(|value| if let Value::String(text) = value { text.len() } else { 0 });
+        let text =
+            values.map(
+                |value| if let Value::String(text) = value { BUFFER_BYTES + text.len() } else { 0 },
+            );
         size_of_val(self.beside.as_slice()) + text.sum::<usize>()
     }
 }
@@ -228,6 +234,8 @@ impl Several {
 }
 
 impl State for Several {
+    const GROWS: bool = true;
+
     fn add(&mut self, run: &Run<'_>) {
         if self.keys > 0 {
             return self.add_by_key(run);
@@ -248,8 +256,19 @@ impl State for Several {
     }
 
     fn bytes(&self) -> usize {
-        let keyed = self.places.capacity() * size_of::<(Vec<Option<Key>>, Place)>();
-        2 * (self.kept.len() * size_of::<(Place, Row)>() + self.row_bytes) + keyed
+        let keys = self.places.len() * self.keys * size_of::<Option<Key>>();
+        let places = table_bytes::<(Vec<Option<Key>>, Place)>(self.places.capacity());
+        tree_bytes::<(Place, Row)>(self.kept.len()) + self.row_bytes + keys + places
+    }
+
+    fn growth(&self, rows: usize) -> usize {
+        let (len, more) = (self.kept.len(), rows.min(self.count.saturating_sub(self.kept.len())));
+        let places = if self.keys > 0 { table_growth(&self.places, more + 1) } else { 0 };
+        tree_bytes::<(Place, Row)>(len + more) - tree_bytes::<(Place, Row)>(len) + places
+    }
+
+    fn results(&self) -> (usize, usize) {
+        (self.kept.len(), 2 * self.kept.len() * size_of::<Row>())
     }
 
     fn emit(self, output: &mut Output) {

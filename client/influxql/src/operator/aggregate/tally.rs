@@ -5,10 +5,13 @@
 use std::{cmp::Reverse, collections::HashMap};
 
 use bytes::Bytes;
-use quorate_protocol::point::Value;
+use quorate_protocol::{batch::Values, point::Value};
 
-use super::{Aggregate, Output, Run, State};
-use crate::operator::key::Key;
+use super::{Aggregate, Output, Run, State, table_bytes, table_growth};
+use crate::{
+    column::BUFFER_BYTES,
+    operator::key::{Key, each_rank},
+};
 
 #[derive(Clone, Copy, Debug)]
 struct Seen {
@@ -16,50 +19,79 @@ struct Seen {
     first: i64,
 }
 
+impl Seen {
+    const NEVER: Self = Self { count: 0, first: i64::MAX };
+
+    fn again(&mut self, time: i64) {
+        *self = Self { count: self.count + 1, first: self.first.min(time) };
+    }
+}
+
+/// Only the map for the type of the values is used. That of ranks takes half the memory.
 #[derive(Clone, Debug)]
 pub(super) struct Tally {
     function: Aggregate,
-    values: HashMap<Key, Seen>,
+    ranks: HashMap<u64, Seen>,
+    texts: HashMap<Bytes, Seen>,
     text_bytes: usize,
 }
 
 impl Tally {
     pub(super) fn new(function: Aggregate) -> Self {
-        Self { function, values: HashMap::new(), text_bytes: 0 }
+        Self { function, ranks: HashMap::new(), texts: HashMap::new(), text_bytes: 0 }
     }
 
-    fn count(&mut self, key: Key, time: i64) {
-        if let Some(seen) = self.values.get_mut(&key) {
-            *seen = Seen { count: seen.count + 1, first: seen.first.min(time) };
-            return;
+    fn len(&self) -> usize {
+        self.ranks.len() + self.texts.len()
+    }
+
+    fn count_text(&mut self, text: &[u8], time: i64) {
+        if let Some(seen) = self.texts.get_mut(text) {
+            return seen.again(time);
         }
-        self.text_bytes += key.bytes();
-        // A string is copied, because it would keep the whole answer of a node alive.
-        let key = match key {
-            Key::Text(text) => Key::Text(Bytes::copy_from_slice(&text)),
-            rank => rank,
-        };
-        self.values.insert(key, Seen { count: 1, first: time });
+        self.text_bytes += BUFFER_BYTES + text.len();
+        // A string is copied, because it would keep the texts of other rows alive.
+        self.texts.insert(Bytes::copy_from_slice(text), Seen { count: 1, first: time });
     }
 }
 
 impl State for Tally {
+    const GROWS: bool = true;
+
     fn add(&mut self, run: &Run<'_>) {
-        for row in run.rows.clone() {
-            if let Some(value) = run.column.value(row) {
-                self.count(value.into(), run.times[row]);
-            }
+        if let Values::String(texts) = &run.column.values {
+            run.rows.clone().for_each(|row| self.count_text(&texts[row], run.times[row]));
         }
+        each_rank(&run.column.values, run.rows.clone(), |row, rank| {
+            self.ranks.entry(rank).or_insert(Seen::NEVER).again(run.times[row]);
+        });
     }
 
     fn bytes(&self) -> usize {
-        self.values.capacity() * size_of::<(Key, Seen)>() + self.text_bytes
+        let ranks = table_bytes::<(u64, Seen)>(self.ranks.capacity());
+        ranks + table_bytes::<(Bytes, Seen)>(self.texts.capacity()) + self.text_bytes
+    }
+
+    fn growth(&self, rows: usize) -> usize {
+        if self.texts.is_empty() {
+            table_growth(&self.ranks, rows)
+        } else {
+            table_growth(&self.texts, rows)
+        }
+    }
+
+    fn results(&self) -> (usize, usize) {
+        let sorted = (self.len(), self.len() * size_of::<(i64, Key)>());
+        if self.function == Aggregate::Distinct { sorted } else { (1, 0) }
     }
 
     fn emit(self, output: &mut Output) {
-        let (kind, values) = (output.input, self.values.into_iter());
+        let (kind, len) = (output.input, self.len());
+        let ranks = self.ranks.into_iter().map(|(rank, seen)| (Key::Rank(rank), seen));
+        let values =
+            ranks.chain(self.texts.into_iter().map(|(text, seen)| (Key::Text(text), seen)));
         match self.function {
-            Aggregate::CountDistinct => output.computed(Some(Value::Integer(values.len() as i64))),
+            Aggregate::CountDistinct => output.computed(Some(Value::Integer(len as i64))),
             Aggregate::Mode => {
                 let rated = values.map(|(key, seen)| {
                     (Reverse(seen.count), (seen.count > 1).then_some(seen.first), key)

@@ -35,7 +35,7 @@ fn sorting_is_stable_and_filters_drop_nulls() {
         frame(&[i64::MIN, 5, 0, 5], [sparse(&[Some(true), None, Some(false), Some(true)])]);
     assert_eq!(rows.filter(&rows.columns[0]).times, [i64::MIN, 5]);
     assert_eq!(rows.clone().without_empty_rows(1).times, [i64::MIN, 0, 5]);
-    rows.sort(true);
+    rows.keep_first(usize::MAX, true);
     assert_eq!(
         rows,
         frame(&[5, 5, 0, i64::MIN], [sparse(&[None, Some(true), Some(false), Some(true)])])

@@ -1,0 +1,97 @@
+//! Hands out the finished frames of one group in pieces, so that the steps after it are short and take little memory.
+//!
+//! Invariant: a piece does not keep the texts of other pieces alive.
+
+use std::ops::Range;
+
+use quorate_protocol::batch::Values;
+
+use super::piece::Run;
+use crate::column::{Column, Frame};
+
+/// The order in which the rows of the frames are wanted.
+pub(super) enum Order {
+    Forward,
+    Backward,
+    /// These rows, and no others.
+    Listed(Vec<usize>),
+}
+
+pub(super) struct Output {
+    frames: Vec<Frame>,
+    order: Order,
+    /// The positions in that order that remain.
+    rest: Range<usize>,
+    /// The memory of the frames, and how much of it is text.
+    bytes: usize,
+    text_bytes: usize,
+}
+
+impl Output {
+    /// At most the first `keep` rows of each frame will be handed out.
+    pub(super) fn new(frames: Vec<Frame>, order: Order, keep: Option<usize>) -> Self {
+        let rows = frames.iter().map(Frame::len).max().unwrap_or(0).min(keep.unwrap_or(usize::MAX));
+        let text_bytes = frames.iter().map(Frame::text_bytes).sum();
+        let listed = if let Order::Listed(rows) = &order { size_of_val(&rows[..]) } else { 0 };
+        let bytes = frames.iter().map(Frame::slot_bytes).sum::<usize>() + text_bytes + listed;
+        Self { frames, order, rest: 0..rows, bytes, text_bytes }
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn has_ended(&self) -> bool {
+        self.rest.is_empty()
+    }
+
+    /// The next rows of each frame.
+    pub(super) fn next(&mut self, run: &Run) -> Vec<Frame> {
+        let columns = self.frames.iter().map(|frame| frame.columns.len()).sum();
+        let mut end = self.rest.end.min(self.rest.start + run.rows_at_once(columns));
+        let has_much_text = self.text_bytes > run.text_at_once();
+        if has_much_text {
+            let mut text = 0;
+            let is_full = |position: &usize| {
+                text += self.text_at(*position);
+                text >= run.text_at_once()
+            };
+            end = (self.rest.start..end).find(is_full).map_or(end, |last| last + 1);
+        }
+        let positions = std::mem::replace(&mut self.rest.start, end)..end;
+        let is_all = positions.start == 0 && self.frames.iter().all(|frame| frame.len() <= end);
+        if is_all && (matches!(self.order, Order::Forward) || end <= 1) {
+            return std::mem::take(&mut self.frames);
+        }
+        let piece = |frame: &Frame| {
+            let mut piece = match self.order {
+                Order::Forward => frame.slice(positions.clone()),
+                _ => frame
+                    .take(&Vec::from_iter(positions.clone().map_while(|at| self.row(frame, at)))),
+            };
+            piece.columns.iter_mut().filter(|_| has_much_text).for_each(Column::detach);
+            piece
+        };
+        self.frames.iter().map(piece).collect()
+    }
+
+    fn row(&self, frame: &Frame, position: usize) -> Option<usize> {
+        match &self.order {
+            Order::Forward => Some(position),
+            Order::Backward => frame.len().checked_sub(position + 1),
+            Order::Listed(rows) => rows.get(position).copied(),
+        }
+    }
+
+    /// The length of all texts at a position.
+    fn text_at(&self, position: usize) -> usize {
+        let cells = self.frames.iter().flat_map(|frame| {
+            let row = self.row(frame, position);
+            frame.columns.iter().filter_map(move |column| match &column.values {
+                Values::String(slots) => Some(slots.get(row?)?.len()),
+                _ => None,
+            })
+        });
+        cells.sum()
+    }
+}
