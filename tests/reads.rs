@@ -3,13 +3,17 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientConfig, Query, RowStream, WriteOptions};
+use futures_util::{FutureExt, future::join_all};
+use quorate_client::{
+    Batch, Client, ClientConfig, Query, RowStream, WriteOptions,
+    read::{Comparison, Condition, Listed},
+};
 use quorate_protocol::{code::Code, consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     disk::Keep,
     history::Ledger,
-    limit::simulated,
+    limit::{real, simulated},
     load::{EPOCH, large, sample, write},
     net::Link,
     observe::{create_database, export},
@@ -41,6 +45,129 @@ async fn next(rows: &mut RowStream) -> Option<(Bytes, i64)> {
     let (key, rows) = rows.next().await?.unwrap();
     assert_eq!(rows.len(), 1);
     Some((key, rows.times[0]))
+}
+
+/// Writes so many rows of noise into each of two series in each of so many weeks.
+async fn fill_long(client: &Client, weeks: i64, rows: i64) {
+    for (week, host) in (0..weeks).flat_map(|week| [(week, "a"), (week, "b")]) {
+        let mut batch = Batch::new();
+        for row in 0..rows {
+            let noise = row.wrapping_mul(row + week).wrapping_mul(0x5851_f42d_4c95_7f2d) >> 1;
+            let point = Point::builder("long").tag("host", host).field("v", noise.abs());
+            batch.push(&point.at(EPOCH - week * WEEK + row).unwrap());
+        }
+        client.write("db", &batch, &WriteOptions::at(Level::All)).await.unwrap();
+    }
+}
+
+/// The keys and times of all rows, and the memory of the largest piece.
+async fn times(mut stream: RowStream) -> (Vec<(Bytes, i64)>, usize) {
+    let (mut found, mut largest) = (Vec::new(), 0);
+    while let Some((key, rows)) = stream.next().await.transpose().unwrap() {
+        largest = rows.approximate_bytes().max(largest);
+        found.extend(rows.times.into_iter().map(|time| (key.clone(), time)));
+    }
+    (found, largest)
+}
+
+#[test]
+fn a_read_with_a_size_keeps_to_it() {
+    simulated(async {
+        let mut cluster = Cluster::simulated(2, 84).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 2).await;
+        fill_long(&client, 4, 5_000).await;
+        sleep(Duration::from_secs(30)).await;
+        let (whole, largest) = times(client.query(Query::all("db")).await.unwrap()).await;
+        assert_eq!(whole.len(), 40_000);
+        for level in [Level::One, Level::Quorum] {
+            let query = Query { level, ..Query::all("db") };
+            let size = *client.read_bytes(&query).start();
+            let (small, before) = (client.with_read_bytes(size), cluster.net().counters());
+            let stream = small.query(query.clone()).await.unwrap();
+            sleep(Duration::from_secs(1)).await;
+            let moved = cluster.net().counters().delivered_bytes - before.delivered_bytes;
+            assert!(moved < size as u64 / 2, "{moved} bytes came before any was taken");
+            let (found, piece) = times(stream).await;
+            assert!(
+                found == whole && piece < size / 16 && size / 16 < largest,
+                "{piece} of {size}"
+            );
+
+            let (mut windows, mut counts) = (small.aggregate(query, 10).await.unwrap(), (0, 0));
+            while let Some(series) = windows.next().await.transpose().unwrap() {
+                for (_, window) in &series.fields[0].windows {
+                    counts = (counts.0 + 1, counts.1 + window.count);
+                }
+            }
+            assert_eq!(counts, (4_000, 40_000));
+        }
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn reads_take_turns_on_a_node_with_little_memory() {
+    simulated(async {
+        // The node has three seats, and a slow network makes each read keep its seat for long.
+        let plan = Plan::of(1).configured(|_, config| {
+            (config.limits.query_bytes, config.limits.peer_answer_bytes) = (4 << 20, 0);
+            config.shard.scan_bytes = 500;
+        });
+        let mut cluster = Cluster::simulated_with(plan, 85).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        let text = |n| large(n, 600).fields()[0].1.clone();
+        let point =
+            |n: u64| Point::builder("m").tag("t", format!("t{:03}", n / 2)).field("text", text(n));
+        let points = Vec::from_iter((0..600).map(|n| point(n).at(EPOCH + n as i64).unwrap()));
+        write(&client, "db", &points, &WriteOptions::default(), &Ledger::new()).await.unwrap();
+        let (whole, _) = times(client.query(Query::all("db")).await.unwrap()).await;
+        assert_eq!(whole.len(), 600);
+
+        cluster.net().set_link(Link { bits_per_s: 2_000_000, ..Link::default() });
+        let scan = Query::all("db");
+        let select = Query { condition: Some(Condition::default()), ..scan.clone() };
+        let read = async |query: &Query| times(client.query(query.clone()).await.unwrap()).await.0;
+        let reads = join_all([&scan, &select].into_iter().cycle().take(12).map(read));
+        let list = async {
+            let mut names = client.list(Query::all("db"), Listed::Measurements).await.unwrap();
+            names.next().await.unwrap().unwrap()
+        };
+        let (reads, name) = tokio::join!(reads, list);
+        assert!(name == "m" && reads.iter().all(|found| *found == whole));
+
+        let patterns = (0..5).map(|n| Condition::tag_matches("t", format!("t{{{n}}}")));
+        let query = Query { condition: Some(Condition::Any(patterns.collect())), ..scan.clone() };
+        let error = client.query(query).await.unwrap().next().await.unwrap().unwrap_err();
+        assert!(error.to_string().contains("`limits.query_bytes` is 4 MiB"), "{error}");
+        cluster.finish().await;
+    });
+}
+
+#[test]
+fn a_query_for_one_point_passes_expensive_ones() {
+    real(async {
+        let mut plan = Plan::of(1);
+        // The client has three streams for queries.
+        plan.client.transport.receive_budget = 1;
+        let mut cluster = Cluster::real_with(plan).await;
+        let client = cluster.client().await;
+        create_database(&client, "db", 1).await;
+        fill_long(&client, 1, 20_000).await;
+        // Each of these makes 200 million tests, and finds nothing.
+        let terms = (0..5_000_i64).map(|_| Condition::field("v", Comparison::Less, -1_i64));
+        let query = Query { condition: Some(Condition::Any(terms.collect())), ..Query::all("db") };
+        let mut expensive = Vec::new();
+        for _ in 0..6 {
+            expensive.push(client.query(query.clone()).await.unwrap());
+        }
+        let point = Query::builder("db").tag("host", "a").range(EPOCH..=EPOCH).build().unwrap();
+        assert_eq!(times(client.query(point).await.unwrap()).await.0.len(), 1);
+        assert!(expensive.iter_mut().all(|stream| stream.next().now_or_never().is_none()));
+        drop(expensive);
+        cluster.finish().await;
+    });
 }
 
 #[test]

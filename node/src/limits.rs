@@ -20,6 +20,7 @@ use std::{
 };
 
 use quorate_certs::Identity;
+use quorate_memory::{Purpose, has_room};
 use tokio::time::Instant;
 
 use self::{
@@ -31,6 +32,9 @@ pub use config::LimitsConfig;
 pub(crate) use logging::Seldom;
 pub(crate) use peer::{Held, Room, Share};
 pub(crate) use window::{LEAST as LEAST_WINDOW, Window};
+
+/// From this many connections on, a new one is refused while the process is short of memory.
+const MANY: u32 = 256;
 
 /// The decision on an incoming connection.
 #[derive(Debug)]
@@ -101,6 +105,9 @@ impl Limits {
     fn judge(self: &Arc<Self>, addr: SocketAddr, proven: bool, may_retry: bool) -> Verdict {
         if self.connections() >= self.max_connections {
             return Verdict::Refuse("max_connections");
+        }
+        if self.connections() >= MANY && !has_room(Purpose::Write, LEAST_WINDOW) {
+            return Verdict::Refuse("memory");
         }
         let shaking = self.handshakes.load(Ordering::Relaxed);
         if may_retry && shaking >= self.config.retry_handshakes.min(self.max_handshakes) {

@@ -82,7 +82,7 @@ use self::{
     counters::Counters,
     fault::Probe,
     healing::Share,
-    read::repair_worker::RepairThreads,
+    read::{memory::ReadMemory, repair_worker::RepairThreads},
     store::{pool::OpenShards, slot::Slot},
     write::{fold, fresh::Budget, memory::FoldMemory, stall::Stalls},
 };
@@ -104,11 +104,15 @@ pub(crate) use self::{
     deletions::{DeletionSource, ShardDeletions, Unpurged},
     image::{ImageHome, Incoming},
     read::{
-        first_pages::{FirstPage, Wanted},
+        access::Access,
+        first_pages::{FirstPage, FirstPages, Wanted},
         list::Listing,
+        memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
+        seat::{Class, Seat},
         select::Selecting,
         time_range::Progress,
+        turn::Turn,
     },
     verify::background::{Checkpoint, Pass, ShardCheck},
 };
@@ -131,8 +135,7 @@ struct Inner {
     /// looks for work. Each change of `slots` clears it.
     in_order: Mutex<Option<Arc<[Arc<Slot>]>>>,
     budget: Arc<Budget>,
-    /// The memory for the indexes of fresh batches.
-    indexed: Arc<Budget>,
+    reads: OnceLock<ReadMemory>,
     fold_memory: FoldMemory,
     /// Limits the verifications that work at once.
     verifications: Arc<Semaphore>,

@@ -15,22 +15,25 @@ mod page;
 mod pull;
 mod scan;
 pub(crate) mod select;
+mod stream;
 pub(crate) mod usage;
 mod verify;
 
 pub use self::verify::verified;
+use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
     deletion::Predicate,
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, TagMatch},
     pattern::{PatternError, compile},
+    select::Condition,
 };
 
 use super::Core;
 use crate::{
     meta::unfinished_restore,
-    shard::{TagFilter, TagTest},
+    shard::{Access, TagFilter, TagTest, condition_bytes},
 };
 
 /// The unescaped measurement of a read, if it has one, its first time, and the end of its times.
@@ -146,10 +149,39 @@ impl Core {
         }
     }
 
-    fn tag_filters(&self, tags: Vec<TagMatch>) -> Result<Vec<TagFilter>, Failure> {
-        let tags = tags.into_iter().map(tag_filter).collect::<Result<_, _>>();
-        tags.map_err(|error: PatternError| self.cx.failure(Code::Invalid, error.to_string()))
+    /// Admits a read. This must follow the checks at once, because the read may wait for a seat while the shard changes.
+    fn access(&self, shard: ShardId) -> Result<Access, Failure> {
+        self.shards.access(shard).map_err(|error| self.replicas.shard_failure(&error))
     }
+}
+
+/// A condition as a read keeps it while it waits for a seat. It is small, and tells the condition from all others.
+struct Encoded {
+    bytes: Bytes,
+    /// The memory of the condition once it is compiled.
+    compiled_bytes: usize,
+}
+
+impl Encoded {
+    fn new(condition: &Condition) -> Self {
+        // A condition that was decoded can be encoded. Otherwise decoding it again fails.
+        let bytes = postcard::to_stdvec(condition).unwrap_or_default().into();
+        Self { bytes, compiled_bytes: condition_bytes(condition) }
+    }
+
+    /// The tests of a scan.
+    fn of_tags(tags: &[TagMatch]) -> Self {
+        Self::new(&Condition::All(tags.iter().cloned().map(Condition::from).collect()))
+    }
+
+    fn decode(&self) -> Result<Condition, String> {
+        postcard::from_bytes(&self.bytes).map_err(|error| error.to_string())
+    }
+}
+
+fn tag_filters(tags: &[TagMatch]) -> Result<Vec<TagFilter>, String> {
+    let tags = tags.iter().cloned().map(tag_filter).collect::<Result<_, _>>();
+    tags.map_err(|error: PatternError| error.to_string())
 }
 
 fn tag_filter(wanted: TagMatch) -> Result<TagFilter, PatternError> {

@@ -14,7 +14,7 @@ use quorate_protocol::{
     frame::{Frame, FrameError, Message},
     message::{
         Failure,
-        nature::{Nature, Payload, is_endless},
+        nature::{Class, Nature, Payload, is_endless},
     },
 };
 use tokio::sync::mpsc;
@@ -51,10 +51,12 @@ pub(super) struct Open {
     others: u64,
     answers: mpsc::Sender<Answer>,
     /// Whether the answers count against the peer's limit. The frames of endless streams do not, because they are
-    /// shared with other peers and bounded at their source.
+    /// shared with other peers and bounded at their source. Of a node's requests only reads do, which come from its gateway.
     counted: bool,
     /// The shares of the limits that the request holds.
     held: Mutex<(Option<Held>, Option<Held>)>,
+    /// Its place among the queries of its peer.
+    turn: Mutex<Option<Held>>,
     closed: AtomicBool,
     answered: AtomicBool,
 }
@@ -85,8 +87,9 @@ impl Open {
             id: request.id,
             bytes,
             others,
-            counted: counted && !is_endless(request.op),
+            counted: (counted || Class::of(request.op) == Class::Read) && !is_endless(request.op),
             held: Mutex::new((held, place)),
+            turn: Mutex::default(),
             answers,
             closed: AtomicBool::new(false),
             answered: AtomicBool::new(false),
@@ -163,6 +166,15 @@ impl Open {
 
     pub(super) fn stopping(&self) -> impl Future<Output = ()> + Send + 'static + use<> {
         self.session.shared.stop.clone().cancelled_owned()
+    }
+
+    /// Takes a place among the queries of the peer, or gives it back.
+    pub(super) fn set_turn(&self, turn: Option<Held>) {
+        *self.turn.lock().unwrap_or_else(PoisonError::into_inner) = turn;
+    }
+
+    pub(super) fn is_for_client(&self) -> bool {
+        self.session.is_counted()
     }
 
     pub(super) fn is_answered(&self) -> bool {

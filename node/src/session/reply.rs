@@ -86,6 +86,16 @@ impl ReplySink {
         self.open.stopping()
     }
 
+    /// Lets the peer's next query begin, although this one goes on. The caller must limit such queries itself.
+    pub(crate) fn end_turn(&self) {
+        self.open.set_turn(None);
+    }
+
+    /// Whether the requester is a client, and not a node.
+    pub(crate) fn is_for_client(&self) -> bool {
+        self.open.is_for_client()
+    }
+
     /// Sends a failure.
     pub async fn fail(self, failure: Failure) {
         self.open.fail(&failure).await;

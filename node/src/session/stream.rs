@@ -302,11 +302,11 @@ impl Stream {
         let turn = (is_query(request.op) && self.session.is_counted())
             .then(|| session.share.queries.clone());
         let work = session.shared.service.call(Arc::clone(&session.peer), request, sink);
+        let waiting = Arc::clone(&open);
         let work = async move {
-            let _turn = match turn {
-                Some(queries) => turn_of(&queries).await,
-                None => None,
-            };
+            if let Some(queries) = turn {
+                waiting.set_turn(turn_of(&queries).await);
+            }
             work.await;
         };
         session.requests.spawn(async move {

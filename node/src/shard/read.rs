@@ -4,12 +4,14 @@
 //! so the read misses none.
 //!
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results through [`paged`].
+//! - A query takes a [`seat`] in the [`memory`] of all reads, and works one [`turn`] at a time.
 //! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`walk`] and [`slicing`] find the
-//!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`block_cache`] keeps shared blocks.
+//!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`block_cache`] keeps shared blocks. [`selections`]
+//!   keeps what the tag index has found for later pages.
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
 //! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator.
-//! - [`list`] reads only keys and the tag index, and [`time_range`] only the state record. [`first_key`] tells
+//! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record. [`first_key`] tells
 //!   where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
 pub(super) mod access;
@@ -21,19 +23,24 @@ mod first_key;
 pub(super) mod first_pages;
 pub(super) mod fold_first;
 pub(super) mod fresh_index;
+mod fresh_keys;
 pub(super) mod fresh_pieces;
 pub(super) mod fresh_rows;
 pub(super) mod list;
+pub(super) mod memory;
 pub(super) mod paged;
 pub(super) mod repair_scan;
 pub(super) mod repair_worker;
 pub(super) mod scan;
 pub(super) mod scanner;
 pub(super) mod scope;
+pub(super) mod seat;
 pub(super) mod seek;
 pub(super) mod select;
+mod selections;
 pub(super) mod slicing;
 pub(super) mod stored;
 pub(super) mod time_range;
+pub(super) mod turn;
 mod usage;
 pub(super) mod walk;

@@ -60,6 +60,7 @@ pub(super) async fn open(
     }
     let (root, names) = (data.join("shards"), data.join("stored"));
     let shards = ShardStore::open_named(config.shard, [&root, &names], executor, key, doubtful)?;
+    shards.limit_reads(usize::try_from(config.limits.query_bytes).unwrap_or(usize::MAX));
     let had_journal = shards.found_applied() > Sequence(0);
     let home = JournalHome {
         directory: data.join("journal"),

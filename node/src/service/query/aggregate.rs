@@ -3,14 +3,19 @@
 use bytes::Bytes;
 use quorate_protocol::{
     aggregate::{FieldWindows, Windows},
-    message::{Aggregate, Aggregated, Failure},
+    message::{Aggregate, Aggregated},
 };
 
-use super::page::{Next, Page, PageEntry, Reading, at_a_time};
+use super::{
+    Encoded,
+    page::{Page, PageEntry, at_a_time},
+    stream::Reading,
+    tag_filters,
+};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{AggregateFilter, Aggregation, ScanFilter, ShardError, ShardStore},
+    shard::{AggregateFilter, AggregateItem, Aggregation, Class, ScanFilter, Turn},
 };
 
 impl PageEntry for FieldWindows {
@@ -32,36 +37,48 @@ impl PageEntry for FieldWindows {
 impl Reading for Aggregation {
     type Entry = FieldWindows;
 
-    async fn next(self, store: &ShardStore) -> Result<Next<Self>, ShardError> {
-        let (rest, page) = store.aggregate_page(self).await?;
-        Ok(((!page.is_empty()).then_some(rest), page))
+    /// The entries of a series come in rounds, whose ends depend on how its rows are stored.
+    const CAN_CONTINUE: bool = false;
+
+    fn next(&mut self, turn: Turn) -> Vec<AggregateItem> {
+        self.page(turn)
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over()
     }
 }
 
 impl Core {
     /// Streams the answer to an aggregate.
     pub(crate) async fn aggregate(&self, request: Aggregate, reply: ReplySink) {
-        let limit = (request.limit, 0);
-        match self.begin_aggregate(request).await {
-            Ok(aggregation) => self.stream(aggregation, limit, reply).await,
-            Err(failure) => reply.fail(failure).await,
-        }
-    }
-
-    async fn begin_aggregate(&self, request: Aggregate) -> Result<Aggregation, Failure> {
-        self.readable(request.shard, request.meta_index).await?;
-        let scan = ScanFilter {
-            measurement: request.measurement,
-            tags: self.tag_filters(request.tags)?,
-            fields: request.fields,
-            from: request.from,
-            to: request.to,
-            after: request.after,
-            page_bytes: at_a_time(request.limit, 0),
-            ..ScanFilter::default()
+        let Aggregate {
+            shard,
+            meta_index,
+            measurement,
+            tags,
+            fields,
+            from,
+            to,
+            every,
+            after,
+            limit,
+        } = request;
+        let access = match self.readable(shard, meta_index).await.and_then(|()| self.access(shard))
+        {
+            Ok(access) => access,
+            Err(failure) => return reply.fail(failure).await,
         };
-        let filter = AggregateFilter { scan, windows: Windows::new(request.every) };
-        let aggregation = self.shards.aggregate_begin(request.shard, filter).await;
-        aggregation.map_err(|error| self.replicas.shard_failure(&error))
+        let (page_bytes, windows) = (at_a_time(limit, 0), Windows::new(every));
+        // The read cannot give its seat back, so it takes one that no quick read needs.
+        let bytes = Encoded::of_tags(&tags).compiled_bytes + 4 * self.shards.cut(None);
+        let seat = self.shards.seat(Class::Long, page_bytes, bytes);
+        let filter =
+            ScanFilter { measurement, fields, from, to, page_bytes, ..ScanFilter::default() };
+        let begin = move |after| {
+            let scan = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
+            Ok(Aggregation::begin(access.clone(), AggregateFilter { scan, windows }))
+        };
+        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
     }
 }

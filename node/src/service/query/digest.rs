@@ -3,11 +3,12 @@
 //! Invariant: an answer covers everything that was asked for, or is a failure.
 
 use quorate_protocol::{
+    code::Code,
     id::Epoch,
     message::{Digest, Digested},
 };
 
-use crate::{replica::digest, service::Core, session::ReplySink};
+use crate::{replica::digest, service::Core, session::ReplySink, shard::Class};
 
 impl Core {
     /// Sends the digests of all buckets. If the asker names an epoch, they must count for a quorum, as a read would.
@@ -19,13 +20,22 @@ impl Core {
         reply: ReplySink,
     ) {
         let Digest { shard, meta_index, from, to, .. } = request;
+        // Nodes ask for their repairs, which never wait for the reads of clients.
+        let mut seat = self.shards.seat(Class::Long, usize::MAX, 0);
+        if reply.is_for_client()
+            && let Err(why) = seat.take().await
+        {
+            return reply.fail(self.cx.failure(Code::LimitExceeded, why.to_string())).await;
+        }
         if epoch.is_some()
             && let Err(failure) =
                 self.readable_in(shard, meta_index, (None, from, to), epoch, minor).await
         {
             return reply.fail(failure).await;
         }
-        match self.replicas.digest_all(request).await {
+        let buckets = self.replicas.digest_all(request).await;
+        seat.leave();
+        match buckets {
             Ok(buckets) => {
                 // Bounded by the store's limit on buckets.
                 let count = u32::try_from(buckets.len()).unwrap_or(u32::MAX);

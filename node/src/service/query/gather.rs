@@ -12,21 +12,23 @@ use quorate_protocol::{
     frame::MAX_PAYLOAD,
     id::{Epoch, MetaIndex, ShardId},
     message::{Failure, Gather, Gathered, Question},
-    select::{ANSWER_BYTES, Evaluator, Matcher, SelectionError},
+    select::{Condition, Evaluator, Matcher, SelectionError},
 };
 use tokio::task::coop::unconstrained;
 
-use super::page::at_a_time;
+use super::{Encoded, page::at_a_time};
 use crate::{
     service::Core,
     session::{Peer, ReplySink},
-    shard::{FirstPage, Wanted},
+    shard::{Class, FirstPage, FirstPages, Lease, Selecting, Wanted},
 };
 
 /// The shards that one thread reads in one go, and that share a frame.
 const TOGETHER: usize = 32;
 /// The threads that read for one request.
 const THREADS: usize = 2;
+/// The memory of a condition that needs no lease.
+const FREE_BYTES: usize = 16 << 10;
 
 /// A request that has been checked.
 struct Asked {
@@ -36,38 +38,53 @@ struct Asked {
     measurement: Option<Bytes>,
     times: Range<i64>,
     form: Form,
+    /// The memory of the compiled condition.
+    _lease: Lease,
 }
 
 enum Form {
-    Pages { wanted: Arc<Wanted>, bytes: usize },
+    Pages(Arc<FirstPages>),
     Outlines { digest: bool },
 }
 
 impl Asked {
-    fn new(request: Gather, cut: Option<u32>, minor: u16) -> Result<Self, SelectionError> {
-        let bytes = at_a_time(request.limit, 0).min(Gather::MAX_LIMIT as usize);
-        let cut = cut.map_or(ANSWER_BYTES, |cut| ANSWER_BYTES.min(cut as usize));
-        let pages = |wanted| Form::Pages { wanted: Arc::new(wanted), bytes };
+    /// Compiles the question. This call blocks.
+    fn new(
+        request: Gather,
+        (encoded, lease): (Encoded, Lease),
+        (cut, minor): (usize, u16),
+    ) -> Result<Self, SelectionError> {
+        let page_bytes = at_a_time(request.limit, 0).min(Gather::MAX_LIMIT as usize);
+        let pages = |wanted, answer_bytes| {
+            let (encoded_condition, turns) = (encoded.bytes, 0.into());
+            Form::Pages(Arc::new(FirstPages {
+                wanted,
+                encoded_condition,
+                page_bytes,
+                answer_bytes,
+                turns,
+            }))
+        };
         let (measurement, times, form) = match request.question {
             Question::Select { selection, digest } => {
                 let (name, times) = (selection.measurement.clone(), selection.from..selection.to);
-                (
-                    name,
-                    times,
-                    pages(Wanted::Answers(
-                        Evaluator::new(selection)?.with_digest(digest).cut_after(cut),
-                    )),
-                )
+                let answer_bytes = Selecting::answer_bytes(&selection, cut);
+                let evaluator = Evaluator::new(selection)?.with_digest(digest).cut_after(cut);
+                (name, times, pages(Wanted::Answers(evaluator), answer_bytes))
             }
             Question::List { measurement, condition, listed } => {
                 let (name, condition) = (measurement.clone(), Matcher::new(&condition)?);
-                (name, i64::MIN..i64::MAX, pages(Wanted::Names { measurement, condition, listed }))
+                (
+                    name,
+                    i64::MIN..i64::MAX,
+                    pages(Wanted::Names { measurement, condition, listed }, 0),
+                )
             }
             Question::Outline { measurement, from, to, digest } => {
                 (measurement, from..to, Form::Outlines { digest })
             }
         };
-        Ok(Self { meta_index: request.meta_index, minor, measurement, times, form })
+        Ok(Self { meta_index: request.meta_index, minor, measurement, times, form, _lease: lease })
     }
 }
 
@@ -82,15 +99,20 @@ impl Core {
     ) {
         let shards = std::mem::take(&mut request.shards);
         let asked = match self.begin_gather(request, cut, shards.len(), peer.minor).await {
-            Ok(asked) => asked,
+            Ok(Some(asked)) => asked,
+            Ok(None) => {
+                let mut skipped = BytesMut::new();
+                shards.iter().for_each(|_| put_section(&mut skipped, None));
+                return reply.send(&Gathered {}, skipped.freeze()).await;
+            }
             Err(failure) => return reply.fail(failure).await,
         };
         // Outlines come from memory, so they are not worth dividing.
-        let together = if let Form::Pages { .. } = asked.form { TOGETHER } else { usize::MAX };
+        let together = if let Form::Pages(_) = asked.form { TOGETHER } else { usize::MAX };
         let frames = Vec::from_iter(shards.chunks(together).map(|it| self.sections(&asked, it)));
         let mut left = frames.len();
         let mut frames = stream::iter(frames).buffered(THREADS);
-        while let Some(mut payload) = frames.next().await {
+        while let Some((mut payload, _lease)) = frames.next().await {
             left -= 1;
             if left == 0 {
                 return reply.send(&Gathered {}, payload).await;
@@ -105,33 +127,57 @@ impl Core {
         reply.send(&Gathered {}, Bytes::new()).await;
     }
 
+    /// Returns `None` if there is no memory for the condition now. Reads of their own can wait for it.
     async fn begin_gather(
         &self,
         request: Gather,
         cut: Option<u32>,
         shards: usize,
         minor: u16,
-    ) -> Result<Asked, Failure> {
+    ) -> Result<Option<Asked>, Failure> {
         if shards > Gather::MAX_SHARDS {
             let detail = format!("a request may name at most {} shards", Gather::MAX_SHARDS);
             return Err(self.cx.failure(Code::TooLarge, detail));
         }
         self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
-        Asked::new(request, cut, minor)
-            .map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))
+        let encoded = match &request.question {
+            Question::Select { selection, .. } => Encoded::new(&selection.condition),
+            Question::List { condition, .. } => Encoded::new(condition),
+            Question::Outline { .. } => Encoded::new(&Condition::default()),
+        };
+        let (mut lease, bytes) =
+            (self.shards.lease(), encoded.compiled_bytes.saturating_sub(FREE_BYTES));
+        if !lease.cover(bytes) {
+            return Ok(None);
+        }
+        let cut = self.shards.cut(cut);
+        let compile = move || Asked::new(request, (encoded, lease), (cut, minor));
+        let asked = if bytes == 0 {
+            compile()
+        } else {
+            let mut seat = self.shards.seat(Class::Quick, 0, 0);
+            let Ok(()) = seat.take().await else { return Ok(None) };
+            seat.run(|_| compile()).await.map_err(|error| self.replicas.shard_failure(&error))?
+        };
+        asked.map(Some).map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))
     }
 
-    /// The encoded sections of some shards.
-    async fn sections(&self, asked: &Asked, shards: &[(ShardId, Option<Epoch>)]) -> Bytes {
+    /// The encoded sections of some shards, and their memory.
+    async fn sections(
+        &self,
+        asked: &Asked,
+        shards: &[(ShardId, Option<Epoch>)],
+    ) -> (Bytes, Option<Lease>) {
         let firsts = self.first_keys(asked, shards).await;
         let with_rows = shards.iter().zip(&firsts).filter(|(_, it)| matches!(it, Some(Some(_))));
         let with_rows = Vec::from_iter(with_rows.map(|((shard, _), _)| *shard));
         let (mut pages, mut digests) = (Vec::new().into_iter(), Vec::new().into_iter());
+        let mut lease = None;
         match &asked.form {
             _ if with_rows.is_empty() => {}
-            Form::Pages { wanted, bytes } => {
-                let wanted = Arc::clone(wanted);
-                pages = self.shards.first_pages(with_rows, wanted, *bytes).await.into_iter();
+            Form::Pages(request) => {
+                let found = self.shards.first_pages(&with_rows, request).await;
+                (pages, lease) = (found.0.into_iter(), Some(found.1));
             }
             Form::Outlines { digest: true } => {
                 digests =
@@ -146,7 +192,7 @@ impl Core {
             let whole = |entries| FirstPage { entries, is_complete: true };
             let page = first.and_then(|first| match (first, &asked.form) {
                 (None, _) => Some(whole(Vec::new())),
-                (Some(_), Form::Pages { .. }) => pages.next().flatten(),
+                (Some(_), Form::Pages(_)) => pages.next().flatten(),
                 (Some(key), Form::Outlines { .. }) => {
                     let digest =
                         digests.next().flatten().map(|it| it.to_le_bytes().to_vec().into());
@@ -155,7 +201,7 @@ impl Core {
             });
             put_section(&mut out, page.as_ref().filter(|_| is_owned));
         }
-        out.freeze()
+        (out.freeze(), lease)
     }
 
     /// For each shard that may be read: the key at which its wanted rows begin, if it has any.

@@ -4,17 +4,20 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    code::Code,
     id::Epoch,
-    message::{Failure, List, Names},
+    message::{List, Names},
     select::Matcher,
 };
 
-use super::page::{Next, Page, PageEntry, Reading, at_a_time};
+use super::{
+    Encoded,
+    page::{Page, PageEntry, at_a_time},
+    stream::{Reading, class_of},
+};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{Listing, ShardError, ShardStore},
+    shard::{Listing, ScanError, Turn},
 };
 
 impl PageEntry for Bytes {
@@ -38,9 +41,12 @@ impl PageEntry for Bytes {
 impl Reading for Listing {
     type Entry = Bytes;
 
-    async fn next(self, _: &ShardStore) -> Result<Next<Self>, ShardError> {
-        let (rest, page) = self.page().await?;
-        Ok(((!rest.is_over()).then_some(rest), page))
+    fn next(&mut self, turn: Turn) -> Vec<Result<Bytes, ScanError>> {
+        self.page(turn)
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over()
     }
 }
 
@@ -53,26 +59,21 @@ impl Core {
         minor: u16,
         reply: ReplySink,
     ) {
-        let limit = (request.limit, 0);
-        match self.begin_list(request, epoch, minor).await {
-            Ok(listing) => self.stream(listing, limit, reply).await,
-            Err(failure) => reply.fail(failure).await,
-        }
-    }
-
-    async fn begin_list(
-        &self,
-        request: List,
-        epoch: Option<Epoch>,
-        minor: u16,
-    ) -> Result<Listing, Failure> {
         let List { shard, meta_index, measurement, condition, listed, after, limit } = request;
+        let (encoded, bytes) = (Encoded::new(&condition), at_a_time(limit, 0));
+        drop(condition);
         let wanted = (measurement.as_deref(), i64::MIN, i64::MAX);
-        self.readable_in(shard, meta_index, wanted, epoch, minor).await?;
-        let condition = Matcher::new(&condition);
-        let condition = condition.map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))?;
-        let (series, bytes) = ((measurement, condition), at_a_time(limit, 0));
-        let listing = self.shards.list_begin(shard, series, listed, after, bytes);
-        listing.map_err(|error| self.replicas.shard_failure(&error))
+        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let access = match checked.and_then(|()| self.access(shard)) {
+            Ok(access) => access,
+            Err(failure) => return reply.fail(failure).await,
+        };
+        let seat = self.shards.seat(class_of(after.as_ref()), bytes, encoded.compiled_bytes);
+        let begin = move |after| {
+            let condition = Matcher::new(&encoded.decode()?).map_err(|why| why.to_string())?;
+            let series = (measurement.clone(), condition, Some(encoded.bytes.clone()));
+            Ok(Listing::begin(access.clone(), series, listed.clone(), after, bytes))
+        };
+        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
     }
 }

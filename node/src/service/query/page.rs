@@ -1,18 +1,14 @@
-//! Sends the results of a read in pages, as they come from the store.
+//! Encodes the results of a read into the frames of one page.
 //!
-//! Invariants: memory is bounded by one page of the store, and the window of the stream slows the read down if
-//! the asker is slow. A page ends between two series, never within one, so that the next page can continue after
-//! a key. The exception is an asker that wants no more rows.
+//! Invariant: a page ends between two series, never within one, so that the next page can continue after a key. The
+//! exception is an asker that wants no more rows.
+
+use std::mem::take;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_protocol::frame::{MAX_PAYLOAD, Message};
 
-use crate::{
-    repair::compressed::compress,
-    service::Core,
-    session::{Gone, ReplySink},
-    shard::{ScanError, ShardError, ShardStore},
-};
+use crate::{repair::compressed::compress, shard::ScanError};
 
 /// Payload bytes after which a frame is sent.
 const FRAME_BYTES: usize = 256 << 10;
@@ -36,7 +32,7 @@ pub(super) fn at_a_time(limit: u32, rows: u32) -> usize {
 /// An entry of a page, which belongs to one series.
 pub(super) trait PageEntry {
     /// The header of a frame, which counts the entries.
-    type Answer: Message;
+    type Answer: Message + Send + Sync;
 
     /// Whether a series has only one entry, and the asker joins the payloads of all frames. A page can then end after
     /// any entry, and a frame anywhere.
@@ -44,6 +40,21 @@ pub(super) trait PageEntry {
 
     /// The key of its series.
     fn key(&self) -> &Bytes;
+
+    /// The key after which a read continues, given what [`Self::key`] has returned for a joined entry.
+    fn series(key: &Bytes) -> Bytes {
+        Bytes::copy_from_slice(key)
+    }
+
+    /// The time of its last row, if a read can continue there.
+    fn last_time(&self) -> Option<i64> {
+        None
+    }
+
+    /// Removes the rows up to a time, and returns whether some are left.
+    fn skip(&mut self, _through: i64) -> bool {
+        true
+    }
 
     /// Appends its pieces.
     fn put(&self, page: &mut Page);
@@ -58,59 +69,117 @@ pub(super) trait PageEntry {
     fn answer(entries: u32, complete: bool) -> Self::Answer;
 }
 
-/// The rest of a read, or `None` at its end, and its next entries.
-pub(super) type Next<R> = (Option<R>, Vec<Result<<R as Reading>::Entry, ScanError>>);
-
-/// A read that the store performs page by page.
-pub(super) trait Reading: Sized {
-    type Entry: PageEntry;
-
-    /// Reads the next entries.
-    fn next(
-        self,
-        store: &ShardStore,
-    ) -> impl Future<Output = Result<Next<Self>, ShardError>> + Send;
-
-    /// Whether the asker takes compressed frames.
-    fn compresses(&self) -> bool {
-        false
-    }
-}
-
-/// The entries of the next frame, and the room that is left in the requested page.
+/// The frames that are not sent yet, and the room that is left in the requested page.
 pub(super) struct Page {
+    /// The full frames, each with the number of its entries.
+    full: Vec<(u32, Bytes)>,
+    /// The entries and the payload of the next frame.
     entries: u32,
     payload: BytesMut,
     scratch: Vec<u8>,
     left: usize,
     /// Rows that are still wanted.
     rows: usize,
+    /// The key of the last entry, and the time of its last row.
     last: Bytes,
+    last_time: Option<i64>,
+    /// All series up to this key are complete. For joined entries, only [`Self::rewind`] updates it.
+    after: Option<Bytes>,
+    /// Whether the entries may repeat what the page has of its last series.
+    is_rewound: bool,
     compresses: bool,
 }
 
 impl Page {
-    /// A page of about `limit` payload bytes and `rows` rows at most; 0 for no end.
-    fn new(limit: u32, rows: u32) -> Self {
+    /// A page of the series after `after`, with about `limit` payload bytes and `rows` rows at most; 0 for no end.
+    pub(super) fn new(after: Option<Bytes>, limit: u32, rows: u32) -> Self {
         Self {
+            full: Vec::new(),
             entries: 0,
             payload: BytesMut::new(),
             scratch: Vec::new(),
             left: most(limit),
             rows: most(rows),
             last: Bytes::new(),
+            last_time: None,
+            after,
+            is_rewound: false,
             compresses: false,
         }
     }
 
+    /// Makes the frames compressed, or not.
+    pub(super) fn compressed(self, compresses: bool) -> Self {
+        Self { compresses, ..self }
+    }
+
+    /// The key after which the read begins.
+    pub(super) fn after(&self) -> Option<Bytes> {
+        self.after.clone()
+    }
+
+    /// Prepares for a read that begins again, and frees what memory it can.
+    pub(super) fn rewind<E: PageEntry>(&mut self) {
+        if E::IS_JOINED && !self.last.is_empty() {
+            self.after = Some(E::series(&take(&mut self.last)));
+        }
+        (self.is_rewound, self.scratch) = (!self.last.is_empty(), Vec::new());
+        if self.payload.is_empty() {
+            self.payload = BytesMut::new();
+        }
+    }
+
+    /// Adds the next entries of a read, which `is_over` if they are its last. If the page has ended, this returns whether
+    /// the read is complete.
+    pub(super) fn add<E: PageEntry>(
+        &mut self,
+        entries: Vec<Result<E, ScanError>>,
+        is_over: bool,
+    ) -> Result<Option<bool>, ScanError> {
+        for entry in entries {
+            let mut entry = entry?;
+            if self.is_rewound && !self.is_new(&mut entry) {
+                continue;
+            }
+            if self.rows == 0 || !self.enters::<E>(entry.key()) {
+                return Ok(Some(false));
+            }
+            self.rows -= entry.cut(self.rows);
+            self.last_time = entry.last_time();
+            entry.put(self);
+            self.entries += 1;
+            if self.payload.len() >= FRAME_BYTES {
+                let frame = self.seal();
+                self.full.push(frame);
+            }
+        }
+        // The last entry may have been cut.
+        if self.rows == 0 {
+            return Ok(Some(false));
+        }
+        Ok((is_over || E::IS_JOINED && self.left == 0).then_some(is_over))
+    }
+
+    /// Removes what the page has already from an entry of a read that has begun again. Returns whether anything is left.
+    fn is_new(&self, entry: &mut impl PageEntry) -> bool {
+        match self.last_time.filter(|_| *entry.key() == self.last) {
+            Some(through) => entry.skip(through),
+            None => *entry.key() > self.last,
+        }
+    }
+
     /// Whether an entry of this series belongs to the page.
-    fn enters(&mut self, key: &Bytes) -> bool {
+    fn enters<E: PageEntry>(&mut self, key: &Bytes) -> bool {
         if self.last == *key {
             return true;
         }
         let enters = self.left > 0;
         if enters {
-            self.last = key.clone();
+            let before = std::mem::replace(&mut self.last, key.clone());
+            if !E::IS_JOINED && !before.is_empty() {
+                self.after = Some(before);
+            }
+            self.is_rewound = false;
         }
         enters
     }
@@ -125,72 +194,67 @@ impl Page {
 
     /// Appends a piece that is still to be encoded.
     pub(super) fn encoded(&mut self, encode: impl FnOnce(&mut Vec<u8>)) {
-        let mut bytes = std::mem::take(&mut self.scratch);
+        let mut bytes = take(&mut self.scratch);
         bytes.clear();
         encode(&mut bytes);
         self.piece(&bytes);
         self.scratch = bytes;
     }
 
-    fn frame<E: PageEntry>(&mut self, complete: bool) -> (E::Answer, Bytes) {
-        let entries = std::mem::take(&mut self.entries);
-        let payload = self.payload.split().freeze();
-        let payload = if self.compresses { compress(payload, entries) } else { payload };
-        (E::answer(entries, complete), payload)
+    fn seal(&mut self) -> (u32, Bytes) {
+        let (entries, payload) = (take(&mut self.entries), self.payload.split().freeze());
+        (entries, if self.compresses { compress(payload, entries) } else { payload })
     }
 
-    /// Sends the entries so far, even if there are none.
-    async fn flush<E: PageEntry>(&mut self, reply: &mut ReplySink) -> Result<(), Gone> {
-        let (some, mut payload) = self.frame::<E>(false);
-        while E::IS_JOINED && payload.len() > MAX_PAYLOAD {
-            reply.more(&some, payload.split_to(MAX_PAYLOAD)).await?;
+    /// Takes the full frames, and with `all` the entries after them too. Each has a payload.
+    pub(super) fn frames<E: PageEntry>(&mut self, all: bool) -> Vec<(E::Answer, Bytes)> {
+        let open = (all && !self.payload.is_empty()).then(|| self.seal());
+        let mut frames = Vec::new();
+        for (entries, mut payload) in take(&mut self.full).into_iter().chain(open) {
+            while E::IS_JOINED && payload.len() > MAX_PAYLOAD {
+                frames.push((E::answer(entries, false), payload.split_to(MAX_PAYLOAD)));
+            }
+            frames.push((E::answer(entries, false), payload));
         }
-        reply.more(&some, payload).await
+        frames
+    }
+
+    /// The bytes of the entries after the full frames.
+    pub(super) fn bytes(&self) -> usize {
+        self.payload.len()
+    }
+
+    /// The last frame, which has those entries.
+    pub(super) fn last<E: PageEntry>(&mut self, complete: bool) -> (E::Answer, Bytes) {
+        let (entries, payload) = self.seal();
+        (E::answer(entries, complete), payload)
     }
 }
 
-impl Core {
-    /// Streams one page of a read, within the limits on bytes and rows.
-    pub(super) async fn stream<R: Reading>(
-        &self,
-        mut reading: R,
-        (limit, rows): (u32, u32),
-        mut reply: ReplySink,
-    ) {
-        let mut page = Page { compresses: reading.compresses(), ..Page::new(limit, rows) };
-        let complete = 'page: loop {
-            let (rest, entries) = match reading.next(&self.shards).await {
-                Ok(next) => next,
-                Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
-            };
-            for entry in entries {
-                let mut entry = match entry {
-                    Ok(entry) => entry,
-                    Err(error) => return reply.fail(self.replicas.scan_failure(&error)).await,
-                };
-                if page.rows == 0 || !page.enters(entry.key()) {
-                    break 'page false;
-                }
-                page.rows -= entry.cut(page.rows);
-                entry.put(&mut page);
-                page.entries += 1;
-                if page.payload.len() >= FRAME_BYTES
-                    && page.flush::<R::Entry>(&mut reply).await.is_err()
-                {
-                    return;
-                }
-            }
-            let Some(rest) = rest else { break true };
-            reading = rest;
-            if page.rows == 0 || R::Entry::IS_JOINED && page.left == 0 {
-                break false;
-            }
-            // A selective read may find little for a long time. These frames show that the node is still working.
-            if R::Entry::IS_JOINED && page.flush::<R::Entry>(&mut reply).await.is_err() {
-                return;
-            }
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::{id::Version, rows::Rows};
+
+    use super::*;
+    use crate::shard::SeriesRows;
+
+    #[test]
+    fn a_scan_that_begins_again_repeats_no_row() {
+        let rows = |key: &'static str, times: &[i64]| {
+            let (times, versions) = (times.to_vec(), vec![Version(1); times.len()]);
+            Ok(SeriesRows { key: key.into(), rows: Rows { times, versions, columns: Vec::new() } })
         };
-        let (last, payload) = page.frame::<R::Entry>(complete);
-        reply.send(&last, payload).await;
+        let mut whole = Page::new(None, 0, 0);
+        let all = vec![rows("a", &[1]), rows("c", &[1, 2]), rows("c", &[3]), rows("d", &[1])];
+        assert_eq!(whole.add(all, true).unwrap(), Some(true));
+
+        let mut page = Page::new(None, 0, 0);
+        assert_eq!(page.add(vec![rows("a", &[1]), rows("c", &[1, 2])], false).unwrap(), None);
+        page.rewind::<SeriesRows>();
+        assert_eq!(page.after(), Some("a".into()));
+        // "b" was written meanwhile, and the blocks of "c" were merged.
+        let again = vec![rows("b", &[1]), rows("c", &[1]), rows("c", &[2, 3]), rows("d", &[1])];
+        assert_eq!(page.add(again, true).unwrap(), Some(true));
+        assert_eq!(page.last::<SeriesRows>(true), whole.last::<SeriesRows>(true));
     }
 }

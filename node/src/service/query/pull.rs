@@ -6,11 +6,11 @@
 use bytes::Bytes;
 use quorate_protocol::message::{Failure, Pull, Pulled};
 
-use super::page::{Next, Page, PageEntry, Reading};
+use super::page::{Page, PageEntry};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{RepairScan, ScanFilter, SeriesRows, ShardError, ShardStore},
+    shard::{RepairScan, ScanFilter, SeriesRows},
 };
 
 /// Some rows of a series, encoded.
@@ -44,32 +44,35 @@ impl PageEntry for Piece {
     }
 }
 
-struct Pulling {
-    scan: RepairScan,
-    compresses: bool,
-}
-
-impl Reading for Pulling {
-    type Entry = Piece;
-
-    async fn next(self, _: &ShardStore) -> Result<Next<Self>, ShardError> {
-        let (scan, pieces) = self.scan.page(|item| item.map(Piece::of)).await?;
-        Ok(((!pieces.is_empty()).then_some(Self { scan, ..self }), pieces))
-    }
-
-    fn compresses(&self) -> bool {
-        self.compresses
-    }
-}
-
 impl Core {
-    /// Streams the answer to a pull.
-    pub(crate) async fn pull(&self, request: Pull, compresses: bool, reply: ReplySink) {
-        let limit = (request.limit, 0);
-        match self.begin_pull(request).await {
-            Ok(scan) => self.stream(Pulling { scan, compresses }, limit, reply).await,
-            Err(failure) => reply.fail(failure).await,
-        }
+    /// Streams the answer to a pull. A repair waits for no seat.
+    pub(crate) async fn pull(&self, request: Pull, compresses: bool, mut reply: ReplySink) {
+        let mut page = Page::new(None, request.limit, 0).compressed(compresses);
+        let mut scan = match self.begin_pull(request).await {
+            Ok(scan) => scan,
+            Err(failure) => return reply.fail(failure).await,
+        };
+        let complete = loop {
+            let pieces;
+            (scan, pieces) = match scan.page(|item| item.map(Piece::of)).await {
+                Ok(next) => next,
+                Err(error) => return reply.fail(self.replicas.shard_failure(&error)).await,
+            };
+            let is_over = pieces.is_empty();
+            let end = page.add(pieces, is_over);
+            for (answer, payload) in page.frames::<Piece>(false) {
+                if reply.more(&answer, payload).await.is_err() {
+                    return;
+                }
+            }
+            match end {
+                Ok(Some(complete)) => break complete,
+                Ok(None) => {}
+                Err(error) => return reply.fail(self.replicas.scan_failure(&error)).await,
+            }
+        };
+        let (last, payload) = page.last::<Piece>(complete);
+        reply.send(&last, payload).await;
     }
 
     async fn begin_pull(&self, request: Pull) -> Result<RepairScan, Failure> {

@@ -3,14 +3,19 @@
 use bytes::Bytes;
 use quorate_protocol::{
     id::Epoch,
-    message::{Failure, Rows, Scan},
+    message::{Rows, Scan},
 };
 
-use super::page::{Next, Page, PageEntry, Reading, at_a_time};
+use super::{
+    Encoded,
+    page::{Page, PageEntry, at_a_time},
+    stream::{Reading, class_of},
+    tag_filters,
+};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{self, ScanFilter, SeriesRows, ShardError, ShardStore},
+    shard::{self, ScanFilter, ScanItem, SeriesRows, Turn},
 };
 
 impl PageEntry for SeriesRows {
@@ -18,6 +23,18 @@ impl PageEntry for SeriesRows {
 
     fn key(&self) -> &Bytes {
         &self.key
+    }
+
+    fn last_time(&self) -> Option<i64> {
+        self.rows.times.last().copied()
+    }
+
+    fn skip(&mut self, through: i64) -> bool {
+        let first = self.rows.times.partition_point(|time| *time <= through);
+        if first > 0 {
+            self.rows = self.rows.range(first..self.rows.len());
+        }
+        !self.rows.is_empty()
     }
 
     fn put(&self, page: &mut Page) {
@@ -46,9 +63,12 @@ impl PageEntry for SeriesRows {
 impl Reading for shard::Scan {
     type Entry = SeriesRows;
 
-    async fn next(self, store: &ShardStore) -> Result<Next<Self>, ShardError> {
-        let (rest, page) = store.scan_page(self).await?;
-        Ok(((!page.is_empty()).then_some(rest), page))
+    fn next(&mut self, turn: Turn) -> Vec<ScanItem> {
+        self.page(turn)
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over()
     }
 }
 
@@ -61,32 +81,22 @@ impl Core {
         minor: u16,
         reply: ReplySink,
     ) {
-        let limit = (request.limit, request.rows);
-        match self.begin_scan(request, epoch, minor).await {
-            Ok(scan) => self.stream(scan, limit, reply).await,
-            Err(failure) => reply.fail(failure).await,
-        }
-    }
-
-    async fn begin_scan(
-        &self,
-        request: Scan,
-        epoch: Option<Epoch>,
-        minor: u16,
-    ) -> Result<shard::Scan, Failure> {
-        let wanted = (request.measurement.as_deref(), request.from, request.to);
-        self.readable_in(request.shard, request.meta_index, wanted, epoch, minor).await?;
-        let filter = ScanFilter {
-            measurement: request.measurement,
-            tags: self.tag_filters(request.tags)?,
-            fields: request.fields,
-            from: request.from,
-            to: request.to,
-            after: request.after,
-            page_bytes: at_a_time(request.limit, request.rows),
-            ..ScanFilter::default()
+        let Scan { shard, meta_index, measurement, tags, fields, from, to, after, limit, rows } =
+            request;
+        let wanted = (measurement.as_deref(), from, to);
+        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let access = match checked.and_then(|()| self.access(shard)) {
+            Ok(access) => access,
+            Err(failure) => return reply.fail(failure).await,
         };
-        let scan = self.shards.scan_begin(request.shard, filter).await;
-        scan.map_err(|error| self.replicas.shard_failure(&error))
+        let (condition, page_bytes) = (Encoded::of_tags(&tags), at_a_time(limit, rows));
+        let seat = self.shards.seat(class_of(after.as_ref()), page_bytes, condition.compiled_bytes);
+        let filter =
+            ScanFilter { measurement, fields, from, to, page_bytes, ..ScanFilter::default() };
+        let begin = move |after| {
+            let filter = ScanFilter { tags: tag_filters(&tags)?, after, ..filter.clone() };
+            Ok(shard::Scan::begin(access.clone(), filter, condition.bytes.clone()))
+        };
+        self.stream((seat, Page::new(after, limit, rows)), begin, reply).await;
     }
 }

@@ -4,18 +4,21 @@
 
 use bytes::Bytes;
 use quorate_protocol::{
-    code::Code,
     frame::{Frame, FrameError},
     id::Epoch,
-    message::{Failure, Select, Selected},
-    select::{ANSWER_BYTES, Evaluator},
+    message::{Select, Selected},
+    select::{EncodedAnswer, Evaluator, Selection},
 };
 
-use super::page::{Next, Page, PageEntry, Reading, at_a_time};
+use super::{
+    Encoded,
+    page::{Page, PageEntry, at_a_time},
+    stream::{Reading, class_of},
+};
 use crate::{
     service::Core,
     session::ReplySink,
-    shard::{Selecting, ShardError, ShardStore},
+    shard::{ScanError, Selecting, Turn},
 };
 
 /// Decodes a request, with the epoch and the cut that may stand behind its fields.
@@ -40,6 +43,11 @@ impl PageEntry for Answer {
         &self.0
     }
 
+    fn series(answer: &Bytes) -> Bytes {
+        // This node has encoded the answer.
+        EncodedAnswer::parse(answer).map(|it| Bytes::copy_from_slice(&it.key)).unwrap_or_default()
+    }
+
     fn put(&self, page: &mut Page) {
         page.piece(&self.0);
     }
@@ -52,9 +60,12 @@ impl PageEntry for Answer {
 impl Reading for Selecting {
     type Entry = Answer;
 
-    async fn next(self, _: &ShardStore) -> Result<Next<Self>, ShardError> {
-        let (rest, page) = self.page().await?;
-        Ok(((!rest.is_over()).then_some(rest), page.into_iter().map(|it| it.map(Answer)).collect()))
+    fn next(&mut self, turn: Turn) -> Vec<Result<Answer, ScanError>> {
+        self.page(turn).into_iter().map(|answer| answer.map(Answer)).collect()
+    }
+
+    fn is_over(&self) -> bool {
+        self.is_over()
     }
 }
 
@@ -67,28 +78,24 @@ impl Core {
         minor: u16,
         reply: ReplySink,
     ) {
-        let limit = (request.limit, 0);
-        match self.begin_select(request, (epoch, cut), minor).await {
-            Ok(selecting) => self.stream(selecting, limit, reply).await,
-            Err(failure) => reply.fail(failure).await,
-        }
-    }
-
-    async fn begin_select(
-        &self,
-        request: Select,
-        (epoch, cut): (Option<Epoch>, Option<u32>),
-        minor: u16,
-    ) -> Result<Selecting, Failure> {
-        let Select { shard, meta_index, selection, digest, after, limit } = request;
+        let Select { shard, meta_index, mut selection, digest, after, limit } = request;
+        let encoded = Encoded::new(&std::mem::take(&mut selection.condition));
         let wanted = (selection.measurement.as_deref(), selection.from, selection.to);
-        self.readable_in(shard, meta_index, wanted, epoch, minor).await?;
-        let evaluator = Evaluator::new(selection);
-        let evaluator = evaluator.map_err(|why| self.cx.failure(Code::Invalid, why.to_string()))?;
-        let evaluator =
-            evaluator.cut_after(cut.map_or(ANSWER_BYTES, |cut| ANSWER_BYTES.min(cut as usize)));
-        let (evaluator, bytes) = (evaluator.with_digest(digest), at_a_time(limit, 0));
-        let selecting = self.shards.select_begin(shard, evaluator, after, bytes);
-        selecting.map_err(|error| self.replicas.shard_failure(&error))
+        let checked = self.readable_in(shard, meta_index, wanted, epoch, minor).await;
+        let access = match checked.and_then(|()| self.access(shard)) {
+            Ok(access) => access,
+            Err(failure) => return reply.fail(failure).await,
+        };
+        let (cut, bytes) = (self.shards.cut(cut), Selecting::page_bytes(at_a_time(limit, 0)));
+        let more_bytes = encoded.compiled_bytes + Selecting::answer_bytes(&selection, cut);
+        let seat = self.shards.seat(class_of(after.as_ref()), bytes, more_bytes);
+        let begin = move |after| {
+            let selection = Selection { condition: encoded.decode()?, ..selection.clone() };
+            let evaluator = Evaluator::new(selection).map_err(|why| why.to_string())?;
+            let evaluator =
+                (evaluator.with_digest(digest).cut_after(cut), Some(encoded.bytes.clone()));
+            Ok(Selecting::begin(access.clone(), evaluator, after, bytes))
+        };
+        self.stream((seat, Page::new(after, limit, 0)), begin, reply).await;
     }
 }

@@ -12,9 +12,9 @@ use quorate_protocol::{
     point::key::unescape_measurement,
 };
 
-use super::{block_cache::Damaged, scope::Scope};
+use super::{block_cache::Damaged, memory::ReadMemory, scope::Scope, turn::Turn};
 use crate::shard::{
-    Inner, ShardDeletions,
+    Inner, ShardDeletions, ShardStore,
     damage::quarantine,
     error::ShardError,
     fault::Step,
@@ -28,6 +28,7 @@ use crate::shard::{
 /// One read transaction of a shard.
 #[derive(Clone, Copy)]
 pub(super) struct Snapshot<'a> {
+    pub(super) id: ShardId,
     pub(super) shard: &'a OpenShard,
     pub(super) txn: &'a RoTxn<'a>,
     pub(super) tables: &'a Tables,
@@ -35,6 +36,8 @@ pub(super) struct Snapshot<'a> {
     pub(super) runs: &'a [Run],
     /// The deletions that may cover values of these runs.
     pub(super) pending: Option<Pending<'a>>,
+    pub(super) turn: &'a Turn,
+    pub(super) memory: &'a ReadMemory,
 }
 
 /// The deletions of a shard that is not purged of the newest one.
@@ -62,8 +65,9 @@ impl<'a> Pending<'a> {
     }
 }
 
-/// The shard of a read.
-pub(super) struct Access {
+/// The shard of a read, as it was when the read was admitted.
+#[derive(Clone)]
+pub(crate) struct Access {
     pub(super) store: Arc<Inner>,
     pub(super) id: ShardId,
     /// `None` if the shard has no data.
@@ -74,6 +78,15 @@ pub(super) struct Access {
     losses: u64,
     /// Whether the read has paid for the check of the shard's tables.
     is_checked: bool,
+    /// The turn in which the read works.
+    pub(super) turn: Turn,
+}
+
+impl ShardStore {
+    /// Admits a read of a shard. The read fails if the shard is dropped or loses data from now on.
+    pub(crate) fn access(&self, shard: ShardId) -> Result<Access, ShardError> {
+        Access::new(&self.inner, shard)
+    }
 }
 
 impl Access {
@@ -84,7 +97,8 @@ impl Access {
         let deletions = store.deletions(id).map_err(|_| ShardError::Gone(id))?;
         let slot = store.slot(id);
         let losses = slot.as_ref().map_or(0, |slot| slot.losses());
-        Ok(Self { store: Arc::clone(store), id, slot, deletions, losses, is_checked: false })
+        let (store, turn) = (Arc::clone(store), Turn::default());
+        Ok(Self { store, id, slot, deletions, losses, is_checked: false, turn })
     }
 
     /// The deletions that may cover stored values now.
@@ -111,10 +125,11 @@ impl Access {
             if !std::mem::replace(&mut self.is_checked, true) {
                 shard.check_for_scan(slot).map_err(stop)?;
             }
-            let pending = self.pending();
+            let (id, pending) = (self.id, self.pending());
+            let (turn, memory) = (&self.turn, self.store.reads());
             let read = shard.env.read(|txn, tables| {
                 let runs = &shard.state_in(txn, tables)?.runs;
-                let read = body(Snapshot { shard, txn, tables, runs, pending });
+                let read = body(Snapshot { id, shard, txn, tables, runs, pending, turn, memory });
                 read.map_err(|error| ShardError::from(shard.env.wrap(error)))
             });
             result = Some(read.map_err(stop)?);

@@ -14,11 +14,13 @@ use quorate_protocol::{
 };
 
 use super::{
+    access::Access,
     filter::ScanFilter,
     paged::{Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
     select::Evaluating,
+    turn::Turn,
 };
 use crate::shard::{
     ShardStore,
@@ -50,7 +52,28 @@ pub struct Aggregation(Paged<Scanner<Rounds>>);
 
 impl Aggregation {
     fn new(start: Start, windows: Windows) -> Self {
-        let limit = start.config().aggregate_partials;
+        Self(Self::seated(start, windows).0.without_seat())
+    }
+
+    /// Begins the aggregation of a query, which has a seat.
+    pub(crate) fn begin(access: Access, filter: AggregateFilter) -> Self {
+        let windows = filter.windows;
+        Self::seated(Start::with(access, filter.into()), windows)
+    }
+
+    /// Reads about one page of items, or what one turn finds. This call blocks.
+    pub(crate) fn page(&mut self, turn: Turn) -> Vec<AggregateItem> {
+        self.0.page_in(turn)
+    }
+
+    /// Whether the last page was returned.
+    pub(crate) fn is_over(&self) -> bool {
+        self.0.is_over()
+    }
+
+    fn seated(start: Start, windows: Windows) -> Self {
+        let most = start.memory().step_bytes * 4 / size_of::<(i64, Partial)>();
+        let limit = start.config().aggregate_partials.min(most);
         let output = Output::Windows(windows.into());
         #[expect(clippy::expect_used, reason = "no part of this selection can be invalid")]
         let evaluator = Evaluator::new(Selection { output, ..Selection::default() })
@@ -179,7 +202,7 @@ impl ShardStore {
         &self,
         aggregation: Aggregation,
     ) -> Result<(Aggregation, Vec<AggregateItem>), ShardError> {
-        let (rest, page) = aggregation.0.page(usize::MAX).await?;
+        let (rest, page) = aggregation.0.page().await?;
         Ok((Aggregation(rest), page))
     }
 }

@@ -5,12 +5,13 @@
 //!
 //! Invariants: an entry answers for a whole range of series ids in one run, including
 //! the ids that have no rows. The entries take at most the configured memory, unless there is only one. Each scan has
-//! its own cache.
+//! its own cache, which grows beyond one block of each run only while the node has spare memory.
 
 use std::{collections::BTreeMap, ops::Bound, sync::Arc};
 
 use quorate_protocol::rows::Values;
 
+use super::memory::{CACHE_BYTES, Lease};
 use crate::shard::format::{block::RowGroup, run::BlockKey, series::SeriesId};
 
 /// The content of a run for the series from an entry's key up to `until`.
@@ -44,14 +45,20 @@ pub(super) struct Cache {
     entries: BTreeMap<(u32, SeriesId), Entry>,
     bytes: usize,
     max_bytes: usize,
+    lease: Lease,
     clock: u64,
     /// The highest series that was asked for, or `None` once a lower one has followed.
     highest: Option<SeriesId>,
 }
 
 impl Cache {
-    pub(super) const fn new(max_bytes: usize) -> Self {
-        Self { entries: BTreeMap::new(), bytes: 0, max_bytes, clock: 0, highest: Some(0) }
+    pub(super) const fn new(max_bytes: usize, lease: Lease) -> Self {
+        Self { entries: BTreeMap::new(), bytes: 0, max_bytes, lease, clock: 0, highest: Some(0) }
+    }
+
+    /// The bytes that the cache had to take although there was no room.
+    pub(super) const fn overdraft(&self) -> usize {
+        self.lease.overdraft()
     }
 
     /// The cached block that covers a series in a run.
@@ -67,7 +74,8 @@ impl Cache {
         Some(entry.packed.clone())
     }
 
-    pub(super) fn insert(&mut self, key: BlockKey, until: SeriesId, packed: Packed) {
+    /// Adds a block to the cache of a scan that reads this many runs.
+    pub(super) fn insert(&mut self, key: BlockKey, until: SeriesId, packed: Packed, runs: usize) {
         let bytes = match &packed {
             Packed::Group(group) => bytes_of(group),
             Packed::Damaged(block) => block.bytes.len(),
@@ -82,12 +90,16 @@ impl Cache {
             self.bytes -= old.bytes;
         }
         self.bytes += bytes;
-        while self.bytes > self.max_bytes && self.entries.len() > 1 {
+        while self.bytes > self.max_bytes && self.entries.len() > 1
+            || self.entries.len() > runs
+                && !self.lease.cover(self.bytes.saturating_sub(CACHE_BYTES))
+        {
             // A linear search is fine: there are few entries, because each takes some hundred kilobytes.
             let oldest = self.entries.iter().min_by_key(|(_, entry)| entry.used);
             let Some(oldest) = oldest.map(|(key, _)| *key) else { break };
             self.remove(oldest);
         }
+        self.lease.hold(self.bytes.saturating_sub(CACHE_BYTES));
     }
 
     fn remove(&mut self, key: (u32, SeriesId)) {
@@ -98,6 +110,7 @@ impl Cache {
     pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.bytes = 0;
+        self.lease.cover(0);
     }
 }
 

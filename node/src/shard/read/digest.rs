@@ -21,11 +21,14 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::{filter::ScanFilter, scan::Scan};
+use super::{filter::ScanFilter, memory::Lease, scan::Scan};
 use crate::shard::{
     ShardStore,
     error::{ScanError, ShardError},
 };
+
+/// The memory of a bucket.
+const BUCKET_BYTES: usize = 100;
 
 /// Selects the values of a digest, and its buckets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -93,6 +96,8 @@ pub struct Digesting {
     series: Series,
     /// The sums so far, by part and start time.
     buckets: BTreeMap<(u32, i64), Sum>,
+    /// Their memory.
+    lease: Lease,
 }
 
 /// The part of a digest's input that is the same for all values of a series.
@@ -155,6 +160,7 @@ impl Digesting {
                 return Err(ShardError::TooManyBuckets { limit: self.limit }.into());
             }
         }
+        self.lease.hold(self.buckets.len() * BUCKET_BYTES);
         Ok(None)
     }
 
@@ -225,6 +231,7 @@ impl ShardStore {
             page_bytes: config.scan_bytes,
             series: Series::new(&bytes::Bytes::new(), &filter),
             buckets: BTreeMap::new(),
+            lease: self.lease(),
         }
     }
 

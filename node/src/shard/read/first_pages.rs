@@ -1,9 +1,16 @@
 //! Reads the first pages of several shards in one go, because handing each to a thread would cost more than reading it.
 //!
 //! Invariant: the work for each shard is bounded, and so are the bytes of all pages. A shard that needs more, or that fails,
-//! gets no page here, and is left to a read of its own. Once no caller waits, no further shard is read.
+//! gets no page here, and is left to a read of its own. Once no caller waits, no further shard is read. The
+//! request takes a quick seat for each turn, so it lets other reads pass.
 
-use std::sync::Arc;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    vec,
+};
 
 use bytes::Bytes;
 use quorate_protocol::{
@@ -11,16 +18,41 @@ use quorate_protocol::{
     select::{Evaluator, Listed, Matcher},
 };
 
-use super::paged::{Paged, Stepped};
+use super::{
+    access::Access,
+    list::Listing,
+    memory::Lease,
+    paged::{Paged, Stepped},
+    seat::Class,
+    select::Selecting,
+    turn::Turn,
+};
 use crate::shard::ShardStore;
 
 /// The steps that a shard gets for its first page.
 const STEPS: usize = 4;
+/// The turns that a request gets while other reads wait. Turns that end early do not count.
+const TURNS: u32 = 10;
+/// The bytes of pages that need no lease.
+const FREE_BYTES: usize = 32 << 10;
 
 /// What is read from each shard.
 pub(crate) enum Wanted {
     Answers(Evaluator),
     Names { measurement: Option<Bytes>, condition: Matcher, listed: Listed },
+}
+
+/// A request for the first pages of some shards.
+pub(crate) struct FirstPages {
+    pub(crate) wanted: Wanted,
+    /// Bytes that are the same only for the same condition.
+    pub(crate) encoded_condition: Bytes,
+    /// The size of each page.
+    pub(crate) page_bytes: usize,
+    /// The most memory of the answer for one series.
+    pub(crate) answer_bytes: usize,
+    /// The turns that the request has used up.
+    pub(crate) turns: AtomicU32,
 }
 
 /// The first encoded answers or names of a shard.
@@ -30,40 +62,86 @@ pub(crate) struct FirstPage {
 }
 
 impl ShardStore {
-    /// The first page of about `page_bytes` of each shard, where that is quickly had.
+    /// The first page of each shard, where that is quickly had, and the memory for the pages and a copy of them.
     pub(crate) async fn first_pages(
         &self,
-        shards: Vec<ShardId>,
-        wanted: Arc<Wanted>,
-        page_bytes: usize,
-    ) -> Vec<Option<FirstPage>> {
-        let (store, count) = (self.clone(), shards.len());
-        let page = move |shard| match &*wanted {
+        shards: &[ShardId],
+        request: &Arc<FirstPages>,
+    ) -> (Vec<Option<FirstPage>>, Lease) {
+        let left = Vec::from_iter(shards.iter().map(|id| self.access(*id).ok())).into_iter();
+        let room = shards.len().saturating_mul(request.page_bytes);
+        let mut reading = Reading { left, pages: Vec::new(), bytes: 0, room, lease: self.lease() };
+        while reading.left.len() > 0 && reading.bytes < reading.room {
+            let page_bytes = Selecting::page_bytes(request.page_bytes);
+            let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
+            if seat.take().await.is_err()
+                || request.turns.load(Relaxed) >= TURNS && seat.is_awaited()
+            {
+                break;
+            }
+            let request = Arc::clone(request);
+            let turn = seat.run(move |turn| reading.advance(&request, &turn));
+            let Ok(rest) = turn.await else { return (Vec::new(), self.lease()) };
+            reading = rest;
+        }
+        reading.pages.resize_with(shards.len(), || None);
+        (reading.pages, reading.lease)
+    }
+}
+
+/// The pages so far, and the shards that are left.
+struct Reading {
+    left: vec::IntoIter<Option<Access>>,
+    pages: Vec<Option<FirstPage>>,
+    bytes: usize,
+    /// The most bytes of all pages. A page ends with the entry that fills it, and that entry alone may be many times as large.
+    room: usize,
+    lease: Lease,
+}
+
+impl Reading {
+    /// Reads shards until the turn is over. This call blocks.
+    fn advance(mut self, request: &FirstPages, turn: &Turn) -> Self {
+        while self.bytes < self.room
+            && let Some(access) = self.left.next()
+        {
+            // Each shard gets the time of a whole turn.
+            let page = access.and_then(|access| request.read(access, turn.timed()));
+            let entries = page.iter().flat_map(|page| &page.entries);
+            self.bytes += entries.map(Bytes::len).sum::<usize>();
+            self.pages.push(page);
+            let leased = 3 * self.bytes.saturating_sub(FREE_BYTES);
+            if !self.lease.cover(leased) {
+                self.lease.hold(leased);
+                self.room = 0;
+            }
+            if turn.is_over_now() {
+                request.turns.fetch_add(1, Relaxed);
+                break;
+            }
+        }
+        self
+    }
+}
+
+impl FirstPages {
+    fn read(&self, access: Access, turn: Turn) -> Option<FirstPage> {
+        let (encoded, bytes) = (Some(self.encoded_condition.clone()), self.page_bytes);
+        match &self.wanted {
             Wanted::Answers(evaluator) => {
-                store.select_begin(shard, evaluator.clone(), None, page_bytes).ok()?.first_page()
+                Selecting::begin(access, (evaluator.clone(), encoded), None, bytes).first_page(turn)
             }
             Wanted::Names { measurement, condition, listed } => {
-                let series = (measurement.clone(), condition.clone());
-                store.list_begin(shard, series, listed.clone(), None, page_bytes).ok()?.first_page()
+                let series = (measurement.clone(), condition.clone(), encoded);
+                Listing::begin(access, series, listed.clone(), None, bytes).first_page(turn)
             }
-        };
-        let awaited = Arc::new(());
-        let (caller, mut room) = (Arc::downgrade(&awaited), count.saturating_mul(page_bytes));
-        // A page ends with the entry that fills it, and that entry alone may be many times as large.
-        let within_room = move |shard| {
-            let page = (room > 0 && caller.strong_count() > 0).then(|| page(shard))??;
-            room = room.saturating_sub(page.entries.iter().map(Bytes::len).sum());
-            Some(page)
-        };
-        let read = move || shards.into_iter().map(within_room).collect();
-        let pages = self.inner.executor.run(read).await;
-        pages.unwrap_or_else(|_| (0..count).map(|_| None).collect())
+        }
     }
 }
 
 /// Reads the first page. This call blocks.
-pub(super) fn of<S: Stepped<Item = Bytes>>(mut read: Paged<S>) -> Option<FirstPage> {
-    let entries = read.next_page(STEPS).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
+pub(super) fn of<S: Stepped<Item = Bytes>>(mut read: Paged<S>, turn: Turn) -> Option<FirstPage> {
+    let entries = read.page_within(turn, STEPS).into_iter().collect::<Result<Vec<_>, _>>().ok()?;
     let is_complete = read.is_over();
     (is_complete || !entries.is_empty()).then_some(FirstPage { entries, is_complete })
 }

@@ -5,11 +5,11 @@
 //!
 //! Invariants: the index is a cache, so a read returns the same with and without it. Everything in it is charged to one
 //! budget of the node, for as long as the index or a read holds it. A read decodes for itself what the budget has no
-//! room for.
+//! room for. A read takes the series in [`Round`]s, so that a page costs what its own series cost.
 
 use std::{
     collections::{BTreeMap, HashMap},
-    ops::{Deref, Range},
+    ops::{Bound, Deref, Range},
     sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
@@ -23,13 +23,38 @@ use quorate_protocol::{
 };
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::{fresh_pieces::Pieces, scope::Scope};
+use super::{access::Access, fresh_pieces::Pieces, scope::Scope};
 use crate::shard::write::fresh::{Admission, Budget, Entry};
 
 /// An index remembers the lists of series that batches repeat in at most the budget divided by this.
 const LIST_SHARE: u64 = 32;
 /// The approximate memory of a series in the index, without its key.
-const SERIES_BYTES: usize = 300;
+const SERIES_BYTES: usize = 360;
+/// The series of a read's first round, and the fewest of any round.
+const FIRST_ROUND: usize = 2048;
+const LEAST_ROUND: usize = 64;
+/// The factor by which a round may be larger than the one before.
+const GROWTH: usize = 4;
+
+/// The series that a read takes from the index at once.
+#[derive(Clone, Debug)]
+pub(super) struct Round {
+    /// The round has the series after this key.
+    pub(super) after: Option<Bytes>,
+    /// The most series that are tested.
+    pub(super) most: usize,
+}
+
+impl Round {
+    pub(super) fn first(scope: &Scope) -> Self {
+        Self { after: scope.after.clone(), most: FIRST_ROUND }
+    }
+
+    /// The same round, with no more series than every read has memory for.
+    pub(super) fn small(self) -> Self {
+        Self { most: self.most.min(FIRST_ROUND), ..self }
+    }
+}
 
 /// A value that reads may share.
 #[derive(Debug)]
@@ -113,13 +138,15 @@ pub(super) struct Series {
 /// What the index has for a read.
 #[derive(Default)]
 pub(super) struct Found {
-    /// The wanted series. They may have pieces in other parts than those of the read.
+    /// The wanted series, ascending by key. They may have pieces in other parts than those of the read.
     pub(super) series: Vec<Series>,
     pub(super) parts: Vec<Arc<Part>>,
     /// The number of all parts of the measurement.
     pub(super) numbers: usize,
     /// The batches for which the index has no room.
     pub(super) others: Vec<Arc<Entry>>,
+    /// The round that has the series which were left out.
+    pub(super) next: Option<Round>,
 }
 
 /// The index of one shard.
@@ -167,18 +194,19 @@ impl FreshIndex {
     /// Adds the batches that the index lacks, and finds the wanted series of the escaped measurement `name`.
     pub(super) fn find(
         &self,
-        name: &[u8],
-        scope: &Scope,
+        access: &Access,
+        (name, scope): (&[u8], &Scope),
         entries: Vec<Arc<Entry>>,
-        budget: &Arc<Budget>,
+        round: &Round,
     ) -> Found {
+        let budget = &access.store.reads().indexed;
         let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut measurement = index.measurements.remove(name).unwrap_or_default();
         let mut found = Found::default();
         for entry in entries {
             if let Some(part) = measurement.parts.get(&entry.sequence) {
                 found.parts.push(Arc::clone(part));
-            } else if !found.others.is_empty() {
+            } else if !found.others.is_empty() || access.turn.is_abandoned() {
                 found.others.push(entry);
             } else if let Some(outline) = index.lists.outline(&entry, name, budget) {
                 match measurement.add(&entry, outline, budget) {
@@ -187,13 +215,29 @@ impl FreshIndex {
                 }
             }
         }
-        (found.series, found.numbers) = (measurement.select(scope), measurement.parts.len());
+        let mut candidates = measurement.select(scope, round);
+        found.numbers = measurement.parts.len();
         if !measurement.charges.is_empty() {
             index.measurements.insert(name.to_vec(), measurement);
         }
         // A condition may be slow to test, and must not delay other reads.
         drop(index);
-        found.series.retain(|series| scope.wants_hashed(&series.key, || series.hash));
+        let (count, mut tested) = (candidates.len(), 0);
+        candidates.truncate(round.most);
+        for series in candidates {
+            tested += 1;
+            let is_last = tested == round.most || tested >= LEAST_ROUND && access.turn.is_over();
+            if is_last && tested < count {
+                let most = tested.saturating_mul(GROWTH);
+                found.next = Some(Round { after: Some(series.key.clone()), most });
+            }
+            if scope.wants_hashed(&series.key, || series.hash) {
+                found.series.push(series);
+            }
+            if is_last {
+                break;
+            }
+        }
         found
     }
 }
@@ -205,6 +249,8 @@ struct Measurement {
     series: Vec<Series>,
     /// The number of each series, by hash.
     numbers: HashMap<u64, u32>,
+    /// The number of each series, by key.
+    order: BTreeMap<Bytes, u32>,
     /// The ascending numbers of the series that have a tag value, by [`posting`].
     postings: HashMap<u64, Vec<u32>>,
     parts: BTreeMap<Sequence, Arc<Part>>,
@@ -245,7 +291,9 @@ impl Measurement {
         let number = u32::try_from(self.series.len()).ok()?;
         self.numbers.insert(hash, number);
         // Copy the key, because the original keeps the buffer with all keys of its batch alive.
-        self.series.push(Series { hash, key: Bytes::copy_from_slice(key), pieces: Arc::default() });
+        let copy = Bytes::copy_from_slice(key);
+        self.order.insert(copy.clone(), number);
+        self.series.push(Series { hash, key: copy, pieces: Arc::default() });
         for (tag, value) in tags_of(key) {
             let list = posting(&unescaped_tag(tag), &unescaped_tag(value));
             self.postings.entry(list).or_default().push(number);
@@ -253,35 +301,54 @@ impl Measurement {
         Some(number)
     }
 
-    /// The series that a read may want, ascending by number.
-    fn select(&self, scope: &Scope) -> Vec<Series> {
-        let all = || (0..).take(self.series.len()).collect();
-        let number = |key: &Bytes| self.numbers.get(&series_hash(key)).copied();
-        let mut numbers = match &scope.series[..] {
-            [] => self.candidates(&scope.condition).unwrap_or_else(all),
-            keys => keys.iter().filter_map(number).collect(),
+    /// The first series that a round may want, ascending by key. There is one more than the round takes, if it leaves some.
+    fn select(&self, scope: &Scope, round: &Round) -> Vec<Series> {
+        let series = |number: &u32| self.series.get(*number as usize);
+        let most = round.most.saturating_add(1);
+        let mut numbers: Vec<u32> = if scope.series.is_empty() {
+            // Every round would sort all candidates again, so many of them are cheaper to find among all series.
+            let is_few =
+                |(count, _): &(usize, _)| count.saturating_mul(*count) / most <= self.series.len();
+            let Some((_, lists)) = self.candidates(&scope.condition).filter(is_few) else {
+                let after = round.after.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
+                let later = self.order.range::<Bytes, _>((after, Bound::Unbounded));
+                return later
+                    .filter_map(|(_, number)| series(number))
+                    .take(most)
+                    .cloned()
+                    .collect();
+            };
+            lists.concat()
+        } else {
+            let number = |key: &Bytes| self.numbers.get(&series_hash(key)).copied();
+            scope.series.iter().filter_map(number).collect()
         };
         numbers.sort_unstable();
         numbers.dedup();
-        numbers.into_iter().filter_map(|number| self.series.get(number as usize).cloned()).collect()
+        let is_later = |series: &&Series| Some(&series.key) > round.after.as_ref();
+        let mut found = Vec::from_iter(numbers.iter().filter_map(series).filter(is_later));
+        found.sort_by_key(|series| &series.key[..]);
+        found.into_iter().take(most).cloned().collect()
     }
 
-    /// The series that may meet a condition, or `None` if it lists no values that they must have.
-    fn candidates(&self, condition: &Matcher) -> Option<Vec<u32>> {
-        match condition {
+    /// Lists that have all series which may meet a condition, and their total length. Returns `None` if the condition names
+    /// no values that those series must have.
+    fn candidates(&self, condition: &Matcher) -> Option<(usize, Vec<&[u32]>)> {
+        let lists: Vec<&[u32]> = match condition {
             Matcher::All(parts) => {
-                parts.iter().filter_map(|part| self.candidates(part)).min_by_key(Vec::len)
+                return parts.iter().filter_map(|part| self.candidates(part)).min_by_key(|it| it.0);
             }
-            Matcher::Any(parts) => parts.iter().try_fold(Vec::new(), |mut found, part| {
-                found.extend(self.candidates(part)?);
-                (found.len() < self.series.len()).then_some(found)
-            }),
+            Matcher::Any(parts) => parts.iter().try_fold(Vec::new(), |mut lists, part| {
+                lists.extend(self.candidates(part)?.1);
+                Some(lists)
+            })?,
             Matcher::TagIn(tag, values) if !values.iter().any(Bytes::is_empty) => {
                 let list = |value: &Bytes| self.postings.get(&posting(tag, value));
-                Some(values.iter().filter_map(list).flatten().copied().collect())
+                values.iter().filter_map(list).map(Vec::as_slice).collect()
             }
-            _ => None,
-        }
+            _ => return None,
+        };
+        Some((lists.iter().map(|list| list.len()).sum(), lists))
     }
 }
 

@@ -4,8 +4,8 @@
 //! decoded. The rows of a series are copied together only when the read reaches them. With separate rows for every
 //! series of every batch, 100,000 series would take fifteen times the memory.
 //!
-//! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read. If the wanted rows are more, the read
-//! gets only those of the smallest keys, and comes back for the others. It never waits for a fold, unless a single series
+//! What the shard's index cannot hold takes at most `scan_fresh_bytes` in each read, and less if the node has no spare
+//! memory. If the wanted rows are more, the read gets only those of the smallest keys, and comes back for the others. It never waits for a fold, unless a single series
 //! has that many rows.
 
 use std::{
@@ -22,15 +22,20 @@ use quorate_protocol::{
 };
 
 use super::{
+    access::Access,
     fold_first::{fold_towards, is_much},
-    fresh_index::{Found, FreshIndex, Series, Shared, rows_of},
+    fresh_index::{Found, FreshIndex, Round, Series, Shared, rows_of},
     fresh_pieces::{Piece, Pieces, of, time_range, within},
+    memory::{CACHE_BYTES, Lease},
     scope::Scope,
 };
 use crate::shard::{
-    Inner, ShardDeletions, build::source::make_contiguous, error::ShardError, store::slot::Slot,
+    ShardDeletions, build::source::make_contiguous, error::ShardError, store::slot::Slot,
     write::fresh::Entry,
 };
+
+/// The memory of a series that a read has taken from the index.
+const SERIES_BYTES: usize = size_of::<Series>() + size_of::<FreshSeries>();
 
 /// The times and the wanted columns of one measurement of one batch.
 struct Source {
@@ -54,44 +59,17 @@ pub(super) struct FreshRows {
     sources: Vec<Option<Source>>,
     /// The series that the read has not finished, descending by key.
     series: Vec<FreshSeries>,
-    /// If there is a ceiling, the series after this key were left out.
-    pub(super) ceiling: Option<Bytes>,
+    /// The round that has the series which were left out.
+    pub(super) next: Option<Round>,
     /// The deletions, if they may cover a value of the sources.
     deletions: Option<ShardDeletions>,
+    _lease: Option<Lease>,
 }
 
 impl FreshRows {
-    /// Collects the wanted rows of all records up to `last`.
-    pub(super) fn collect(
-        store: &Inner,
-        slot: &Slot,
-        scope: &Scope,
-        last: Sequence,
-    ) -> Result<Self, ShardError> {
-        let (mut ceiling, mut most) = (None, store.config.scan_fresh_bytes);
-        loop {
-            let (entries, index) = entries(slot, &scope.times, last)?;
-            let found = match &scope.measurement {
-                _ if entries.is_empty() => return Ok(Self::default()),
-                Some(name) => index.find(name, scope, entries, &store.indexed),
-                // Reads of all measurements are repairs and exports, which seldom come back to a batch.
-                None => Found { others: entries, ..Found::default() },
-            };
-            let (collector, others) = Collector::new(store, scope, found, ceiling.take());
-            // Later pages and rounds would decode the same batches again.
-            if (scope.after.is_some() || !scope.series.is_empty()) && is_much(store, &others) {
-                slot.fresh().want_fold(last);
-                store.work_wanted.notify_one();
-            }
-            match collector.collect(store, &others, most) {
-                Ok(rows) => return Ok(rows),
-                Err(Some(lower)) => ceiling = Some(lower),
-                Err(None) => {
-                    while fold_towards(store, slot, &scope.times, last) {}
-                    most = usize::MAX;
-                }
-            }
-        }
+    /// The key after which series were left out.
+    pub(super) fn ceiling(&self) -> Option<&Bytes> {
+        self.next.as_ref()?.after.as_ref()
     }
 
     /// Leaves the values that deletions cover out of all rows. Ordinary new batches are ruled out here, and cost no more.
@@ -132,7 +110,7 @@ impl FreshRows {
 }
 
 /// The fresh batches of a shard up to the record `last` that overlap some times, and the index for them.
-fn entries(
+pub(super) fn entries(
     slot: &Slot,
     times: &Range<i64>,
     last: Sequence,
@@ -146,46 +124,109 @@ fn entries(
     Ok((entries, fresh.index()))
 }
 
-/// Calls `each` with the key of every wanted series that has fresh rows, perhaps several times. With
-/// `only_measurements`, it passes the escaped names of measurements instead, as if they were series without tags.
-pub(super) fn keys(
-    store: &Inner,
-    slot: &Slot,
-    scope: &Scope,
-    only_measurements: bool,
-    mut each: impl FnMut(&[u8]),
-) -> Result<(), ShardError> {
-    let (entries, index) = entries(slot, &scope.times, Sequence(u64::MAX))?;
-    let names =
-        entries.iter().flat_map(|entry| entry.batch.measurement_names().unwrap_or_default());
-    let names = names.filter(|name| scope.measurement.as_ref().is_none_or(|wanted| wanted == name));
-    for name in names.collect::<BTreeSet<_>>() {
-        if only_measurements {
-            if scope.wants(name) {
-                each(name);
+/// Asks for a fold of batches that later pages and rounds would decode again, if they are much.
+pub(super) fn want_fold(access: &Access, others: &[Arc<Entry>]) {
+    let last = others.iter().map(|entry| entry.sequence).max();
+    if let Some((slot, last)) =
+        access.slot.as_ref().zip(last).filter(|_| is_much(&access.store, others))
+    {
+        slot.fresh().want_fold(last);
+        access.store.work_wanted.notify_one();
+    }
+}
+
+/// A cache for the lists of series that batches repeat, and its memory.
+pub(super) fn key_lists(access: &Access) -> (DecodedKeys, Lease) {
+    let (mut lease, most) = (access.store.reads().lease(), access.store.config.scan_cache_bytes);
+    // A list is kept both encoded and decoded. The block cache is still empty, so its memory is free.
+    let bytes = CACHE_BYTES + lease.approach(most.min(access.store.reads().total / 16));
+    (DecodedKeys::new(most.min(bytes / 3)), lease)
+}
+
+/// Collects the fresh rows of one round.
+pub(super) struct Collector {
+    round: Round,
+    /// The last record that is read.
+    last: Sequence,
+    /// The series after this key are left out, because the rows of all would not fit.
+    ceiling: Option<Bytes>,
+    /// The most bytes of rows outside the index; `None` once only a fold could have helped.
+    most: Option<usize>,
+    attempt: Option<Attempt>,
+}
+
+impl Collector {
+    pub(super) fn new(access: &Access, round: Round, last: Sequence) -> Self {
+        let most = Some(access.store.config.scan_fresh_bytes);
+        Self { round, last, ceiling: None, most, attempt: None }
+    }
+
+    /// Collects the wanted rows. Returns `None` if the turn is over first.
+    pub(super) fn advance(
+        &mut self,
+        access: &Access,
+        scope: &Scope,
+    ) -> Result<Option<FreshRows>, ShardError> {
+        let Some(slot) = &access.slot else { return Ok(Some(FreshRows::default())) };
+        loop {
+            let mut attempt = match self.attempt.take() {
+                Some(attempt) => attempt,
+                None => self.begin(access, slot, scope)?,
+            };
+            if !attempt.add_batch(access, scope) {
+                return Ok(Some(attempt.finish(scope)));
             }
-            continue;
-        }
-        let found = index.find(name, scope, entries.clone(), &store.indexed);
-        found.series.iter().for_each(|series| each(&series.key));
-        let mut lists = DecodedKeys::new(store.config.scan_cache_bytes);
-        for entry in found.others {
-            if let Ok(Some(Outline { series, .. })) = entry.batch.outline(name, &mut lists) {
-                series
-                    .keys
-                    .iter()
-                    .filter(|(key, _)| scope.wants(key))
-                    .for_each(|(key, _)| each(key));
+            let leased = attempt.leased();
+            if self.most.is_none_or(|most| attempt.bytes <= most && attempt.lease.cover(leased)) {
+                attempt.lease.hold(leased);
+                self.attempt = Some(attempt);
+            } else if let Some(lower) = attempt.lower_ceiling() {
+                self.ceiling = Some(lower);
+            } else {
+                drop(attempt);
+                let (store, turn) = (&access.store, &access.turn);
+                while !turn.is_abandoned() && fold_towards(store, slot, &scope.times, self.last) {}
+                (self.most, self.ceiling) = (None, None);
+            }
+            if access.turn.is_over_now() {
+                return Ok(None);
             }
         }
     }
-    Ok(())
+
+    fn begin(&self, access: &Access, slot: &Slot, scope: &Scope) -> Result<Attempt, ShardError> {
+        let (entries, index) = entries(slot, &scope.times, self.last)?;
+        let mut lease = access.store.reads().lease();
+        let bytes = self.round.most.saturating_mul(SERIES_BYTES).saturating_sub(CACHE_BYTES);
+        let round =
+            if lease.cover(bytes) { self.round.clone() } else { self.round.clone().small() };
+        let mut found = match &scope.measurement {
+            _ if entries.is_empty() => Found::default(),
+            Some(name) => index.find(access, (name, scope), entries, &round),
+            // Reads of all measurements are repairs and exports, which seldom come back to a batch.
+            None => Found { others: entries, ..Found::default() },
+        };
+        if let Some(ceiling) = &self.ceiling
+            && found.next.as_ref().is_none_or(|next| next.after.as_ref() > Some(ceiling))
+        {
+            found.next = Some(Round { after: Some(ceiling.clone()), ..round });
+        }
+        let attempt = Attempt::new(access, scope, found, lease);
+        if scope.after.is_some() || !scope.series.is_empty() {
+            want_fold(access, &attempt.others);
+        }
+        Ok(attempt)
+    }
 }
 
 /// Sorts the wanted rows of batches by series.
-struct Collector<'a> {
-    scope: &'a Scope,
-    ceiling: Option<Bytes>,
+struct Attempt {
+    /// The round that has the series which are left out.
+    next: Option<Round>,
+    /// The batches outside the index that are still to be added, with the next one last.
+    others: Vec<Arc<Entry>>,
+    lists: Option<(DecodedKeys, Lease)>,
+    lease: Lease,
     sources: Vec<Option<Source>>,
     series: Vec<Series>,
     /// The positions in `series`, by hash and key. Only batches outside the index need them.
@@ -195,16 +236,11 @@ struct Collector<'a> {
     bytes: usize,
 }
 
-impl<'a> Collector<'a> {
-    /// Takes what the index has for the series up to `ceiling`, and returns the batches that remain to be collected.
-    fn new(
-        store: &Inner,
-        scope: &'a Scope,
-        found: Found,
-        ceiling: Option<Bytes>,
-    ) -> (Self, Vec<Arc<Entry>>) {
-        let Found { mut series, parts, numbers, mut others } = found;
-        series.retain(|series| ceiling.as_ref().is_none_or(|ceiling| series.key <= *ceiling));
+impl Attempt {
+    /// Takes what the index has.
+    fn new(access: &Access, scope: &Scope, found: Found, lease: Lease) -> Self {
+        let Found { mut series, parts, numbers, mut others, next } = found;
+        series.retain(|series| is_before(next.as_ref(), &series.key));
         let mut unseen = vec![None; numbers];
         parts.iter().for_each(|part| unseen[part.number as usize] = Some(part));
         let mut sources: Vec<_> = unseen.iter().map(|_| None).collect();
@@ -214,68 +250,86 @@ impl<'a> Collector<'a> {
         {
             let (version, times) =
                 (part.entry.batch.header().part.version, Arc::clone(&part.times));
-            match part.columns(scope, &store.indexed) {
+            match part.columns(scope, &access.store.reads().indexed) {
                 Some(columns) => {
                     sources[part.number as usize] = Some(Source { version, times, columns })
                 }
                 None => others.push(Arc::clone(&part.entry)),
             }
         }
-        let (positions, own) = Default::default();
-        (Self { scope, ceiling, sources, series, positions, own, bytes: 0 }, others)
+        others.reverse();
+        let (positions, own, lists) = Default::default();
+        Self { next, others, lists, lease, sources, series, positions, own, bytes: 0 }
     }
 
-    /// Adds the batches outside the index. If their rows take more than `most` bytes, it returns a lower ceiling to try, or
-    /// `None` if all those rows belong to one series.
-    fn collect(
-        mut self,
-        store: &Inner,
-        others: &[Arc<Entry>],
-        most: usize,
-    ) -> Result<FreshRows, Option<Bytes>> {
-        if !others.is_empty() {
+    /// Adds the next batch outside the index, and returns whether there was one.
+    fn add_batch(&mut self, access: &Access, scope: &Scope) -> bool {
+        let Some(entry) = self.others.pop() else { return false };
+        if self.lists.is_none() {
             self.positions =
                 self.series.iter().map(|it| (it.hash, it.key.clone())).zip(0..).collect();
         }
-        // The decoded keys may use the memory of the block cache, which is still empty.
-        let mut keys = DecodedKeys::new(store.config.scan_cache_bytes);
-        for Entry { batch, .. } in others.iter().map(AsRef::as_ref) {
-            let outlines = match &self.scope.measurement {
-                Some(name) => batch.outline(name, &mut keys).map(Vec::from_iter),
-                None => batch.outlines(&mut keys),
-            };
-            // An invalid batch is skipped. The fold will put it into quarantine.
-            for outline in outlines.unwrap_or_default() {
-                self.add_outline(batch.header().part.version, outline);
-            }
-            if self.bytes > most {
-                let mut keys: Vec<_> = self.own.iter().map(|at| &self.series[*at].key).collect();
-                let half = (keys.len() / 2).checked_sub(1);
-                return Err(half.map(|half| Bytes::clone(keys.select_nth_unstable(half).1)));
-            }
+        let (keys, _) = self.lists.get_or_insert_with(|| key_lists(access));
+        let outlines = match &scope.measurement {
+            Some(name) => entry.batch.outline(name, keys).map(Vec::from_iter),
+            None => entry.batch.outlines(keys),
+        };
+        // An invalid batch is skipped. The fold will put it into quarantine.
+        for outline in outlines.unwrap_or_default() {
+            self.add_outline((access, scope), entry.batch.header().part.version, outline);
         }
+        true
+    }
+
+    /// The memory beyond what every read has.
+    fn leased(&self) -> usize {
+        let series = self.series.len() * SERIES_BYTES + self.positions.len() * 96;
+        (self.bytes + series + size_of_val(&self.sources[..])).saturating_sub(CACHE_BYTES)
+    }
+
+    /// A ceiling that leaves out half of the series, unless all rows outside the index belong to one series.
+    fn lower_ceiling(&self) -> Option<Bytes> {
+        let own = self.own.iter().map(|at| &self.series[*at].key);
+        // If the memory is used up by many series from the index, leaving some of them out helps too.
+        let mut keys: Vec<_> = match self.bytes < self.leased() / 2 {
+            true => self.series.iter().map(|series| &series.key).collect(),
+            false => own.collect(),
+        };
+        let half = (keys.len() / 2).checked_sub(1)?;
+        Some(Bytes::clone(keys.select_nth_unstable(half).1))
+    }
+
+    fn finish(mut self, scope: &Scope) -> FreshRows {
+        self.positions.clear();
+        self.lease.hold(self.leased());
         let wanted = |Series { key, pieces, .. }| {
-            Some(FreshSeries { key, times: pieces.bounds(&self.scope.times)?, pieces })
+            Some(FreshSeries { key, times: pieces.bounds(&scope.times)?, pieces })
         };
         let mut series: Vec<_> = self.series.into_iter().filter_map(wanted).collect();
         series.sort_by(|a, b| b.key.cmp(&a.key));
-        Ok(FreshRows { sources: self.sources, series, ceiling: self.ceiling, deletions: None })
+        let Self { sources, next, lease, .. } = self;
+        FreshRows { sources, series, next, deletions: None, _lease: Some(lease) }
     }
 
     /// Adds the wanted rows of a batch that the index does not have.
-    fn add_outline(&mut self, version: Version, outline: Outline) {
+    fn add_outline(
+        &mut self,
+        (access, scope): (&Access, &Scope),
+        version: Version,
+        outline: Outline,
+    ) {
         let mut wanted = Vec::new();
         for ((key, hash), rows) in outline.series.keys.iter().zip(rows_of(&outline.counts)) {
-            let rows = within(&outline.times, rows, &self.scope.times);
-            let is_below = self.ceiling.as_ref().is_none_or(|ceiling| key <= ceiling);
-            if !rows.is_empty() && is_below && self.scope.wants_hashed(key, || *hash) {
+            let rows = within(&outline.times, rows, &scope.times);
+            let is_due = is_before(self.next.as_ref(), key) && !access.turn.is_abandoned();
+            if !rows.is_empty() && is_due && scope.wants_hashed(key, || *hash) {
                 wanted.push((self.position(*hash, key), rows));
             }
         }
         if wanted.is_empty() {
             return;
         }
-        let columns = outline.columns.iter().filter(|column| self.scope.has_field(column.name()));
+        let columns = outline.columns.iter().filter(|column| scope.has_field(column.name()));
         // The outline has checked the columns.
         let columns = columns.filter_map(|column| column.decode().ok());
         self.add(Source::new(version, outline.times, columns), wanted);
@@ -309,6 +363,11 @@ impl<'a> Collector<'a> {
         }
         self.sources.push(Some(source));
     }
+}
+
+/// Whether a series comes before the next round.
+fn is_before(next: Option<&Round>, key: &Bytes) -> bool {
+    next.is_none_or(|next| Some(key) <= next.after.as_ref())
 }
 
 impl Source {

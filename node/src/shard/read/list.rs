@@ -1,7 +1,8 @@
 //! Lists series keys, measurements, tag keys or tag values of a shard, without reading values.
 //!
 //! Names do not come in the order of any table, so a list is made in rounds. Each round collects the next page of
-//! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series. Until a deletion
+//! [`names`] from the fresh batches, and then from the [`postings`] or from the keys of the wanted series. Only the
+//! first round of tag values walks over many keys; later ones take their part of the postings, and check those keys. Until a deletion
 //! is purged, those still have the deleted series, so a round looks for the [`survivors`] instead.
 //!
 //! Invariant: names ascend bytewise, and each comes once. The list has the names of all wanted series that the shard had
@@ -12,37 +13,41 @@ mod postings;
 mod survivors;
 
 use bytes::Bytes;
-use quorate_protocol::{
-    id::ShardId,
-    select::{Listed, Matcher},
-};
+use quorate_protocol::select::{Listed, Matcher};
 
 use self::{names::Names, survivors::Survivors};
 use super::{
     access::{Access, Snapshot},
     filter::ScanFilter,
     first_pages::{self, FirstPage},
-    fresh_rows,
-    paged::{Page, Paged, Ready, STEPS, Stepped},
+    fresh_keys::FreshKeys,
+    paged::{Page, Paged, Ready, Stepped},
     scanner::Scanner,
     scope::Scope,
+    turn::Turn,
     walk::{Position, Visit, Walk},
 };
-use crate::shard::{ShardStore, error::ShardError, format::index::browse::Browser};
+use crate::shard::{error::ShardError, format::index::browse::Browser};
 
-/// A list in progress; see [`ShardStore::list_begin`].
+/// A round collects this many times the bytes of a page, because a name takes more in memory than in a page.
+const ROUND_PAGES: usize = 4;
+
+/// A list in progress.
 pub(crate) struct Listing(Paged<Lister>);
 
-impl ShardStore {
+impl Listing {
     /// Begins to list names after `after`, from the series of an unescaped measurement that may meet a condition.
-    pub(crate) fn list_begin(
-        &self,
-        shard: ShardId,
-        (measurement, condition): (Option<Bytes>, Matcher),
+    /// `encoded_condition` must be the same only for the same condition.
+    pub(crate) fn begin(
+        access: Access,
+        (measurement, condition, encoded_condition): (Option<Bytes>, Matcher, Option<Bytes>),
         mut listed: Listed,
         after: Option<Bytes>,
         page_bytes: usize,
-    ) -> Result<Listing, ShardError> {
+    ) -> Self {
+        let round_bytes =
+            page_bytes.min(access.store.config.scan_bytes).saturating_mul(ROUND_PAGES);
+        let round_bytes = round_bytes.min(access.store.reads().step_bytes);
         let tags = match &mut listed {
             Listed::TagValues(tags) => &mut tags[..],
             _ => &mut [],
@@ -54,29 +59,24 @@ impl ShardStore {
             uses_postings: has_verdicts && listed != Listed::Series,
             scope: Scope {
                 condition,
+                encoded_condition,
                 ..ScanFilter { measurement, ..ScanFilter::default() }.into()
             },
             listed,
-            names: Names::new(
-                after.unwrap_or_default(),
-                page_bytes.min(self.inner.config.scan_bytes),
-            ),
+            names: Names::new(after.unwrap_or_default(), round_bytes),
             source: None,
         };
-        Ok(Listing(Paged::new(Access::new(&self.inner, shard)?, lister, page_bytes)))
+        Self(Paged::new(access, lister, page_bytes))
     }
-}
 
-impl Listing {
-    /// Reads about one page of names. The page is empty if much was read without finishing a round.
-    pub(crate) async fn page(self) -> Result<(Self, Page<Bytes>), ShardError> {
-        let (rest, page) = self.0.page(STEPS).await?;
-        Ok((Self(rest), page))
+    /// Reads about one page of names, or what one turn finds. This call blocks.
+    pub(crate) fn page(&mut self, turn: Turn) -> Page<Bytes> {
+        self.0.page_in(turn)
     }
 
     /// Reads the first page, if that is quickly done. This call blocks.
-    pub(super) fn first_page(self) -> Option<FirstPage> {
-        first_pages::of(self.0)
+    pub(super) fn first_page(self, turn: Turn) -> Option<FirstPage> {
+        first_pages::of(self.0, turn)
     }
 
     /// Whether the last page was returned.
@@ -96,11 +96,13 @@ fn tests_only(condition: &Matcher, tag: Option<&Bytes>) -> bool {
     }
 }
 
-/// Where a round finds the stored names.
+/// Where a round finds its next names.
 enum Source {
-    /// This source has the fresh names too.
+    Fresh(Box<FreshKeys>),
+    /// This source has both the fresh and the stored names.
     Survivors(Box<Scanner<Survivors>>),
-    Postings(Browser),
+    /// With a walk, its selection and the keys decide which names count.
+    Postings(Browser, Option<Box<Walk>>),
     Keys(Box<Walk>),
 }
 
@@ -122,10 +124,36 @@ impl Stepped for Lister {
             Some(source) => source,
             None => self.begin_round(access)?,
         };
+        if let Source::Fresh(keys) = &mut source
+            && self.read_fresh(keys, access)
+        {
+            source = match self.uses_postings {
+                true => Source::Postings(Browser::new(self.scope.measurement.as_deref()), None),
+                false => {
+                    Source::Keys(Box::new(Walk::new(&self.scope, access.store.config.scan_series)))
+                }
+            };
+        }
+        let is_later =
+            matches!(self.listed, Listed::TagValues(_)) && !self.names.after().is_empty();
+        if let (Source::Keys(walk), true) = (&mut source, is_later) {
+            let is_selected = access.read(|at| walk.select(at, &self.scope))?;
+            if is_selected == Some(false) {
+                self.source = Some(source);
+                return Ok(false);
+            }
+            source = match source {
+                Source::Keys(walk) if !walk.is_short() => {
+                    Source::Postings(Browser::new(self.scope.measurement.as_deref()), Some(walk))
+                }
+                source => source,
+            };
+        }
         let is_over = match &mut source {
+            Source::Fresh(_) => false,
             Source::Survivors(scanner) => self.read_survivors(scanner, access, ready)?,
-            Source::Postings(browser) => {
-                access.read(|at| self.read_postings(browser, at))? != Some(false)
+            Source::Postings(browser, walk) => {
+                access.read(|at| self.read_postings(browser, (at, walk.as_deref())))? != Some(false)
             }
             Source::Keys(walk) => access.read(|at| self.read_keys(walk, at))? != Some(false),
         };
@@ -140,7 +168,7 @@ impl Stepped for Lister {
 }
 
 impl Lister {
-    /// Collects the names of the fresh series, and returns the source of the stored ones.
+    /// Returns the first source of a round.
     fn begin_round(&mut self, access: &Access) -> Result<Source, ShardError> {
         let Self { scope, listed, names, .. } = self;
         if *listed == Listed::Series {
@@ -149,14 +177,16 @@ impl Lister {
         if let Some(scanner) = survivors::begin(access, scope) {
             return Ok(Source::Survivors(Box::new(scanner)));
         }
-        if let Some(slot) = &access.slot {
-            let only_measurements = self.uses_postings && *listed == Listed::Measurements;
-            let add = |key: &[u8]| listed.names(key, |name| names.add(name));
-            fresh_rows::keys(&access.store, slot, scope, only_measurements, add)?;
-        }
-        Ok(match self.uses_postings {
-            true => Source::Postings(Browser::new(scope.measurement.as_deref())),
-            false => Source::Keys(Box::new(Walk::new(scope, access.store.config.scan_series))),
+        let only_measurements = self.uses_postings && *listed == Listed::Measurements;
+        Ok(Source::Fresh(Box::new(FreshKeys::new(access, scope, only_measurements)?)))
+    }
+
+    /// Collects the names of some more fresh series, and returns whether those were the last.
+    fn read_fresh(&mut self, keys: &mut FreshKeys, access: &Access) -> bool {
+        let Self { scope, listed, names, .. } = self;
+        keys.advance(access, scope, |key| {
+            listed.names(key, |name| names.add(name));
+            *listed != Listed::Series || !names.is_beyond(key)
         })
     }
 
@@ -177,17 +207,24 @@ impl Lister {
     }
 
     /// Collects some more names from the index, and returns whether the round is over.
-    fn read_postings(&mut self, browser: &mut Browser, at: Snapshot<'_>) -> heed::Result<bool> {
+    fn read_postings(
+        &mut self,
+        browser: &mut Browser,
+        (at, walk): (Snapshot<'_>, Option<&Walk>),
+    ) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let [.., index, _] = at.tables;
-        browser.advance(at.txn, index, |chunk| postings::visit(chunk, at, scope, listed, names))
+        let should_pause = || at.turn.is_over();
+        browser.advance(at.txn, index, should_pause, |chunk| {
+            postings::visit(chunk, (at, walk), scope, listed, names)
+        })
     }
 
     /// Collects some more names from stored keys, and returns whether the round is over.
     fn read_keys(&mut self, walk: &mut Walk, at: Snapshot<'_>) -> heed::Result<bool> {
         let Self { scope, listed, names, .. } = self;
         let mut has_enough = false;
-        walk.page(at.txn, at.tables, at.shard.opening(), scope, |key, _| {
+        walk.page(at, scope, |key, _| {
             listed.names(key, |name| names.add(name));
             has_enough = *listed == Listed::Series && names.is_beyond(key);
             Ok(if has_enough { Visit::Full } else { Visit::Done })

@@ -1,19 +1,16 @@
 //! Runs a read in bounded steps, and hands out its results in pages.
 //!
 //! Invariants: a step is at most one read transaction, and ends when it has read or produced about its allowance of
-//! bytes. So a read keeps only the results of one step and one page. A step that fails returns none of its results, and
+//! bytes, or when its turn is over. So a read keeps only the results of one step and one page. A step that fails returns none of its results, and
 //! ends the read. Once no caller waits for the page, the step ends early and no other follows.
 
-use std::{
-    collections::VecDeque,
-    sync::{Arc, Weak},
-};
+use std::{collections::VecDeque, sync::Arc};
 
-use super::{access::Access, stored::EXPANSION};
+use super::{access::Access, memory::Lease, stored::EXPANSION, turn::Turn};
 use crate::shard::error::{ScanError, ShardError};
 
-/// The steps after which a page of a query ends, even without results. The node then shows that it is still working.
-pub(super) const STEPS: usize = 32;
+/// The steps after which the turn of a query ends, even without results and under a paused clock.
+const STEPS: usize = 32;
 
 /// A read that advances in steps.
 pub(super) trait Stepped {
@@ -33,14 +30,16 @@ pub(super) struct Ready<T> {
     items: VecDeque<(usize, Result<T, ScanError>)>,
     /// The stored bytes that the step may still read.
     allowance: usize,
-    /// Alive while a caller waits for the page.
-    awaited: Option<Weak<()>>,
+    /// The bytes of results that the step may still make.
+    room: usize,
+    pub(super) turn: Turn,
 }
 
 impl<T> Ready<T> {
     /// Adds a result of about this many bytes.
     pub(super) fn push(&mut self, bytes: usize, item: Result<T, ScanError>) {
         self.spend(bytes / EXPANSION);
+        self.room = self.room.saturating_sub(bytes + size_of::<(usize, Result<T, ScanError>)>());
         self.items.push_back((bytes, item));
     }
 
@@ -51,16 +50,12 @@ impl<T> Ready<T> {
 
     /// Whether the step should end.
     pub(super) fn is_full(&self) -> bool {
-        self.allowance == 0 || self.is_abandoned()
-    }
-
-    fn is_abandoned(&self) -> bool {
-        self.awaited.as_ref().is_some_and(|awaited| awaited.strong_count() == 0)
+        self.allowance == 0 || self.room == 0 || self.turn.is_over()
     }
 }
 
 /// The results of one page.
-pub(super) type Page<T> = Vec<Result<T, ScanError>>;
+pub(crate) type Page<T> = Vec<Result<T, ScanError>>;
 
 /// A read in progress. Iterating blocks.
 pub(super) struct Paged<S: Stepped> {
@@ -71,14 +66,24 @@ pub(super) struct Paged<S: Stepped> {
     /// The allowance of the next step.
     step_bytes: usize,
     has_ended: bool,
+    /// The memory of a read that has no seat.
+    _unseated: Option<Lease>,
 }
 
 impl<S: Stepped> Paged<S> {
     pub(super) fn new(access: Access, read: S, page_bytes: usize) -> Self {
         let step_bytes = access.store.config.scan_bytes.max(1);
-        let page_bytes = page_bytes.clamp(1, step_bytes);
-        let ready = Ready { items: VecDeque::new(), allowance: 0, awaited: None };
-        Self { access, read, ready, page_bytes, step_bytes, has_ended: false }
+        let page_bytes = page_bytes.clamp(1, step_bytes.min(access.store.reads().step_bytes));
+        let ready = Ready { items: VecDeque::new(), allowance: 0, room: 0, turn: Turn::default() };
+        Self { access, read, ready, page_bytes, step_bytes, has_ended: false, _unseated: None }
+    }
+
+    /// Counts the memory of a read that must not wait for a seat, such as that of a repair.
+    pub(super) fn without_seat(self) -> Self {
+        let memory = self.access.store.reads();
+        let mut lease = memory.lease();
+        lease.hold(memory.read_bytes(self.page_bytes));
+        Self { _unseated: Some(lease), ..self }
     }
 
     /// Whether all results were handed out.
@@ -88,20 +93,31 @@ impl<S: Stepped> Paged<S> {
 
     /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read stops with an error.
     pub(super) fn awaited(&mut self) -> Arc<()> {
-        let awaited = Arc::new(());
-        self.ready.awaited = Some(Arc::downgrade(&awaited));
-        awaited
+        let (turn, guard) = Turn::until_dropped();
+        self.enter(turn);
+        guard
+    }
+
+    fn enter(&mut self, turn: Turn) {
+        (self.access.turn, self.ready.turn) = (turn.clone(), turn);
     }
 
     fn step(&mut self) {
         self.ready.allowance = self.step_bytes;
+        let most = self.access.store.reads().step_bytes;
+        self.ready.room = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
+        self.access.turn.count_step();
         // Steps grow, because a read with a small page may have to go far before it finds a row.
         let most = self.access.store.config.scan_bytes.max(1);
         self.step_bytes = self.step_bytes.saturating_mul(2).min(most);
-        let is_last = match self.ready.is_abandoned() {
-            true => Err(ShardError::Closed),
-            false => self.read.step(&mut self.access, &mut self.ready),
-        };
+        let mut is_last = Err(ShardError::Closed);
+        if !self.access.turn.is_abandoned() {
+            is_last = self.read.step(&mut self.access, &mut self.ready);
+        }
+        // Loops skip their remaining work once the caller has gone, so the results may be incomplete.
+        if self.access.turn.is_abandoned() {
+            is_last = is_last.and(Err(ShardError::Closed));
+        }
         self.has_ended = is_last.unwrap_or_else(|error| {
             self.ready.items = [(0, Err(error.into()))].into();
             true
@@ -119,22 +135,33 @@ impl<S: Stepped> Paged<S> {
             } else if self.has_ended || steps == 0 {
                 break;
             } else {
-                steps -= 1;
                 self.step();
+                steps = if self.access.turn.is_over_now() { 0 } else { steps - 1 };
             }
         }
         page
     }
 
+    /// Reads about one page of results, or what one turn finds. This call blocks.
+    pub(super) fn page_in(&mut self, turn: Turn) -> Page<S::Item> {
+        self.page_within(turn, STEPS)
+    }
+
+    /// Like [`Self::page_in`], in at most `steps` steps.
+    pub(super) fn page_within(&mut self, turn: Turn, steps: usize) -> Page<S::Item> {
+        self.enter(turn);
+        self.next_page(steps)
+    }
+
     /// The asynchronous form of [`Self::next_page`]. Dropping the future ends the read.
-    pub(super) async fn page(mut self, steps: usize) -> Result<(Self, Page<S::Item>), ShardError>
+    pub(super) async fn page(mut self) -> Result<(Self, Page<S::Item>), ShardError>
     where
         S: Send + 'static,
         S::Item: Send + 'static,
     {
         let (_awaited, executor) = (self.awaited(), self.access.store.executor);
         let next = executor.run(move || {
-            let page = self.next_page(steps);
+            let page = self.next_page(usize::MAX);
             (self, page)
         });
         Ok(next.await?)

@@ -8,9 +8,12 @@ use bytes::Bytes;
 use quorate_protocol::{id::ShardId, rows::Rows};
 
 use super::{
+    access::Access,
     filter::ScanFilter,
     paged::{Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
+    scope::Scope,
+    turn::Turn,
 };
 use crate::shard::{
     ShardStore,
@@ -43,9 +46,30 @@ pub type ScanItem = Result<SeriesRows, ScanError>;
 pub struct Scan(Paged<Scanner<Cutter>>);
 
 impl Scan {
+    /// A scan that needs no seat.
     pub(super) fn new(start: Start) -> Self {
+        Self(Self::seated(start).0.without_seat())
+    }
+
+    fn seated(start: Start) -> Self {
         let (rows, bytes) = (start.config().block_rows, start.config().block_bytes);
         Self(start.feed(Cutter { key: Bytes::new(), rows, bytes }))
+    }
+
+    /// Begins the scan of a query, which has a seat. `encoded_tags` are the same only for the same tests of tags.
+    pub(crate) fn begin(access: Access, filter: ScanFilter, encoded_tags: Bytes) -> Self {
+        let scope = Scope { encoded_condition: Some(encoded_tags), ..filter.into() };
+        Self::seated(Start::with(access, scope))
+    }
+
+    /// Reads about one page of items, or what one turn finds. This call blocks.
+    pub(crate) fn page(&mut self, turn: Turn) -> Vec<ScanItem> {
+        self.0.page_in(turn)
+    }
+
+    /// Whether the last page was returned.
+    pub(crate) fn is_over(&self) -> bool {
+        self.0.is_over()
     }
 
     /// Returns a guard for the caller that waits for a page. Once the guard is dropped, the read stops with an error.
@@ -121,7 +145,7 @@ impl ShardStore {
     /// # Errors
     /// The runtime is stopping.
     pub async fn scan_page(&self, scan: Scan) -> Result<(Scan, Vec<ScanItem>), ShardError> {
-        let (rest, page) = scan.0.page(usize::MAX).await?;
+        let (rest, page) = scan.0.page().await?;
         Ok((Scan(rest), page))
     }
 }

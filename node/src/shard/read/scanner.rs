@@ -18,7 +18,9 @@ use quorate_protocol::{
 use super::{
     access::{Access, Pending, Snapshot},
     block_cache::Damaged,
-    fresh_rows::{FreshRows, FreshSeries},
+    fresh_index::Round,
+    fresh_rows::{Collector, FreshRows, FreshSeries},
+    memory::ReadMemory,
     paged::{Paged, Ready, Stepped},
     scope::Scope,
     stored::{Decoded, EXPANSION, FieldSummary, Part, Reader, Window},
@@ -57,6 +59,14 @@ pub(super) trait Consumer {
 
     /// Ends the series.
     fn end(&mut self, ready: &mut Ready<Self::Item>);
+
+    /// Whether the consumer has put off some of its work, because the turn was over.
+    fn is_behind(&self) -> bool {
+        false
+    }
+
+    /// Continues that work, for as long as the turn lasts.
+    fn catch_up(&mut self, _ready: &mut Ready<Self::Item>) {}
 }
 
 /// A read before it has looked at stored rows.
@@ -75,19 +85,31 @@ impl Start {
         shard: ShardId,
         scope: Scope,
     ) -> Result<Self, ShardError> {
-        let access = Access::new(store, shard)?;
+        Ok(Self::with(Access::new(store, shard)?, scope))
+    }
+
+    /// Like [`Self::new`], for a read that was admitted earlier.
+    pub(super) fn with(access: Access, scope: Scope) -> Self {
         let last = access.slot.as_ref().map(|slot| slot.fresh().last()).unwrap_or_default();
-        Ok(Self { access, scope, last, fresh: None })
+        Self { access, scope, last, fresh: None }
     }
 
     /// Collects the fresh rows now, and not in the first step. This call blocks.
     pub(super) fn collect(self) -> Result<Self, ShardError> {
-        let fresh = Some(collect(&self.access, &self.scope, self.last)?);
-        Ok(Self { fresh, ..self })
+        let mut collector = Collector::new(&self.access, Round::first(&self.scope), self.last);
+        loop {
+            if let Some(fresh) = collect(&mut collector, &self.access, &self.scope)? {
+                return Ok(Self { fresh: Some(fresh), ..self });
+            }
+        }
     }
 
     pub(super) fn config(&self) -> &Config {
         &self.access.store.config
+    }
+
+    pub(super) fn memory(&self) -> &ReadMemory {
+        self.access.store.reads()
     }
 
     /// Continues the read into a consumer.
@@ -99,14 +121,16 @@ impl Start {
     }
 }
 
-/// Collects the fresh rows of a round.
-fn collect(access: &Access, scope: &Scope, last: Sequence) -> Result<FreshRows, ShardError> {
-    let fresh =
-        access.slot.as_ref().map(|slot| FreshRows::collect(&access.store, slot, scope, last));
-    let mut fresh = fresh.transpose()?.unwrap_or_default();
+/// Collects the fresh rows of a round. Returns `None` if the turn is over first.
+fn collect(
+    collector: &mut Collector,
+    access: &Access,
+    scope: &Scope,
+) -> Result<Option<FreshRows>, ShardError> {
+    let Some(mut fresh) = collector.advance(access, scope)? else { return Ok(None) };
     fresh.hide(access.deletions.as_ref());
     access.store.probe.at(Step::ScanBegins)?;
-    Ok(fresh)
+    Ok(Some(fresh))
 }
 
 /// Reads the rows of a scope.
@@ -114,8 +138,8 @@ pub(super) struct Scanner<C> {
     /// It begins after the series of earlier rounds.
     scope: Scope,
     last: Sequence,
-    /// Whether the merger has the fresh rows of this round.
-    is_collected: bool,
+    /// `None` once the merger has the fresh rows of this round.
+    collector: Option<Box<Collector>>,
     walk: Walk,
     blocks: Decoded,
     /// The opening of the shard for which `blocks` is valid.
@@ -131,8 +155,13 @@ impl<C: Consumer> Stepped for Scanner<C> {
         access: &mut Access,
         ready: &mut Ready<C::Item>,
     ) -> Result<bool, ShardError> {
-        if !std::mem::replace(&mut self.is_collected, true) {
-            self.merger.fresh = collect(access, &self.scope, self.last)?;
+        self.merger.consumer.catch_up(ready);
+        if self.merger.consumer.is_behind() {
+            return Ok(false);
+        }
+        if let Some(collector) = &mut self.collector {
+            let Some(fresh) = collect(collector, access, &self.scope)? else { return Ok(false) };
+            (self.merger.fresh, self.collector) = (fresh, None);
         }
         if self.walk.at != Position::End
             && access.read(|snapshot| self.read_stored(snapshot, ready))?.is_none()
@@ -141,11 +170,15 @@ impl<C: Consumer> Stepped for Scanner<C> {
             self.walk.at = Position::End;
         }
         self.merger.damaged.drain(..).try_for_each(|block| access.report(&block))?;
-        if self.walk.at != Position::End || !self.merger.feed_fresh(None, &self.scope, ready) {
+        if self.walk.at != Position::End
+            || !self.merger.feed_fresh(None, &self.scope, ready)
+            || self.merger.consumer.is_behind()
+        {
             return Ok(false);
         }
-        let Some(ceiling) = std::mem::take(&mut self.merger.fresh).ceiling else { return Ok(true) };
-        (self.scope.after, self.is_collected) = (Some(ceiling), false);
+        let Some(round) = std::mem::take(&mut self.merger.fresh).next else { return Ok(true) };
+        self.scope.after.clone_from(&round.after);
+        self.collector = Some(Box::new(Collector::new(access, round, self.last)));
         self.walk = Walk::new(&self.scope, access.store.config.scan_series);
         Ok(false)
     }
@@ -160,15 +193,20 @@ impl<C: Consumer> Scanner<C> {
         consumer: C,
     ) -> Self {
         let config = &access.store.config;
-        let (is_collected, fresh) = (fresh.is_some(), fresh.unwrap_or_default());
+        let collector = || Box::new(Collector::new(access, Round::first(&scope), last));
+        let (collector, fresh) = (fresh.is_none().then(collector), fresh.unwrap_or_default());
         Self {
             walk: Walk::new(&scope, config.scan_series),
-            blocks: Decoded::new(config.scan_cache_bytes, scope.needs_versions),
+            blocks: Decoded::new(
+                access.store.reads(),
+                config.scan_cache_bytes,
+                scope.needs_versions,
+            ),
             environment: None,
             merger: Merger { shard: access.id, consumer, fresh, open: None, damaged: Vec::new() },
             scope,
             last,
-            is_collected,
+            collector,
         }
     }
 
@@ -190,10 +228,12 @@ impl<C: Consumer> Scanner<C> {
         }
         let pending = at.pending.filter(|pending| pending.concerns(scope));
         let mut reader = Reader::new(at.shard, at.txn, at.tables, runs, scope, blocks);
-        walk.page(at.txn, at.tables, environment, scope, |key, id| {
+        walk.page(at, scope, |key, id| {
             merger.visit((key, id), &mut reader, (scope, pending), ready)
         })?;
         metrics::counter!("quorate_shard_decoded_blocks_total").increment(reader.decoded);
+        drop(reader);
+        at.turn.overdraw(blocks.overdraft());
         Ok(())
     }
 }
@@ -227,7 +267,7 @@ impl<C: Consumer> Merger<C> {
         (scope, pending): (&Scope, Option<Pending<'_>>),
         ready: &mut Ready<C::Item>,
     ) -> heed::Result<Visit> {
-        if self.fresh.ceiling.as_ref().is_some_and(|ceiling| key > &ceiling[..]) {
+        if self.fresh.ceiling().is_some_and(|ceiling| key > &ceiling[..]) {
             return Ok(Visit::End);
         }
         let mut series = match self.open.take_if(|series| series.key == key) {

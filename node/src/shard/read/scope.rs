@@ -23,6 +23,8 @@ pub(in crate::shard) struct Scope {
     pub(super) series: Vec<Bytes>,
     /// A series is wanted unless its tags make this condition false.
     pub(super) condition: Matcher,
+    /// Bytes that are the same only for the same condition. With them, pages share what the tag index has selected.
+    pub(super) encoded_condition: Option<Bytes>,
     pub(super) slice: Slice,
     /// Only series whose key sorts after this one.
     pub(super) after: Option<Bytes>,
@@ -55,6 +57,7 @@ impl From<ScanFilter> for Scope {
             measurement: filter.measurement.map(escaped),
             series: Vec::new(),
             condition: Matcher::All(filter.tags.into_iter().map(TagFilter::into_matcher).collect()),
+            encoded_condition: None,
             slice: filter.slice,
             after: filter.after,
             fields: filter.fields,

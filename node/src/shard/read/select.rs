@@ -3,58 +3,77 @@
 //! Invariants: the store decides only what need not be read, and the evaluator computes every answer. No row of a series
 //! is decoded after its answer is complete or cut. An answer that follows a report of damage must not be used.
 
+use std::{collections::VecDeque, iter::Peekable};
+
 use bytes::{Bytes, BytesMut};
 use quorate_protocol::{
-    id::ShardId,
-    select::{Evaluator, Output, Selector, SeriesEvaluator},
+    aggregate::Partial,
+    rows::Rows,
+    select::{Evaluator, Output, Selection, Selector, SeriesEvaluator},
 };
 
 use super::{
+    access::Access,
     filter::ScanFilter,
     first_pages::{self, FirstPage},
-    paged::{Page, Paged, Ready, STEPS},
+    paged::{Page, Paged, Ready},
     scanner::{Consumer, Piece, Scanner, Start},
     scope::Scope,
     stored::FieldSummary,
+    turn::Turn,
 };
-use crate::shard::{ShardStore, error::ShardError};
 
 /// The size of a page. Small pages let the reader work on the first answers while the node computes the next.
 const PAGE_BYTES: usize = 64 << 10;
 
-/// A selection in progress; see [`ShardStore::select_begin`].
+/// A selection in progress.
 pub(crate) struct Selecting(Paged<Scanner<Encoding>>);
 
-impl ShardStore {
+impl Selecting {
     /// Begins to evaluate a selection over the rows that a scan would return now, for the series after the key `after`.
-    pub(crate) fn select_begin(
-        &self,
-        shard: ShardId,
-        evaluator: Evaluator,
+    /// `encoded_condition` must be the same only for the same condition.
+    pub(crate) fn begin(
+        access: Access,
+        (evaluator, encoded_condition): (Evaluator, Option<Bytes>),
         after: Option<Bytes>,
         page_bytes: usize,
-    ) -> Result<Selecting, ShardError> {
-        let scope = Scope { after, page_bytes: page_bytes.min(PAGE_BYTES), ..scope_of(&evaluator) };
-        let start = Start::new(&self.inner, shard, scope)?;
-        let (scratch, answers) = Default::default();
-        Ok(Selecting(start.feed(Encoding {
-            evaluating: Evaluating::new(evaluator),
-            scratch,
-            answers,
-        })))
+    ) -> Self {
+        let page_bytes = Self::page_bytes(page_bytes);
+        let scope = Scope { after, page_bytes, encoded_condition, ..scope_of(&evaluator) };
+        let (scratch, answers, backlog) = Default::default();
+        let evaluating = Evaluating::new(evaluator);
+        Self(Start::with(access, scope).feed(Encoding { evaluating, scratch, answers, backlog }))
     }
-}
 
-impl Selecting {
-    /// Reads about one page of encoded answers. The page is empty if much was read without finding one.
-    pub(crate) async fn page(self) -> Result<(Self, Page<Bytes>), ShardError> {
-        let (rest, page) = self.0.page(STEPS).await?;
-        Ok((Self(rest), page))
+    /// The size of the pages of a selection whose reader wants this many bytes.
+    pub(crate) fn page_bytes(wanted: usize) -> usize {
+        wanted.min(PAGE_BYTES)
+    }
+
+    /// The most memory that the answer for one series takes, collected and encoded, if it is cut after `cut` bytes.
+    pub(crate) fn answer_bytes(selection: &Selection, cut: usize) -> usize {
+        let Selection { from, to, fields, output, .. } = selection;
+        // A selection of all fields may meet many.
+        let fields = if fields.is_empty() { 256 } else { fields.len() };
+        let windows =
+            |every: u64| to.abs_diff(*from).checked_div(every).unwrap_or(0).saturating_add(2);
+        let (items, item_bytes, most) = match output {
+            Output::Rows { limit: 0, .. } | Output::Versions { limit: 0, .. } => return 3 * cut,
+            Output::Rows { limit, .. } | Output::Versions { limit, .. } => (*limit, 64, 3 * cut),
+            Output::Picked(pick) => (windows(pick.grid.every()), size_of::<Rows>() * 4, 3 * cut),
+            Output::Windows(grid) => (windows(grid.every()), size_of::<Partial>() * 2, 5 * cut),
+        };
+        usize::try_from(items).unwrap_or(usize::MAX).saturating_mul(fields * item_bytes).min(most)
+    }
+
+    /// Reads about one page of encoded answers, or what one turn finds. This call blocks.
+    pub(crate) fn page(&mut self, turn: Turn) -> Page<Bytes> {
+        self.0.page_in(turn)
     }
 
     /// Reads the first page, if that is quickly done. This call blocks.
-    pub(super) fn first_page(self) -> Option<FirstPage> {
-        first_pages::of(self.0)
+    pub(super) fn first_page(self, turn: Turn) -> Option<FirstPage> {
+        first_pages::of(self.0, turn)
     }
 
     /// Whether the last page was returned.
@@ -126,26 +145,96 @@ impl Evaluating {
     }
 }
 
+/// What the scanner has delivered, and the turn had no time to evaluate.
+enum Deferred {
+    Begin(Bytes),
+    Portions(Peekable<Box<dyn Iterator<Item = Rows> + Send>>),
+    Piece(Piece),
+    End,
+}
+
 /// Encodes each answer as soon as it is complete, while it is still in the processor's cache.
 struct Encoding {
     evaluating: Evaluating,
     scratch: Vec<u8>,
     /// The memory that the next answers share.
     answers: BytesMut,
+    /// A large condition may need several turns for one block. The scanner pauses soon after a turn is over, so this holds
+    /// at most one window.
+    backlog: VecDeque<Deferred>,
 }
 
 impl Consumer for Encoding {
     type Item = Bytes;
 
     fn begin(&mut self, key: Bytes) -> bool {
-        self.evaluating.begin(key)
+        if self.backlog.is_empty() {
+            return self.evaluating.begin(key);
+        }
+        self.backlog.push_back(Deferred::Begin(key));
+        false
     }
 
-    fn take(&mut self, piece: Piece, _: &mut Ready<Bytes>) -> bool {
-        self.evaluating.push(piece)
+    fn take(&mut self, piece: Piece, ready: &mut Ready<Bytes>) -> bool {
+        if self.backlog.is_empty() {
+            return self.evaluate(piece, &ready.turn);
+        }
+        self.backlog.push_back(Deferred::Piece(piece));
+        true
     }
 
     fn end(&mut self, ready: &mut Ready<Bytes>) {
+        match self.backlog.is_empty() {
+            true => self.encode(ready),
+            false => self.backlog.push_back(Deferred::End),
+        }
+    }
+
+    fn is_behind(&self) -> bool {
+        !self.backlog.is_empty()
+    }
+
+    fn catch_up(&mut self, ready: &mut Ready<Bytes>) {
+        while let Some(next) = self.backlog.pop_front() {
+            match next {
+                Deferred::Begin(key) => _ = self.evaluating.begin(key),
+                Deferred::Portions(mut portions) => {
+                    let pushed = portions.next().map(|it| self.evaluating.push(Piece::Rows(it)));
+                    if pushed == Some(true) && portions.peek().is_some() {
+                        self.backlog.push_front(Deferred::Portions(portions));
+                    }
+                }
+                Deferred::Piece(piece) => _ = self.evaluate(piece, &ready.turn),
+                Deferred::End => self.encode(ready),
+            }
+            if ready.turn.is_over_now() {
+                return;
+            }
+        }
+    }
+}
+
+impl Encoding {
+    /// Evaluates a piece for as long as the turn lasts, and returns whether more pieces may be wanted.
+    fn evaluate(&mut self, piece: Piece, turn: &Turn) -> bool {
+        let Piece::Rows(rows) = piece else { return self.evaluating.push(piece) };
+        let mut left = rows.len();
+        let mut portions = self.evaluating.evaluator.portions(rows);
+        while let Some(portion) = portions.next() {
+            left -= portion.len();
+            if !self.evaluating.push(Piece::Rows(portion)) {
+                return false;
+            }
+            if left > 0 && turn.is_over_now() {
+                let portions: Box<dyn Iterator<Item = Rows> + Send> = Box::new(portions);
+                self.backlog.push_front(Deferred::Portions(portions.peekable()));
+                break;
+            }
+        }
+        true
+    }
+
+    fn encode(&mut self, ready: &mut Ready<Bytes>) {
         let answer = self.evaluating.series.take().and_then(SeriesEvaluator::finish);
         let Some(answer) = answer else { return };
         self.scratch.clear();

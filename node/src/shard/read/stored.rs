@@ -22,6 +22,7 @@ use quorate_protocol::{
 
 use super::{
     block_cache::{Cache, Damaged, Packed, bytes_of},
+    memory::{Lease, ReadMemory, WINDOW_BYTES},
     scope::Scope,
     seek::{LocatedBlock, confirm_start, follows, seek},
 };
@@ -48,11 +49,20 @@ pub(super) struct Decoded {
     kept: BTreeMap<BlockKey, RowGroup>,
     /// Whether all these blocks have their versions.
     has_versions: bool,
+    /// The memory of the largest window, beyond what every read has.
+    windows: Lease,
+    largest: usize,
 }
 
 impl Decoded {
-    pub(super) const fn new(cache_bytes: usize, has_versions: bool) -> Self {
-        Self { cache: Cache::new(cache_bytes), kept: BTreeMap::new(), has_versions }
+    pub(super) fn new(memory: &ReadMemory, cache_bytes: usize, has_versions: bool) -> Self {
+        let (cache, kept) = (Cache::new(cache_bytes, memory.lease()), BTreeMap::new());
+        Self { cache, kept, has_versions, windows: memory.lease(), largest: 0 }
+    }
+
+    /// The bytes that the read had to take although there was no room.
+    pub(super) const fn overdraft(&self) -> usize {
+        self.cache.overdraft() + self.windows.overdraft()
     }
 
     pub(super) fn clear(&mut self) {
@@ -222,10 +232,26 @@ impl<'txn, 'a> Reader<'txn, 'a> {
             parts.push(self.part(together, &within, grid, &mut damaged)?);
             rest = later;
         }
+        if sources.len() > 2 {
+            self.count(&parts);
+        }
         if self.scope.newest_first {
             parts.reverse();
         }
         Ok(Window { times: within, parts, damaged })
+    }
+
+    /// Counts the memory of a window that needs the blocks of several runs at once.
+    fn count(&mut self, parts: &[Part]) {
+        let rows =
+            parts.iter().flat_map(|it| if let Part::Rows(rows, _) = it { &rows[..] } else { &[] });
+        let kept = self.runs.iter().filter_map(|run| match &run.position {
+            RunPosition::Solo(solo) => solo.rows.as_ref().map(bytes_of),
+            _ => None,
+        });
+        let bytes = rows.map(Rows::approximate_bytes).chain(kept).sum::<usize>();
+        self.blocks.largest = self.blocks.largest.max(bytes);
+        self.blocks.windows.hold(self.blocks.largest.saturating_sub(WINDOW_BYTES));
     }
 
     /// Finds the blocks of the next window, and returns its times.
@@ -359,7 +385,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
 
     /// Makes a block the position of its run. A packed block is decoded at once, and cached.
     fn open(&mut self, at: usize, series: SeriesId, found: LocatedBlock<'txn>) -> heed::Result<()> {
-        let of = &mut self.runs[at];
+        let (runs, of) = (self.runs.len(), &mut self.runs[at]);
         self.bytes += found.bytes.len();
         let versions = self.shard.versions_in(self.txn, self.tables, of.run.id)?;
         let LocatedBlock { key, bytes, end, until } = found;
@@ -404,7 +430,7 @@ impl<'txn, 'a> Reader<'txn, 'a> {
                     }
                     None => Packed::Damaged(damaged()),
                 };
-                self.blocks.cache.insert(key, until, packed.clone());
+                self.blocks.cache.insert(key, until, packed.clone(), runs);
                 RunPosition::of(packed, series)
             }
         };

@@ -22,10 +22,15 @@ use self::{blocks::Blocks, tally::Tally};
 use super::{
     access::{Access, Snapshot},
     filter::ScanFilter,
+    fresh_rows::key_lists,
+    memory::{CACHE_BYTES, Lease},
     scope::Scope,
     walk::{Position, Visit, Walk},
 };
 use crate::shard::{ShardStore, Unpurged, error::ShardError, write::fresh::Entry};
+
+/// The most that the tally grows in one step.
+const STEP_BYTES: usize = 4 << 20;
 
 impl ShardStore {
     /// The footprint of a shard. Dropping the future ends the work.
@@ -66,7 +71,9 @@ struct Measuring {
     /// The fresh batches that are still to be counted.
     fresh: Vec<Arc<Entry>>,
     /// The lists of series that batches repeat, and the numbers of those that are counted.
-    lists: (DecodedKeys, BTreeSet<usize>),
+    lists: ((DecodedKeys, Lease), BTreeSet<usize>),
+    /// The memory of the tally.
+    lease: Lease,
 }
 
 impl Measuring {
@@ -82,13 +89,17 @@ impl Measuring {
             index_bytes: 0,
             unpurged,
             fresh: fresh.unwrap_or_default(),
-            lists: (DecodedKeys::new(config.scan_cache_bytes), BTreeSet::new()),
+            lists: (key_lists(&access), BTreeSet::new()),
+            lease: access.store.reads().lease(),
             access,
         }
     }
 
     /// Does a bounded piece of work, and returns the footprint after the last one. This call blocks.
     fn step(&mut self) -> Result<Option<Footprint>, ShardError> {
+        // With less memory, more counts are estimates.
+        let wanted = 2 * self.tally.bytes() + STEP_BYTES;
+        self.tally.allow(CACHE_BYTES + self.lease.approach(wanted));
         let Self { access, tally, blocks, scope, walk, index_bytes, .. } = self;
         match self.pass {
             Pass::Blocks => {
@@ -100,7 +111,7 @@ impl Measuring {
             Pass::Keys => {
                 let has_ended = access.read(|at| {
                     *index_bytes = size_of_index(at)?;
-                    walk.page(at.txn, at.tables, at.shard.opening(), scope, |key, _| {
+                    walk.page(at, scope, |key, _| {
                         tally.add_stored_series(key);
                         Ok(Visit::Done)
                     })?;
@@ -138,7 +149,7 @@ impl Measuring {
 
     /// Counts a fresh batch, whose measurements share its bytes by their values.
     fn count_batch(&mut self, batch: &EncodedBatch) {
-        let (keys, counted) = &mut self.lists;
+        let ((keys, _), counted) = &mut self.lists;
         // An invalid batch is skipped. The fold will put it into quarantine.
         let outlines = batch.outlines(keys).unwrap_or_default();
         let values: Vec<u64> = outlines.iter().map(values_of).collect();

@@ -5,23 +5,29 @@
 //! opening of the shard. A key decides nothing until a second table has confirmed it, so a flipped bit cannot invent a
 //! series, or hide one that the read asks for by key.
 
-use std::{borrow::Cow, ops::Bound};
+use std::{borrow::Cow, ops::Bound, sync::Arc};
 
 use bytes::Bytes;
-use heed::RoTxn;
 use quorate_protocol::hash::series_hash;
 
-use super::{scope::Scope, slicing::Slicing};
-use crate::shard::{
-    format::{
-        index::{select::Selection, set::IdSet},
-        series::{self, Confirmer, InOrder, Lookup, SeriesId},
-    },
-    store::handle::Tables,
+use super::{
+    access::Snapshot,
+    memory::{CACHE_BYTES, Lease},
+    scope::Scope,
+    selections::{KEY_BYTES, Question, Selected, Series},
+    slicing::Slicing,
+};
+use crate::shard::format::{
+    index::{select::Selection, set::IdSet},
+    series::{self, Confirmer, InOrder, Lookup, SeriesId},
 };
 
 /// The number of series, wanted or not, that one read transaction visits. This takes some milliseconds.
 const VISITS: usize = 8192;
+/// How often one read transaction lets the selection from the tag index advance.
+const ADVANCES: usize = 32;
+/// A selection is worth remembering if it has more series than this, or if the index was slow to find them.
+const FEW: usize = 64;
 
 /// The position of the walk.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,21 +51,23 @@ enum Source {
     /// The table of hashes is being read.
     Slicing(Slicing),
     /// The keys of the selected ids are being read.
-    Listing { ids: Vec<SeriesId>, done: usize, list: Vec<(Bytes, SeriesId)> },
-    /// The few selected series, ascending by key.
-    List(Vec<(Bytes, SeriesId)>),
-    /// Many selected series. The walk visits all keys, and skips those of other ids without parsing their tags.
-    Set(IdSet),
+    Listing { ids: Vec<SeriesId>, done: usize, list: Vec<(Bytes, SeriesId)>, lease: Lease },
+    /// The series are selected.
+    Selected(Arc<Selected>),
 }
 
 /// A walk over the stored series that a read wants.
 pub(super) struct Walk {
     pub(super) at: Position,
     source: Source,
-    /// The maximum number of series in a [`Source::List`].
+    /// The maximum number of series in a [`Series::List`].
     max_list: usize,
     /// The opening of the shard for which the ids are valid.
     environment: Option<u64>,
+    /// What the tag index is being asked, if later pages may use its answer.
+    question: Option<Question>,
+    /// Whether the answer is worth remembering.
+    was_costly: bool,
 }
 
 /// The result of visiting a series.
@@ -81,24 +89,22 @@ impl Walk {
             source: Source::Keys,
             max_list,
             environment: None,
+            question: None,
+            was_costly: false,
         }
     }
 
-    /// Visits the series of one page, until `visit` says that the page is full.
+    /// Visits the series of one page, until `visit` says that the page is full, or the turn is over.
     pub(super) fn page(
         &mut self,
-        txn: &RoTxn<'_>,
-        tables: &Tables,
-        environment: u64,
+        at: Snapshot<'_>,
         scope: &Scope,
         mut visit: impl FnMut(&[u8], SeriesId) -> heed::Result<Visit>,
     ) -> heed::Result<()> {
-        if self.environment.replace(environment) != Some(environment) {
-            self.source = Source::new(txn, tables, scope)?;
-        }
-        if !self.select(txn, tables, scope)? {
+        if !self.select(at, scope)? {
             return Ok(());
         }
+        let Snapshot { txn, tables, turn, .. } = at;
         let at = std::mem::replace(&mut self.at, Position::End);
         let first = scope.measurement.as_deref().unwrap_or_default();
         let bound = match &at {
@@ -107,8 +113,9 @@ impl Walk {
             Position::At(key) => Bound::Included(key.as_slice()),
             Position::End => return Ok(()),
         };
-        let mut cursor = match &self.source {
-            Source::List(list) => {
+        let source = self.source.selected();
+        let mut cursor = match source {
+            Some(Series::List(list)) => {
                 let before = |(key, _): &(Bytes, SeriesId)| match bound {
                     Bound::Included(from) => &key[..] < from,
                     Bound::Excluded(from) => &key[..] <= from,
@@ -120,14 +127,17 @@ impl Walk {
         };
         let (mut visits, mut confirmer) = (0, Confirmer::default());
         while let Some((key, id)) = cursor.next()? {
-            if self.needs_confirmation(id) {
+            // The keys of a list were confirmed and checked when it was made.
+            let is_listed = matches!(source, Some(Series::List(_)));
+            let may_want = !matches!(source, Some(Series::Set(ids)) if !ids.contains(id));
+            if may_want && !is_listed {
                 confirmer.confirm(txn, tables, &key, id)?;
             }
             if is_after_measurement(scope, &key) {
                 return Ok(());
             }
             visits += 1;
-            if self.wants(scope, &key, id) {
+            if is_listed || may_want && scope.wants(&key) {
                 match visit(&key, id)? {
                     Visit::Done => {}
                     Visit::Full => visits = VISITS,
@@ -138,7 +148,7 @@ impl Walk {
                     Visit::End => return Ok(()),
                 }
             }
-            if visits >= VISITS {
+            if visits >= VISITS || may_want && turn.is_over() {
                 self.at = Position::After(key.into_owned());
                 return Ok(());
             }
@@ -146,43 +156,41 @@ impl Walk {
         Ok(())
     }
 
-    /// Whether the key of this series decides anything, and has not been confirmed yet.
-    fn needs_confirmation(&self, id: SeriesId) -> bool {
-        match &self.source {
-            Source::List(_) => false,
-            Source::Set(ids) => ids.contains(id),
-            _ => true,
-        }
+    /// Whether the walk visits only the few wanted series. The selection must be complete.
+    pub(super) fn is_short(&self) -> bool {
+        matches!(self.source.selected(), Some(Series::List(_)))
     }
 
-    fn wants(&self, scope: &Scope, key: &[u8], id: SeriesId) -> bool {
-        match &self.source {
-            // The keys were checked when the list was made.
-            Source::List(_) => true,
-            Source::Set(ids) if !ids.contains(id) => false,
-            _ => scope.wants(key),
-        }
+    /// Whether the selection leaves open that a series is wanted.
+    pub(super) fn may_want(&self, at: Snapshot<'_>, id: SeriesId) -> bool {
+        self.environment != Some(at.shard.opening())
+            || !matches!(self.source.selected(), Some(Series::Set(ids)) if !ids.contains(id))
     }
 
     /// Continues to select series through the tag index or the table of hashes. Returns whether the selection is
     /// complete.
-    fn select(&mut self, txn: &RoTxn<'_>, tables: &Tables, scope: &Scope) -> heed::Result<bool> {
-        let selected = match &mut self.source {
-            Source::Selecting(selection) => Some(selection.advance(txn, &tables[4])?),
-            Source::Slicing(slicing) => Some(slicing.advance(txn, tables)?),
-            _ => None,
-        };
-        if let Some(selected) = selected {
-            let Some(ids) = selected else {
-                return Ok(false);
-            };
-            self.source = if ids.len() > self.max_list {
-                Source::Set(ids)
-            } else {
-                Source::Listing { ids: ids.iter().collect(), done: 0, list: Vec::new() }
-            };
+    pub(super) fn select(&mut self, at: Snapshot<'_>, scope: &Scope) -> heed::Result<bool> {
+        let Snapshot { txn, tables, turn, memory, .. } = at;
+        if self.environment.replace(at.shard.opening()) != Some(at.shard.opening()) {
+            (self.source, self.question) = Source::new(at, scope)?;
         }
-        let Source::Listing { ids, done, list } = &mut self.source else {
+        for advances in 1.. {
+            let selected = match &mut self.source {
+                Source::Selecting(selection) => selection.advance(txn, &tables[4])?,
+                Source::Slicing(slicing) => slicing.advance(txn, tables)?,
+                _ => break,
+            };
+            if let Some(ids) = selected {
+                self.take(ids, at, scope);
+                break;
+            }
+            self.was_costly = true;
+            let is_slicing = matches!(self.source, Source::Slicing(_));
+            if is_slicing || advances == ADVANCES || turn.is_over_now() {
+                return Ok(false);
+            }
+        }
+        let Source::Listing { ids, done, list, lease } = &mut self.source else {
             return Ok(true);
         };
         let some = ids.get(*done..).unwrap_or_default();
@@ -194,6 +202,9 @@ impl Walk {
             if scope.wants(key) {
                 list.push((Bytes::copy_from_slice(key), *id));
             }
+            if turn.is_over() {
+                break;
+            }
         }
         if *done < ids.len() {
             return Ok(false);
@@ -201,13 +212,46 @@ impl Walk {
         let mut list = std::mem::take(list);
         list.sort_unstable();
         list.dedup();
-        self.source = Source::List(list);
+        let lease = std::mem::replace(lease, memory.lease());
+        self.finish(Selected::new(Series::List(list), lease), at, scope.after.clone());
         Ok(true)
+    }
+
+    /// Lists the keys of the selected ids, unless they are too many or there is no memory for them.
+    fn take(&mut self, ids: IdSet, at: Snapshot<'_>, scope: &Scope) {
+        let (count, mut lease) = (ids.len(), at.memory.lease());
+        self.was_costly |= count > FEW;
+        // A list that cannot be remembered would be made again for every page.
+        let bytes = count.saturating_mul(KEY_BYTES + 64);
+        let is_kept = scope.after.is_none() || bytes <= at.memory.selections.most_bytes();
+        if count <= self.max_list && (bytes <= CACHE_BYTES || is_kept && lease.cover(bytes)) {
+            let (ids, list) = (ids.iter().collect(), Vec::new());
+            self.source = Source::Listing { ids, done: 0, list, lease };
+        } else {
+            self.finish(Selected::new(Series::Set(ids), lease), at, None);
+        }
+    }
+
+    fn finish(&mut self, selected: Arc<Selected>, at: Snapshot<'_>, after: Option<Bytes>) {
+        if let Some(question) = self.question.take().filter(|_| self.was_costly) {
+            at.memory.selections.insert(question, after, Arc::clone(&selected));
+        }
+        self.source = Source::Selected(selected);
     }
 }
 
 impl Source {
-    fn new(txn: &RoTxn<'_>, tables: &Tables, scope: &Scope) -> heed::Result<Self> {
+    /// The selected series, once the selection is complete. `None` stands for all.
+    fn selected(&self) -> Option<&Series> {
+        match self {
+            Self::Selected(selected) => Some(&selected.series),
+            _ => None,
+        }
+    }
+
+    /// The source for a scope, and what it asks the tag index.
+    fn new(at: Snapshot<'_>, scope: &Scope) -> heed::Result<(Self, Option<Question>)> {
+        let Snapshot { txn, tables, memory, .. } = at;
         if !scope.series.is_empty() {
             let keys = scope.series.iter();
             let mut lookups: Vec<_> =
@@ -217,12 +261,21 @@ impl Source {
                 series::confirm_absent(txn, tables, missed.key)?;
             }
             let ids = lookups.iter().map(|lookup| lookup.id).filter(|id| *id != 0).collect();
-            return Ok(Self::Listing { ids, done: 0, list: Vec::new() });
+            let lease = memory.lease();
+            return Ok((Self::Listing { ids, done: 0, list: Vec::new(), lease }, None));
         }
         let name = scope.measurement.as_ref();
-        let selecting = name.and_then(|name| Selection::new(name, &scope.condition));
-        let slicing = || Slicing::new(scope.slice).map(Self::Slicing);
-        Ok(selecting.map(Self::Selecting).or_else(slicing).unwrap_or(Self::Keys))
+        let Some(selection) = name.and_then(|name| Selection::new(name, &scope.condition)) else {
+            return Ok((Slicing::new(scope.slice).map_or(Self::Keys, Self::Slicing), None));
+        };
+        let question = Question::new(at, scope);
+        let known =
+            question.as_ref().and_then(|it| memory.selections.get(it, scope.after.as_ref()));
+        if let Some(known) = known {
+            return Ok((Self::Selected(known), None));
+        }
+        metrics::counter!("quorate_shard_index_selections_total").increment(1);
+        Ok((Self::Selecting(selection), question))
     }
 }
 

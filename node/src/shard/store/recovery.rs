@@ -182,7 +182,7 @@ impl ShardStore {
             open,
             slots,
             in_order: Mutex::default(),
-            indexed: Budget::new(config.fresh_bytes / 2),
+            reads: OnceLock::new(),
             budget,
             fold_memory: FoldMemory::new(&config),
             verifications: Arc::new(Semaphore::new(config.verifications())),

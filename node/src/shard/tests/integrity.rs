@@ -12,7 +12,8 @@ use super::support::*;
 use crate::{
     lmdb::{EnvLimits, Environment},
     shard::{
-        Config, EnvError, ScanFilter, ShardError, ShardStore, TagFilter, TagTest,
+        Config, EnvError, Listing, ScanFilter, Selecting, ShardError, ShardStore, TagFilter,
+        TagTest, Turn,
         format::{checksum, run::BlockKey},
         store::handle::{NAMES, Tables},
         verify_dir,
@@ -358,8 +359,9 @@ fn scans_confirm_keys_and_state_without_the_help_of_the_checksum() {
 /// Whether the first page of a selection fails, and stops the shard.
 fn selection_finds_damage(store: &ShardStore, selection: Selection) -> bool {
     let evaluator = Evaluator::new(selection).unwrap();
-    let page = now(store.select_begin(SHARD, evaluator, None, 1 << 20).unwrap().page());
-    !page.is_ok_and(|(_, page)| page.iter().all(Result::is_ok)) && store.damaged() == [SHARD]
+    let page = Selecting::begin(store.access(SHARD).unwrap(), (evaluator, None), None, 1 << 20)
+        .page(Turn::default());
+    !page.iter().all(Result::is_ok) && store.damaged() == [SHARD]
 }
 
 #[test]
@@ -432,9 +434,10 @@ fn a_flipped_bit_in_the_index_does_not_invent_a_name() {
     for (listed, text, at) in cases {
         let (dir, store) = open_copy(original.path());
         replace(dir.path(), text, at, text[at] ^ 1);
-        let list = store.list_begin(SHARD, (None, Matcher::All(Vec::new())), listed, None, 1 << 20);
-        let is_whole =
-            now(list.unwrap().page()).is_ok_and(|(_, page)| page.iter().all(Result::is_ok));
+        let (access, series) =
+            (store.access(SHARD).unwrap(), (None, Matcher::All(Vec::new()), None));
+        let page = Listing::begin(access, series, listed, None, 1 << 20).page(Turn::default());
+        let is_whole = page.iter().all(Result::is_ok);
         assert!(!is_whole && store.damaged() == [SHARD], "byte {at} of {text:?}");
     }
 }

@@ -16,7 +16,7 @@ use super::{
     select::config,
     support::{Journal, SHARD, fold, now, open, scratch},
 };
-use crate::shard::{Config, ShardStore};
+use crate::shard::{Config, Listing, ShardStore, Turn};
 
 /// The names of a list, and the number of its pages.
 pub(super) fn list(
@@ -26,12 +26,28 @@ pub(super) fn list(
     after: Option<Bytes>,
     page_bytes: usize,
 ) -> (Vec<Bytes>, usize) {
-    let mut listing = store.list_begin(SHARD, series, listed.clone(), after, page_bytes).unwrap();
+    list_in(Turn::default, store, series, listed, (after, page_bytes))
+}
+
+fn list_in(
+    turn: fn() -> Turn,
+    store: &ShardStore,
+    series: (Option<Bytes>, Matcher),
+    listed: &Listed,
+    (after, page_bytes): (Option<Bytes>, usize),
+) -> (Vec<Bytes>, usize) {
+    let mut listing = Listing::begin(
+        store.access(SHARD).unwrap(),
+        (series.0, series.1, None),
+        listed.clone(),
+        after,
+        page_bytes,
+    );
     let (mut names, mut pages) = (Vec::new(), 0);
     while !listing.is_over() {
-        let (rest, page) = now(listing.page()).unwrap();
+        let page = listing.page(turn());
         names.extend(page.into_iter().map(Result::unwrap));
-        (listing, pages) = (rest, pages + 1);
+        pages += 1;
     }
     (names, pages)
 }
@@ -133,10 +149,30 @@ proptest! {
             let series = || (measurement.clone(), matcher.clone());
             let what = format!("{listed:?} of {measurement:?} where {condition:?}");
             prop_assert_eq!(&list(&store, series(), &listed, None, page_bytes).0, &expected, "{}", what);
-            let rest = list(&store, series(), &listed, after, usize::MAX).0;
+            let rest = list_in(Turn::spent, &store, series(), &listed, (after, usize::MAX)).0;
             prop_assert_eq!(&rest[..], &expected[skipped..], "{}", what);
         }
     }
+}
+
+#[test]
+fn later_pages_of_tag_values_do_not_walk_over_all_keys_again() {
+    const HOSTS: usize = 2_000;
+    let dir = scratch();
+    let store = open(Config { scan_series: 10, ..Config::default() }, dir.path());
+    let point = |host: usize| {
+        let point = Point::builder("m").tag("dc", format!("d{}", host % 2));
+        point.tag("host", format!("h{host:05}")).field("v", 1_i64).at(0).unwrap()
+    };
+    Journal::default().append(&store, SHARD, batch(&Vec::from_iter((0..HOSTS).map(point))));
+    fold(&store, SHARD).unwrap();
+    let series = (Some("m".into()), Matcher::new(&Condition::tag("dc", "d1")).unwrap());
+    let listed = Listed::TagValues(vec!["host".into()]);
+    // Each of these turns visits one wanted key or one list of the index. The list takes 17 rounds.
+    let (names, turns) = list_in(Turn::spent, &store, series, &listed, (None, 1_200));
+    let expected = (1..HOSTS).step_by(2).map(|host| format!("m,host=h{host:05}"));
+    assert!(names.into_iter().eq(expected));
+    assert!(turns < 3 * HOSTS, "{turns} turns");
 }
 
 #[test]
@@ -149,7 +185,7 @@ fn the_values_of_a_tag_span_several_transactions_and_pages() {
     Journal::default().append(&store, SHARD, batch(&points));
     fold(&store, SHARD).unwrap();
     let listed = Listed::TagValues(vec!["host".into()]);
-    for (page_bytes, pages) in [(usize::MAX, 1..2), (10_000, 30..200)] {
+    for (page_bytes, pages) in [(usize::MAX, 1..3), (10_000, 30..200)] {
         let found = list(&store, (None, Matcher::All(Vec::new())), &listed, None, page_bytes);
         assert!(found.0.iter().eq(points.iter().map(Point::key)));
         assert!(pages.contains(&found.1), "{} pages", found.1);

@@ -17,9 +17,9 @@ use quorate_protocol::{
 
 use super::{
     naive::{self, cells, event, once, small_blocks},
-    support::{Journal, SHARD, batch, cell, fold, now, open, scratch, tiny},
+    support::{Journal, SHARD, batch, cell, fold, open, scratch, tiny},
 };
-use crate::shard::{Config, ScanError, ShardStore};
+use crate::shard::{Config, ScanError, Selecting, ShardStore, Turn};
 
 type Model = BTreeMap<Bytes, Rows>;
 
@@ -50,11 +50,11 @@ fn pages(
     evaluator: &Evaluator,
     after: Option<Bytes>,
 ) -> Vec<Vec<Result<SeriesAnswer, ScanError>>> {
-    let mut selecting = store.select_begin(SHARD, evaluator.clone(), after, 4096).unwrap();
+    let mut selecting =
+        Selecting::begin(store.access(SHARD).unwrap(), (evaluator.clone(), None), after, 4096);
     let mut pages = Vec::new();
     while !selecting.is_over() {
-        let (rest, page) = now(selecting.page()).unwrap();
-        selecting = rest;
+        let page = selecting.page(Turn::default());
         let decoded = |answer: Bytes| SeriesAnswer::decode(&answer).unwrap();
         pages.push(page.into_iter().map(|answer| answer.map(decoded)).collect());
     }
@@ -63,6 +63,19 @@ fn pages(
 
 fn answers(store: &ShardStore, evaluator: &Evaluator, after: Option<Bytes>) -> Vec<SeriesAnswer> {
     pages(store, evaluator, after).into_iter().flatten().map(Result::unwrap).collect()
+}
+
+/// The answers of a selection that pauses wherever it can, and the number of its turns.
+fn in_spent_turns(store: &ShardStore, evaluator: &Evaluator) -> (Vec<SeriesAnswer>, usize) {
+    let access = store.access(SHARD).unwrap();
+    let mut selecting = Selecting::begin(access, (evaluator.clone(), None), None, 4096);
+    let (mut answers, mut turns) = (Vec::new(), 0);
+    while !selecting.is_over() {
+        let page = selecting.page(Turn::spent()).into_iter();
+        answers.extend(page.map(|answer| SeriesAnswer::decode(&answer.unwrap()).unwrap()));
+        turns += 1;
+    }
+    (answers, turns)
 }
 
 fn is(key: &'static str, values: &[&'static str]) -> Condition {
@@ -177,6 +190,7 @@ proptest! {
             let evaluator = evaluator.cut_after(if is_summed { usize::MAX } else { cut });
             let mut expected = expected(&model, &evaluator);
             prop_assert_eq!(&answers(&store, &evaluator, None), &expected, "{:?}", evaluator);
+            prop_assert_eq!(&in_spent_turns(&store, &evaluator).0, &expected, "{:?}", evaluator);
             if !expected.is_empty() {
                 let after = expected.drain(..=cut % expected.len()).next_back().map(|it| it.key);
                 prop_assert_eq!(answers(&store, &evaluator, after), expected);
@@ -268,12 +282,83 @@ fn a_selection_that_finds_nothing_still_returns_pages() {
 }
 
 #[test]
+fn a_large_condition_pauses_within_a_block() {
+    let dir = scratch();
+    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    write(&store, &mut journal, 0..1000);
+    let condition = Condition::Any((500..3700).map(above).collect());
+    for (newest_first, is_folded) in [(false, false), (true, true)] {
+        if is_folded {
+            fold(&store, SHARD).unwrap();
+        }
+        let output = Output::Rows { newest_first, limit: 0 };
+        let simple = of_cpu(above(500), output.clone());
+        let (found, turns) = in_spent_turns(&store, &of_cpu(condition.clone(), output));
+        assert!(found.len() == 2 && found == expected(&model_of(&journal), &simple));
+        assert!(turns > in_spent_turns(&store, &simple).1, "{turns} turns");
+    }
+}
+
+/// Writes a row for each of some series of `cpu`.
+fn write_series(store: &ShardStore, journal: &mut Journal, series: Range<u16>) {
+    let cells: Vec<_> = series.map(|series| cell(2 * series, 1, 0, 1)).collect();
+    journal.append(store, SHARD, batch(SHARD, 1, &cells));
+}
+
+#[test]
+fn a_search_that_finds_nothing_pauses_between_series() {
+    let dir = scratch();
+    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    write_series(&store, &mut journal, 0..3000);
+    let output = Output::Rows { newest_first: false, limit: 0 };
+    let all = of_cpu(Condition::default(), output.clone());
+    let none = of_cpu(Condition::TagsEqual("host".into(), "rack".into()), output);
+    for is_folded in [false, true] {
+        if is_folded {
+            fold(&store, SHARD).unwrap();
+        }
+        let (found, turns) = in_spent_turns(&store, &none);
+        assert!(found.is_empty() && turns > 40, "{turns} turns");
+        assert!(answers(&store, &all, None) == expected(&model_of(&journal), &all));
+    }
+}
+
+#[test]
+fn the_pages_of_a_read_select_from_the_index_once_until_a_fold_adds_series() {
+    let dir = scratch();
+    let (store, mut journal) = (open(Config::default(), dir.path()), Journal::default());
+    let condition = Condition::TagMatches { key: "host".into(), pattern: "[24]".into() };
+    let evaluator = of_cpu(condition, Output::Rows { newest_first: false, limit: 0 });
+    let recorder = PrometheusBuilder::new().build_recorder();
+    for folds in 1..=2 {
+        write_series(&store, &mut journal, 500 * folds..500 * folds + 500);
+        fold(&store, SHARD).unwrap();
+        let (mut found, mut pages) = (Vec::<SeriesAnswer>::new(), 0);
+        loop {
+            let (access, after) =
+                (store.access(SHARD).unwrap(), found.last().map(|it| it.key.clone()));
+            let mut selecting =
+                Selecting::begin(access, (evaluator.clone(), Some("c".into())), after, 1000);
+            let page = metrics::with_local_recorder(&recorder, || selecting.page(Turn::default()));
+            found.extend(page.into_iter().map(|it| SeriesAnswer::decode(&it.unwrap()).unwrap()));
+            pages += 1;
+            if selecting.is_over() {
+                break;
+            }
+        }
+        assert!(pages > 5 && found == expected(&model_of(&journal), &evaluator), "{pages} pages");
+        let count = format!("quorate_shard_index_selections_total {folds}\n");
+        assert!(recorder.handle().render().contains(&count), "{}", recorder.handle().render());
+    }
+}
+
+#[test]
 fn reads_share_the_index_of_fresh_batches_instead_of_folding_them() {
     let dir = scratch();
     let store = open(Config { scan_fresh_bytes: 1_000, fold_bytes: 8, ..tiny() }, dir.path());
     let mut journal = Journal::default();
     write(&store, &mut journal, 0..1000);
-    assert_eq!(store.inner.indexed.used(), 0, "a write adds nothing to the index");
+    assert_eq!(store.inner.reads().indexed.used(), 0, "a write adds nothing to the index");
     let last = of_cpu(Condition::default(), end(Selector::Last));
     let read = |after: Option<&'static str>| {
         let found = answers(&store, &last, after.map(Bytes::from));
@@ -281,7 +366,7 @@ fn reads_share_the_index_of_fresh_batches_instead_of_folding_them() {
             Content::Rows(rows) => rows.times[0],
             Content::Windows(_) => panic!("{answer:?}"),
         };
-        (found.iter().map(time).collect::<Vec<_>>(), store.inner.indexed.used())
+        (found.iter().map(time).collect::<Vec<_>>(), store.inner.reads().indexed.used())
     };
     let (times, used) = read(None);
     assert!(times == [999, 999] && used > 0);

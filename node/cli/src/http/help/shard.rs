@@ -40,6 +40,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Files of whole shards that were received and installed.",
     ),
     (
+        "quorate_shard_index_selections_total",
+        Counter,
+        "Selections of series from the tag index; the pages of a read share one.",
+    ),
+    (
         "quorate_shard_ingests_total",
         Counter,
         "Runs written from rows that another owner sent for repair.",

@@ -93,11 +93,12 @@ impl Browser {
         Self { from: if within.is_empty() { vec![0] } else { within.clone() }, within }
     }
 
-    /// Visits some more chunks, and returns whether the pass is over.
+    /// Visits some more chunks, or fewer if `should_pause` says so, and returns whether the pass is over.
     pub(in crate::shard) fn advance(
         &mut self,
         txn: &RoTxn<'_>,
         index: &Table,
+        should_pause: impl Fn() -> bool,
         mut visit: impl FnMut(&Chunk<'_>) -> heed::Result<Next>,
     ) -> heed::Result<bool> {
         let (mut visits, mut previous) = (0, &[][..]);
@@ -108,7 +109,7 @@ impl Browser {
                     break;
                 }
                 let (list, first) = key.split_last_chunk().ok_or(MdbError::Corrupted)?;
-                if visits >= VISITS && list != previous {
+                if list != previous && (visits >= VISITS || visits > 0 && should_pause()) {
                     self.from = list.to_vec();
                     return Ok(false);
                 }

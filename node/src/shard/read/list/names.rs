@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 
-/// The bytes that a name takes in a page, in addition to its text.
-const LENGTH_BYTES: usize = 4;
+/// The memory of a name, in addition to its text.
+const NAME_BYTES: usize = 64;
 
 /// The names of one round.
 pub(super) struct Names {
@@ -39,7 +39,7 @@ impl Names {
             return;
         }
         self.names.push(Bytes::copy_from_slice(name));
-        self.bytes += LENGTH_BYTES + name.len();
+        self.bytes += NAME_BYTES + name.len();
         // The slack keeps the cost of sorting proportional to the number of names.
         if self.bytes > self.most + self.most / 4 {
             self.trim();
@@ -52,7 +52,7 @@ impl Names {
         self.bytes = 0;
         let has_no_room = |name: &Bytes| {
             let is_full = self.bytes >= self.most.max(1);
-            self.bytes += if is_full { 0 } else { LENGTH_BYTES + name.len() };
+            self.bytes += if is_full { 0 } else { NAME_BYTES + name.len() };
             is_full
         };
         if let Some(kept) = self.names.iter().position(has_no_room) {

@@ -16,6 +16,7 @@ use crate::shard::{
     read::{
         access::Snapshot,
         scope::{Scope, is_among},
+        walk::Walk,
     },
 };
 
@@ -25,15 +26,19 @@ const SPECIAL: [u8; 3] = *b" ,=";
 /// The index keeps the order of at least this many first bytes of a value, even if it truncates the value.
 const ORDERED_BYTES: usize = 64;
 
-/// Offers the name of a chunk's list, and returns where the next name may be.
+/// Offers the name of a chunk's list, and returns where the next name may be. With a `walk`, a name is not enough to judge
+/// its series, so it counts only if the key of one of them is wanted.
 pub(super) fn visit(
     chunk: &Chunk<'_>,
-    at: Snapshot<'_>,
+    (at, walk): (Snapshot<'_>, Option<&Walk>),
     scope: &Scope,
     listed: &Listed,
     names: &mut Names,
 ) -> heed::Result<Next> {
-    if let Some((name, next)) = judge(chunk, scope, listed, names) {
+    if let Some((mut name, next)) = judge(chunk, (scope, walk.is_none()), listed, names) {
+        if walk.is_some() && name.is_some() && !wanted_keys(chunk, (at, walk), scope, |_| false)? {
+            name = None;
+        }
         let is_passed_over = name.is_none() && matches!(next, Next::Chunk);
         if is_passed_over || !chunk.confirm(at.txn, at.tables)? {
             return Ok(Next::Chunk);
@@ -43,28 +48,43 @@ pub(super) fn visit(
         }
         return Ok(next);
     }
-    for id in chunk.ids()? {
+    wanted_keys(chunk, (at, walk), scope, |key| {
+        listed.names(key, |name| names.add(name));
+        true
+    })?;
+    Ok(Next::Chunk)
+}
+
+/// Calls `each` with the keys of the chunk's wanted series, for as long as it returns true. Returns whether it was stopped.
+fn wanted_keys(
+    chunk: &Chunk<'_>,
+    (at, walk): (Snapshot<'_>, Option<&Walk>),
+    scope: &Scope,
+    mut each: impl FnMut(&[u8]) -> bool,
+) -> heed::Result<bool> {
+    let is_due = |id: &_| walk.is_none_or(|walk| walk.may_want(at, *id)) && !at.turn.is_abandoned();
+    for id in chunk.ids()?.into_iter().filter(is_due) {
         // An interrupted fold may have reserved an id that no series has.
         let Some(key) = series::key_of(at.txn, at.tables, id)? else { continue };
         series::confirm_by_key(at.txn, at.tables, key, id)?;
-        if scope.wants(key) {
-            listed.names(key, |name| names.add(name));
+        if scope.wants(key) && !each(key) {
+            return Ok(true);
         }
     }
-    Ok(Next::Chunk)
+    Ok(false)
 }
 
 /// Returns the chunk's name if it is wanted, and where the next name may be. Returns `None` if the index does not tell the
 /// name.
 fn judge(
     chunk: &Chunk<'_>,
-    scope: &Scope,
+    (scope, has_verdicts): (&Scope, bool),
     listed: &Listed,
     names: &Names,
 ) -> Option<(Option<Vec<u8>>, Next)> {
     let measurement = chunk.measurement.as_deref()?;
-    // The condition tests no other tag than the listed one, so a name gets the same verdict as its series.
-    let wants = |name: &[u8]| scope.condition.decide(name) != Some(false);
+    // If the condition tests no other tag than the listed one, a name gets the same verdict as its series.
+    let wants = |name: &[u8]| !has_verdicts || scope.condition.decide(name) != Some(false);
     if *listed == Listed::Measurements {
         return Some((wants(measurement).then(|| measurement.to_vec()), Next::Measurement));
     }

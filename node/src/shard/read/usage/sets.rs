@@ -10,6 +10,8 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// The default budget, in hashes. They take about 20 MiB.
 const BUDGET: usize = 1 << 20;
+/// The memory of a hash in a set.
+const HASH_BYTES: usize = 20;
 /// Each set may have this many hashes besides the budget, and is not sampled while it has no more.
 const SMALL: usize = 16;
 
@@ -36,6 +38,16 @@ impl Default for Sets {
 }
 
 impl Sets {
+    /// The memory of all sets.
+    pub(super) const fn bytes(&self) -> usize {
+        self.hashes * HASH_BYTES
+    }
+
+    /// Limits the memory of all sets.
+    pub(super) fn allow(&mut self, bytes: usize) {
+        self.budget = BUDGET.min(bytes / HASH_BYTES);
+    }
+
     /// Adds an empty set.
     pub(super) fn begin(&mut self) -> SetId {
         self.sets.push(Set::default());

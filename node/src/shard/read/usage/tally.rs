@@ -1,7 +1,7 @@
 //! The counts of one shard by measurement, and how its files are divided among them.
 //!
 //! Invariants: the shares of the measurements add up to the files on disk, except for rounding. The tags that are counted
-//! take at most [`MAX_TAG_BYTES`]; further tag keys are left out.
+//! take at most [`MAX_TAG_BYTES`], or less if the node has little memory; further tag keys are left out.
 
 use std::collections::BTreeMap;
 
@@ -71,10 +71,23 @@ pub(super) struct Tally {
     names: BTreeMap<Vec<u8>, usize>,
     sets: Sets,
     tag_bytes: usize,
+    /// The memory that the tag keys may take, if that is limited.
+    allowed: Option<usize>,
     stored_series: u64,
 }
 
 impl Tally {
+    /// The memory of the sets and the tag keys.
+    pub(super) const fn bytes(&self) -> usize {
+        self.sets.bytes() + self.tag_bytes
+    }
+
+    /// Limits that memory.
+    pub(super) fn allow(&mut self, bytes: usize) {
+        self.allowed = Some(MAX_TAG_BYTES.min(bytes / 2));
+        self.sets.allow(bytes - self.tag_bytes.min(bytes / 2));
+    }
+
     /// The position of the measurement with this escaped name, which is added if it is new.
     fn position(&mut self, name: &[u8]) -> usize {
         if let Some(at) = self.names.get(name) {
@@ -122,7 +135,11 @@ impl Tally {
         for (tag, value) in tags_of(key) {
             let set = match tags.get(tag).copied() {
                 Some(set) => set,
-                None if tags.len() >= MAX_TAGS || self.tag_bytes >= MAX_TAG_BYTES => continue,
+                None if tags.len() >= MAX_TAGS
+                    || self.tag_bytes >= self.allowed.unwrap_or(MAX_TAG_BYTES) =>
+                {
+                    continue;
+                }
                 None => {
                     self.tag_bytes += tag.len() + TAG_BYTES;
                     *tags.entry(tag.to_vec()).or_insert(self.sets.begin())

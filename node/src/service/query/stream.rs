@@ -1,0 +1,201 @@
+//! Works on a read in turns, and sends its results as they come.
+//!
+//! Invariants: a read holds memory only while it has a seat, apart from frames that a lease covers. A read that loses its
+//! seat continues after the last entry that it has sent, so its reader notices only a delay. A frame without a payload
+//! tells the reader that the read has reached the next class of seats, or waits for it.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use quorate_protocol::{code::Code, message::Failure};
+use tokio::time::timeout;
+
+use super::page::{Page, PageEntry};
+use crate::{
+    limits,
+    service::Core,
+    session::{Gone, ReplySink},
+    shard::{Class, Lease, ScanError, Seat, Turn},
+};
+
+/// How often a read that waits for its reader looks whether it may keep its seat.
+const LOOK_EVERY: Duration = Duration::from_millis(50);
+/// The bytes of frames that may wait for the reader without a seat or a lease.
+const FREE_BYTES: usize = 16 << 10;
+
+/// A read that the store performs page by page.
+pub(super) trait Reading: Send + 'static {
+    type Entry: PageEntry;
+
+    /// Whether the read can begin again after any entry.
+    const CAN_CONTINUE: bool = true;
+
+    /// Reads the next entries. This call blocks.
+    fn next(&mut self, turn: Turn) -> Vec<Result<Self::Entry, ScanError>>;
+
+    /// Whether the last entry was returned.
+    fn is_over(&self) -> bool;
+}
+
+/// The class in which a page begins. A read that needs a further page is not quick.
+pub(super) const fn class_of(after: Option<&Bytes>) -> Class {
+    if after.is_some() { Class::Medium } else { Class::Quick }
+}
+
+/// Why a read has ended early.
+enum Ended {
+    Gone,
+    Failed(Failure),
+}
+
+impl From<Gone> for Ended {
+    fn from(_: Gone) -> Self {
+        Self::Gone
+    }
+}
+
+/// Why a turn has failed.
+enum Failed {
+    Invalid(String),
+    Scan(ScanError),
+}
+
+/// What moves to the thread of each turn.
+struct Work<R> {
+    /// `None` before the first turn in a seat.
+    reading: Option<R>,
+    page: Page,
+}
+
+impl<R: Reading> Work<R> {
+    /// Adds the results of one turn to the page. If the page has ended, this returns whether the read has ended too.
+    fn advance(
+        &mut self,
+        begin: &impl Fn(Option<Bytes>) -> Result<R, String>,
+        turn: Turn,
+    ) -> Result<Option<bool>, Failed> {
+        let reading = match &mut self.reading {
+            Some(reading) => reading,
+            none => none.insert(begin(self.page.after()).map_err(Failed::Invalid)?),
+        };
+        let entries = reading.next(turn);
+        self.page.add(entries, reading.is_over()).map_err(Failed::Scan)
+    }
+
+    /// Drops the state of the read, and gives its seat back.
+    fn leave(&mut self, seat: &mut Seat) {
+        if self.reading.take().is_some() {
+            self.page.rewind::<R::Entry>();
+        }
+        seat.leave();
+    }
+}
+
+impl Core {
+    /// Streams one page of a read. `begin` starts the read after a key, or says what is wrong with it. It runs on a blocking
+    /// thread, because it compiles the condition.
+    pub(super) async fn stream<R: Reading>(
+        &self,
+        (seat, page): (Seat, Page),
+        begin: impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static,
+        mut reply: ReplySink,
+    ) {
+        let (mut seat, mut unsent) = (seat, self.shards.lease());
+        let work = Box::new(Work { reading: None, page });
+        match self.work(work, Arc::new(begin), (&mut seat, &mut unsent), &mut reply).await {
+            Ok((last, payload)) => reply.send(&last, payload).await,
+            Err(Ended::Failed(failure)) => {
+                seat.leave();
+                reply.fail(failure).await;
+            }
+            Err(Ended::Gone) => {}
+        }
+    }
+
+    /// Sends all frames but the last one, and returns that.
+    async fn work<R: Reading>(
+        &self,
+        mut work: Box<Work<R>>,
+        begin: Arc<impl Fn(Option<Bytes>) -> Result<R, String> + Send + Sync + 'static>,
+        (seat, unsent): (&mut Seat, &mut Lease),
+        reply: &mut ReplySink,
+    ) -> Result<(<R::Entry as PageEntry>::Answer, Bytes), Ended> {
+        let mut told = Class::Quick;
+        loop {
+            if !seat.is_taken() && !seat.try_take() {
+                limits::busy("query_bytes");
+                tell::<R::Entry>(&mut told, seat.class(), reply).await?;
+                seat.take()
+                    .await
+                    .map_err(|why| self.ended(Code::LimitExceeded, why.to_string()))?;
+            }
+            let begin = Arc::clone(&begin);
+            let turn = seat.run(move |turn| {
+                let end = work.advance(&*begin, turn);
+                (work, end)
+            });
+            let end;
+            (work, end) =
+                turn.await.map_err(|it| Ended::Failed(self.replicas.shard_failure(&it)))?;
+            let end = end.map_err(|failed| match failed {
+                Failed::Invalid(why) => self.ended(Code::Invalid, why),
+                Failed::Scan(error) => Ended::Failed(self.replicas.scan_failure(&error)),
+            })?;
+            let is_movable = R::CAN_CONTINUE || end.is_some();
+            let must_leave = end.is_some() || is_movable && !seat.may_stay();
+            // The reader of joined entries can work on them at once.
+            let frames =
+                work.page.frames::<R::Entry>(end.is_none() && (R::Entry::IS_JOINED || must_leave));
+            let bytes = work.page.bytes() + frames.iter().map(|it| it.1.len()).sum::<usize>();
+            let bytes = bytes.saturating_sub(FREE_BYTES);
+            if must_leave && unsent.cover(bytes) {
+                work.leave(seat);
+            }
+            let worked = if end.is_some() { told } else { seat.worked() };
+            let mut sending = pin!(async {
+                for (answer, payload) in frames {
+                    reply.more(&answer, payload).await?;
+                }
+                tell::<R::Entry>(&mut told, worked, reply).await
+            });
+            loop {
+                match timeout(LOOK_EVERY, &mut sending).await {
+                    Ok(sent) => break sent?,
+                    Err(_) if seat.is_taken() => seat.waited(LOOK_EVERY),
+                    Err(_) => continue,
+                }
+                if is_movable && !seat.may_stay() && unsent.cover(bytes) {
+                    work.leave(seat);
+                }
+            }
+            if let Some(complete) = end {
+                return Ok(work.page.last::<R::Entry>(complete));
+            }
+            unsent.cover(work.page.bytes().saturating_sub(FREE_BYTES));
+            if must_leave {
+                work.leave(seat);
+            }
+        }
+    }
+
+    fn ended(&self, code: Code, detail: String) -> Ended {
+        Ended::Failed(self.cx.failure(code, detail))
+    }
+}
+
+/// Sends a frame without a payload for each class that the read has newly reached. Seats limit such a read, so it no longer
+/// counts among the queries of its peer.
+async fn tell<E: PageEntry>(
+    told: &mut Class,
+    class: Class,
+    reply: &mut ReplySink,
+) -> Result<(), Gone> {
+    for next in [Class::Medium, Class::Long] {
+        if *told < next && next <= class {
+            *told = next;
+            reply.more(&E::answer(0, false), Bytes::new()).await?;
+            reply.end_turn();
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,111 @@
+//! Visits the keys of the series that have fresh rows, for a list of names.
+//!
+//! Invariant: the pass covers the batches that were fresh when it began, even if they are folded meanwhile. It can pause
+//! after every batch, and after every round of the index.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{batch::DecodedKeys, id::Sequence};
+
+use super::{
+    access::Access,
+    fresh_index::{FreshIndex, Round},
+    fresh_rows::{entries, key_lists, want_fold},
+    memory::Lease,
+    scope::Scope,
+};
+use crate::shard::{error::ShardError, write::fresh::Entry};
+
+/// A pass over the fresh keys.
+pub(super) struct FreshKeys {
+    index: Arc<FreshIndex>,
+    /// The batches that are read through the index, and the next round of those.
+    indexed: Option<(Vec<Arc<Entry>>, Round)>,
+    /// The batches that are left to read one by one.
+    others: Vec<Arc<Entry>>,
+    /// The lists of series that batches repeat, their memory, and the numbers of those that were visited.
+    lists: Option<(DecodedKeys, Lease)>,
+    visited: BTreeSet<usize>,
+    only_measurements: bool,
+}
+
+impl FreshKeys {
+    /// With `only_measurements`, the pass has the escaped names of measurements, as if they were series without tags.
+    pub(super) fn new(
+        access: &Access,
+        scope: &Scope,
+        only_measurements: bool,
+    ) -> Result<Self, ShardError> {
+        let all = access.slot.as_ref().map(|slot| entries(slot, &scope.times, Sequence(u64::MAX)));
+        let (entries, index) = all.transpose()?.unwrap_or_default();
+        let (indexed, others) = match scope.measurement.is_some() && !only_measurements {
+            true => (Some((entries, Round::first(scope))), Vec::new()),
+            false => (None, entries),
+        };
+        let (lists, visited) = (None, BTreeSet::new());
+        Ok(Self { index, indexed, others, lists, visited, only_measurements })
+    }
+
+    /// Calls `each` with the key of every wanted series, perhaps several times, until the turn is over. `each` returns
+    /// whether keys that sort later are of interest. Returns whether the pass is complete.
+    pub(super) fn advance(
+        &mut self,
+        access: &Access,
+        scope: &Scope,
+        mut each: impl FnMut(&[u8]) -> bool,
+    ) -> bool {
+        while let (Some((mut entries, round)), Some(name)) =
+            (self.indexed.take(), &scope.measurement)
+        {
+            let found = self.index.find(access, (name, scope), entries.clone(), &round);
+            let others: BTreeSet<_> = found.others.iter().map(|entry| entry.sequence).collect();
+            entries.retain(|entry| !others.contains(&entry.sequence));
+            self.others.extend(found.others);
+            let wants_more = found.series.iter().all(|series| each(&series.key));
+            let next = found.next.filter(|_| wants_more).map(Round::small);
+            self.indexed = next.map(|round| (entries, round));
+            if self.indexed.is_some() && access.turn.is_over_now() {
+                return false;
+            }
+        }
+        if self.lists.is_none() && scope.after.as_ref().is_some_and(|after| !after.is_empty()) {
+            want_fold(access, &self.others);
+        }
+        while let Some(entry) = self.others.pop() {
+            self.visit(&entry, access, scope, &mut each);
+            if access.turn.is_over_now() {
+                break;
+            }
+        }
+        self.others.is_empty()
+    }
+
+    /// Visits a batch without the index. An invalid batch is skipped; the fold will put it into quarantine.
+    fn visit(
+        &mut self,
+        Entry { batch, .. }: &Entry,
+        access: &Access,
+        scope: &Scope,
+        each: &mut impl FnMut(&[u8]) -> bool,
+    ) {
+        let mut offer = |key: &[u8]| {
+            if !access.turn.is_abandoned() && scope.wants(key) {
+                each(key);
+            }
+        };
+        if self.only_measurements {
+            return batch.measurement_names().unwrap_or_default().into_iter().for_each(offer);
+        }
+        let (lists, _) = self.lists.get_or_insert_with(|| key_lists(access));
+        let outlines = match &scope.measurement {
+            Some(name) => batch.outline(name, lists).map(Vec::from_iter),
+            None => batch.outlines(lists),
+        };
+        for series in outlines.unwrap_or_default().into_iter().map(|outline| outline.series) {
+            if series.number.is_none_or(|number| self.visited.insert(number)) {
+                series.keys.iter().map(|(key, _)| key).for_each(|key: &Bytes| offer(key));
+            }
+        }
+    }
+}

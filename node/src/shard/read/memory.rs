@@ -1,0 +1,190 @@
+//! Divides `limits.query_bytes` among the reads of a node.
+//!
+//! | share | use |
+//! |---|---|
+//! | 45 % | [seats](super::seat): what a read cannot do without |
+//! | 30 % | the [index of fresh batches](super::fresh_index) |
+//! | 25 % | spare memory, which reads lease for caches while there is some |
+//!
+//! Invariants: a read waits for memory only while it holds none, so reads cannot deadlock. A read that gets no spare memory
+//! gives the same answer, more slowly.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicUsize, Ordering::Relaxed},
+};
+
+use quorate_memory::{Purpose, has_room};
+use quorate_protocol::select::{ANSWER_BYTES, Condition};
+
+use super::{seat::Seats, selections::Selections};
+use crate::shard::{Config, Inner, ShardStore, write::fresh::Budget};
+
+/// The memory of a store that is used without a node.
+const DEFAULT_BYTES: usize = 1 << 30;
+/// Less than this would not hold one read.
+const LEAST_BYTES: usize = 4 << 20;
+/// What every read may take for the blocks of one window, without a lease.
+pub(super) const WINDOW_BYTES: usize = 768 << 10;
+/// Likewise for each of its block cache and its fresh rows.
+pub(super) const CACHE_BYTES: usize = 256 << 10;
+
+/// The memory of all reads.
+pub(in crate::shard) struct ReadMemory {
+    pub(super) total: usize,
+    /// The most bytes of results that one step of a read makes.
+    pub(super) step_bytes: usize,
+    /// The memory for the indexes of fresh batches.
+    pub(in crate::shard) indexed: Arc<Budget>,
+    pub(super) seats: Seats,
+    pub(super) selections: Selections,
+    spare: Arc<Spare>,
+}
+
+impl ReadMemory {
+    fn new(total: usize, config: &Config) -> Self {
+        let total = total.max(LEAST_BYTES);
+        let share = |percent| total / 100 * percent;
+        Self {
+            total,
+            step_bytes: (total / 128).clamp(64 << 10, 1 << 20),
+            indexed: Budget::new((config.fresh_bytes / 2).min(share(30) as u64)),
+            seats: Seats::new(share(15)),
+            selections: Selections::new(share(8)),
+            spare: Arc::new(Spare { used: AtomicUsize::new(0), limit: share(25) }),
+        }
+    }
+
+    /// A lease that is still empty.
+    pub(super) fn lease(&self) -> Lease {
+        Lease { spare: Arc::clone(&self.spare), bytes: 0, is_overdrawn: false }
+    }
+
+    /// The memory that a read with pages of this size cannot do without, apart from its condition and its answers.
+    pub(super) fn read_bytes(&self, page_bytes: usize) -> usize {
+        WINDOW_BYTES + 2 * CACHE_BYTES + 2 * page_bytes.saturating_mul(8).min(self.step_bytes)
+    }
+}
+
+impl Inner {
+    pub(in crate::shard) fn reads(&self) -> &ReadMemory {
+        self.reads.get_or_init(|| ReadMemory::new(DEFAULT_BYTES, &self.config))
+    }
+}
+
+impl ShardStore {
+    /// Sets the memory of all reads together. It has no effect after the first read.
+    pub(crate) fn limit_reads(&self, bytes: usize) {
+        self.inner.reads.get_or_init(|| ReadMemory::new(bytes, &self.inner.config));
+    }
+
+    /// A lease of spare memory that is still empty.
+    pub(crate) fn lease(&self) -> Lease {
+        self.inner.reads().lease()
+    }
+
+    /// The bytes after which the answer for a series is cut, if the reader has asked for this many.
+    pub(crate) fn cut(&self, asked: Option<u32>) -> usize {
+        let most = ANSWER_BYTES.min(self.inner.reads().total / 64);
+        asked.map_or(most, |asked| most.min(asked as usize))
+    }
+}
+
+/// The estimated memory of a condition, compiled and in use.
+pub(crate) fn condition_bytes(condition: &Condition) -> usize {
+    const TERM: usize = 256;
+    TERM + match condition {
+        Condition::All(parts) | Condition::Any(parts) => parts.iter().map(condition_bytes).sum(),
+        Condition::Not(inner) => condition_bytes(inner),
+        Condition::TagIn { values, .. } => values.iter().map(|it| TERM / 2 + 2 * it.len()).sum(),
+        Condition::TagMatches { pattern, .. } | Condition::FieldMatches { pattern, .. } => {
+            // The automata of a pattern and their caches take at most 1 MiB. Even a short pattern reaches that if it has
+            // repetitions or classes of Unicode.
+            let is_large =
+                ["{", r"\p", r"\P", r"\w", r"\W", "(?i"].iter().any(|it| pattern.contains(it));
+            if is_large { 1 << 20 } else { ((128 << 10) + 256 * pattern.len()).min(1 << 20) }
+        }
+        _ => 0,
+    }
+}
+
+#[derive(Debug)]
+struct Spare {
+    used: AtomicUsize,
+    limit: usize,
+}
+
+/// Some spare memory, which is given back when the lease is dropped.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    spare: Arc<Spare>,
+    bytes: usize,
+    is_overdrawn: bool,
+}
+
+impl Lease {
+    /// Changes the size of the lease, unless there is no room for it to grow. Returns whether it has this size now.
+    pub(crate) fn cover(&mut self, bytes: usize) -> bool {
+        let Spare { used, limit } = &*self.spare;
+        if bytes < self.bytes {
+            self.is_overdrawn &= used.fetch_sub(self.bytes - bytes, Relaxed) > *limit && bytes > 0;
+        } else if bytes > self.bytes {
+            let more = bytes - self.bytes;
+            let fits = |used: usize| used.checked_add(more).filter(|used| used <= limit);
+            if !has_room(Purpose::Query, more as u64)
+                || used.fetch_update(Relaxed, Relaxed, fits).is_err()
+            {
+                return false;
+            }
+        }
+        self.bytes = bytes;
+        true
+    }
+
+    /// Changes the size of the lease even if there is no room, for memory that a read cannot do without. Other leases then
+    /// do not grow until it is given back.
+    pub(crate) fn hold(&mut self, bytes: usize) {
+        if !self.cover(bytes) {
+            self.spare.used.fetch_add(bytes - self.bytes, Relaxed);
+            (self.bytes, self.is_overdrawn) = (bytes, true);
+        }
+    }
+
+    /// Grows towards `bytes` by at most half of the free memory, and returns the size.
+    pub(super) fn approach(&mut self, bytes: usize) -> usize {
+        let free = self.spare.limit.saturating_sub(self.spare.used.load(Relaxed));
+        self.cover(bytes.min(self.bytes + free / 2).max(self.bytes));
+        self.bytes
+    }
+
+    /// The size of the lease if there was no room for it, or else 0.
+    pub(super) const fn overdraft(&self) -> usize {
+        if self.is_overdrawn { self.bytes } else { 0 }
+    }
+}
+
+impl Drop for Lease {
+    fn drop(&mut self) {
+        self.cover(0);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leases_share_the_spare_memory_and_give_it_back() {
+        let memory = ReadMemory::new(8 << 20, &Config::default());
+        let (mut one, mut other, limit) = (memory.lease(), memory.lease(), memory.spare.limit);
+        assert!(one.cover(limit - 1000) && !other.cover(1001));
+        assert_eq!(other.approach(usize::MAX), 500);
+        other.hold(5000);
+        assert_eq!((other.overdraft(), one.overdraft()), (5000, 0));
+        assert!(!one.cover(limit - 999), "nothing grows during an overdraft");
+        drop(other);
+        assert!(one.cover(limit));
+        drop(one);
+        assert_eq!(memory.spare.used.load(Relaxed), 0);
+    }
+}

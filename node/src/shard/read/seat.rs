@@ -1,0 +1,298 @@
+//! Decides which reads the node works on. A read needs a *seat*, which is the memory that it cannot do without.
+//!
+//! Nobody knows in advance what a read will cost, so seats come in three [`Class`]es, and a read moves up as it works. If
+//! the next class is full and another read waits for its seat, it drops its state and waits. It then begins again after the
+//! last series that it has sent.
+//!
+//! Invariants: a read never waits for a read of a higher class to end. Each class serves its reads in order of arrival. A
+//! seat stays taken until the thread that works for it has stopped.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    thread::available_parallelism,
+    time::Duration,
+};
+
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{memory::Lease, turn::Turn};
+use crate::shard::{Inner, ShardStore, error::ShardError};
+
+/// The work after which a read is no longer quick, and after which it is long.
+const QUICK: Duration = Duration::from_millis(25);
+const MEDIUM: Duration = Duration::from_millis(500);
+/// A read stays quick for this many turns in any case, because its first one may have to open the shard.
+const QUICK_TURNS: u32 = 3;
+/// How long a reader may leave a frame untaken while other reads wait for its seat.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// Seats are counted in units of this many bytes.
+const UNIT: usize = 1 << 10;
+
+/// How much work a read has taken so far.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Class {
+    Quick,
+    Medium,
+    Long,
+}
+
+/// The seats of all classes.
+pub(super) struct Seats {
+    rows: [Row; 3],
+    /// The units of each class.
+    units: usize,
+    /// The threads of reads that are not quick. There are more than processors, because some wait for the disk.
+    threads: Arc<Semaphore>,
+}
+
+/// The seats of one class.
+struct Row {
+    free: Arc<Semaphore>,
+    waiting: AtomicUsize,
+}
+
+impl Seats {
+    /// Each class has `bytes`.
+    pub(super) fn new(bytes: usize) -> Self {
+        let units = (bytes / UNIT).clamp(1, u32::MAX as usize >> 3);
+        let row = |()| Row { free: Arc::new(Semaphore::new(units)), waiting: AtomicUsize::new(0) };
+        let threads = Arc::new(Semaphore::new(2 * available_parallelism().map_or(1, usize::from)));
+        Self { rows: [(); 3].map(row), units, threads }
+    }
+}
+
+/// Counts a read as waiting, until it is dropped.
+struct Waiting<'a>(&'a AtomicUsize);
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Relaxed);
+    }
+}
+
+/// A read needs more memory than all reads together have.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the read needs {} MiB on this node, and `limits.query_bytes` is {} MiB; use a smaller condition, fewer regular expressions \
+     or fewer fields{}",
+    need.div_ceil(1 << 20), limit >> 20, quorate_memory::advice()
+)]
+pub(crate) struct TooLarge {
+    need: usize,
+    limit: usize,
+}
+
+/// A seat that is taken.
+struct Taken {
+    class: Class,
+    bytes: usize,
+    _units: Option<OwnedSemaphorePermit>,
+    /// What a read needs beyond all seats of its class.
+    _excess: Lease,
+}
+
+/// The claim of one read to a seat.
+pub(crate) struct Seat {
+    store: Arc<Inner>,
+    /// The bytes that the read was expected to need, and those that it has turned out to need besides.
+    need: (usize, usize),
+    /// The lowest class in which the read may sit.
+    least: Class,
+    work: Duration,
+    turns: u32,
+    /// How long the read has waited for its reader since its last turn.
+    idle: Duration,
+    taken: Option<Arc<Taken>>,
+}
+
+impl ShardStore {
+    /// The claim of a read with pages of `page_bytes`, whose condition and answers take `more_bytes`. It has no seat yet.
+    pub(crate) fn seat(&self, least: Class, page_bytes: usize, more_bytes: usize) -> Seat {
+        Seat {
+            store: Arc::clone(&self.inner),
+            need: (self.inner.reads().read_bytes(page_bytes).saturating_add(more_bytes), 0),
+            least,
+            work: Duration::ZERO,
+            turns: 0,
+            idle: Duration::ZERO,
+            taken: None,
+        }
+    }
+}
+
+impl Seat {
+    /// The class that the read has reached by its work.
+    pub(crate) fn worked(&self) -> Class {
+        match self.work {
+            work if work < QUICK || self.turns < QUICK_TURNS => Class::Quick,
+            work if work < MEDIUM => Class::Medium,
+            _ => Class::Long,
+        }
+    }
+
+    /// The class in which the read would wait.
+    pub(crate) fn class(&self) -> Class {
+        self.worked().max(self.least)
+    }
+
+    pub(crate) const fn is_taken(&self) -> bool {
+        self.taken.is_some()
+    }
+
+    /// Takes a seat of the read's class or a higher one, if one is free.
+    pub(crate) fn try_take(&mut self) -> bool {
+        let (least, bytes) = (self.class(), self.need.0.saturating_add(self.need.1));
+        let classes = [Class::Quick, Class::Medium, Class::Long].into_iter();
+        let free = |class| {
+            let free = Arc::clone(&self.row(class).free);
+            Some((class, free.try_acquire_many_owned(self.units()).ok()?))
+        };
+        let fits = bytes <= self.store.reads().total;
+        let found = classes.filter(|class| fits && *class >= least).find_map(free);
+        found.map(|(class, units)| self.sit(class, Some(units))).is_some()
+    }
+
+    /// Waits for a seat. The read must hold no memory meanwhile.
+    pub(crate) async fn take(&mut self) -> Result<(), TooLarge> {
+        let (need, limit) = (self.need.0.saturating_add(self.need.1), self.store.reads().total);
+        if need > limit {
+            return Err(TooLarge { need, limit });
+        }
+        self.leave();
+        if !self.try_take() {
+            let (class, row) = (self.class(), self.row(self.class()));
+            row.waiting.fetch_add(1, Relaxed);
+            let waiting = Waiting(&row.waiting);
+            // The semaphore is never closed.
+            let units = Arc::clone(&row.free).acquire_many_owned(self.units()).await.ok();
+            drop(waiting);
+            self.sit(class, units);
+        }
+        Ok(())
+    }
+
+    /// Gives the seat back.
+    pub(crate) fn leave(&mut self) {
+        self.taken = None;
+    }
+
+    /// Whether another read waits for a seat like this one.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.taken.as_ref().is_some_and(|taken| self.row(taken.class).waiting.load(Relaxed) > 0)
+    }
+
+    /// Moves the read to the seat that it needs by now. Returns false if it must drop its state and leave instead.
+    pub(crate) fn may_stay(&mut self) -> bool {
+        let Some(Taken { class, bytes, .. }) = self.taken.as_deref() else { return false };
+        let (is_low, is_small) = (*class < self.class(), *bytes < self.need.0 + self.need.1);
+        if self.idle >= PATIENCE && self.is_awaited() {
+            return false;
+        }
+        !is_low && !is_small || self.try_take() || !is_small && !self.is_awaited()
+    }
+
+    /// Counts time in which the read has kept its seat and waited for its reader.
+    pub(crate) fn waited(&mut self, time: Duration) {
+        (self.work, self.idle) = (self.work + time, self.idle + time);
+        self.turns = self.turns.max(QUICK_TURNS);
+    }
+
+    /// Works for one turn on a blocking thread. Dropping the future ends the turn.
+    pub(crate) async fn run<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(Turn) -> T + Send + 'static,
+    ) -> Result<T, ShardError> {
+        let thread = match self.worked() {
+            Class::Quick => None,
+            _ => Arc::clone(&self.store.reads().seats.threads).acquire_owned().await.ok(),
+        };
+        let ((caller, _guard), held) = (Turn::until_dropped(), (self.taken.clone(), thread));
+        let turn = move || {
+            let turn = caller.timed();
+            let result = work(turn.clone());
+            (result, turn.work(), turn.overdraft(), held)
+        };
+        let (result, work, overdraft, _) = self.store.executor.run(turn).await?;
+        (self.work, self.turns) = (self.work + work, self.turns.saturating_add(1));
+        self.idle = Duration::ZERO;
+        if overdraft > self.need.1 {
+            // The slack keeps a read that grows from beginning again and again.
+            let room = self.store.reads().total.saturating_sub(self.need.0);
+            self.need.1 = (2 * overdraft).min(room).max(overdraft);
+        }
+        Ok(result)
+    }
+
+    fn row(&self, class: Class) -> &Row {
+        &self.store.reads().seats.rows[class as usize]
+    }
+
+    /// The units of the read's seat. A very large read takes all of its class.
+    fn units(&self) -> u32 {
+        let units = self.need.0.saturating_add(self.need.1).div_ceil(UNIT);
+        u32::try_from(units.min(self.store.reads().seats.units)).unwrap_or(u32::MAX)
+    }
+
+    fn sit(&mut self, class: Class, units: Option<OwnedSemaphorePermit>) {
+        let (bytes, mut excess) = (self.need.0 + self.need.1, self.store.reads().lease());
+        // The leases of the read count its overdraft already.
+        excess.hold(self.need.0.saturating_sub(self.units() as usize * UNIT));
+        self.taken = Some(Arc::new(Taken { class, bytes, _units: units, _excess: excess }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::poll;
+
+    use super::*;
+    use crate::shard::tests::support::*;
+
+    /// A store with one seat in each class.
+    fn small(dir: &std::path::Path) -> ShardStore {
+        let store = open(tiny(), dir);
+        store.limit_reads(9 << 20);
+        store
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_has_worked_long_leaves_its_seat_to_a_new_one() {
+        let dir = scratch();
+        let store = small(dir.path());
+        let mut seats = [(); 3].map(|()| store.seat(Class::Quick, 4096, 0));
+        for seat in &mut seats {
+            assert!(seat.try_take());
+            seat.waited(MEDIUM);
+        }
+        assert!(seats.iter_mut().all(Seat::may_stay), "nobody waits");
+        let mut new = store.seat(Class::Quick, 4096, 0);
+        let mut waiting = pin!(new.take());
+        assert!(poll!(&mut waiting).is_pending());
+        assert_eq!(seats.each_mut().map(Seat::may_stay), [false, true, true]);
+        seats[0].leave();
+        assert!(poll!(&mut waiting).is_ready());
+        assert!(poll!(pin!(seats[0].take())).is_pending(), "it waits for the long read");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_read_that_overdraws_waits_for_a_larger_seat_or_is_refused() {
+        let dir = scratch();
+        let store = small(dir.path());
+        let mut seat = store.seat(Class::Long, 4096, 0);
+        seat.take().await.unwrap();
+        seat.run(|turn| turn.overdraw(5 << 20)).await.unwrap();
+        assert!(!seat.may_stay());
+        seat.take().await.unwrap();
+        seat.run(|turn| turn.overdraw(6 << 20)).await.unwrap();
+        assert!(seat.may_stay());
+        seat.run(|turn| turn.overdraw(9 << 20)).await.unwrap();
+        assert!(!seat.may_stay());
+        let error = seat.take().await.unwrap_err().to_string();
+        assert!(error.contains("`limits.query_bytes` is 9 MiB"), "{error}");
+    }
+}

@@ -1,0 +1,123 @@
+//! Remembers which series the tag index has selected, because each page of a read is a request of its own.
+//!
+//! Invariant: a selection is used again only while the shard has exactly the runs that it had when the selection began. All
+//! series with rows in those runs were in the index by then, so a read returns the same with and without this cache.
+
+use std::{
+    collections::VecDeque,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use quorate_protocol::id::ShardId;
+
+use super::{access::Snapshot, memory::Lease, scope::Scope};
+use crate::shard::format::{index::set::IdSet, series::SeriesId, state::Run};
+
+/// The most selections that are remembered, which bounds the time of a lookup.
+const ENTRIES: usize = 256;
+/// The memory of a key in a list, apart from its text.
+pub(super) const KEY_BYTES: usize = 96;
+
+/// The series that a read may want.
+pub(super) enum Series {
+    /// The few wanted series, ascending by key.
+    List(Vec<(Bytes, SeriesId)>),
+    /// Many series. The walk visits all keys, and skips those of other ids without parsing their tags.
+    Set(IdSet),
+}
+
+/// Selected series, and their memory.
+pub(super) struct Selected {
+    pub(super) series: Series,
+    bytes: usize,
+    _lease: Lease,
+}
+
+impl Selected {
+    pub(super) fn new(series: Series, mut lease: Lease) -> Arc<Self> {
+        let bytes = match &series {
+            Series::List(list) => list.iter().map(|(key, _)| KEY_BYTES + key.len()).sum(),
+            Series::Set(ids) => ids.iter().last().map_or(0, |last| last as usize / 4),
+        };
+        lease.hold(bytes);
+        Arc::new(Self { series, bytes, _lease: lease })
+    }
+}
+
+/// What was asked of which state of a shard.
+#[derive(PartialEq, Eq)]
+pub(super) struct Question {
+    shard: (ShardId, u64),
+    measurement: Option<Vec<u8>>,
+    condition: Bytes,
+    runs: Vec<Run>,
+}
+
+impl Question {
+    /// Returns `None` if the scope does not tell its condition apart from others.
+    pub(super) fn new(at: Snapshot<'_>, scope: &Scope) -> Option<Self> {
+        let condition = scope.encoded_condition.clone()?;
+        let (shard, measurement) = ((at.id, at.shard.opening()), scope.measurement.clone());
+        Some(Self { shard, measurement, condition, runs: at.runs.to_vec() })
+    }
+}
+
+struct Entry {
+    question: Question,
+    /// A list lacks the keys up to this one.
+    after: Option<Bytes>,
+    selected: Arc<Selected>,
+    bytes: usize,
+}
+
+/// The recent selections of all shards.
+pub(super) struct Selections {
+    /// The entry that was used last comes last.
+    entries: Mutex<VecDeque<Entry>>,
+    most_bytes: usize,
+}
+
+impl Selections {
+    pub(super) const fn new(most_bytes: usize) -> Self {
+        Self { entries: Mutex::new(VecDeque::new()), most_bytes }
+    }
+
+    /// The selection for a read of the series after `after`.
+    pub(super) fn get(&self, question: &Question, after: Option<&Bytes>) -> Option<Arc<Selected>> {
+        let mut entries = self.entries();
+        let answers = |it: &Entry| it.question == *question && it.after.as_ref() <= after;
+        let at = entries.iter().rposition(answers)?;
+        let entry = entries.remove(at)?;
+        let selected = Arc::clone(&entry.selected);
+        entries.push_back(entry);
+        Some(selected)
+    }
+
+    pub(super) fn insert(&self, question: Question, after: Option<Bytes>, selected: Arc<Selected>) {
+        let bytes = selected.bytes + question.condition.len() + size_of_val(&question.runs[..]);
+        if bytes > self.most_bytes {
+            return;
+        }
+        let mut entries = self.entries();
+        entries.retain(|it| {
+            it.question.shard.0 != question.shard.0 || it.question.runs == question.runs
+        });
+        let mut total = bytes + entries.iter().map(|entry| entry.bytes).sum::<usize>();
+        while (total > self.most_bytes || entries.len() >= ENTRIES)
+            && let Some(oldest) = entries.pop_front()
+        {
+            total -= oldest.bytes;
+        }
+        entries.push_back(Entry { question, after, selected, bytes });
+    }
+
+    /// The most bytes of a selection that is remembered.
+    pub(super) const fn most_bytes(&self) -> usize {
+        self.most_bytes
+    }
+
+    fn entries(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,95 @@
+//! One stretch of a read's blocking work, which ends when its time is over or its caller has gone.
+//!
+//! Invariants: every loop of a read whose length depends on the request or the data asks its turn whether to stop. A turn
+//! that is over stays over. Under a paused clock a turn lasts for as long as its caller waits.
+
+use std::{
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+/// How long a query works before the next one gets the thread.
+const LENGTH: Duration = Duration::from_millis(10);
+/// A loop looks at the clock once in this many rounds.
+const LOOK_EVERY: u32 = 8;
+/// A step counts as at least this much work, so that simulations can tell long reads from short ones.
+const LEAST_STEP: Duration = Duration::from_micros(250);
+
+/// A turn. Clones share it, and the default one never ends.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Turn(Arc<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    /// Alive while the caller waits.
+    caller: Option<Weak<()>>,
+    /// When the turn began, if its time is limited.
+    begun: Option<Instant>,
+    is_over: AtomicBool,
+    rounds: AtomicU32,
+    steps: AtomicU32,
+    overdraft: AtomicUsize,
+}
+
+impl Turn {
+    /// A turn that lasts until the guard is dropped.
+    pub(super) fn until_dropped() -> (Self, Arc<()>) {
+        let guard = Arc::new(());
+        (Self(Arc::new(State { caller: Some(Arc::downgrade(&guard)), ..State::default() })), guard)
+    }
+
+    /// A turn of limited time for the same caller, which begins now.
+    pub(super) fn timed(&self) -> Self {
+        let (caller, begun) = (self.0.caller.clone(), Some(Instant::now()));
+        Self(Arc::new(State { caller, begun, ..State::default() }))
+    }
+
+    /// A turn that is over from the start, so that a read pauses wherever it can.
+    #[cfg(test)]
+    pub(crate) fn spent() -> Self {
+        Self(Arc::new(State { is_over: true.into(), ..State::default() }))
+    }
+
+    /// Whether the caller has gone, so that no result is needed.
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.0.caller.as_ref().is_some_and(|caller| caller.strong_count() == 0)
+    }
+
+    /// Whether the work should pause. This is cheap enough for every round of a loop, and may be a few rounds late.
+    pub(super) fn is_over(&self) -> bool {
+        // Only one thread works in a turn.
+        let rounds = self.0.rounds.load(Relaxed).wrapping_add(1);
+        self.0.rounds.store(rounds, Relaxed);
+        self.0.is_over.load(Relaxed) || rounds.is_multiple_of(LOOK_EVERY) && self.is_over_now()
+    }
+
+    /// Like [`Self::is_over`], but never late.
+    pub(super) fn is_over_now(&self) -> bool {
+        let is_over = self.is_abandoned() || self.0.begun.is_some_and(|it| it.elapsed() >= LENGTH);
+        self.0.is_over.fetch_or(is_over, Relaxed) || is_over
+    }
+
+    pub(super) fn count_step(&self) {
+        self.0.steps.fetch_add(1, Relaxed);
+    }
+
+    /// The work that was done in this turn.
+    pub(super) fn work(&self) -> Duration {
+        let time = self.0.begun.map(|begun| begun.elapsed()).unwrap_or_default();
+        time.max(LEAST_STEP * self.0.steps.load(Relaxed))
+    }
+
+    /// Records that the read had to take this many bytes for which there was no room.
+    pub(super) fn overdraw(&self, bytes: usize) {
+        self.0.overdraft.fetch_max(bytes, Relaxed);
+    }
+
+    pub(super) fn overdraft(&self) -> usize {
+        self.0.overdraft.load(Relaxed)
+    }
+}
