@@ -195,7 +195,8 @@ def influxdb_holds_few_cursors(server: Influxd) -> None:
         assert_has(f"large_{user}", points)
         shows = [it.text for it in log if it.text.startswith("SHOW")]
         assert len(shows) < 10 and not any("/" in text for text in shows), shows
-        selects = [(it, server.cursors(it.text, "large")) for it in log if it.text.startswith("SELECT") and "_seriesKey" not in it.text]
+        reads = [it for it in log if it.text.startswith("SELECT") and "_seriesKey" not in it.text]
+        selects = [(it, server.cursors(it.text, "large")) for it in reads]
         most = max(sum(cursors for it, cursors in selects if it.began <= one.began < it.ended) for one, _ in selects)
         assert 100 < most <= 1_280, most
 
