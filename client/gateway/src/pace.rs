@@ -98,6 +98,11 @@ impl Pace {
         self.get().0 == Phase::Idle
     }
 
+    /// Whether a query waits until its client reads.
+    pub(crate) fn is_unread(&self) -> bool {
+        self.get().0 == Phase::Unread
+    }
+
     /// Whether the last answer has left, and no further head is complete.
     pub(crate) fn is_between_requests(&self) -> bool {
         matches!(self.get().0, Phase::Sent | Phase::Idle | Phase::Head)

@@ -98,9 +98,11 @@ impl From<Refusal> for Undecoded {
 
 /// Answers a request with the samples that it selects.
 pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, Refusal> {
+    let pace = request.pace.clone();
     let Asked { form, selectors, held } = receive(shared, request).await?;
     let source = Arc::new(shared.store.client().clone());
-    let pieces = respond(shared.engine.governor(), form, selectors, source);
+    let is_unread = Arc::new(move || pace.is_unread());
+    let pieces = respond(shared.engine.governor(), form, selectors, source, is_unread);
     let pieces = pieces.inspect(move |_| _ = held.bytes()).boxed();
     let pieces = meter::metered("remote_read", pieces).map_err(refusal);
     if form == Form::Chunks {
@@ -218,9 +220,10 @@ fn respond(
     form: Form,
     selectors: Arc<[Selector]>,
     source: Arc<dyn Source>,
+    is_unread: resume::IsUnread,
 ) -> Items<Bytes> {
     if form == Form::Chunks {
-        return resume::frames(governor.clone(), selectors, source);
+        return resume::frames(governor.clone(), selectors, source, is_unread);
     }
     governor.run_repeatable(move |budget| {
         let source = budget.reading(Arc::clone(&source));

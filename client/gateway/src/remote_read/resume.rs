@@ -18,7 +18,7 @@ use quorate_influxql::{
     Budget, Error, Governor, Limit,
     source::{Items, Source},
 };
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::{
@@ -47,10 +47,14 @@ type Frames = Items<(Bytes, Position)>;
 /// A read while its next series is not asked for, and since when.
 type Waiting = Arc<Mutex<Option<(Frames, Instant)>>>;
 
+/// Tells whether the client has stopped reading. A read also waits while other queries compute.
+pub(super) type IsUnread = Arc<dyn Fn() -> bool + Send + Sync>;
+
 struct Answer {
     governor: Governor,
     selectors: Arc<[Selector]>,
     source: Arc<dyn Source>,
+    is_unread: IsUnread,
     position: Position,
     deadline: Instant,
     patience: Duration,
@@ -63,6 +67,7 @@ pub(super) fn frames(
     governor: Governor,
     selectors: Arc<[Selector]>,
     source: Arc<dyn Source>,
+    is_unread: IsUnread,
 ) -> Items<Bytes> {
     // The setting may be too large to add it to a time.
     let timeout = Duration::from_millis(governor.limits().timeout_ms.min(u32::MAX.into()));
@@ -70,6 +75,7 @@ pub(super) fn frames(
         governor,
         selectors,
         source,
+        is_unread,
         position: Position::default(),
         deadline: Instant::now() + timeout,
         patience: PATIENCE / 2,
@@ -121,18 +127,19 @@ impl Answer {
         });
         let first = frames.try_next().await?;
         self.patience = self.patience.saturating_mul(2).min(self.deadline - Instant::now());
-        let watchdog = tokio::spawn(drop_unread(Arc::clone(&self.waiting), self.patience));
+        let (waiting, is_unread) = (Arc::clone(&self.waiting), Arc::clone(&self.is_unread));
+        let watchdog = tokio::spawn(drop_unread(waiting, is_unread, self.patience));
         self.watchdog = Some(AbortOnDropHandle::new(watchdog));
         Ok((first, frames))
     }
 }
 
-/// Drops a read once it has waited for `patience`.
-async fn drop_unread(waiting: Waiting, patience: Duration) {
+/// Drops a read once it has waited for its client for `patience`.
+async fn drop_unread(waiting: Waiting, is_unread: IsUnread, patience: Duration) {
     loop {
         let since = lock(&waiting).as_ref().map(|(_, since)| *since);
-        sleep_until(since.unwrap_or_else(Instant::now) + patience.max(PATIENCE)).await;
-        let unread = lock(&waiting).take_if(|(_, still)| Some(*still) == since);
+        sleep(patience.max(PATIENCE)).await;
+        let unread = lock(&waiting).take_if(|(_, still)| Some(*still) == since && is_unread());
         if unread.is_some() {
             return;
         }

@@ -75,7 +75,7 @@ fn open(
     let from = Destination { database: "db".to_owned(), policy: None, level: Level::Quorum };
     let held = governor.budget().hold();
     match decode(&request.encode_to_vec(), &from, reader, held, &CancellationToken::new()) {
-        Ok(asked) => Ok(respond(governor, asked.form, asked.selectors, source)),
+        Ok(asked) => Ok(respond(governor, asked.form, asked.selectors, source, Arc::new(|| true))),
         Err(Undecoded::Refused(refusal)) => Err(refusal),
         Err(Undecoded::Crowded(error)) => Err(refusal(error)),
     }
