@@ -160,6 +160,11 @@ impl Account {
         helps.then_some(Need { class, bytes, is_short: self.is_short })
     }
 
+    /// Whether the query has lacked memory although it got all that the pools had.
+    pub(super) const fn has_outgrown_pool(&self) -> bool {
+        self.had_all && !self.is_short
+    }
+
     /// The query has ended. What it has handed on stays counted until it is dropped.
     pub(super) fn close(&mut self) {
         if self.phase != Phase::Idle {

@@ -52,6 +52,7 @@ struct Shared {
     pools: Arc<Pools>,
     /// One permit for each query that runs or waits.
     admitted: Arc<Semaphore>,
+    admissions: usize,
     places: Arc<Semaphore>,
     turns: Turns,
 }
@@ -64,8 +65,10 @@ impl Governor {
             Arc::new(Semaphore::new(count.min(Semaphore::MAX_PERMITS as u64) as usize))
         };
         let running = limits.max_running.max(1);
+        let admitted = permits(running.saturating_add(limits.max_waiting));
         Self(Arc::new(Shared {
-            admitted: permits(running.saturating_add(limits.max_waiting)),
+            admissions: admitted.available_permits(),
+            admitted,
             places: permits(running),
             turns: Turns::new(),
             pools: Arc::new(Pools::new(limits)),
@@ -176,7 +179,12 @@ impl Shared {
             };
             let lacks_memory = matches!(&first, Some(Err(error)) if error.is_crowded());
             let Some(next) = budget.account().next_need().filter(|_| lacks_memory) else {
-                let Some(first) = first else { return stream::empty().boxed() };
+                let Some(mut first) = first else { return stream::empty().boxed() };
+                // Only the query's own request can have the rest of the memory, so sending it again would not help.
+                let is_alone = self.admitted.available_permits() + 1 == self.admissions;
+                if lacks_memory && is_alone && budget.account().has_outgrown_pool() {
+                    first = Err(Error::Limit { limit: Limit::Memory, most: pools.most() });
+                }
                 let next = |mut rest: Attempt<T>| async { Some((rest.next().await?, rest)) };
                 return stream::iter([first]).chain(stream::unfold(attempt, next)).boxed();
             };

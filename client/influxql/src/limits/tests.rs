@@ -147,7 +147,7 @@ async fn memory_stays_counted_after_its_query_and_outside_of_queries() {
     let query = |budget: Budget| stream::once(async move { budget.reserve(20 * MIB).await });
     let left: Vec<Held> = governor.run(query).try_collect().await.unwrap();
     assert_eq!(limit_of(governor.budget().hold().set(20 * MIB)), Some(Limit::TotalMemory));
-    assert_eq!(ask(&governor, 20 * MIB, 1).await, Some(Limit::TotalMemory));
+    assert_eq!(ask(&governor, 20 * MIB, 1).await, Some(Limit::Memory));
     drop(left);
     let statements = governor.budget().reserve(20 * MIB).await.unwrap();
     assert_eq!(ask(&governor, 9 * MIB, 3).await, None);
