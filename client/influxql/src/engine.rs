@@ -13,7 +13,7 @@ use tokio::{sync::Semaphore, task::spawn_blocking};
 use crate::{
     ast::{Select, Show, Statement, Unsupported},
     delete,
-    error::Error,
+    error::{Error, Limit},
     execute,
     limits::{Governor, Held, Limits},
     loss::Loss,
@@ -117,7 +117,7 @@ impl Engine {
     /// query is read on a blocking thread, and its long chains of `OR` come back as regular expressions.
     ///
     /// # Errors
-    /// [`Error::Statement`] if a text is invalid, and [`Error::Limit`] if memory is short.
+    /// [`Error::Statement`] if a text is invalid or too large, and [`Error::Limit`] if other queries keep the memory.
     pub async fn parse(
         &self,
         text: &str,
@@ -125,8 +125,8 @@ impl Engine {
     ) -> Result<(Vec<Statement>, Held), Error> {
         match self.parse_short(text, parameters) {
             Ok(Some(parsed)) => return Ok(parsed),
-            Err(error) if !error.is_crowded() => return Err(error),
-            _ => {}
+            Ok(None) | Err(Error::Limit { .. }) => {}
+            Err(error) => return Err(error),
         }
         let (bytes, budget) = (text.len() + parameters.len(), self.governor.budget());
         let turn = match bytes {
@@ -153,6 +153,14 @@ impl Engine {
                     held.set(0)?;
                     held.reserve(wanted).await?;
                 }
+                Err(Error::Limit { limit: limit @ Limit::Memory, most }) => {
+                    return Err(Error::statement(format!(
+                        "error parsing query: the query needs too much memory (limit {} = {most}); use fewer \
+                         terms, parameters or regular expressions{}",
+                        limit.setting(),
+                        quorate_memory::advice(),
+                    )));
+                }
                 parsed => return Ok((parsed?.ok_or_else(|| Error::statement(TOO_LARGE))?, held)),
             }
         }
@@ -177,7 +185,9 @@ impl Engine {
     #[must_use = "a statement runs only while its answer is polled"]
     pub fn run(&self, statement: &Statement, context: &Context) -> Chunks {
         let mut held = self.governor.budget().hold();
-        if let Err(error) = held.set(Size::of(statement).tree) {
+        // The caller, the governor and the running statement each have a copy of the context.
+        let names = [&context.database, &context.policy].into_iter().flatten().map(String::len);
+        if let Err(error) = held.set(Size::of(statement).tree + 3 * names.sum::<usize>()) {
             return stream::iter([Err(error)]).boxed();
         }
         let (engine, mut statement, context) = (self.clone(), statement.clone(), context.clone());

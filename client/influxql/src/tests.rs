@@ -98,6 +98,8 @@ fn statement() -> impl Strategy<Value = (&'static str, String)> {
         "AND f > 0",
         "AND (i != 1 OR rack = 'y')",
         "AND f < i",
+        "AND (i = 1 OR i = -2 OR f = 0 OR f > 0.5 OR f > 0.25 OR i <= -4 OR i <= -3)",
+        "AND i != 0 AND i != 3 AND f < 1 AND f < 0.75 AND i >= -3 AND i >= -2",
     ]);
     let page =
         one_of(vec!["", "LIMIT 2 OFFSET 1", "ORDER BY time DESC", "ORDER BY time DESC LIMIT 2"]);

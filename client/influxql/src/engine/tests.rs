@@ -4,7 +4,7 @@ use futures_util::TryStreamExt;
 use quorate_client::{Batch, Point};
 
 use super::*;
-use crate::{Bound, Limit, Memory, parse};
+use crate::{Bound, Memory, parse};
 
 /// An engine whose queries have 4 MiB each, over a measurement `m` with 200 fields.
 async fn engine() -> Engine {
@@ -42,7 +42,7 @@ async fn a_short_text_that_stands_for_much_memory_is_refused() {
         (format!("SELECT mean(*) AS {long} FROM m"), "null"),
     ] {
         let error = failure(&engine, &text, parameters).await;
-        assert!(matches!(error, Error::Limit { limit: Limit::Memory, .. }), "{text:.40}: {error}");
+        assert!(error.to_string().contains("query.memory_bytes"), "{text:.40}: {error}");
     }
     let error = parse(&with("host = $a", 2_000), &Bound::read(&value).unwrap()).unwrap_err();
     assert!(error.to_string().starts_with("the parameters insert more than 32 MiB"), "{error}");

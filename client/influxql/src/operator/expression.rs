@@ -42,6 +42,13 @@ pub(crate) enum Expression {
     Any(Vec<Self>),
     /// A mathematical function, with as many arguments as it takes.
     Math(Math, Vec<Self>),
+    /// Whether a column holds one of these numbers, which ascend.
+    Among {
+        column: usize,
+        numbers: Vec<f64>,
+        /// Whether this asks for the other numbers.
+        negated: bool,
+    },
     /// Whether a string matches a regular expression.
     Matches {
         /// The string.
@@ -95,6 +102,7 @@ impl Expression {
                 }
             }
             Self::All(parts) | Self::Any(parts) => kinds(parts).map(|_| Some(FieldType::Boolean)),
+            Self::Among { .. } => Ok(Some(FieldType::Boolean)),
             Self::Matches { input, .. } => input.kind(columns).map(|_| Some(FieldType::Boolean)),
             Self::Math(math, arguments) => {
                 let kinds = kinds(arguments)?;
@@ -157,6 +165,18 @@ impl Expression {
                         math.apply(&first, &last)
                     }
                 },
+                Self::Among { column, numbers, negated } => {
+                    let number = |row| frame.columns.get(*column)?.get(row)?.as_f64();
+                    let passes = |number: f64| {
+                        let is_among = numbers.get(numbers.partition_point(|it| *it < number))
+                            == Some(&number);
+                        !number.is_nan() && is_among != *negated
+                    };
+                    Values::Boolean(
+                        (0..frame.len()).map(|row| number(row).is_some_and(passes)).collect(),
+                    )
+                    .into()
+                }
                 Self::Matches { input, regex, negated } => {
                     let input = input.column(frame, budget).await?;
                     let (mut passes, mut searched) = (vec![false; frame.len()], 0);

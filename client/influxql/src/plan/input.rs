@@ -27,7 +27,7 @@ use super::{
     allowance::{COLUMN, SOURCE},
     build::Demand,
     condition::{Division, Part},
-    lower::lower,
+    lower::{joined, lower},
     outputs::Variables,
     resolve::Plan,
     scope::{Origin, Role, Scope, Variable, find},
@@ -247,7 +247,7 @@ impl Input<'_> {
             Role::Unknown if variable.name == NAME => Slot::Text(self.demand.measurement.clone()),
             _ => slot(variable),
         }));
-        Ok(Shape { slots, kept, filter: (!parts.is_empty()).then_some(Expression::All(parts)) })
+        Ok(Shape { slots, kept, filter: (!parts.is_empty()).then(|| joined(parts, false)) })
     }
 }
 

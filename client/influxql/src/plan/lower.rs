@@ -2,6 +2,8 @@
 //!
 //! Invariant: arithmetic and comparisons of constants become one literal, computed by the same code that runs on rows.
 
+use std::collections::HashMap;
+
 use quorate_protocol::point::Value;
 
 use super::refuse;
@@ -35,8 +37,8 @@ pub(super) fn lower(
         Expr::Wildcard(_) | Expr::Regex(_) => {
             refuse!("unable to use {expr} in arithmetic; name each field")
         }
-        Expr::And(parts) => Expression::All(all(parts)?),
-        Expr::Or(parts) => Expression::Any(all(parts)?),
+        Expr::And(parts) => joined(all(parts)?, false),
+        Expr::Or(parts) => joined(all(parts)?, true),
         Expr::Name { .. } => leaf(expr)?,
         Expr::Call { name, arguments } => match Math::named(name) {
             Some(math) => {
@@ -56,6 +58,45 @@ pub(super) fn lower(
             }
         },
     })
+}
+
+/// Joins conditions with `OR` or `AND`. The comparisons of one column with numbers by one operator become one test.
+pub(super) fn joined(mut parts: Vec<Expression>, is_or: bool) -> Expression {
+    let (mut chains, mut places) = (Vec::new(), HashMap::new());
+    parts.retain(|part| {
+        let Some((test, number)) = comparison(part, is_or) else { return true };
+        let place = *places.entry(test).or_insert(chains.len());
+        if place == chains.len() {
+            chains.push((test, Vec::new()));
+        }
+        chains[place].1.push(number);
+        false
+    });
+    for ((column, op), mut numbers) in chains {
+        numbers.sort_unstable_by(f64::total_cmp);
+        if matches!(op, Operator::Equal | Operator::NotEqual) {
+            parts.push(Expression::Among { column, numbers, negated: !is_or });
+            continue;
+        }
+        // Of several bounds, the loosest decides an `OR`, and the tightest an `AND`.
+        let is_lower = matches!(op, Operator::Greater | Operator::AtLeast);
+        let bound = if is_lower == is_or { numbers.first() } else { numbers.last() };
+        let bound = bound.map_or(Expression::Null, |it| Expression::Literal(Value::Float(*it)));
+        parts.push(Expression::Binary(op, Box::new(Expression::Column(column)), Box::new(bound)));
+    }
+    if is_or { Expression::Any(parts) } else { Expression::All(parts) }
+}
+
+/// The column, the operator and the number of a comparison that [`joined`] can merge with others.
+fn comparison(part: &Expression, is_or: bool) -> Option<((usize, Operator), f64)> {
+    /// Below this, integers compare as their floats do.
+    const EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    let Expression::Binary(op, left, right) = part else { return None };
+    let (Expression::Column(column), Expression::Literal(value)) = (&**left, &**right) else {
+        return None;
+    };
+    let merges = op.compares() && *op != if is_or { Operator::NotEqual } else { Operator::Equal };
+    Some(((*column, *op), value.as_f64().filter(|number| merges && number.abs() < EXACT)?))
 }
 
 /// The value of an expression that names no field or tag.

@@ -14,7 +14,7 @@ use super::{
     tree::{Feed, Node, Scan, Stage},
     *,
 };
-use crate::{Bound, Governor, Limits, Statement, parse};
+use crate::{Bound, Governor, Limits, Statement, operator::Expression, parse};
 
 const MINUTE: i64 = 60_000_000_000;
 const DAY: i64 = 1_440 * MINUTE;
@@ -136,6 +136,14 @@ fn every_kind_of_tag_condition_is_pushed_down() {
             "{text}"
         );
     }
+}
+
+#[test]
+fn a_long_chain_of_numbers_is_a_few_tests() {
+    let terms = (0..3_000).map(|n| format!("usage = {n} OR idle > {n}.5"));
+    let scan = scan(&format!("SELECT usage FROM cpu WHERE {}", Vec::from_iter(terms).join(" OR ")));
+    let Some(Expression::All(all)) = scan.shape.filter else { panic!() };
+    assert!(matches!(&all[..], [Expression::Any(tests)] if tests.len() == 2));
 }
 
 #[test]
