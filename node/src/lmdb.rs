@@ -222,7 +222,7 @@ impl<const N: usize> Environment<N> {
     }
 
     /// As [`Self::open_audited`], but changes no file until the first write. Until then the environment takes one file
-    /// descriptor and a few kilobytes, instead of three descriptors and up to two megabytes.
+    /// descriptor and a few kilobytes, instead of three descriptors and up to some megabytes.
     pub(crate) fn open_lazily(
         path: &Path,
         limits: EnvLimits,

@@ -31,19 +31,13 @@ fn a_full_map_grows_and_the_write_succeeds() {
 }
 
 #[test]
-fn a_transaction_may_change_far_more_pages_than_lmdb_keeps_in_memory() {
+fn a_transaction_may_change_and_free_thousands_of_pages() {
     const KEYS: u32 = 30_000;
     let dir = tempfile::tempdir().unwrap();
     let limits = EnvLimits { map_bytes: 64 << 20, max_map_bytes: usize::MAX, ..LIMITS };
     let env = Environment::open(dir.path(), limits, ["t"]).unwrap();
     let keys = || (0..KEYS).map(|at| at.wrapping_mul(0x9e37_79b9).to_be_bytes());
-    env.write(|txn, [table]| {
-        keys().try_for_each(|key| table.put(txn, &key, &[7; 200]))?;
-        let written = fs::metadata(dir.path().join(files::DATA))?.len();
-        assert!(written > 2 << 20, "only {written} bytes have left memory before the commit");
-        Ok(())
-    })
-    .unwrap();
+    env.write(|txn, [table]| keys().try_for_each(|key| table.put(txn, &key, &[7; 800]))).unwrap();
     env.write(|txn, [table]| keys().skip(1).try_for_each(|key| table.delete(txn, &key).map(drop)))
         .unwrap();
     assert_eq!(rows(&env), 1);

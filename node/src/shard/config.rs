@@ -18,7 +18,7 @@ pub struct Config {
     /// written takes three; at most 64 of these stay open, or a quarter of this setting if that is more.
     pub max_open_shards: usize,
     /// Memory that open shards keep, in bytes. Default: derived from `memory`. Three quarters are for the shards that
-    /// are written, which take 256 KiB each, and up to 2 MiB more if they have many series. With less, the node
+    /// are written, which take 384 KiB each, and up to 2 MiB more if they have many series. With less, the node
     /// closes and opens them more often. The rest, and at least 1 MiB, caches the versions of runs for reads.
     pub open_bytes: u64,
     /// LMDB map size of a new shard, in bytes; default 64 MiB. It takes only address space.

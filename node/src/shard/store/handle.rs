@@ -200,10 +200,10 @@ impl OpenShard {
         Ok(shard)
     }
 
-    /// The approximate memory that LMDB keeps while the shard is open for writing: the pages of its largest
-    /// transaction. New series change pages all over the tables, up to the limit in the crate's manifest.
+    /// The approximate memory that LMDB keeps while the shard is open for writing: its lists, and the pages of its
+    /// largest transaction. New series change pages all over the tables.
     pub(super) fn writer_bytes(&self) -> u64 {
-        (256 << 10) + self.series_count.load(Ordering::Relaxed).saturating_mul(64).min(2 << 20)
+        (384 << 10) + self.series_count.load(Ordering::Relaxed).saturating_mul(64).min(2 << 20)
     }
 
     /// The size of the stored data.

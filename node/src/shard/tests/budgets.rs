@@ -132,7 +132,7 @@ fn written_shards_are_closed_when_their_memory_is_used_up() {
         journal.append(&store, shard, batch(shard, 1, &[cell(1, 1, 0, 1)]));
         fold(&store, shard).unwrap();
     }
-    assert_eq!(store.stats().open, 5);
+    assert_eq!(store.stats().open, 3);
     assert!(store.inner.open.is_open(ShardId(12)));
     assert_content(&scan(&store, ShardId(1)), &journal.content(ShardId(1)));
 }

@@ -25,6 +25,14 @@ pub(crate) const LOOKUPS: usize = 8192;
 /// The bytes that a series adds to a transaction in addition to its key, which is stored twice.
 pub(crate) const KEY_BYTES: usize = 128;
 
+/// The most entries of one transaction, if `new` series join a table that has `all` with them. LMDB keeps the changed
+/// pages in memory, and a few entries in a large table each change a page of their own. This keeps them near 2 MiB.
+pub(crate) fn scattered_entries(new: usize, all: u64) -> usize {
+    const PAGES: u64 = 512;
+    const ENTRIES_IN_PAGE: u64 = 50;
+    (PAGES * ENTRIES_IN_PAGE * new as u64 / all.max(1)).max(PAGES) as usize
+}
+
 /// New series that are not committed yet.
 #[derive(Default)]
 pub(crate) struct IdAssignment {
@@ -101,7 +109,8 @@ impl IdAssignment {
             return Ok(());
         }
         let last = self.new.last().map_or(0, |new| new.id);
-        for some in self.by_hash.chunks((max / series::HASH_BYTES).max(1)) {
+        let entries = scattered_entries(self.new.len(), last);
+        for some in self.by_hash.chunks((max / series::HASH_BYTES).clamp(1, entries)) {
             commit(&mut |txn, tables| {
                 series::take_ids(txn, tables, last)?;
                 series::insert_hashes(txn, tables, self.hashes(some))
@@ -110,7 +119,7 @@ impl IdAssignment {
         self.by_hash.clear();
         let mut from = 0;
         while from < self.tags.len() {
-            let to = self.tags.fitting(from, max);
+            let to = self.tags.fitting(from, max).min(from + entries);
             commit(&mut |txn, tables| self.tags.enter(txn, tables, from..to))?;
             from = to;
         }

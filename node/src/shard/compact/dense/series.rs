@@ -18,7 +18,10 @@ use crate::shard::{
         series::{self, NewSeries, SeriesId},
     },
     store::handle::Tables,
-    write::{assign_ids::KEY_BYTES, identify::new_series_bytes},
+    write::{
+        assign_ids::{KEY_BYTES, scattered_entries},
+        identify::new_series_bytes,
+    },
 };
 
 /// The number of keys that one read transaction visits.
@@ -117,9 +120,9 @@ impl<'a> DraftSeries<'a> {
                 bytes < memory
             })?;
             let tags = Postings::of(keys.iter().map(|(id, key)| (*id, &key[..])));
-            let mut from = 0;
+            let (mut from, entries) = (0, scattered_entries(keys.len(), done));
             while from < tags.len() {
-                let to = tags.fitting(from, self.work.shard.config.txn_bytes);
+                let to = tags.fitting(from, self.work.shard.config.txn_bytes).min(from + entries);
                 self.commit(|txn, tables| tags.enter(txn, tables, from..to))?;
                 from = to;
             }
