@@ -107,7 +107,7 @@ async fn every_refusal_of_a_head_says_why() {
         (ping(300_000, " x"), 400, "no valid HTTP"),
         (ping(7 << 20, ""), 414, "1 MiB"),
         (format!("GET /{} HTTP/1.1\r\n\r\n", "x".repeat(70_000)), 414, "path"),
-        (with(&format!("A: {}\r\n", "b".repeat(70_000))), 431, "max_head_bytes"),
+        (with(&format!("A: {}\r\n", "b".repeat(200_000))), 431, "max_head_bytes"),
         (with(&many), 431, "100 headers"),
         (ping(70_000, "").replace("Host", &format!("{many}Host")), 431, "100 headers"),
     ] {
