@@ -194,6 +194,11 @@ impl Meta {
         self.feed.since(after)
     }
 
+    /// Like [`Self::since`], for a peer that speaks this minor version. It may get smaller updates.
+    pub(crate) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
+        self.feed.since_for(after, minor)
+    }
+
     /// Commits a change if this node leads. The outcome may be a refusal; see
     /// [`quorate_protocol::change::Outcome`].
     ///

@@ -11,7 +11,7 @@ use std::{
 use arc_swap::ArcSwap;
 use quorate_protocol::{
     id::{DatabaseId, Epoch, MetaIndex, NodeId, PolicyId, ShardId, Version},
-    map::{ClusterMap, GroupDifferences},
+    map::{ClusterMap, Database, GroupDifferences},
 };
 use tokio::{
     sync::watch,
@@ -44,38 +44,41 @@ pub(crate) struct Snapshot {
     pub(crate) map: Arc<ClusterMap>,
     /// The highest version of any deletion.
     pub(crate) deleted: Version,
-    shards: HashMap<ShardId, Arc<ShardRoute>>,
+    /// Shared with the previous snapshot unless a group has changed.
+    shards: Arc<HashMap<ShardId, Arc<ShardRoute>>>,
 }
 
 impl Snapshot {
     /// Builds the snapshot of another map from this one and the differences.
     fn follow(&self, map: Arc<ClusterMap>, node: NodeId) -> Self {
-        let mut shards = self.shards.clone();
+        let mut shards = Arc::clone(&self.shards);
         let differences = GroupDifferences::between(&self.map, &map);
         for shard in differences.gone.iter().flat_map(|group| &group.shards) {
-            shards.remove(&shard.id);
+            Arc::make_mut(&mut shards).remove(&shard.id);
         }
         for (database, policy, group) in differences.changed {
             let own = group.shards.iter().filter(|shard| shard.owners.contains(&node));
             let beside: Arc<[ShardId]> = own.map(|shard| shard.id).collect();
-            shards.extend(group.shards.iter().enumerate().map(|(index, shard)| {
-                let known = self.shard(shard.id).filter(|known| known.epoch == shard.epoch);
-                let first = if shard.epoch == Epoch(1) { MetaIndex(0) } else { map.index };
-                let place = ShardRoute {
-                    database,
-                    policy,
-                    start: group.start,
-                    end: group.end,
-                    closing: group.closing().map(|it| it.at),
-                    epoch: shard.epoch,
-                    epoch_since: known.map_or(first, |known| known.epoch_since),
-                    owners: shard.owners.clone(),
-                    shards: group.shards.len(),
-                    index,
-                    beside: Arc::clone(&beside),
-                };
-                (shard.id, Arc::new(place))
-            }));
+            Arc::make_mut(&mut shards).extend(group.shards.iter().enumerate().map(
+                |(index, shard)| {
+                    let known = self.shard(shard.id).filter(|known| known.epoch == shard.epoch);
+                    let first = if shard.epoch == Epoch(1) { MetaIndex(0) } else { map.index };
+                    let place = ShardRoute {
+                        database,
+                        policy,
+                        start: group.start,
+                        end: group.end,
+                        closing: group.closing().map(|it| it.at),
+                        epoch: shard.epoch,
+                        epoch_since: known.map_or(first, |known| known.epoch_since),
+                        owners: shard.owners.clone(),
+                        shards: group.shards.len(),
+                        index,
+                        beside: Arc::clone(&beside),
+                    };
+                    (shard.id, Arc::new(place))
+                },
+            ));
         }
         Self { deleted: map.deleted_version(), map, shards }
     }
@@ -91,6 +94,18 @@ impl Snapshot {
     }
 }
 
+/// Whether a map has other deletions, but the same members, policies, groups and moves.
+fn only_deletes(old: &ClusterMap, new: &ClusterMap) -> bool {
+    let is_same = |(old, new): (&Arc<Database>, &Arc<Database>)| {
+        Arc::ptr_eq(old, new) || (&old.name, &old.policies) == (&new.name, &new.policies)
+    };
+    old.deletions != new.deletions
+        && (&old.nodes, &old.not_whole, &old.moves, &old.wishes)
+            == (&new.nodes, &new.not_whole, &new.moves, &new.wishes)
+        && old.databases.len() == new.databases.len()
+        && old.databases.iter().zip(&new.databases).all(is_same)
+}
+
 /// Holds the newest snapshot.
 #[derive(Debug)]
 pub(crate) struct RoutingTable {
@@ -99,6 +114,8 @@ pub(crate) struct RoutingTable {
     /// Held while the next snapshot is built.
     turn: Mutex<()>,
     index: watch::Sender<MetaIndex>,
+    /// The index of the newest map that was not made by a deletion alone.
+    layout: watch::Sender<MetaIndex>,
 }
 
 impl RoutingTable {
@@ -109,6 +126,7 @@ impl RoutingTable {
             current: ArcSwap::default(),
             turn: Mutex::default(),
             index: watch::Sender::new(MetaIndex(0)),
+            layout: watch::Sender::new(MetaIndex(0)),
         }
     }
 
@@ -119,8 +137,13 @@ impl RoutingTable {
         if index <= self.index() {
             return;
         }
-        self.current.store(Arc::new(self.current.load().follow(map, self.node)));
+        let old = self.current();
+        let keeps_layout = only_deletes(&old.map, &map);
+        self.current.store(Arc::new(old.follow(map, self.node)));
         self.index.send_replace(index);
+        if !keeps_layout {
+            self.layout.send_replace(index);
+        }
     }
 
     pub(crate) fn current(&self) -> Arc<Snapshot> {
@@ -136,11 +159,36 @@ impl RoutingTable {
         self.index.subscribe()
     }
 
+    /// Like [`Self::changes`], for tasks that go through all shards. It leaves out the maps that only record deletions,
+    /// which may come by the thousand.
+    pub(crate) fn layout_changes(&self) -> watch::Receiver<MetaIndex> {
+        self.layout.subscribe()
+    }
+
     /// The first snapshot at or beyond `index`; none if it does not come within `timeout`.
     pub(crate) async fn reach(&self, index: MetaIndex, timeout: Duration) -> Option<Arc<Snapshot>> {
         let mut watch = self.index.subscribe();
         let reached = watch.wait_for(|current| *current >= index);
         timeout_at(Instant::now() + timeout, reached).await.ok()?.ok()?;
         Some(self.current())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_protocol::deletion::Deletions;
+
+    use super::*;
+
+    #[test]
+    fn a_deletion_wakes_no_task_that_goes_through_all_shards() {
+        let table = RoutingTable::new(NodeId(1));
+        let (all, layout) = (table.changes(), table.layout_changes());
+        let deletions = vec![Arc::new(Deletions::new(DatabaseId(1)))];
+        let deleted = ClusterMap { index: MetaIndex(1), deletions, ..ClusterMap::default() };
+        table.install(Arc::new(deleted.clone()));
+        assert!(all.has_changed().unwrap() && !layout.has_changed().unwrap());
+        table.install(Arc::new(ClusterMap { index: MetaIndex(2), ..deleted }));
+        assert!(layout.has_changed().unwrap());
     }
 }

@@ -24,10 +24,12 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{cluster, error::Error};
+use crate::{cluster, concurrent::Concurrent, error::Error};
 
 /// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
 const COMMAND_BYTES: usize = 256 << 10;
+/// The number of databases whose commands are under way together.
+const DATABASES_AT_ONCE: usize = 16;
 /// The most retired field ids in a restored deletion. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
@@ -73,7 +75,8 @@ impl Admin<'_> {
         name: &str,
         origin: u64,
     ) -> Result<Restore, Error> {
-        self.begin_on(&self.first_owners().await?, metadata, (source, name, origin)).await
+        let mut restores = self.begin_restores(metadata, &[(source, name, origin)]).await?;
+        restores.pop().ok_or_else(changed)
     }
 
     /// Like [`Self::begin_restore`] for several databases, each with its name and its origin. It asks only once which nodes
@@ -86,19 +89,33 @@ impl Admin<'_> {
         metadata: &Metadata,
         sources: &[(&Database, &str, u64)],
     ) -> Result<Vec<Restore>, Error> {
-        let (owners, mut restores) = (self.first_owners().await?, Vec::new());
+        self.core.reached(Instant::now() + self.core.config.meta_timeout).await?;
+        let mut created = Vec::new();
         for source in sources {
-            restores.push(self.begin_on(&owners, metadata, *source).await?);
+            created.push((source.0, self.create_restored(metadata, *source).await?));
         }
-        Ok(restores)
+        let owners = self.first_owners().await?;
+        // Nodes go through all their shards after each new map, and concurrent commands share one.
+        let (owners, mut filling) = (&owners[..], Vec::new());
+        for (at, (source, database)) in created.into_iter().enumerate() {
+            filling.push(async move {
+                (at, self.fill_restored(metadata, source, database, owners).await)
+            });
+        }
+        let mut filling = Concurrent::new(filling.into_iter(), DATABASES_AT_ONCE);
+        let mut restores = BTreeMap::new();
+        while let Some((at, restore)) = filling.next().await {
+            restores.insert(at, restore?);
+        }
+        Ok(restores.into_values().collect())
     }
 
-    async fn begin_on(
+    /// Creates a database under its working name, or finds it.
+    async fn create_restored(
         self,
-        owners: &[NodeId],
         metadata: &Metadata,
         (source, name, origin): (&Database, &str, u64),
-    ) -> Result<Restore, Error> {
+    ) -> Result<DatabaseId, Error> {
         // An earlier node would take such a deletion, and not know which measurements it is about.
         let minor = recorded_in(metadata, source).map(|it| it.request.minor()).max().unwrap_or(0);
         if let Some(earlier) = self.core.pool.up().iter().find(|it| it.welcome().minor < minor) {
@@ -118,6 +135,17 @@ impl Admin<'_> {
         let Outcome::Database(database) = self.take_step(step).await? else {
             return Err(Error::refused(Code::Malformed, "the restore has got no database"));
         };
+        Ok(database)
+    }
+
+    /// Gives a database the fields, groups and deletions of its source.
+    async fn fill_restored(
+        self,
+        metadata: &Metadata,
+        source: &Database,
+        database: DatabaseId,
+        owners: &[NodeId],
+    ) -> Result<Restore, Error> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
         let mut fields = Vec::new();
@@ -260,7 +288,6 @@ impl Admin<'_> {
 
     /// The members that can take the first copies of shards.
     async fn first_owners(self) -> Result<Vec<NodeId>, Error> {
-        self.core.reached(Instant::now() + self.core.config.meta_timeout).await?;
         self.core.first_dials(Instant::now() + self.core.config.connect_timeout).await;
         let up = self.members_up();
         if up.is_empty() {

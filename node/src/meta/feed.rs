@@ -19,6 +19,11 @@ use quorate_protocol::{
 use serde::Serialize;
 use tokio::sync::watch;
 
+/// The minor version from which watchers get the changes that remove fields. Earlier ones get the whole map instead.
+const FIELDS_GONE_MINOR: u16 = 4;
+/// A watcher searches all measurements for each such change, so the whole map is cheaper than many of them.
+const MOST_FIELDS_GONE: usize = 16;
+
 /// The updates that bring a watcher to a newer map.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct News {
@@ -66,6 +71,11 @@ struct Step {
     index: MetaIndex,
     encoded: Bytes,
     regranted: Vec<String>,
+    removes_fields: bool,
+}
+
+const fn removes_fields(change: &MapChange) -> bool {
+    matches!(change, MapChange::FieldsGone { .. })
 }
 
 impl Feed {
@@ -93,9 +103,8 @@ impl Feed {
 
     /// Publishes the map that these steps have made of the previous one.
     pub(super) fn publish(&self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>) {
-        // Released clients know no change that removes a field, so all watchers get the whole map.
-        let mut changes = steps.iter().flat_map(|step| &step.changes);
-        if changes.any(|change| matches!(change, MapChange::FieldsGone { .. })) {
+        let changes = steps.iter().flat_map(|step| &step.changes);
+        if changes.filter(|change| removes_fields(change)).count() > MOST_FIELDS_GONE {
             return self.replace(map);
         }
         // The steps are stored first, because a watcher that sees the map may ask for them at once.
@@ -103,8 +112,13 @@ impl Feed {
         self.map.send_replace(Arc::clone(map));
     }
 
-    /// The updates that lead from the map at `after` to the newest map.
+    /// The updates that lead from the map at `after` to the newest map, for a watcher of any version.
     pub(super) fn since(&self, after: MetaIndex) -> News {
+        self.since_for(after, 0)
+    }
+
+    /// Like [`Self::since`], for a watcher that speaks this minor version.
+    pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
         let mut recent = self.lock();
         let map = Arc::clone(&recent.map);
         let mut news = News { index: map.index, map, ..News::default() };
@@ -113,9 +127,11 @@ impl Feed {
         }
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
+        let are_known =
+            minor >= FIELDS_GONE_MINOR || !steps.clone().any(|step| step.removes_fields);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
-            Some(step) if step.from == after && after.0 > 0 => {
+            Some(step) if step.from == after && after.0 > 0 && are_known => {
                 news.regranted.extend(steps.clone().flat_map(|step| step.regranted.clone()));
                 news.updates.extend(steps.map(|step| (step.index, step.encoded.clone())));
             }
@@ -138,9 +154,10 @@ impl Recent {
             let regranted = delta.changes.iter().filter_map(|it| it.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
+            let removes_fields = delta.changes.iter().any(removes_fields);
             let encoded = encode(&MapUpdate::Delta(delta));
             self.bytes += encoded.len();
-            self.steps.push_back(Step { from, index, encoded, regranted });
+            self.steps.push_back(Step { from, index, encoded, regranted, removes_fields });
         }
         while self.bytes > limit {
             let Some(step) = self.steps.pop_front() else { return };
@@ -211,6 +228,23 @@ mod tests {
         // No map ever had this index here.
         assert_eq!(follow(&feed, 4), (1, MetaIndex(9)));
         assert_eq!(follow(&feed, 30), (0, MetaIndex(30)), "the watcher is ahead");
+    }
+
+    #[test]
+    fn only_watchers_that_know_how_get_the_removal_of_a_field_as_a_step() {
+        let (feed, next) = (feed(1 << 20, &[1]), map(2));
+        let gone = MapChange::FieldsGone {
+            database: 1.into(),
+            measurement: "m".into(),
+            fields: Vec::new(),
+        };
+        feed.publish(
+            &next,
+            vec![MapDelta { changes: vec![gone], ..MapDelta::between(&map(1), &next) }],
+        );
+        let update =
+            |minor| postcard::from_bytes(&feed.since_for(MetaIndex(1), minor).joined()).unwrap();
+        assert!(matches!([update(3), update(4)], [MapUpdate::Whole(_), MapUpdate::Delta(_)]));
     }
 
     #[test]

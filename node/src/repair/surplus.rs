@@ -57,7 +57,7 @@ impl Repairs {
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(repairs: Arc<Repairs>) {
-    let mut maps = repairs.cx.routing.changes();
+    let mut maps = repairs.cx.routing.layout_changes();
     let (mut pauses, mut is_current) = (BTreeMap::<ShardId, Pause>::new(), false);
     loop {
         maps.borrow_and_update();

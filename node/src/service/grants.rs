@@ -102,7 +102,7 @@ impl Core {
 
     /// The updates that bring a peer's map from `after` to the newest map.
     pub(crate) fn news(&self, asker: &Peer, after: MetaIndex) -> News {
-        visible(self.cx.meta.since(after), &asker.identity)
+        visible(self.cx.meta.since_for(after, asker.minor), &asker.identity)
     }
 
     /// Lists grants: all of them for an admin, and its own for any other client.

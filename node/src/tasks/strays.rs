@@ -31,7 +31,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Runs for as long as the node does.
 pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
     let (routing, shards) = (&replicas.cx.routing, &replicas.shards);
-    let (mut maps, mut pause) = (routing.changes(), MIN_PAUSE);
+    let (mut maps, mut pause) = (routing.layout_changes(), MIN_PAUSE);
     // The end after which each shard is known to have no rows.
     let mut examined: BTreeMap<ShardId, i64> = BTreeMap::new();
     loop {

@@ -39,7 +39,7 @@ const GROUPS: usize = 1_000;
 
 /// Answers for every group that is being truncated.
 pub(crate) async fn answer(cx: Arc<Context>, replicas: Arc<Replicas>, handoff: Arc<Handoff>) {
-    let mut maps = cx.routing.changes();
+    let mut maps = cx.routing.layout_changes();
     loop {
         maps.borrow_and_update();
         // This must be the map that writes are checked against. The metadata may have a newer one.

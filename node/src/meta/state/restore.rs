@@ -70,7 +70,8 @@ fn take(
 
 /// Refuses a name that an unfinished restore has reserved.
 pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refusal> {
-    let mut restores = map.databases.iter().filter_map(|database| Unfinished::of(database));
+    let similar = map.databases.iter().filter(|database| database.name.starts_with(name));
+    let mut restores = similar.filter_map(|database| Unfinished::of(database));
     let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
     let detail = format!(
         "database {name} is being restored: finish that restore, or give it up with 'quorate db drop {}'",

@@ -46,7 +46,7 @@ struct Memory {
 
 /// Runs for as long as the node does.
 pub(crate) async fn run(core: Arc<Core>) {
-    let mut maps = core.cx.routing.changes();
+    let mut maps = core.cx.routing.layout_changes();
     let mut memory = Memory::default();
     loop {
         maps.borrow_and_update();
