@@ -6,8 +6,8 @@
 //! [`cases`] has the dimensions and the operations. Each case runs once on a node that has just started, and its result is
 //! checked. The cost is that of the node, its gateway and the command together, with the compaction that the case causes.
 //! Noise only adds to a cost, so a case whose ratio is too high runs again at both sizes, up to `--runs` times in all, and the
-//! lowest cost of each size counts. The exit code is 1 if a case fails or a ratio stays above 15. With `--quick`, every case
-//! runs once with very little data, which only shows that it works.
+//! lowest cost of each size counts. The exit code is 1 if a case fails or a ratio stays above 15. With `--quick`, the cases
+//! run once with very little data, which only shows that they work.
 
 #[path = "growth/cases.rs"]
 mod cases;
@@ -242,17 +242,19 @@ impl Bench {
             .count())
     }
 
-    /// Runs the cases of a dimension with very little data.
+    /// Runs the cases of a dimension with very little data. Commands start further servers, so only one dimension runs them.
     fn try_out(&self, dimension: &Dimension) -> Outcome {
         let cases = self.cases(dimension, &(dimension.shape)(10));
-        for (case, found) in
-            cases.iter().zip(self.trial(dimension, 10, &vec![true; cases.len()])?)
-        {
+        let is_command =
+            |it: &Case| matches!(it.action, Action::Backup | Action::Restore | Action::Import);
+        let wanted =
+            Vec::from_iter(cases.iter().map(|it| dimension.name == "series" || !is_command(it)));
+        for (case, found) in cases.iter().zip(self.trial(dimension, 10, &wanted)?) {
             found.map_err(|why| {
                 format!("{} {} {} {why}", dimension.name, case.operation, case.name)
             })?;
         }
-        println!("{}: {} cases work", dimension.name, cases.len());
+        println!("{}: {} cases work", dimension.name, wanted.iter().filter(|it| **it).count());
         Ok(())
     }
 }

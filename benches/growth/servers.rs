@@ -24,8 +24,7 @@ const HTTP: u16 = 26201;
 const INFLUX_RPC: u16 = 26202;
 /// Folds, purges and dense passes follow a write at once, so that they count for the case that has caused them.
 /// Few shards stay open, so that both sizes have to open theirs.
-const NODE_SETTINGS: &str =
-    "[shard]\nfold_age_ms = 200\ndense_idle_ms = 200\nverify_interval_s = 0\nmax_open_shards = 16\n";
+const NODE_SETTINGS: &str = "[shard]\nfold_age_ms = 200\ndense_idle_ms = 200\nverify_interval_s = 0\nmax_open_shards = 16\n";
 
 /// The program under test, and the certificates that all its nodes use.
 pub struct Program {
