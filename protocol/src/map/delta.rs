@@ -110,8 +110,8 @@ pub enum MapChange {
     Token(Token),
     /// The token of this name is gone. Never sent to clients.
     TokenGone(String),
-    /// Fields are dropped, and their measurement too if it has no others. Never sent to clients, because earlier ones
-    /// could not read it: they get the whole map instead.
+    /// Fields are dropped, and their measurement too if it has no others. Clients before minor 4 get the whole map instead,
+    /// because some of them could not read this.
     FieldsGone {
         /// Their database.
         database: DatabaseId,
