@@ -250,9 +250,9 @@ impl Fresh {
     /// Removes all entries of a dropped shard, and refuses new ones.
     pub(crate) fn drop_all(&mut self) {
         self.gone = true;
-        let entries = std::mem::take(&mut self.entries).len() as u64;
-        self.index = Arc::default();
-        self.budget.fold(std::mem::take(&mut self.bytes) + entries * ENTRY_BYTES);
+        let memory = self.memory();
+        (self.entries, self.index, self.bytes) = Default::default();
+        self.budget.fold(memory);
     }
 
     pub(crate) const fn is_gone(&self) -> bool {
@@ -261,6 +261,11 @@ impl Fresh {
 
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// The bytes that the entries count for in the budget.
+    pub(crate) fn memory(&self) -> u64 {
+        self.bytes + self.entries.len() as u64 * ENTRY_BYTES
     }
 
     /// The first record that is not folded.

@@ -97,12 +97,12 @@ impl Drop for OnPanic<'_> {
 }
 
 impl Inner {
-    /// The stalled shards, ascending, with their fresh bytes. Poisoned shards have a notice and an error of their own.
+    /// The stalled shards, ascending, with the memory of their fresh batches. Poisoned shards have a notice and an error of their own.
     fn stalled(&self) -> Vec<(Stall, u64)> {
         let stalls: Vec<Stall> = self.stalls.lock().values().cloned().collect();
         let with_bytes = |stall: Stall| {
             let slot = self.slot(stall.shard).filter(|slot| slot.poisoned().is_none())?;
-            let bytes = slot.fresh().bytes();
+            let bytes = slot.fresh().memory();
             Some((stall, bytes))
         };
         stalls.into_iter().filter_map(with_bytes).collect()
