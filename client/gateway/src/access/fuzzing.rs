@@ -1,0 +1,13 @@
+//! Reads credentials and origins for [`crate::fuzzing`].
+//!
+//! Invariant: no secret and no hash leaves this file.
+
+use hyper::HeaderMap;
+
+use super::{browser, credentials};
+use crate::parameters::Parameters;
+
+pub(crate) fn shows_secret(headers: &HeaderMap, parameters: &Parameters) -> bool {
+    let _ = (browser::is_from_other_origin(headers), browser::is_from_page(headers));
+    credentials::shown(headers, parameters).is_some()
+}
