@@ -6,6 +6,7 @@
 use std::{
     collections::BTreeSet,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
+    thread,
 };
 
 use quorate_protocol::hash::series_hash;
@@ -22,30 +23,32 @@ fn read(target: &Target, input: &[u8]) {
     }
 }
 
-fn fuzz(target: &Target) {
-    // Only the watchdog of the runtime is needed here.
-    simulated(async {
+fn fuzz(target: &Target, mutations: usize) {
+    let work = || {
         let corpus = seeds::corpus(target);
         corpus.iter().for_each(|input| read(target, input));
         let mut mutator = Mutator::new(series_hash(target.name.as_bytes()));
-        for _ in 0..soak_or(4_000, 400_000) {
+        for _ in 0..mutations * soak_or(1, 100) {
             read(target, &mutator.change(&corpus));
         }
-    });
+    };
+    // Only the watchdog of the runtime is needed here. Some targets start a runtime, so they need another thread.
+    simulated(async { thread::scope(|scope| scope.spawn(work).join()).unwrap() });
 }
 
 macro_rules! tests {
-    ($($name:ident)*) => {
+    ($mutations:literal: $($name:ident)*) => {
         $(
             #[test]
             fn $name() {
-                fuzz(&targets::$name());
+                fuzz(&targets::$name(), $mutations);
             }
         )*
     };
 }
 
-tests! { frame hello message batch rows segment line config change influxql }
+tests! { 4_000: frame hello message batch rows segment line config change }
+tests! { 1_000: influxql payload gateway backup import load }
 
 #[test]
 fn every_op_with_a_vector_is_read() {

@@ -1,9 +1,15 @@
 //! What reads bytes of strangers.
 
+mod backup;
+mod gateway;
+mod import;
+mod influxql;
+mod load;
+mod payload;
+
 use std::{fmt::Debug, sync::LazyLock};
 
 use bytes::{Bytes, BytesMut};
-use quorate_influxql::{Bound, Statement, parse};
 use quorate_node::{
     config::NodeConfig,
     disk::{Disk, DiskFile, MemoryDisk, Open},
@@ -26,7 +32,7 @@ use quorate_protocol::{
 use tokio_util::codec::{Decoder, Encoder};
 
 use super::{
-    Target, seal,
+    Target, check, seal,
     seeds::{self, vectors},
 };
 
@@ -257,18 +263,55 @@ pub fn influxql() -> Target {
         name: "influxql",
         // Two trees, each with regular expressions that are compiled forwards and backwards within 32 MiB.
         bound: 192 * MIB,
-        seeds: Vec::new,
-        read: |input| {
-            let bound = Bound::default();
-            let statements = parse(&String::from_utf8_lossy(input), &bound).unwrap_or_default();
-            // Of an unsupported statement, only the first words are printed.
-            for statement in statements.iter().filter(|it| !matches!(it, Statement::Unsupported(_)))
-            {
-                let printed = statement.to_string();
-                assert_eq!(parse(&printed, &bound).as_deref(), Ok(std::slice::from_ref(statement)));
-            }
-        },
+        seeds: influxql::seeds,
+        read: influxql::read,
     }
+}
+
+/// Defines targets that have several related parsers. The first byte of an input chooses one, which has its own bound.
+macro_rules! families {
+    ($($name:ident)*) => {$(
+        pub fn $name() -> Target {
+            Target {
+                name: stringify!($name),
+                bound: $name::PARSERS.iter().map(|parser| parser.bound).max().unwrap(),
+                seeds: || seeds_of($name::PARSERS),
+                read: |input| {
+                    if let Some((choice, input)) = input.split_first() {
+                        check(&$name::PARSERS[usize::from(*choice) % $name::PARSERS.len()], input);
+                    }
+                },
+            }
+        }
+    )*};
+}
+
+families! { payload gateway backup import load }
+
+fn seeds_of(parsers: &[Target]) -> Vec<Vec<u8>> {
+    let mut all = Vec::new();
+    for (parser, choice) in parsers.iter().zip(0..) {
+        let seeds = (parser.seeds)();
+        assert!(!seeds.is_empty(), "{}: no seeds", parser.name);
+        all.extend(seeds.iter().map(|seed| [&[choice], &seed[..]].concat()));
+    }
+    all
+}
+
+/// The bytes before and after the first zero byte.
+fn halves(input: &[u8]) -> [&[u8]; 2] {
+    let mut halves = input.splitn(2, |byte| *byte == 0);
+    [(); 2].map(|()| halves.next().unwrap_or_default())
+}
+
+fn block_on<T>(work: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(work)
+}
+
+/// Points that a parser has accepted must be readable as lines, because exports and spools keep them so.
+fn assert_lines_parse(lines: &[u8]) {
+    let errors = parse_into(&mut Batch::new(), lines, Options::default()).errors;
+    assert!(errors.is_empty(), "{}: {errors:?}", lines.escape_ascii());
 }
 
 pub fn segment() -> Target {
