@@ -219,7 +219,8 @@ fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail>
 /// This function is not generic, because tokio would compile each command's future once for each kind of runtime.
 #[inline(never)]
 fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    let runtime = builder.enable_all().on_thread_park(memory::allocator::before_sleep).build();
     let runtime =
         runtime.map_err(|error| Fail::failed(format!("cannot start threads: {error}")))?;
     let ended = runtime.block_on(command);

@@ -3,7 +3,7 @@
 //! Invariants: the derived budgets and the rest of the process add up to at most the setting. A budget that is set by
 //! name keeps its value, and the limit of the process rises by what that value adds.
 
-mod allocator;
+pub(crate) mod allocator;
 
 use std::str::FromStr;
 
@@ -23,7 +23,8 @@ const MOST_BY_DEFAULT: u64 = 1_280 << 20;
 /// The node's share, in percent, if it has a gateway in its process.
 const NODE_PERCENT: u64 = 58;
 
-/// Settings that limit a share of another one. A share that is set by name raises its derived whole, to have an effect.
+/// Settings that limit a share of another one, by table. A share that is set by name raises its derived whole to four
+/// thirds of the share, so that it has an effect and leaves room for others.
 const SHARES: [(&str, &str, &str); 4] = [
     ("query", "memory_bytes", "total_memory_bytes"),
     ("limits", "peer_request_bytes", "request_bytes"),
@@ -183,7 +184,7 @@ fn merge(name: &str, derived: &mut Table, written: Table) {
     for (_, share, whole) in SHARES.into_iter().filter(|(table, ..)| *table == name) {
         let share = written.get(share).and_then(Value::as_integer);
         if let (Some(share), Some(Value::Integer(whole))) = (share, derived.get_mut(whole)) {
-            *whole = share.max(*whole);
+            *whole = share.saturating_add(share / 3).max(*whole);
         }
     }
     for (name, value) in written {

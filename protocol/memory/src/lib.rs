@@ -96,6 +96,13 @@ pub fn has_room(purpose: Purpose, bytes: u64) -> bool {
     GAUGE.get().is_none_or(|gauge| gauge.has_room(purpose, bytes, used))
 }
 
+/// Makes the allocator return its free memory to the system, including what it keeps for the calling thread.
+pub fn release() {
+    if let Some(limit) = Limit::installed() {
+        (limit.release)();
+    }
+}
+
 /// The end of a message about an exhausted budget. It names the setting `memory`, and says whether the machine has more
 /// to give. It begins with "; ", and is empty in a process without a limit.
 #[must_use]

@@ -8,9 +8,13 @@ use std::{
     io,
     sync::mpsc,
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
 use tokio::sync::oneshot;
+
+/// How long a worker waits for its next job before it returns its free memory.
+const REST: Duration = Duration::from_secs(3);
 
 /// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -68,7 +72,14 @@ impl Executor {
         let (jobs, work) = mpsc::sync_channel::<Job>(1);
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             lower_priority(nice);
-            work.into_iter().for_each(|job| job());
+            // The allocator keeps freed memory for each thread, and only that thread can return it.
+            let after_rest = |_| {
+                quorate_memory::release();
+                work.recv()
+            };
+            while let Ok(job) = work.recv_timeout(REST).or_else(after_rest) {
+                job();
+            }
         });
         if let Err(error) = &thread {
             tracing::warn!(%error, name, "cannot start a thread of low priority");

@@ -1,9 +1,12 @@
 //! Makes the allocator return free memory to the system.
 //!
 //! mimalloc keeps freed memory for a second, and returns it only during later calls. That keeps a busy process fast, but
-//! it would let a full process pass its limit, and an idle one stay large.
+//! it would let a full process pass its limit, and an idle one stay large. It also keeps pages for each thread, which
+//! only that thread can give up.
 
 use std::{
+    cell::Cell,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
     thread,
     time::{Duration, Instant},
 };
@@ -15,13 +18,30 @@ const FASTEST_GROWTH: u64 = 1_000;
 /// The shortest and the longest pause between two measurements, in microseconds.
 const PAUSES: (u64, u64) = (20_000, 2_000_000);
 
-/// Returns the free memory now.
+/// The number of releases so far.
+static RELEASES: AtomicU64 = AtomicU64::new(0);
+
+/// Returns the free memory now, and asks the runtime's threads to give up their free pages.
 pub(super) fn release() {
-    // SAFETY: any thread may call this function at any time. It touches only memory that is not allocated.
-    #[allow(unsafe_code)]
-    unsafe {
-        libmimalloc_sys::mi_collect(true);
+    RELEASES.fetch_add(1, Relaxed);
+    collect(true);
+}
+
+/// Gives up the free pages of this thread if there was a release since its last call. The runtime's threads call this
+/// before they sleep.
+pub(crate) fn before_sleep() {
+    thread_local!(static SEEN: Cell<u64> = const { Cell::new(0) });
+    let releases = RELEASES.load(Relaxed);
+    if SEEN.replace(releases) != releases {
+        collect(false);
     }
+}
+
+/// Gives up the free pages of this thread. With `now`, all free pages go back to the system at once.
+#[allow(unsafe_code)]
+fn collect(now: bool) {
+    // SAFETY: any thread may call this function at any time. It touches only memory that is not allocated.
+    unsafe { libmimalloc_sys::mi_collect(now) }
 }
 
 /// Starts a thread that returns free memory whenever the process uses more than two thirds of its limit. It is not a task,

@@ -48,7 +48,7 @@ fn a_named_budget_keeps_its_value_and_raises_the_total() {
         format!("memory = \"256MiB\"\ngateway_settings.query.{name} = {bytes}")
     };
     assert_eq!(limit(&with("total_memory_bytes", derived + 100 * MIB)), 356);
-    assert_eq!(limit(&with("memory_bytes", derived + 100 * MIB)), 356);
+    assert_eq!(limit(&with("memory_bytes", 300 * MIB)), (656 * MIB - derived) / MIB);
     let less = with("total_memory_bytes", MIB);
     assert_eq!(limit(&less), 256);
     assert_eq!(settings(&less).hosted.gateway_settings.query.total_memory_bytes, MIB);
