@@ -57,7 +57,7 @@ pub struct LimitsConfig {
     /// Default: derived from `memory`.
     pub peer_answer_bytes: u32,
     /// Queries of all clients that the node works on at once. Default 128. Further ones wait for their turn.
-    /// More takes more memory, and disturbs writes more.
+    /// A read that has turned out to be slow no longer counts here; `query_bytes` limits such reads.
     pub queries: u32,
     /// The share of `queries` that clients with one certificate may have. Default 32.
     pub peer_queries: u32,

@@ -123,7 +123,7 @@ pub struct Config {
     /// pass runs, it takes the shard's size on disk once more.
     pub dense_block_rows: usize,
     /// Stored bytes that a scan reads in one read transaction, and bytes in a page of its results; default 1
-    /// MiB. What it reads takes up to eight times as much memory.
+    /// MiB. The node makes pages smaller if `limits.query_bytes` is small.
     pub scan_bytes: usize,
     /// Series that a database may have in one shard group, counted in the shards that this node owns. Default
     /// 10,000,000. At this number the node refuses live writes that add a series, with `SeriesLimit`. A group
@@ -138,11 +138,12 @@ pub struct Config {
     /// node does not check series again that a part lists exactly as an earlier one did. With less, writes of many series
     /// take more processor time; 0 remembers nothing.
     pub checked_series_bytes: usize,
-    /// Memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. With less, a
-    /// scan may decode blocks repeatedly if the series did not arrive in the order of their keys.
+    /// Most memory of a scan for decoded blocks that several series share, in bytes; default 32 MiB. It comes from
+    /// `limits.query_bytes`. With less, a scan may decode blocks repeatedly if the series did not arrive in the order
+    /// of their keys.
     pub scan_cache_bytes: usize,
-    /// Memory of a scan for fresh rows, decoded, in bytes; default 32 MiB. A scan that wants more of them takes
-    /// them in several rounds. With less, reads of much recent data decode it more often.
+    /// Most memory of a scan for decoded fresh rows, in bytes; default 32 MiB. It comes from `limits.query_bytes`. A
+    /// scan that wants more rows takes them in several rounds, and so decodes recent data more often.
     pub scan_fresh_bytes: usize,
     /// Series whose keys a scan reads one by one, if the index selects no more; default 16,384, some hundred
     /// bytes each. If the index selects more, the scan walks over all keys of the measurement.

@@ -68,7 +68,8 @@ pub struct TransportConfig {
     #[serde(with = "duration")]
     pub initial_rtt: Duration,
     /// Payload bytes that a dialler may have unanswered on one connection; the listening side grants them.
-    /// Default 16 MiB, at least the largest frame. This bounds a node's memory per peer.
+    /// Default 16 MiB, or less in a node with little `memory`; at least the largest frame. This bounds a node's memory
+    /// per peer.
     pub credit: u32,
     /// Requests that may be unanswered on one connection. Default 1,024. Further ones are answered with
     /// "busy".
