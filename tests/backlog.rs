@@ -49,9 +49,13 @@ async fn start(
     write(&client, "db", &[sample(0, 0)], &all, ledger).await.unwrap();
     if slow.is_some() {
         let mut n = 0;
-        while write(&client, "db", &[large(n, 2 << 10)], &all, ledger).await.is_ok() {
+        // The first refusal can leave room for smaller writes, which the second round takes.
+        for bytes in [2 << 10, 0] {
+            while write(&client, "db", &[large(n, bytes)], &all, ledger).await.is_ok() {
+                n += 1;
+                assert!(n < 200, "node three is never busy");
+            }
             n += 1;
-            assert!(n < 200, "node three is never busy");
         }
         assert!(client.settle(TIME_LIMIT).await);
     }
