@@ -59,9 +59,12 @@ pub async fn exchange(gateway: SocketAddr, request: Request) -> (Outcome, String
     (outcome, text)
 }
 
-/// For each load and outcome, the number of requests and the last answer.
+/// The number of requests, and the last answer.
+type Seen = (u64, String);
+
+/// What was seen of each load and outcome.
 #[derive(Default)]
-pub struct Tally(RefCell<BTreeMap<(&'static str, Outcome), (u64, String)>>);
+pub struct Tally(RefCell<BTreeMap<(&'static str, Outcome), Seen>>);
 
 impl Tally {
     pub fn add(&self, load: &'static str, (outcome, text): (Outcome, String)) -> Outcome {

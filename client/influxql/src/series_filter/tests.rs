@@ -10,6 +10,9 @@ use crate::{Bound, Chunk, Context, Engine, Limits, Memory, parse};
 
 const HOSTS: usize = 3_600;
 
+/// Whether a condition selects the host with this number.
+type IsWanted = fn(usize) -> bool;
+
 /// A source that refuses what the client refuses, and counts what it returns.
 struct Strict {
     memory: Memory,
@@ -104,7 +107,7 @@ async fn a_long_list_reads_only_its_series() {
     let list = joined(&few, "|", escaped);
     let equal = |number| format!("host = '{}'", host(number));
     let pair = |number| format!("(dc = '1' AND {})", equal(number));
-    let cases: [(String, fn(usize) -> bool); 5] = [
+    let cases: [(String, IsWanted); 5] = [
         (joined(&few, " OR ", equal), |_| true),
         (format!("host =~ /^({list})$/ AND dc != '2' AND v > 100"), |it| it % 3 != 2 && it > 100),
         (format!("host =~ /{list}/"), |_| true),

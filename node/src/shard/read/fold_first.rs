@@ -1,4 +1,4 @@
-//! Folds the fresh batches that a repair is about to read. Other reads do not wait for folds; see [`super::fresh_rows`].
+//! Lets repairs and long lists wait for a fold of fresh batches. Other reads do not wait; see [`super::fresh_rows`].
 //!
 //! A repair reads all measurements, which the index of fresh batches does not cover, and it comes back to the same batches
 //! for each range that it compares.
@@ -9,7 +9,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use quorate_protocol::id::{Sequence, ShardId};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::{scanner::Start, scope::Scope};
 use crate::shard::{
@@ -24,7 +24,29 @@ const UNFOLDED: u64 = 8;
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSES: u32 = 1_000;
 
+/// The lists of a shard wait for folds only at the beginning of each period, so that a flood of writes or a failing fold
+/// does not delay every page.
+const LIST_PATIENCE: Duration = Duration::from_secs(10);
+const LIST_PERIOD: Duration = Duration::from_secs(60);
+
 impl ShardStore {
+    /// Waits for a fold that an earlier page of a list has asked for.
+    ///
+    /// Every page decodes the batches again that the index has no room for, and so does each slice of a query over the
+    /// listed series. That work would take the processor from the fold which ends it.
+    pub(crate) async fn await_wanted_fold(&self, shard: ShardId) {
+        let is_wanted = |slot: &Arc<Slot>| slot.fresh().is_fold_wanted();
+        let Some(slot) = self.inner.slot(shard).filter(is_wanted) else { return };
+        let began = {
+            let awaited_at = &mut slot.fresh().awaited_at;
+            awaited_at.take_if(|at| at.elapsed() >= LIST_PERIOD);
+            *awaited_at.get_or_insert_with(Instant::now)
+        };
+        while began.elapsed() < LIST_PATIENCE && is_wanted(&slot) {
+            sleep(PAUSE).await;
+        }
+    }
+
     /// Begins a scan on the thread of a repair.
     pub(in crate::shard) async fn begin_folded(
         &self,
@@ -80,7 +102,7 @@ pub(super) fn fold_towards(store: &Inner, slot: &Slot, times: &Range<i64>, last:
 mod tests {
     use std::{path::Path, pin::pin};
 
-    use tokio::time::{Instant, timeout};
+    use tokio::time::timeout;
 
     use super::*;
     use crate::shard::{Config, Scan, ScanFilter, SeriesRows, tests::support::*};
@@ -151,6 +173,27 @@ mod tests {
         let first = scan.next().unwrap().unwrap().rows.len();
         while fold(&store, SHARD).is_ok() && store.stats().fresh_bytes > 0 {}
         assert_eq!(first + rows(scan), 800);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_list_waits_for_a_wanted_fold_but_only_once_in_a_period() {
+        let dir = scratch();
+        let (store, mut write) = store(Config { fold_bytes: 8, ..tiny() }, dir.path());
+        let waited = async || {
+            let begun = Instant::now();
+            store.await_wanted_fold(SHARD).await;
+            begun.elapsed()
+        };
+        write();
+        assert_eq!(waited().await, Duration::ZERO, "no read has asked for a fold");
+        read(&store, ScanFilter { after: Some("a".into()), ..ScanFilter::default() });
+        assert_eq!((waited().await, waited().await), (LIST_PATIENCE, Duration::ZERO));
+
+        sleep(LIST_PERIOD).await;
+        let mut waiting = pin!(waited());
+        assert!(timeout(PAUSE * 10, &mut waiting).await.is_err());
+        fold(&store, SHARD).unwrap();
+        assert!(waiting.await <= PAUSE * 11);
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,6 +14,7 @@ use std::{
 
 use quorate_memory::Purpose;
 use quorate_protocol::{batch::EncodedBatch, id::Sequence};
+use tokio::time::Instant;
 
 use super::throttle::Throttle;
 use crate::shard::read::fresh_index::FreshIndex;
@@ -146,6 +147,8 @@ pub(crate) struct Fresh {
     applied: Sequence,
     /// The last record that a read would like to have folded.
     wanted: Sequence,
+    /// When a list last began to wait for such a fold.
+    pub(crate) awaited_at: Option<Instant>,
     /// Whether the shard was dropped, and so takes no more batches.
     gone: bool,
     budget: Arc<Budget>,
@@ -161,6 +164,7 @@ impl Fresh {
             bytes: 0,
             applied: Sequence(0),
             wanted: Sequence(0),
+            awaited_at: None,
             gone: false,
             budget,
             index,
