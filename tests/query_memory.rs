@@ -228,3 +228,10 @@ fn slices_are_as_large_as_memory_allows_and_select_only_their_own_series() {
         );
     }
 }
+
+#[test]
+fn rows_of_one_instant_are_read_once_even_if_they_take_more_than_a_slice_should() {
+    let source = Generated::new(10_000);
+    assert_eq!(run(&source, 8 << 20, "SELECT * FROM many", 1).1, [Ok(10_000)]);
+    assert_eq!((source.reads.load(Relaxed), source.served.load(Relaxed)), (1, 10_000));
+}

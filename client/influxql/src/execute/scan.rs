@@ -271,7 +271,6 @@ impl Scanning {
     ) -> Result<Option<(Overflow, Bytes)>, Error> {
         let mut items = self.items(query);
         let Self { run, scan, grouper, collector, .. } = self;
-        let is_divisible = slice.is_none_or(|slice| slice.is_divisible);
         let (mut earliest, mut latest) = (i64::MAX, i64::MIN);
         let (mut count, mut series, mut key, mut is_wanted) = (0, Bytes::new(), &[][..], false);
         while let Some(item) = items.try_next().await? {
@@ -286,6 +285,7 @@ impl Scanning {
             }
             let Some((first, last)) = item.times().filter(|_| is_wanted) else { continue };
             (earliest, latest) = (earliest.min(first), latest.max(last));
+            let is_divisible = slice.is_none_or(|slice| slice.is_divisible(earliest, latest));
             let fits = match item {
                 Item::Rows(_, rows) => {
                     let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;

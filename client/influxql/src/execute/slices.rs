@@ -40,8 +40,15 @@ pub(super) struct Slice {
     /// The values that the groups have in each of the first dimensions.
     pub(super) values: Vec<Vec<Bytes>>,
     pub(super) times: Range<i64>,
-    /// Whether a smaller slice can be tried if this one overflows.
-    pub(super) is_divisible: bool,
+    /// Where the times may be cut further.
+    cuts: Option<Grid>,
+}
+
+impl Slice {
+    /// Whether a smaller slice would leave out some of the rows that were read so far, which lie between these times.
+    pub(super) fn is_divisible(&self, earliest: i64, latest: i64) -> bool {
+        self.count > 1 || self.cuts.as_ref().is_some_and(|grid| grid.bounds(earliest).1 <= latest)
+    }
 }
 
 /// Consecutive groups, and their neighbours in the order of the answer, which are not to be read.
@@ -113,7 +120,7 @@ impl Slices {
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
         let (ends, times) =
             ([first.min(last), first.max(last)].map(Key::clone), self.current_times());
-        Some(Slice { count, ends, values, times, is_divisible: count > 1 || can_cut })
+        Some(Slice { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
     }
 
     /// Whether the first group is being read in slices of time.
