@@ -138,8 +138,8 @@ fn of_data(shape: &Shape) -> Vec<Case> {
     let Shape { databases, measurements, hosts, fields, points, step, deletions, .. } = *shape;
     let end = START + points * step;
     let windows = format!("WHERE time >= {START}s AND time < {end}s GROUP BY time({step}s)");
-    // A statement cannot name all measurements that a database may have.
-    let named = measurements.div_ceil(5);
+    // A statement may have about a thousand sources.
+    let named = measurements.div_ceil(12);
     let names = list(0..named, ",", |number| format!("m{number}"));
     let once = Action::ReadOnce("SHOW DATABASES".to_owned(), databases);
     let mut cases = vec![
@@ -180,7 +180,8 @@ fn of_terms(shape: &Shape) -> Vec<Case> {
     let none = list(1..terms, " AND ", |host| format!("host != 'h{host}'"));
     let pairs = list(0..terms, " OR ", |host| format!("(host='h{host}' AND bus='b0')"));
     let values = list(0..terms, " OR ", |value| format!("f0 = {value}"));
-    let columns = list(0..terms, ",", |number| format!("f0 + {number}"));
+    // A statement may have 16,384 columns.
+    let columns = list(0..terms / 2, ",", |number| format!("f0 + {number}"));
     let by_host = |condition| format!("SELECT max(f0) FROM m0 WHERE {condition} GROUP BY host");
     vec![
         read("OR of hosts", by_host(&any), terms),

@@ -71,7 +71,7 @@ impl Meter {
         Ok(())
     }
 
-    /// Goes on until the process has used less than a twentieth of a core for this long. That last time does not count.
+    /// Goes on until the process has used less than a twentieth of a core for this long. Idling does not count.
     pub fn until_idle(&mut self, quiet: Duration) -> Outcome {
         let (mut busy, mut since) = (self.cost.time, Instant::now());
         while since.elapsed() < quiet {
@@ -81,7 +81,11 @@ impl Meter {
                 (busy, since) = (self.cost.time, Instant::now());
             }
         }
-        self.cost.time = busy;
+        // The quiet time can hold a job that was too small to be noticed. A second one shows what idling alone costs.
+        let end = self.cost.time;
+        sleep(quiet);
+        self.sample()?;
+        self.cost.time = end.saturating_sub(self.cost.time - end).max(busy);
         Ok(())
     }
 }
