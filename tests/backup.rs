@@ -1,6 +1,7 @@
 //! Backups of simulated clusters, and their restores. `backup/processes.rs` runs the commands.
 
 mod file_systems;
+mod images;
 mod losses;
 mod many;
 mod processes;
@@ -404,7 +405,7 @@ fn a_restore_says_what_retention_will_delete_and_can_keep_it() {
 /// The fixture has an image, a rows file of which a part was overwritten, deletions, a token and a grant.
 #[test]
 fn a_backup_of_the_first_format_restores() {
-    let root = crate::released::extract(
+    let root = quorate_tests::harness::archive::extract(
         &Path::new(env!("CARGO_MANIFEST_DIR")).join("backup/format-1.tar.zst"),
     );
     let dir = root.path().join("backup");

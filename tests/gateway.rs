@@ -12,6 +12,7 @@ pub(crate) mod encoded;
 mod evidence;
 mod hangups;
 pub(crate) mod http;
+mod influxql;
 mod losses;
 mod mappings;
 pub(crate) mod process;

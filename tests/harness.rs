@@ -3,6 +3,7 @@
 //! Invariant: everything here takes its seed, clock and network as parameters, so a test that fails
 //! can be run again and fails alike. Used by the test binary, and by benches that need a network.
 
+pub mod archive;
 pub mod bad_disk;
 pub mod cluster;
 pub mod damage;

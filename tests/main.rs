@@ -1,132 +1,193 @@
-//! Tests of whole clusters, with one module for each behaviour.
+//! Tests of whole clusters, with one directory for each subject and one module for each behaviour.
 
-mod abuse;
-mod aggregates;
-mod amid;
-mod anti_entropy;
-mod applications;
-mod backlog;
 mod backup;
-mod bench;
-mod budgets;
-mod bulk;
-mod cancel;
-mod cardinality;
-mod chaos;
-mod client_metrics;
-mod clocks;
-mod closing;
-mod cold;
-mod converged;
-mod copies;
-mod crash;
-mod cut_off;
-mod damaged_shards;
-mod dead_ends;
-mod deleting;
-mod deletion_faults;
-mod deletion_rules;
-mod deploy;
-mod determinism;
-mod dev;
-mod digests;
-mod directories;
-mod drain;
-mod drops;
-mod durability;
-mod embedded;
-mod events;
-mod examples;
-mod failover;
-mod founding;
-mod full;
-mod garbage;
 mod gateway;
-mod grants;
-mod grid;
-mod hint_holders;
-mod hint_kill;
-mod hint_outage;
-mod hint_poison;
-mod hints;
-mod history;
-mod hosts;
-mod http;
-mod idle;
-mod images;
-mod influxql;
-mod interrupted;
-mod large_groups;
-mod leaving;
-mod legacy;
-mod levels;
-mod limits;
-mod loader_library;
-mod loopback;
-mod lost;
-mod manual;
-mod membership;
-mod meta;
-mod missing;
-mod mixed_load;
-mod move_readers;
-mod mover;
-mod moving;
-mod mute;
-mod newcomer;
-mod operators;
-mod owner_changes;
-mod pauses;
-mod peers;
-mod placement;
-mod playbook;
-mod policies;
-mod proofs;
-mod purging;
-mod pushdown;
-mod ql;
-mod queries;
-mod reads;
-mod recovery;
-mod refill;
-mod released;
-mod released_paths;
-mod repair;
-mod repair_commands;
-mod replace;
-mod resend;
-mod room;
-mod rotation;
-mod shard_crash;
-mod shard_files;
-mod shard_sync;
-mod shard_total;
-mod spool;
-mod starting;
-mod status;
-mod staying;
-mod strangers;
-mod subscriptions;
-mod surveys;
-mod sync;
-mod tokens;
-mod torn;
 mod transport;
-mod trials;
-mod truncate;
-mod typed_reads;
-mod typed_writes;
-mod unsound;
-mod upgrade;
-mod upkeep;
-mod usage;
-mod verification;
-mod versions;
-mod votes;
-mod watchdog;
-mod watchers;
-mod workload;
-mod write_order;
-mod write_order_rules;
-mod writer;
-mod years;
+
+/// Certificates, grants and tokens, and peers that misbehave.
+mod access {
+    mod abuse;
+    mod garbage;
+    mod grants;
+    mod rotation;
+    mod tokens;
+    mod wrong_certificates;
+}
+
+/// The command `quorate`, and the pages of the manual that use it.
+mod command {
+    mod bench;
+    mod deploy_guide;
+    mod dev;
+    mod manual;
+    pub(crate) mod metrics_and_health;
+    mod playbook;
+    mod ql;
+    mod status;
+    mod status_surveys;
+    mod usage;
+    mod write;
+}
+
+/// The promises to earlier releases.
+mod compatibility {
+    mod released_paths;
+    mod releases;
+    mod upgrade;
+}
+
+/// Deletions of points, series and databases.
+mod deletions {
+    mod dropped_databases;
+    mod faults;
+    mod model;
+    mod purging;
+    mod safeguards;
+}
+
+/// Hints for nodes that were away.
+mod handoff {
+    mod age_and_rate;
+    mod commands;
+    mod delivery;
+    mod delivery_limits;
+    mod holders;
+    mod influxdb_queues;
+    mod killed_holders;
+    mod long_outage;
+    pub(crate) mod refused_hint;
+}
+
+/// The harness itself.
+mod harness_checks {
+    mod determinism;
+    mod watchdog;
+}
+
+/// The client library, as applications use it.
+mod library {
+    mod cancellation;
+    mod closing;
+    mod early_start;
+    mod embedded_cluster;
+    mod example_servers;
+    mod examples;
+    mod first_use;
+    mod first_write;
+    mod loader;
+    mod long_pause;
+    mod metrics;
+    mod spool;
+    mod typed_reads;
+    mod typed_writes;
+    mod write_history;
+    mod writer;
+}
+
+/// Nodes that found a cluster, join it, leave it or return to it.
+mod membership {
+    mod changed_addresses;
+    mod copied_directories;
+    mod founding;
+    mod killed_members;
+    mod leaving;
+    mod lost_majority;
+    mod restored_directories;
+    mod votes;
+}
+
+/// Raft, the cluster map, policies and shard groups.
+mod metadata {
+    mod failover;
+    mod large_groups;
+    mod map_watchers;
+    mod policies;
+    mod truncated_groups;
+    mod without_majority;
+}
+
+/// Shards that change their owners.
+mod moves {
+    mod copies;
+    mod dead_ends;
+    mod faults;
+    mod model;
+    mod placement;
+    mod remaining_copies;
+    mod stale_readers;
+}
+
+/// Slow and silent nodes, and exhausted budgets.
+mod overload {
+    mod exhausted_budgets;
+    mod failing_node;
+    mod mixed_load;
+    mod silent_node;
+    mod slow_owner;
+    pub(crate) mod stopped_node;
+}
+
+/// Seeded sequences of faults, simulated in `events` and with processes in `chaos`.
+mod random_faults {
+    mod chaos;
+    mod events;
+    pub(crate) mod workload;
+}
+
+/// Queries and subscriptions.
+mod reads {
+    mod aggregates;
+    mod cut_off_node;
+    mod many_shards;
+    mod pushdown;
+    mod queries;
+    mod subscriptions;
+}
+
+/// Replicas that lack rows, and how they get them back.
+mod repair {
+    mod anti_entropy;
+    mod background;
+    mod commands;
+    mod concurrent_changes;
+    mod damaged_shards;
+    mod digests;
+    mod erased_directories;
+    mod interrupted;
+    mod marks;
+    mod missing_rows;
+    mod proved_replicas;
+    mod replaced_disks;
+    mod silent_loss;
+    mod verification;
+}
+
+/// Journals and shard files under crashes and failing disks.
+mod storage {
+    mod full_disks;
+    mod idle_node;
+    mod invalid_parts;
+    mod killed_nodes;
+    mod many_shards;
+    mod shard_crash;
+    mod shard_files;
+    mod shard_sync;
+    pub(crate) mod sync_order;
+    mod torn_journals;
+}
+
+/// Consistency levels, and the order of writes.
+mod writes {
+    mod consistency_grid;
+    mod consistency_levels;
+    mod converged;
+    mod durability;
+    mod loopback;
+    mod order;
+    mod order_model;
+    mod resend;
+    mod series_limit;
+    mod versions;
+    mod wrong_clocks;
+    mod years_of_history;
+}

@@ -7,6 +7,7 @@ mod access;
 mod addresses;
 mod certificates;
 mod hostile;
+mod hosts;
 mod limits;
 mod network;
 mod pool;

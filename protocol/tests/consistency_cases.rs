@@ -19,7 +19,7 @@ enum Differs {
     /// fails at once, so that the application can react.
     ToldAtOnce,
     /// The level depends on owners that hang. InfluxDB reported a timeout; the tracker gives no verdict, because it does
-    /// not know the caller's deadline. On a live cluster a silent owner counts as down before then (`tests/grid.rs`).
+    /// not know the caller's deadline. On a live cluster a silent owner counts as down before then (`tests/writes/consistency_grid.rs`).
     NotDecidedHere,
 }
 

@@ -11,7 +11,7 @@ use quorate_tests::harness::{
 };
 
 use super::{processes::BINARY, put};
-use crate::sync::strace;
+use crate::storage::sync_order::strace;
 
 /// Runs `quorate backup` while a call fails with an error. Returns its success, and its messages followed by the trace.
 async fn traced(nodes: &Processes, call: &str, error: &str, args: &[&str]) -> (bool, String) {

@@ -13,7 +13,7 @@ pub mod targets;
 /// A parser of untrusted bytes.
 #[derive(Clone, Copy)]
 pub struct Target {
-    /// Names its directory in the corpus, and its fuzz target.
+    /// Names its archive in the corpus, and its fuzz target.
     pub name: &'static str,
     /// Bytes of memory that reading an input may take, in addition to 64 for each byte of the input.
     pub bound: usize,

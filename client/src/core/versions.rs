@@ -10,7 +10,7 @@
 //! - Of two writes of one client to one shard, the write that began later has the higher version. If this conflicts with
 //!   the other rules, it wins.
 //!
-//! [`order`] keeps the writes in order, and `tests/write_order_rules.rs` checks the rules exhaustively.
+//! [`order`] keeps the writes in order, and `tests/writes/order_model.rs` checks the rules exhaustively.
 
 mod order;
 

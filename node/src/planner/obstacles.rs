@@ -1,7 +1,7 @@
 //! Says what keeps the wishes from being fulfilled, and finds the wishes that can never be.
 //!
 //! Invariants: whatever only an operator can end has a line here, and each line names a command that ends it or leads to
-//! the next line. `tests/dead_ends.rs` runs these commands. A wish is refused only for what time does not mend: a node that
+//! the next line. `tests/moves/dead_ends.rs` runs these commands. A wish is refused only for what time does not mend: a node that
 //! is down only makes the moves wait.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@
 //! from it. One command records that all participants agree. The map and the connections decide which owner gathers. No
 //! progress is stored: the map says what is to do, and an interrupted round finds most of it done.
 //!
-//! The search in `tests/owner_changes.rs` shows that each of these invariants is needed. Every owner first ends the
+//! The search in `tests/moves/model.rs` shows that each of these invariants is needed. Every owner first ends the
 //! writes that older maps admitted ([`crate::replica::fence`]), and is compared only then. An agreement in one epoch
 //! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing. A round
 //! that lets a copy go first has the others read ([`super::staying`]).

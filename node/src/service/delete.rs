@@ -3,7 +3,7 @@
 //!
 //! Invariants: the version is at least that of every write that a quorum acknowledged before the request came. The answer
 //! comes only when every quorum of every affected shard includes an owner that knows the deletion. That owner refuses
-//! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletion_rules.rs`
+//! covered rows ([`crate::replica::check`]) and readers with an older map ([`super::query`]). `tests/deletions/model.rs`
 //! checks these rules exhaustively.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};

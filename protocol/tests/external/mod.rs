@@ -6,10 +6,9 @@ use std::path::PathBuf;
 
 use serde_json::Value;
 
-/// The rows of a JSON Lines file in `$QUORATE_DATA`, or else in `../shared/data` beside the repository.
+/// The rows of a JSON Lines file in `$QUORATE_DATA`.
 pub(crate) fn rows(file: &str) -> Vec<Value> {
-    let beside = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../shared/data");
-    let path = std::env::var_os("QUORATE_DATA").map_or(beside, PathBuf::from).join(file);
+    let path = PathBuf::from(std::env::var_os("QUORATE_DATA").unwrap_or_default()).join(file);
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
         panic!("{}: {error}; set QUORATE_DATA to the directory that has {file}", path.display())
     });

@@ -13,11 +13,12 @@ use quorate_protocol::{
 use tokio_util::codec::Decoder;
 
 use super::Target;
+use crate::harness::archive::extract;
 
 #[path = "../../../protocol/tests/spec/mod.rs"]
 mod document;
 
-fn directory(kind: &str, target: &Target) -> PathBuf {
+fn path_of(kind: &str, target: &Target) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz").join(kind).join(target.name)
 }
 
@@ -28,7 +29,8 @@ fn directory(kind: &str, target: &Target) -> PathBuf {
 #[must_use]
 pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
     let mut inputs = (target.seeds)();
-    let entries = fs::read_dir(directory("corpus", target)).unwrap();
+    let unpacked = extract(&path_of("corpus", target).with_extension("tar.zst"));
+    let entries = fs::read_dir(unpacked.path()).unwrap();
     let mut files: Vec<PathBuf> = entries.map(|entry| entry.unwrap().path()).collect();
     files.sort();
     inputs.extend(files.iter().map(|file| fs::read(file).unwrap()));
@@ -41,7 +43,7 @@ pub fn corpus(target: &Target) -> Vec<Vec<u8>> {
 /// # Panics
 /// If they cannot be written.
 pub fn write(target: &Target) {
-    let directory = directory("seeds", target);
+    let directory = path_of("seeds", target);
     fs::create_dir_all(&directory).unwrap();
     for seed in (target.seeds)() {
         fs::write(directory.join(format!("{:016x}", series_hash(&seed))), seed).unwrap();

@@ -3,7 +3,7 @@
 //! Invariants: each command adds or removes at most one owner of a shard, in a new epoch. An owner is added only while none
 //! is lacking, and removed only if the shard can spare it. A removed owner stays in its move until the owners have pulled
 //! from it, or it is no member. A request that is outdated is skipped, so commands may be repeated. The search in
-//! `tests/owner_changes.rs` shows that these rules are needed.
+//! `tests/moves/model.rs` shows that these rules are needed.
 
 use std::{collections::BTreeMap, sync::Arc};
 

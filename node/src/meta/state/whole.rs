@@ -3,7 +3,7 @@
 //! Invariants: an owner that lacks something, or shards that somebody has left, are forgotten only after so many
 //! trusted owners have agreed that one of them must have each write that was acknowledged at quorum; what
 //! was agreed on before an epoch began proves nothing in it; shards that are gone have no entry. The rules are those
-//! that `tests/owner_changes.rs` finds by leaving each of them out.
+//! that `tests/moves/model.rs` finds by leaving each of them out.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

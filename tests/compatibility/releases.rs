@@ -1,0 +1,176 @@
+//! Everything that was released keeps working: stored data, the Rust API, the client's examples and the command line.
+//!
+//! Invariant: the files in `tests/released/` are never edited. When one of these tests fails, the product has to change.
+//!
+//! Each archive has the data directories of three nodes that were killed. They hold folded and unfolded data of all types,
+//! a second policy, grants, and undelivered hints for the third node. Beside them is the text that every replica must
+//! export once the cluster runs again. The archive of 3e7cdcc also has a token, and a node that has replaced a lost one.
+//! That of d85c4fd0 adds finished shards, a dropped field, deletions of which the third node has missed one, and a backup.
+
+/// The client's examples of 3e7cdcc, which must compile.
+#[path = "../released/examples"]
+#[rustfmt::skip]
+#[expect(dead_code, reason = "nothing calls them")]
+mod examples {
+    mod alerts;
+    mod bulk_load;
+    mod csv_import;
+    mod daily_report;
+    mod follow;
+    mod gateway;
+    mod host_metrics;
+    mod query;
+    mod quickstart;
+    mod unit_test;
+    mod web_service;
+}
+
+use std::{collections::BTreeSet, path::Path};
+
+use quorate_tests::harness::{
+    archive::extract,
+    limit::real,
+    observe::{wait_drained, wait_healthy},
+    process::{Processes, isolated},
+};
+use tempfile::TempDir;
+
+use crate::gateway::{
+    http::{Request, ask},
+    process::{BINARY, GatewayProcess},
+};
+
+/// The hints in an archive grow older every day, and must still be delivered.
+const CONFIG: &str = "[handoff]\nmax_age_seconds = 1000000000\n";
+
+/// Unpacks an archive into a directory of the test's own.
+fn unpack(archive: &Path) -> TempDir {
+    let root = extract(archive);
+    for id in 1..=3 {
+        let (from, to) = (format!("n{id}"), format!("data-n{id}"));
+        std::fs::rename(root.path().join(from), root.path().join(to)).unwrap();
+    }
+    root
+}
+
+/// Compares the output of `quorate export` with a file of the archive.
+async fn check_export(cluster: &Processes, words: &[&str], expected: &str) {
+    let ended = cluster.quorate(&[&["export"], words].concat()).await;
+    assert_eq!(ended.code, Some(0), "{words:?}: {}", ended.stderr);
+    let expected = std::fs::read_to_string(cluster.root().join(expected)).unwrap();
+    assert!(!expected.is_empty() && ended.stdout == expected, "{words:?} differs");
+}
+
+/// Starts the cluster of a release, compares every replica with the expected export, and writes to it.
+async fn reopen(release: &str) -> Processes {
+    let archive = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("released/{release}.tar.zst"));
+    let cluster = Processes::reopen(BINARY, unpack(&archive), 3, CONFIG).await;
+    let client = cluster.client().await;
+    let ids: Vec<_> = client.map().active_nodes().map(|node| node.id).collect();
+    assert_eq!(ids.len(), 3);
+    wait_healthy(&client, &ids).await;
+    let hints = wait_drained(&client, &ids).await;
+    assert!(hints.delivered > 0, "{hints:?}");
+    client.close().await;
+
+    for node in ["n1", "n2", "n3"] {
+        check_export(&cluster, &["metrics", "--node", node], "metrics.lp").await;
+        check_export(&cluster, &["events", "--node", node], "events.lp").await;
+    }
+    check_export(&cluster, &["metrics", "--rp", "weekly"], "weekly.lp").await;
+    let grants = cluster.quorate(&["grants"]).await;
+    assert!(grants.stdout.contains("app"), "{grants:?}");
+
+    // The schema has survived: a field still accepts its own type and no other.
+    let write = async |value: &str| {
+        let file = cluster.root().join("new.lp");
+        std::fs::write(&file, format!("cpu,host=new usage={value} 1800000000000000000\n")).unwrap();
+        cluster.quorate(&["write", "metrics", file.to_str().unwrap()]).await
+    };
+    assert_eq!(write("1").await.code, Some(0));
+    assert_ne!(write("\"text\"").await.code, Some(0));
+    cluster
+}
+
+#[test]
+fn the_data_of_985a7b6_opens_whole() {
+    real(async { drop(reopen("985a7b6").await) });
+}
+
+/// Checks that a gateway wants a token, and takes the one of the archive.
+async fn check_token(cluster: &Processes) {
+    let token = std::fs::read(cluster.root().join("token.json")).unwrap();
+    let token: serde_json::Value = serde_json::from_slice(&token).unwrap();
+    let gateway = GatewayProcess::start(cluster, &[]).await;
+    let request = || Request::new("POST /write?db=metrics").body("cpu,host=token usage=2");
+    let secret = format!("Token {}", token["secret"].as_str().unwrap());
+    let answer = ask(gateway.addr(), &request().header("Authorization", &secret)).await.unwrap();
+    assert_eq!(answer.status, 204, "{}", answer.text());
+    assert_eq!(ask(gateway.addr(), &request()).await.unwrap().status, 401);
+}
+
+#[test]
+fn the_data_of_3e7cdcc_opens_whole_and_its_token_is_valid() {
+    real(async { check_token(&reopen("3e7cdcc").await).await });
+}
+
+#[test]
+fn the_data_of_d85c4fd0_opens_whole_and_its_backup_restores() {
+    real(async {
+        let cluster = reopen("d85c4fd0").await;
+        check_token(&cluster).await;
+        let backup = cluster.root().join("backup");
+        for database in ["metrics", "events"] {
+            let name = format!("restored_{database}");
+            let restore =
+                ["restore", backup.to_str().unwrap(), "--database", database, "--as", &name];
+            let ended = cluster.quorate(&restore).await;
+            assert_eq!(ended.code, Some(0), "{}", ended.stderr);
+            check_export(&cluster, &[&name], &format!("backup-{database}.lp")).await;
+        }
+    });
+}
+
+#[test]
+fn a_program_that_uses_the_released_api_runs() {
+    real(async {
+        let mut program = isolated(env!("CARGO_BIN_EXE_quorate-released-api-under-test"));
+        let ended = program.output().await.unwrap();
+        assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));
+        assert!(ended.stdout.starts_with(b"ok in "));
+    });
+}
+
+/// The flags and arguments that `--help` of a subcommand lists. Descriptions are indented further, and do not count.
+async fn listed(subcommand: &[&str]) -> BTreeSet<String> {
+    let ended = isolated(BINARY).args(subcommand).arg("--help").output().await.unwrap();
+    assert!(ended.status.success(), "the subcommand {subcommand:?} is gone");
+    let help = String::from_utf8(ended.stdout).unwrap();
+    let entries =
+        help.lines().filter(|line| line.starts_with("  ") && !line.starts_with("       "));
+    let words = entries.flat_map(|line| line.split_whitespace().take_while(is_parameter));
+    // An optional value stands right behind its flag, as in `--trace[=<D>]`.
+    let names = words.map(|word| word.split_once("[=").map_or(word, |(flag, _)| flag));
+    names.map(|name| name.trim_end_matches(',').to_owned()).collect()
+}
+
+fn is_parameter(word: &&str) -> bool {
+    word.starts_with(['-', '<', '['])
+}
+
+/// `cli.txt` has a line for each subcommand, followed by a line for each of its flags and arguments.
+#[test]
+fn every_released_subcommand_and_flag_is_still_there() {
+    real(async {
+        let (mut present, mut gone) = (BTreeSet::new(), Vec::new());
+        for line in include_str!("../released/api/cli.txt").lines() {
+            let words: Vec<&str> = line.split(' ').skip_while(|word| *word == "quorate").collect();
+            match words.last().copied().filter(is_parameter) {
+                None => present = listed(&words).await,
+                Some(parameter) if present.contains(parameter) => {}
+                Some(_) => gone.push(line),
+            }
+        }
+        assert!(gone.is_empty(), "gone from the command line: {gone:#?}");
+    });
+}

@@ -1,1 +1,0 @@
-SELECT mean("usage") * -2.5 AS "a b", non_negative_derivative(max(/^rx/), 1s) FROM "autogen"."cpu", db../m\/x/ WHERE ("host"::tag =~ /^(a|b\.c)$/ OR dc <> 'it\'s') AND time >= 1700000000000ms and time < now() - 1h30m GROUP BY time(10s, -5s), * fill(previous) ORDER BY time DESC LIMIT 5 OFFSET 1 SLIMIT 2 SOFFSET 1 tz('Europe/Berlin')

@@ -1,0 +1,314 @@
+//! Three writes of one point at quorum, by two clients, in every order of everything that may happen meanwhile.
+//!
+//! Invariants that are searched for violations: a write that begins after another was acknowledged wins, if the clocks of
+//! the two clients differ by less than the time between them. Of two writes of one client, the later one wins. While no
+//! version is ahead, no write is sent twice. Each [`Rule`] is needed: without it the search finds a violation.
+//!
+//! Pure, and without other crates: `rustc --edition 2024 --test -O tests/writes/order_model.rs`.
+
+use std::collections::HashSet;
+
+/// A rule of the design, which a search can leave out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rule {
+    /// A write takes a new version above the one that its owners report.
+    NewVersion,
+    /// Nodes remember which versions were ahead. Without this, a client judges the highest version by its own clock.
+    NodesRemember,
+    /// Nodes report only versions that were ahead, and not those of all concurrent writes.
+    OnlyAheadCounts,
+    /// A version that is only slightly ahead is not declared, so its acknowledgement waits for the clock.
+    AcknowledgementWaits,
+    /// The other open writes of the client are raised too, in their order.
+    OpenWritesFollow,
+    /// A write is not raised once a later write of its client has its final version.
+    FinalVersionPins,
+    /// The successor of a lost disk reports the highest versions of the other owners.
+    SuccessorAsks,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Violation {
+    EarlierWriteWins,
+    PassedOwnWrite,
+    SentTwice,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Scope {
+    /// How far the clock of each client is ahead.
+    offsets: [u8; 2],
+    /// A version from a third clock or a deletion, which each client may adopt at any time. 0 stands for none.
+    third: u8,
+    loses_disk: bool,
+    /// The number of writes. With two, each client makes one.
+    writes: usize,
+    without: Option<Rule>,
+}
+
+impl Scope {
+    fn has(&self, rule: Rule) -> bool {
+        self.without != Some(rule)
+    }
+}
+
+/// The client of each write. Write 2 begins after write 1 has begun.
+const CLIENT: [usize; 3] = [0, 1, 1];
+/// Time passes in steps of `TICK` versions, from `TICK` to `END`.
+const TICK: u8 = 4;
+const END: u8 = 3 * TICK;
+/// A version that is at most this far ahead of its client's clock is not declared.
+const CLOSE: u8 = 5;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+enum Stage {
+    #[default]
+    Unborn,
+    Sent,
+    /// The version is final, and a quorum has it or is getting it.
+    Settled,
+    Acknowledged,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct Write {
+    stage: Stage,
+    /// The version with which it was last sent, and the one that it would get now.
+    version: u8,
+    raised: u8,
+    is_declared: bool,
+    was_sent_twice: bool,
+    /// The nodes that have answered, one bit each, and the highest version that they have reported.
+    answered: u8,
+    reported: u8,
+    acknowledged_at: u8,
+    /// The writes that it must win over, one bit each.
+    must_beat: u8,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
+struct Node {
+    highest: u8,
+    /// The highest declared version of each client.
+    ahead: [u8; 2],
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+struct State {
+    now: u8,
+    /// The highest version that each client has given or adopted.
+    last: [u8; 2],
+    writes: [Write; 3],
+    nodes: [Node; 3],
+    has_lost_disk: bool,
+}
+
+impl State {
+    fn clock(&self, scope: &Scope, write: usize) -> u8 {
+        self.now + scope.offsets[CLIENT[write]]
+    }
+
+    fn begin(mut self, scope: &Scope, at: usize) -> Self {
+        let (clock, client) = (self.clock(scope, at), CLIENT[at]);
+        let version = clock.max(self.last[client] + 1);
+        self.last[client] = version;
+        let is_earlier = |other: &usize| {
+            let skew = scope.offsets[client].abs_diff(scope.offsets[CLIENT[*other]]);
+            let other = self.writes[*other];
+            other.stage == Stage::Acknowledged && skew < self.now - other.acknowledged_at
+        };
+        self.writes[at] = Write {
+            stage: Stage::Sent,
+            version,
+            raised: version,
+            is_declared: version > clock + CLOSE,
+            must_beat: (0..3).filter(is_earlier).map(|other| 1 << other).sum(),
+            ..Write::default()
+        };
+        self
+    }
+
+    fn store(&mut self, at: usize, node: usize) {
+        let (write, node) = (self.writes[at], &mut self.nodes[node]);
+        node.highest = node.highest.max(write.version);
+        let ahead = &mut node.ahead[CLIENT[at]];
+        *ahead = (*ahead).max(if write.is_declared { write.version } else { 0 });
+    }
+
+    fn answer(mut self, scope: &Scope, at: usize, node: usize) -> Self {
+        let Node { highest, ahead } = self.nodes[node];
+        let reported = if !scope.has(Rule::NodesRemember) {
+            if highest > self.clock(scope, at) { highest } else { 0 }
+        } else if scope.has(Rule::OnlyAheadCounts) {
+            ahead[1 - CLIENT[at]]
+        } else {
+            highest
+        };
+        self.store(at, node);
+        self.writes[at].answered |= 1 << node;
+        self.writes[at].reported = self.writes[at].reported.max(reported);
+        self
+    }
+
+    /// Raises the open writes of the client above the reported version, and makes the version of this write final.
+    fn settle(mut self, scope: &Scope, at: usize) -> Self {
+        let (client, mut next) = (CLIENT[at], self.writes[at].reported + 1);
+        for open in (0..3).filter(|open| CLIENT[*open] == client && scope.has(Rule::NewVersion)) {
+            let is_pinned = open == 1 && self.writes[2].stage >= Stage::Settled;
+            let write = &mut self.writes[open];
+            if write.stage == Stage::Sent
+                && (open == at || scope.has(Rule::OpenWritesFollow))
+                && !(is_pinned && scope.has(Rule::FinalVersionPins))
+            {
+                write.raised = write.raised.max(next);
+                next = write.raised + 1;
+                self.last[client] = self.last[client].max(write.raised);
+            }
+        }
+        let clock = self.clock(scope, at);
+        let write = &mut self.writes[at];
+        (write.stage, write.answered, write.reported) = (Stage::Settled, 0, 0);
+        if write.raised > write.version {
+            (write.version, write.was_sent_twice) = (write.raised, true);
+            write.is_declared = write.version > clock + CLOSE;
+        }
+        self
+    }
+
+    fn write_steps(self, scope: &Scope, at: usize, next: &mut Vec<Self>) {
+        let write = self.writes[at];
+        match write.stage {
+            Stage::Unborn if at < 2 || self.writes[1].stage != Stage::Unborn => {
+                next.push(self.begin(scope, at));
+                let mut heard = self;
+                heard.last[CLIENT[at]] = self.last[CLIENT[at]].max(scope.third);
+                next.push(heard.begin(scope, at));
+            }
+            Stage::Sent if write.answered.count_ones() < 2 => {
+                let silent = (0..3).filter(|node| write.answered >> node & 1 == 0);
+                next.extend(silent.map(|node| self.answer(scope, at, node)));
+            }
+            Stage::Sent => {
+                let settled = self.settle(scope, at);
+                for left_out in 0..if settled.writes[at].was_sent_twice { 3 } else { 0 } {
+                    let mut state = settled;
+                    (0..3).filter(|node| *node != left_out).for_each(|node| state.store(at, node));
+                    next.push(state);
+                }
+                next.extend((!settled.writes[at].was_sent_twice).then_some(settled));
+            }
+            Stage::Settled => {
+                let is_early = !write.is_declared && write.version > self.clock(scope, at);
+                if !(is_early && scope.has(Rule::AcknowledgementWaits)) {
+                    let mut state = self;
+                    state.writes[at].stage = Stage::Acknowledged;
+                    state.writes[at].acknowledged_at = self.now;
+                    next.push(state);
+                }
+            }
+            Stage::Unborn | Stage::Acknowledged => {}
+        }
+    }
+
+    /// A disk is replaced while no write has an answer from it that still counts.
+    fn lose_disk(mut self, scope: &Scope) -> Option<Self> {
+        let counts = |write: &Write| write.answered & 1 == 1;
+        if !scope.loses_disk || self.has_lost_disk || self.writes.iter().any(counts) {
+            return None;
+        }
+        let heard = self.nodes[1].highest.max(self.nodes[2].highest);
+        let heard = if scope.has(Rule::SuccessorAsks) { heard } else { 0 };
+        (self.nodes[0], self.has_lost_disk) = (Node { highest: heard, ahead: [heard; 2] }, true);
+        Some(self)
+    }
+
+    /// Leaves out what no later step looks at, so that the search visits fewer states.
+    fn reduced(mut self, scope: &Scope) -> Self {
+        let all_rules = scope.has(Rule::NodesRemember) && scope.has(Rule::OnlyAheadCounts);
+        if all_rules && (self.has_lost_disk || !scope.loses_disk) {
+            self.nodes.iter_mut().for_each(|node| node.highest = 0);
+        }
+        if self.writes[..scope.writes].iter().all(|write| write.stage != Stage::Unborn) {
+            self.last = [0; 2];
+            self.writes.iter_mut().for_each(|write| write.acknowledged_at = 0);
+        }
+        if !scope.loses_disk && self.writes.iter().all(|write| write.answered == 0) {
+            self.nodes.sort_unstable();
+        }
+        self
+    }
+
+    fn violation(&self, scope: &Scope) -> Option<Violation> {
+        let is_final = |write: &&Write| write.stage >= Stage::Settled;
+        let loses = |write: &Write| {
+            let wins = |other: usize| self.writes[other].version >= write.version;
+            (0..3).any(|other| write.must_beat >> other & 1 == 1 && wins(other))
+        };
+        let [_, earlier, later] = &self.writes;
+        let is_calm = scope.third == 0 && !scope.loses_disk;
+        if is_final(&earlier) && is_final(&later) && earlier.version >= later.version {
+            Some(Violation::PassedOwnWrite)
+        } else if self.writes.iter().filter(is_final).any(loses) {
+            Some(Violation::EarlierWriteWins)
+        } else {
+            let was_sent_twice = self.writes.iter().any(|write| write.was_sent_twice);
+            (is_calm && was_sent_twice).then_some(Violation::SentTwice)
+        }
+    }
+}
+
+/// Visits every state. Returns their number, and a violation with its state.
+fn search(scope: &Scope) -> (usize, Option<(Violation, State)>) {
+    let first = State { now: TICK, ..State::default() };
+    let (mut seen, mut waiting, mut next) = (HashSet::from([first]), vec![first], Vec::new());
+    while let Some(state) = waiting.pop() {
+        if let Some(violation) = state.violation(scope) {
+            return (seen.len(), Some((violation, state)));
+        }
+        (0..scope.writes).for_each(|at| state.write_steps(scope, at, &mut next));
+        next.extend((state.now < END).then_some(State { now: state.now + TICK, ..state }));
+        next.extend(state.lose_disk(scope));
+        waiting.extend(next.drain(..).map(|it| it.reduced(scope)).filter(|it| seen.insert(*it)));
+    }
+    (seen.len(), None)
+}
+
+const CALM: Scope =
+    Scope { offsets: [0, 0], third: 0, loses_disk: false, writes: 3, without: None };
+/// The clocks reach this version only with the last tick.
+const AHEAD: Scope = Scope { third: END - 2, ..CALM };
+const LOST_DISK: Scope = Scope { loses_disk: true, writes: 2, ..AHEAD };
+
+#[test]
+fn the_later_write_wins_and_keeps_its_one_round_trip_while_no_version_is_ahead() {
+    let mut scopes = vec![CALM, AHEAD, LOST_DISK];
+    if std::env::var_os("QUORATE_SOAK").is_some() {
+        for (third, loses_disk) in (0..2 * END).flat_map(|third| [(third, false), (third, true)]) {
+            let offsets = [[0, 0], [TICK - 1, 0], [0, TICK - 1], [TICK + 1, 0], [0, TICK + 1]];
+            scopes.extend(offsets.map(|offsets| Scope { offsets, third, loses_disk, ..CALM }));
+        }
+    }
+    for scope in scopes {
+        let (states, violation) = search(&scope);
+        println!("{scope:?}: {states} states");
+        assert_eq!(violation, None, "{scope:?}");
+    }
+}
+
+#[test]
+fn every_rule_is_needed() {
+    use Violation::{EarlierWriteWins, PassedOwnWrite, SentTwice};
+    for (rule, scope, expected) in [
+        (Rule::NewVersion, AHEAD, EarlierWriteWins),
+        (Rule::NodesRemember, Scope { writes: 2, ..AHEAD }, EarlierWriteWins),
+        (Rule::OnlyAheadCounts, CALM, SentTwice),
+        (Rule::AcknowledgementWaits, Scope { third: 2 * TICK, ..CALM }, EarlierWriteWins),
+        (Rule::OpenWritesFollow, AHEAD, PassedOwnWrite),
+        (Rule::FinalVersionPins, AHEAD, PassedOwnWrite),
+        (Rule::SuccessorAsks, LOST_DISK, EarlierWriteWins),
+    ] {
+        let (states, violation) = search(&Scope { without: Some(rule), ..scope });
+        println!("without {rule:?}, after {states} states: {violation:?}");
+        assert_eq!(violation.map(|(violation, _)| violation), Some(expected), "without {rule:?}");
+    }
+}
