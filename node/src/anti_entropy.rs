@@ -9,13 +9,13 @@
 //! when the data behind it is folded , and sums never do. So a start trusts neither the journal nor the age of
 //! the data directory: a journal that was cut, or a directory that was restored, has older cursors and compares more.
 //!
-//! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and [`standing`] tells readers and
+//! [`backlog`] decides what to compare with one co-owner, [`rounds`] asks and compares, and [`readiness`] tells readers and
 //! operators how far a replica is proved.
 
 mod backlog;
+mod readiness;
 mod released;
 pub(crate) mod rounds;
-mod standing;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +36,7 @@ use crate::{
     context::Context,
     handoff::Handoff,
     repair::Repairs,
-    replica::{Replicas, intake::Intake},
+    replica::{Replicas, hint_admission::Intake},
     shard::ShardStore,
 };
 

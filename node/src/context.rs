@@ -1,7 +1,7 @@
 //! This node's place in its cluster: its ids and settings, the map, the cluster's time, and its peers.
 //!
-//! Invariant: the context holds none of the stores for points, hints or marks. A room that needs such a store gets its
-//! own handle to it when the node starts, so the room's struct shows which data it can touch.
+//! Invariant: the context holds none of the stores for points, hints or marks. A module that needs such a store gets its
+//! own handle to it when the node starts, so the module's struct shows which data it can touch.
 
 pub(crate) mod audit;
 mod ending;

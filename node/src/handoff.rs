@@ -6,30 +6,30 @@
 //! [`Handoff::expire`].
 //!
 //! Reading order: `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand
-//! hints out, `log.rs` appends. `booking.rs` records ends in `accounts.rs` and `exceptions.rs`, which
-//! `ledger.rs` stores. `open.rs` opens everything at the start. For operators: `look.rs`, `tally.rs`,
+//! hints out, `log.rs` appends. `record_outcome.rs` records ends in `accounts.rs` and `undelivered.rs`, which
+//! `ledger.rs` stores. `open.rs` opens everything at the start. For operators: `inspect.rs`, `tally.rs`,
 //! `verify.rs`, `retry.rs`, `discard.rs`, and `stopped.rs` for a stopped node.
 
 mod accounts;
-mod booking;
 mod config;
 mod discard;
 pub mod drain;
-mod exceptions;
 mod expire;
+mod inspect;
 mod ledger;
 mod log;
-mod look;
 mod open;
+mod outcome;
 mod pick;
 mod quarantine;
 mod queue;
 mod reading;
+mod record_outcome;
 mod retry;
 mod stats;
 mod stopped;
 mod tally;
-mod terminal;
+mod undelivered;
 mod verify;
 mod versions;
 
@@ -68,15 +68,15 @@ pub use crate::handoff_error::HandoffError;
 pub use config::HandoffConfig;
 pub use drain::DrainConfig;
 pub use expire::Expiry;
-pub use look::{Look, Seen};
+pub use inspect::{Look, Seen};
 pub use marks::{Mark, MarkReason, Marks};
 pub use open::OpenReport;
+pub use outcome::{DiscardReason, QuarantineReason, Terminal};
 pub use quarantine::Quarantined;
 pub use queue::HintRecord;
 pub use retry::{Choice, Taken};
 pub use stats::{QueueStats, Reason};
 pub use stopped::Stopped;
-pub use terminal::{DiscardReason, QuarantineReason, Terminal};
 
 /// The hint queues of a node, one per target.
 #[derive(Debug)]

@@ -30,7 +30,7 @@ use tokio::{
 use crate::{
     context::Context,
     data::DataDir,
-    drain::Drains,
+    hint_delivery::Drains,
     members::{Membership, new_id},
     meta::raft::HANDOVER,
     notice::notice,

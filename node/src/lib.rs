@@ -1,10 +1,10 @@
 //! A node of Quorate as a library. The command `quorate node` runs one, and serves `/metrics` and `/health` beside it.
 //!
-//! The modules depend on each other in one direction, from top to bottom; `rooms.rs` has the full order.
+//! The modules depend on each other in one direction, from top to bottom; `layers.rs` has the full order.
 //!
 //! - [`start`] starts a node. [`server`] and [`session`] accept requests, and `service` answers them.
-//! - `anti_entropy` finds out where copies differ, and `repair` makes them equal. `drain` delivers hints, and `members`
-//!   keeps the cluster together. `planner` decides which shards move.
+//! - `anti_entropy` finds out where copies differ, and `repair` makes them equal. `hint_delivery` delivers hints, and
+//!   `members` keeps the cluster together. `planner` decides which shards move.
 //! - `replica` is the way of all data into the shards, and `context` is the node's view of its cluster.
 //! - [`meta`], [`shard`], [`journal`] and [`handoff`] store the data, on top of [`segment`] and [`disk`].
 
@@ -14,12 +14,14 @@ mod clock;
 pub mod config;
 mod context;
 mod data;
-mod drain;
 pub mod endpoint;
 mod feed;
 pub mod handoff;
 mod handoff_error;
+mod hint_delivery;
 pub mod journal;
+#[cfg(test)]
+mod layers;
 mod leaving;
 pub mod limits;
 mod lmdb;
@@ -33,8 +35,6 @@ mod planner;
 pub mod poison;
 mod repair;
 mod replica;
-#[cfg(test)]
-mod rooms;
 mod routing;
 pub mod server;
 mod service;
@@ -59,6 +59,6 @@ pub use quorate_segment::{self as segment, disk, executor};
 
 pub use crate::{
     config::NodeConfig,
-    members::adopt::{Writer, WriterError, Writers},
+    members::rewrite_lost_shards::{Writer, WriterError, Writers},
     start::{Node, NodeEnv, StartError, StartMode},
 };

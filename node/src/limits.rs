@@ -30,7 +30,7 @@ use self::{
 };
 pub use config::LimitsConfig;
 pub(crate) use logging::Seldom;
-pub(crate) use peer::{Held, Room, Share};
+pub(crate) use peer::{Held, Quota, Share};
 pub(crate) use window::{LEAST as LEAST_WINDOW, Window};
 
 /// From this many connections on, a new one is refused while the process is short of memory.

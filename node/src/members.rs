@@ -2,24 +2,25 @@
 //!
 //! - `contact` and `addresses` keep members in touch, and `joiners` tracks the nodes that are joining.
 //! - `duplicates` detects two processes of one node, and `second_cluster` a cluster that was founded twice.
-//! - `freshness` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
+//! - `stale_directory` detects a data directory that was restored from an old copy, and `new_id` gets that node a new id.
 //! - `catch_up` brings lost metadata back, and `cluster_file` outlives the data directory.
 //! - After a lost majority, `recovery` chooses the node that continues, and `succession` makes the others follow it.
-//!   `adopt` rewrites the data that only the lost nodes knew, and `disowned` refuses a recovery from an old copy.
+//!   `rewrite_lost_shards` rewrites the data that only the lost nodes knew, and `refused_recovery` refuses a recovery from
+//!   an old copy.
 
 pub(crate) mod addresses;
-pub(crate) mod adopt;
 pub(crate) mod catch_up;
 pub(crate) mod cluster_file;
 pub(crate) mod contact;
-pub(crate) mod disowned;
 pub(crate) mod duplicates;
-pub(crate) mod freshness;
 pub(crate) mod joiners;
 mod log_order;
 pub(crate) mod new_id;
 pub(crate) mod recovery;
+pub(crate) mod refused_recovery;
+pub(crate) mod rewrite_lost_shards;
 pub(crate) mod second_cluster;
+pub(crate) mod stale_directory;
 pub(crate) mod succession;
 
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use self::{
-    adopt::Writers, disowned::Relatives, duplicates::Duplicates, freshness::Freshness,
-    joiners::Joiners, second_cluster::SecondCluster,
+    duplicates::Duplicates, joiners::Joiners, refused_recovery::Relatives,
+    rewrite_lost_shards::Writers, second_cluster::SecondCluster, stale_directory::Freshness,
 };
 use crate::{context::Context, data::DataDir, feed::Feeds, shard::ShardStore};
 
@@ -38,7 +39,7 @@ pub(crate) struct Membership {
     data: Arc<DataDir>,
     /// Knows the last synced record of the journal, which other members remember.
     feeds: Arc<Feeds>,
-    /// [`adopt`] reads shards, and writes their rows again through `writers`.
+    /// [`rewrite_lost_shards`] reads shards, and writes their rows again through `writers`.
     shards: ShardStore,
     writers: Option<Arc<dyn Writers>>,
     pub(crate) freshness: Freshness,

@@ -8,10 +8,10 @@
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
 //!   opened, and `stall` waits for a full disk.
 //! - `network`, `append` and `serve` carry Raft's messages.
-//! - `membership` makes voters of the nodes that have joined. `helm` asks which voters are up, and `quorum` says which
+//! - `membership` makes voters of the nodes that have joined. `raft_control` asks which voters are up, and `quorum` says which
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
-//!   confirms. `succeed` founds a new group after the majority is lost.
+//!   confirms. `forced_recovery` founds a new group after the majority is lost.
 //! - `restoring` refuses changes of a database that is being restored, `inherited` remembers the drain of a node that has
 //!   got a new id, and `remedy` says what to do about a member that is gone.
 //! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
@@ -26,9 +26,9 @@ mod config;
 mod election;
 mod error;
 mod feed;
+mod forced_recovery;
 mod gate;
 mod handover;
-mod helm;
 mod inherited;
 mod inspect;
 mod lease;
@@ -39,6 +39,7 @@ mod network;
 mod position;
 mod quorum;
 pub(crate) mod raft;
+mod raft_control;
 mod remedy;
 mod restoring;
 mod rows;
@@ -47,7 +48,6 @@ mod stall;
 mod start;
 mod state;
 mod store;
-mod succeed;
 
 #[cfg(test)]
 mod tests;
@@ -85,13 +85,13 @@ use store::Store;
 pub use config::MetaConfig;
 pub use error::{MetaError, StoreError};
 pub use feed::News;
+pub(crate) use forced_recovery::{Gap, former_map};
 pub(crate) use inspect::{Intact, Stored, inspect};
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub(crate) use remedy::if_gone_for_good;
 pub(crate) use restoring::unfinished_restore;
 pub use stall::Trouble;
 pub(crate) use state::with_wish;
-pub(crate) use succeed::{Gap, former_map};
 
 /// Tells the wall clock's time in ns since the Unix epoch.
 pub type WallClock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -132,7 +132,7 @@ pub struct Meta {
     stall: Arc<stall::Stall>,
     /// See [`Meta::has_forgotten`].
     forgotten: AtomicBool,
-    /// See [`helm::Helm`].
+    /// See [`raft_control::RaftControl`].
     proposals: Arc<RwLock<()>>,
     cancel: CancellationToken,
     tasks: TaskTracker,

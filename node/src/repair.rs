@@ -11,7 +11,7 @@
 //! - [`narrow`] finds where two copies differ, [`agree`] asks for the digests, and [`fetch`] pulls the rows.
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
-//! - [`whole`] refills shards, beginning with [`bulk`].
+//! - [`rebuild`] refills shards, beginning with [`bulk`].
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
 //! - [`spread`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
@@ -25,7 +25,6 @@ pub(crate) mod compressed;
 pub(crate) mod damage;
 mod fetch;
 mod image;
-pub(crate) mod include;
 mod ingest;
 pub(crate) mod lost;
 pub(crate) mod marks;
@@ -34,12 +33,13 @@ mod narrow;
 pub(crate) mod offer;
 mod pause;
 mod priority;
+pub(crate) mod pull_if_different;
+pub(crate) mod rebuild;
 mod refill;
 pub(crate) mod reset;
 mod spread;
 mod staying;
 pub(crate) mod surplus;
-pub(crate) mod whole;
 
 use std::{
     sync::{Arc, atomic::AtomicU64},

@@ -3,9 +3,9 @@
 //! Invariant: live writes, delivered hints and repaired rows all enter through [`Replicas`]. So each of them is checked
 //! against the map and its deletions, counted for truncations, and reflected in the highest version.
 //!
-//! [`check`] validates content. [`store`] appends batches, [`take_in`] ingests the rows of a repair, and [`image`]
-//! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`intake`] limits delivered
-//! hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`ahead`] remembers the
+//! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a repair, and [`image`]
+//! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
+//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`ahead`] remembers the
 //! versions that later writes must exceed.
 
 pub(crate) mod accepted;
@@ -14,12 +14,12 @@ pub(crate) mod check;
 pub(crate) mod digest;
 mod failure;
 pub(crate) mod fence;
+pub(crate) mod hint_admission;
 mod image;
-pub(crate) mod intake;
 pub(crate) mod pace;
+pub(crate) mod repair_rows;
 mod series_limit;
 pub(crate) mod store;
-pub(crate) mod take_in;
 
 use std::sync::{
     Arc,

@@ -52,21 +52,21 @@ use crate::{
         audit::{self, Entry, describe},
     },
     data::DataDir,
-    drain::Drains,
     feed::Feeds,
     handoff::Handoff,
+    hint_delivery::Drains,
     leaving::Departure,
     marks,
     members::{Membership, addresses, duplicates},
     meta::RaftOp,
     repair::Repairs,
-    replica::{Replicas, intake::Intake},
+    replica::{Replicas, hint_admission::Intake},
     server::{Greeting, Service},
     session::{Peer, ReplySink},
     shard::ShardStore,
 };
 
-/// The rooms of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.
+/// The parts of a running node. Only `start`, which builds it, and the service, which answers from it, see all of them.
 pub(crate) struct Core {
     pub(crate) cx: Arc<Context>,
     pub(crate) shards: ShardStore,

@@ -11,15 +11,15 @@
 //! leaves nothing running. A stop goes the other way and flushes nothing, because acknowledged writes are durable
 //! already.
 
+mod bootstrap;
 mod certificates;
-mod ends;
 mod error;
-mod found;
+mod exit_history;
 mod join;
-mod lobby;
 mod open;
 mod salvage;
 mod spawn;
+mod startup_service;
 mod succession;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
@@ -40,14 +40,17 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::{found::enter, join::join_again, lobby::Lobby, open::open, spawn::spawn_tasks};
+use self::{
+    bootstrap::enter, join::join_again, open::open, spawn::spawn_tasks,
+    startup_service::StartupService,
+};
 use crate::{
     config::NodeConfig,
     context::Context,
     data::{DataDir, Identity},
     disk::Disk,
     endpoint::{self, BindError, Port, ResetKey},
-    members::{addresses, adopt::Writers, contact, duplicates},
+    members::{addresses, contact, duplicates, rewrite_lost_shards::Writers},
     meta::NewNode,
     server::Server,
     service::{Core, NodeService, health::View},
@@ -213,10 +216,10 @@ impl Node {
         if outside && mode == StartMode::Restart && !identity.rejoins {
             return Err(StartError::NoCluster);
         }
-        let lobby = Arc::new(Lobby::new(Arc::clone(&dialer), outside));
+        let startup = Arc::new(StartupService::new(Arc::clone(&dialer), outside));
         let serve = {
             let (transport, limits) = (config.transport.clone(), config.limits.clone());
-            let (endpoint, service) = (endpoint.clone(), Arc::clone(&lobby));
+            let (endpoint, service) = (endpoint.clone(), Arc::clone(&startup));
             move || {
                 let (endpoint, credentials) = (endpoint.clone(), credentials.clone());
                 let (transport, limits) = (transport.clone(), limits.clone());
@@ -230,7 +233,7 @@ impl Node {
             if outside {
                 // The identity is saved before any peer hears of it, so that a second attempt is the same node.
                 data.save_identity(&identity)?;
-                enter(&config, &dialer, &lobby, &mut identity, &advertise, mode).await?;
+                enter(&config, &dialer, &startup, &mut identity, &advertise, mode).await?;
                 data.save_identity(&identity)?;
             }
             let has_forgotten = salvage::metadata(&config, &data, &identity, &dialer).await?;
@@ -262,7 +265,7 @@ impl Node {
             return Err(error);
         }
         unfinished.disarm();
-        lobby.open(NodeService::new(Arc::clone(&node.core)));
+        startup.open(NodeService::new(Arc::clone(&node.core)));
         let is_unmet = node.core.cx.meta.map().node(identity.node).is_none();
         if !again.is_empty() && is_unmet && !node.core.cx.meta.has_forgotten() {
             let core = Arc::clone(&node.core);
@@ -313,7 +316,7 @@ impl Node {
             sleep(POLL_INTERVAL).await;
             let (Context { meta, env, .. }, data) = (&*self.core.cx, &self.core.data);
             if let Some(why) = meta.failure().filter(|_| meta.restart_helps())
-                && ends::may_restart(data, env.clock.wall_ns())
+                && exit_history::may_restart(data, env.clock.wall_ns())
             {
                 return why;
             }
@@ -396,7 +399,7 @@ impl Node {
         self.core.replicas.journal.close().await;
         self.core.shards.close().await;
         self.core.replicas.save_ledger().await;
-        ends::end(&self.core.data);
+        exit_history::end(&self.core.data);
         let endpoint = self.core.cx.pool.dialer().endpoint().clone();
         drop((self.core, self.server));
         self.port.release(endpoint).await;

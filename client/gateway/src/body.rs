@@ -18,8 +18,8 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::{
     config::GatewayConfig,
+    memory_budget::{MemoryBudget, Share},
     refusal::Refusal,
-    room::{Room, Share},
 };
 
 /// A body is unpacked in pieces of this size.
@@ -38,12 +38,12 @@ pub(crate) struct Body {
 
 impl Body {
     /// Nothing.
-    pub(crate) fn empty(room: &Room) -> Self {
+    pub(crate) fn empty(room: &MemoryBudget) -> Self {
         Self { bytes: Bytes::new(), share: room.share() }
     }
 }
 
-/// Bytes that are being collected. Room is taken as they come, so that slow senders keep little from others.
+/// Bytes that are being collected. Memory is taken as they come, so that slow senders keep little from others.
 #[derive(Debug)]
 pub(crate) struct Buffer {
     bytes: Vec<u8>,
@@ -54,7 +54,7 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    pub(crate) fn new(room: &Room, expected: usize, limit: usize) -> Self {
+    pub(crate) fn new(room: &MemoryBudget, expected: usize, limit: usize) -> Self {
         Self { bytes: Vec::new(), share: room.share(), expected, limit }
     }
 
@@ -84,7 +84,7 @@ impl Buffer {
 pub(crate) async fn read(
     headers: &HeaderMap,
     incoming: Incoming,
-    room: &Room,
+    room: &MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
     let encoding = encoding(headers).ok().flatten();
@@ -98,7 +98,7 @@ pub(crate) async fn read(
 /// Unpacks a body in the block format of snappy.
 pub(crate) async fn unpack_snappy(
     packed: Body,
-    room: &Room,
+    room: &MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
     let (room, limit) = (room.clone(), config.max_unpacked_bytes as usize);
@@ -136,7 +136,7 @@ pub(crate) async fn discard(headers: &HeaderMap, mut incoming: Incoming, config:
 async fn collect(
     headers: &HeaderMap,
     mut incoming: Incoming,
-    room: &Room,
+    room: &MemoryBudget,
     config: &GatewayConfig,
     deadline: Instant,
 ) -> Result<Body, Refusal> {
@@ -208,7 +208,12 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Refusal> {
     encoding(headers).map(drop)
 }
 
-fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result<Body, Refusal> {
+fn unpack(
+    packed: Body,
+    encoding: Encoding,
+    room: &MemoryBudget,
+    limit: usize,
+) -> Result<Body, Refusal> {
     let source = &packed.bytes[..];
     if source.is_empty() {
         return Ok(packed);
@@ -235,7 +240,7 @@ fn unpack(packed: Body, encoding: Encoding, room: &Room, limit: usize) -> Result
     Ok(bytes.finish())
 }
 
-fn unpack_block(packed: &[u8], room: &Room, limit: usize) -> Result<Body, Refusal> {
+fn unpack_block(packed: &[u8], room: &MemoryBudget, limit: usize) -> Result<Body, Refusal> {
     let damaged = |error| Refusal::invalid(format!("the body is no block of snappy: {error}"));
     let mut body = Body::empty(room);
     if packed.is_empty() {
@@ -280,7 +285,7 @@ mod tests {
     #[test]
     fn a_buffer_counts_what_it_has_allocated() {
         for expected in [0, 70_000, 1_000_000, usize::MAX] {
-            let mut buffer = Buffer::new(&Room::new(1_100_000), expected, 2_000_000);
+            let mut buffer = Buffer::new(&MemoryBudget::new(1_100_000), expected, 2_000_000);
             for _ in 0..1_000 {
                 buffer.push(&[0; 1_000]).unwrap();
                 assert_eq!(buffer.share.bytes(), buffer.bytes.capacity());
@@ -294,7 +299,7 @@ mod tests {
     fn a_block_of_snappy_is_unpacked_within_its_limits() {
         let plain = b"up{job=\"a\"} ".repeat(1_000);
         let packed = snap::raw::Encoder::new().compress_vec(&plain).unwrap();
-        let room = Room::new(plain.len() as u32);
+        let room = MemoryBudget::new(plain.len() as u32);
         let body = unpack_block(&packed, &room, plain.len()).unwrap();
         assert_eq!(body.bytes, plain);
         // Its room is taken until it is gone.
@@ -323,10 +328,11 @@ mod tests {
     fn a_false_length_gets_no_room() {
         // 64 MiB, says the head, and one byte follows.
         let false_length = b"\x80\x80\x80\x20\x00";
-        let room = Room::new(0);
+        let room = MemoryBudget::new(0);
         assert_eq!(unpack_block(false_length, &room, 64 << 20).unwrap_err().status.as_u16(), 400);
         let cut = snap::raw::Encoder::new().compress_vec(b"no repetition").unwrap();
-        let refusal = unpack_block(&cut[..cut.len() - 1], &Room::new(100), 100).unwrap_err();
+        let refusal =
+            unpack_block(&cut[..cut.len() - 1], &MemoryBudget::new(100), 100).unwrap_err();
         assert_eq!(refusal.status.as_u16(), 400);
     }
 }

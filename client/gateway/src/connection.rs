@@ -24,11 +24,12 @@ use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_util::sync::CancellationToken;
 
 use crate::{
-    dismissal, exchange,
-    pace::{Pace, Watched},
+    exchange,
     parameters::Parameters,
     refusal::Refusal,
+    reject,
     shared::Shared,
+    timeouts::{Pace, Watched},
 };
 
 pub(crate) mod head;
@@ -96,7 +97,7 @@ impl Connection<'_> {
                     )
                     .increment(1);
                     let linger = self.shared.config.head_timeout();
-                    let refusing = Box::pin(dismissal::refuse(stream.clone(), &refusal, linger));
+                    let refusing = Box::pin(reject::refuse(stream.clone(), &refusal, linger));
                     self.stop.run_until_cancelled(refusing).await;
                     return;
                 }
@@ -149,7 +150,7 @@ impl Connection<'_> {
         });
         let step = buffers.step();
         let mut connection = http1::Builder::new()
-            // `pace` enforces this timeout itself, and keeps idle connections open.
+            // `timeouts` enforces this timeout itself, and keeps idle connections open.
             .header_read_timeout(None)
             // Some senders close their side early and never retry. Their requests must still be written.
             .half_close(true)

@@ -19,7 +19,7 @@ use hyper::body::{Body, Frame, SizeHint};
 use quorate_influxql::{Governor, Held};
 use tokio::{task::yield_now, time::sleep};
 
-use crate::{pace::Answering, refusal::Refusal};
+use crate::{refusal::Refusal, timeouts::Answering};
 
 /// An answer is held back until it has this many bytes, so that a failure until then still decides its status.
 pub(crate) const HELD_BYTES: usize = 256 << 10;
@@ -283,7 +283,7 @@ mod tests {
     use quorate_influxql::Limits;
 
     use super::*;
-    use crate::pace::Pace;
+    use crate::timeouts::Pace;
 
     async fn begin(pieces: Pieces) -> Result<Content, Refusal> {
         Content::begin(pieces, &mut Unsent::new(&Governor::new(Limits::default()))).await

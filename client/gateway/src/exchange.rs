@@ -19,18 +19,19 @@ use crate::{
     answer::{self, Answer, Dialect},
     body::{self, Body},
     content::Unsent,
-    health, lines, otlp, overview,
-    pace::Pace,
-    page,
+    health, lines,
+    memory_budget::MemoryBudget,
+    otlp, overview, page,
     parameters::{MAX_ENCODED_BYTES, Parameters},
     prometheus,
     refusal::Refusal,
     remote_read,
     request::Request,
-    room::Room,
     route::{Endpoint, NoEndpoint, endpoint},
     shared::Shared,
-    statements, usage,
+    statements,
+    timeouts::Pace,
+    usage,
 };
 
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -192,7 +193,7 @@ fn add_form(
     parameters: &mut Parameters,
     kind: &str,
     form: &[u8],
-    room: &Room,
+    room: &MemoryBudget,
 ) -> Result<(), Refusal> {
     let media = kind.split(';').next().unwrap_or_default().trim();
     let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
@@ -258,7 +259,8 @@ mod tests {
                     --b 1\r\nContent-Disposition: form-data; name=db\r\n\r\nmine\r\n--b 1--\r\n";
         let read = |kind, form: &str| {
             let mut parameters = Parameters::default();
-            add_form(&mut parameters, kind, form.as_bytes(), &Room::new(1_000)).map(|()| parameters)
+            add_form(&mut parameters, kind, form.as_bytes(), &MemoryBudget::new(1_000))
+                .map(|()| parameters)
         };
         let kind = "Multipart/Form-Data; charset=utf-8; boundary=\"b 1\"";
         let all = read(kind, form).unwrap();
@@ -271,7 +273,7 @@ mod tests {
 
     #[test]
     fn a_form_is_read_up_to_a_bound() {
-        let (mut parameters, room) = (Parameters::default(), Room::new(8 << 20));
+        let (mut parameters, room) = (Parameters::default(), MemoryBudget::new(8 << 20));
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
         let refused =
             add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &room).unwrap_err();

@@ -9,7 +9,7 @@ use quorate_client::Batch;
 
 use crate::{
     access, answer::Dialect, body, config::GatewayConfig, connection::head, destination,
-    intake::Batches, parameters::Parameters, room::Room, route,
+    intake::Batches, memory_budget::MemoryBudget, parameters::Parameters, route,
 };
 pub use crate::{
     otlp::fuzzing::{otlp_json, otlp_protobuf},
@@ -33,7 +33,9 @@ pub(crate) fn drain(request: &mut impl Batches, each: &mut dyn FnMut(&Batch)) ->
 pub fn long_head(bytes: &[u8]) -> bool {
     // A longer head would be decoded on another thread.
     let (bytes, config) = (&bytes[..bytes.len().min(128 << 10)], GatewayConfig::default());
-    head::read(bytes, Room::new(1 << 20), &config).now_or_never().is_some_and(|it| it.is_ok())
+    head::read(bytes, MemoryBudget::new(1 << 20), &config)
+        .now_or_never()
+        .is_some_and(|it| it.is_ok())
 }
 
 /// Reads the target, the headers and the form of a request. Returns whether it shows a secret.

@@ -6,10 +6,10 @@
 use quorate_client::{Batch, Version};
 
 use crate::{
-    room::Room,
+    memory_budget::MemoryBudget,
+    protobuf::Malformed,
     spare_batches::Loan,
     store::{Rejected, Written},
-    wire::Malformed,
 };
 
 /// The memory of a point that has a measurement of its own, in bytes.
@@ -33,7 +33,7 @@ impl Default for BatchLimits {
 
 impl BatchLimits {
     /// The limits for a batch that must fit into this room.
-    pub(crate) fn within(room: &Room) -> Self {
+    pub(crate) fn within(room: &MemoryBudget) -> Self {
         let (most, bytes) = (Self::default(), (room.total() / 4).max(1 << 20));
         Self { points: most.points.min(bytes / LONE_POINT), cost: most.cost.min(bytes) }
     }

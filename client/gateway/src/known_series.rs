@@ -20,8 +20,8 @@ use tokio::{
 };
 
 use crate::{
+    active_series::Census,
     allowance::{Allowance, UNUSED_FOR},
-    census::Census,
 };
 
 /// Minimum size in bytes of a request that uses the cache. Smaller requests gain more from sharing batches with other

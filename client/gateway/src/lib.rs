@@ -18,31 +18,29 @@
 //! A gateway is an application like any other: it has no private way into a node. `quorate gateway` runs one, and
 //! `quorate node --gateway` runs one in the process of a node.
 //!
-//! Reading order: `server` accepts connections, `tls` protects them, `connection` serves them, `pace` limits how slow
-//! they may be, and `dismissal` answers those that are not served. `memory` divides the gateway's memory.
+//! Reading order: `server` accepts connections, `tls` protects them, `connection` serves them, `timeouts` limits how slow
+//! they may be, and `reject` answers those that are not served. `memory` divides the gateway's memory.
 //! `exchange` takes a request from its headers to its answer: `route`
-//! picks the endpoint, `access` checks the caller, `body` reads the body, and `room` bounds the memory. Endpoints get a
-//! `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`,
-//! `remote_read`, `page`, `overview`, `usage` and `health`.
-//! `destination` finds the database and the policy, `wire` reads protobuf, and `escape` turns labels into tags.
-//! `intake` cuts a request into batches, `pipeline` keeps several batches in flight, and `store` writes each batch to
-//! the cluster. `content` streams large answers, `meter` counts queries, `senders` counts points, `audit` logs
-//! changes, and `refusal` has all error answers.
+//! picks the endpoint, `access` checks the caller, `body` reads the body, and `memory_budget` bounds the memory. Endpoints
+//! get a `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`, `remote_read`,
+//! `page`, `overview`, `usage` and `health`. `destination` finds the database and the policy, `protobuf` reads protobuf,
+//! and `escape` turns labels into tags. `intake` cuts a request into batches, `pipeline` keeps several batches in flight,
+//! and `store` writes each batch to the cluster. `content` streams large answers, `meter` counts queries, `senders` counts
+//! points, `audit` logs changes, and `refusal` has all error answers.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
 
 mod access;
+mod active_series;
 mod allowance;
 mod answer;
 mod audit;
 mod body;
-mod census;
 mod config;
 mod connection;
 mod content;
 mod destination;
-mod dismissal;
 mod escape;
 mod exchange;
 #[doc(hidden)]
@@ -52,18 +50,19 @@ mod intake;
 mod known_series;
 mod lines;
 mod memory;
+mod memory_budget;
 mod meter;
 mod otlp;
 mod overview;
-mod pace;
 mod page;
 mod parameters;
 mod pipeline;
 mod prometheus;
+mod protobuf;
 mod refusal;
+mod reject;
 mod remote_read;
 mod request;
-mod room;
 mod route;
 mod senders;
 mod server;
@@ -71,9 +70,9 @@ mod shared;
 mod spare_batches;
 mod statements;
 mod store;
+mod timeouts;
 mod tls;
 mod usage;
-mod wire;
 
 pub use config::{GATEWAY_SOURCE, GatewayConfig};
 pub use quorate_influxql::{LIMITS_SOURCE, Limits};

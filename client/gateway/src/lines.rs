@@ -20,12 +20,12 @@ use crate::{
     known_series::MIN_REQUEST_BYTES,
     parameters::Parameters,
     pipeline,
+    protobuf::Malformed,
     refusal::Refusal,
     request::Request,
     shared::Shared,
     spare_batches::{Loan, SpareBatches},
     store::{Rejected, quoted},
-    wire::Malformed,
 };
 
 /// The most fields that a text brings into one batch. A field takes far more memory than its text, and a measurement has
@@ -305,18 +305,18 @@ mod tests {
     use quorate_client::Bytes;
 
     use super::*;
-    use crate::room::Room;
+    use crate::memory_budget::MemoryBudget;
 
     #[test]
     fn a_text_that_grows_when_it_is_decoded_takes_more_room() {
         let text = format!("\u{feff}m v=\"{}\"", "語".repeat(100));
         let sent: Bytes = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-        let mut body = Body::empty(&Room::new(1_000));
+        let mut body = Body::empty(&MemoryBudget::new(1_000));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent.clone();
         let body = cleaned(body).unwrap();
         assert_eq!((body.bytes.len(), body.share.bytes()), (306, sent.len() * 3 / 2));
-        let mut body = Body::empty(&Room::new(2 * sent.len() as u32));
+        let mut body = Body::empty(&MemoryBudget::new(2 * sent.len() as u32));
         body.share.grow(sent.len()).unwrap();
         body.bytes = sent;
         assert_eq!(cleaned(body).unwrap_err().status, 413, "both texts count while both exist");
@@ -329,7 +329,7 @@ mod tests {
             ("\u{feff}a v=1 1\n", "a v=1 1\n", false),
             ("a v=1 1\n", "a v=1 1\n", false),
         ] {
-            let (sent, room) = (Bytes::from(sent.as_bytes().to_vec()), Room::new(100));
+            let (sent, room) = (Bytes::from(sent.as_bytes().to_vec()), MemoryBudget::new(100));
             let mut body = Body::empty(&room);
             body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use crate::{
+    memory_budget::{MemoryBudget, Share},
     refusal::Refusal,
-    room::{Room, Share},
 };
 
 /// The most bytes of a form or a query string. A query and its bound values have 1 MiB each, and a byte can be encoded
@@ -60,7 +60,7 @@ impl Parameters {
     pub(crate) fn add_counted<T>(
         &mut self,
         encoded: &str,
-        room: &Room,
+        room: &MemoryBudget,
         add: impl FnOnce(&mut Self, &str) -> T,
     ) -> Result<T, Refusal> {
         let (mut share, before) = (room.share(), self.pairs.len());

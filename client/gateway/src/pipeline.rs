@@ -15,12 +15,12 @@ use tokio::{task::yield_now, time::Instant};
 use crate::{
     access::Caller,
     intake::{BatchLimits, Batches, Intake},
+    memory_budget::MemoryBudget,
+    protobuf::Malformed,
     refusal::Refusal,
-    room::Room,
     shared::Shared,
     spare_batches::Loan,
     store::{self, Destination, Written},
-    wire::Malformed,
 };
 
 /// The initial and the maximum number of a request's batches in flight.
@@ -34,7 +34,7 @@ const ROW_BYTES: usize = 128;
 /// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
 /// first batches; after the first answer, each further batch has its own `timeout_ms`.
 pub(crate) async fn write(
-    (shared, room, caller): (&Shared, &Room, &Caller),
+    (shared, room, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
@@ -70,7 +70,7 @@ type BatchResult = (Written, Result<(), Refusal>, Duration);
 /// The batches of a request that are in flight.
 struct Pipeline<'a> {
     shared: &'a Shared,
-    room: &'a Room,
+    room: &'a MemoryBudget,
     to: &'a Destination,
     in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
     /// Maximum number of batches in flight.

@@ -22,10 +22,10 @@ use crate::{
     body, destination,
     intake::BatchLimits,
     known_series::CachedBatch,
+    memory_budget::MemoryBudget,
     pipeline,
     refusal::Refusal,
     request::Request,
-    room::Room,
     shared::Shared,
     store::Destination,
 };
@@ -88,7 +88,7 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 /// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
 /// nothing, if they keep the version in `first_sent`.
 async fn write_known(
-    (shared, room, caller): (&Shared, &Room, &Caller),
+    (shared, room, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,

@@ -24,11 +24,11 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     answer::{self, Answer},
     body, destination, meter,
+    protobuf::{Fields, Malformed, Value},
     refusal::Refusal,
     request::Request,
     shared::Shared,
     store::Destination,
-    wire::{Fields, Malformed, Value},
 };
 
 mod buffer;

@@ -8,7 +8,8 @@ use hyper::{HeaderMap, Method};
 use tokio::time::Instant;
 
 use crate::{
-    access::Caller, audit::Author, body::Body, pace::Pace, parameters::Parameters, room::Room,
+    access::Caller, audit::Author, body::Body, memory_budget::MemoryBudget, parameters::Parameters,
+    timeouts::Pace,
 };
 
 /// A request whose caller has been admitted and whose body has been read.
@@ -18,7 +19,7 @@ pub(crate) struct Request {
     /// The parameters of the URL, and of the body if it is a form.
     pub(crate) parameters: Parameters,
     pub(crate) body: Body,
-    pub(crate) room: Room,
+    pub(crate) room: MemoryBudget,
     pub(crate) caller: Caller,
     pub(crate) peer: SocketAddr,
     pub(crate) pace: Pace,

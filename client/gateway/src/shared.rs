@@ -9,8 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::{
     access::Access, allowance::UNUSED_FOR, config::GatewayConfig, connection::Connections,
-    known_series::KnownSeries, room::Room, senders::Senders, spare_batches::SpareBatches,
-    store::Store, usage::Usages,
+    known_series::KnownSeries, memory_budget::MemoryBudget, senders::Senders,
+    spare_batches::SpareBatches, store::Store, usage::Usages,
 };
 
 /// The state that all requests of a gateway share.
@@ -19,7 +19,7 @@ pub(crate) struct Shared {
     pub(crate) store: Store,
     pub(crate) access: Access,
     pub(crate) connections: Connections,
-    pub(crate) room: Room,
+    pub(crate) room: MemoryBudget,
     pub(crate) engine: Engine,
     pub(crate) known_series: KnownSeries,
     pub(crate) spare_batches: SpareBatches,

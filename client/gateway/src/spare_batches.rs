@@ -15,8 +15,8 @@ use quorate_client::Batch;
 use tokio::time::Instant;
 
 use crate::{
+    active_series::Census,
     allowance::{Allowance, UNUSED_FOR},
-    census::Census,
     store,
 };
 

@@ -32,8 +32,8 @@ pub(crate) use pair::Pair;
 pub use pair::TlsError;
 
 use crate::{
-    dismissal::{PLAIN, dismiss},
     refusal::Refusal,
+    reject::{PLAIN, dismiss},
 };
 
 /// The least time between two looks at the files.

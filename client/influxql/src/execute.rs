@@ -47,7 +47,7 @@ use crate::{
     ast::{Order, Select},
     error::Error,
     limits::{Budget, Held},
-    plan::{Kinds, Plan, Setting, TagKeys},
+    plan::{Kinds, Plan, PlanContext, TagKeys},
     result::{Chunk, Chunks, Series},
     source::Source,
 };
@@ -199,17 +199,17 @@ fn setting<'a>(
     map: &'a ClusterMap,
     context: &'a Context,
     kinds: &'a Kinds,
-) -> Setting<'a> {
+) -> PlanContext<'a> {
     let (database, policy) = (context.database.as_deref(), context.policy.as_deref());
     let Context { level, now, .. } = *context;
-    Setting { map, database, policy, level, now, budget: &run.budget, kinds }
+    PlanContext { map, database, policy, level, now, budget: &run.budget, kinds }
 }
 
 /// Plans a statement, and fetches the tag keys that its wildcards need into `keys`, which must be empty.
 async fn plan(
     run: &Run,
     select: &Select,
-    setting: Setting<'_>,
+    setting: PlanContext<'_>,
     keys: &mut TagKeys,
 ) -> Result<Plan, Error> {
     let plan = Plan::new(select, setting, keys);

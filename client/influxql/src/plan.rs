@@ -3,7 +3,8 @@
 //! Planning has two steps. `resolve` checks the statement against the schema, once. `build` then makes the `tree` of
 //! reads and operators for one measurement at a time, so a source that matches thousands costs no more memory than one.
 //!
-//! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same answer as computing it from all rows.
+//! Invariants: planning is pure, and pays its `allowance` for work and memory. Whatever is pushed down gives the same
+//! answer as computing it from all rows.
 
 // `resolve` uses `time` for the range, `scope` for the sources, `grouping` for GROUP BY, and `columns`, `outputs` and
 // `call` for the list behind SELECT. `build` uses `input`, which uses `condition` and `tags`.
@@ -45,7 +46,7 @@ use crate::{
 
 /// What a statement is planned against.
 #[derive(Clone, Copy)]
-pub(crate) struct Setting<'a> {
+pub(crate) struct PlanContext<'a> {
     pub(crate) map: &'a ClusterMap,
     /// The database and the policy of sources that name none.
     pub(crate) database: Option<&'a str>,

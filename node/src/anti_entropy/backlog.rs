@@ -56,7 +56,7 @@ impl Cause {
 
 /// The last failure of a comparison.
 #[derive(Clone, Debug)]
-pub(super) struct Setback {
+pub(super) struct LastFailure {
     pub(super) reason: String,
     /// The co-owner cannot give its rows, so it counts as down for this shard.
     pub(super) is_excused: bool,
@@ -66,7 +66,7 @@ pub(super) struct Setback {
 
 /// What has to be compared of one shard.
 #[derive(Clone, Debug)]
-pub(super) struct Debt {
+pub(super) struct PendingComparison {
     arrivals: Vec<Arrival>,
     /// The cursor once the arrivals are compared.
     reach: u64,
@@ -78,10 +78,10 @@ pub(super) struct Debt {
     pub(super) since: Instant,
     /// When the shard was last proved, in ms since the Unix epoch.
     proved_ms: u64,
-    pub(super) setback: Option<Setback>,
+    pub(super) last_failure: Option<LastFailure>,
 }
 
-impl Debt {
+impl PendingComparison {
     fn new(proved_ms: u64) -> Self {
         Self {
             arrivals: Vec::new(),
@@ -92,7 +92,7 @@ impl Debt {
             is_read: false,
             since: Instant::now(),
             proved_ms,
-            setback: None,
+            last_failure: None,
         }
     }
 
@@ -101,7 +101,7 @@ impl Debt {
     }
 
     fn is_excused(&self) -> bool {
-        self.setback.as_ref().is_some_and(|setback| setback.is_excused)
+        self.last_failure.as_ref().is_some_and(|last_failure| last_failure.is_excused)
     }
 
     fn is_ready(&self, hints_come: bool) -> bool {
@@ -111,7 +111,10 @@ impl Debt {
             _ if self.is_read => HINTS_FIRST_FOR_READ,
             _ => HINTS_FIRST_AFTER_START,
         };
-        let rests = self.setback.as_ref().is_some_and(|setback| Instant::now() < setback.retry);
+        let rests = self
+            .last_failure
+            .as_ref()
+            .is_some_and(|last_failure| Instant::now() < last_failure.retry);
         !rests && self.since.elapsed() >= head_start
     }
 }
@@ -147,7 +150,7 @@ pub(super) struct Backlog {
     pub(super) sizes: BTreeMap<ShardId, (u64, u64)>,
     position: u64,
     answered_ms: u64,
-    debts: BTreeMap<ShardId, Debt>,
+    pending: BTreeMap<ShardId, PendingComparison>,
 }
 
 impl Backlog {
@@ -163,7 +166,7 @@ impl Backlog {
             None => Some(Cause::OwnStart),
             Some(before) => (before != process).then_some(Cause::PeerStart),
         };
-        let mut before = std::mem::take(&mut self.debts);
+        let mut before = std::mem::take(&mut self.pending);
         let mut moved = Vec::new();
         for (shard, mut arrivals) in list {
             let cursor = self.cursors.entry(shard).or_default();
@@ -171,51 +174,63 @@ impl Backlog {
                 *cursor = 0;
                 moved.push((shard, 0));
             }
-            let mut debt = before.remove(&shard).unwrap_or_else(|| Debt::new(self.answered_ms));
+            let mut comparison =
+                before.remove(&shard).unwrap_or_else(|| PendingComparison::new(self.answered_ms));
             if let Some(cause) = started {
-                (debt.cause, debt.until, debt.setback) = (debt.cause.min(cause), position, None);
+                (comparison.cause, comparison.until, comparison.last_failure) =
+                    (comparison.cause.min(cause), position, None);
             }
             // A comparison may have ended while the answer was on its way.
             arrivals.retain(|arrival| arrival.last > *cursor);
-            let is_ripe = |it: &Arrival| it.age_ms >= SETTLE_MS || it.first <= debt.until;
+            let is_ripe = |it: &Arrival| it.age_ms >= SETTLE_MS || it.first <= comparison.until;
             let young = arrivals.iter().filter(|it| !is_ripe(it)).map(|it| it.first - 1);
-            debt.reach = young.min().unwrap_or(position).max(*cursor);
+            comparison.reach = young.min().unwrap_or(position).max(*cursor);
             arrivals.retain(is_ripe);
-            if !arrivals.iter().any(|it| it.first <= debt.until) {
-                debt.cause = Cause::Routine;
+            if !arrivals.iter().any(|it| it.first <= comparison.until) {
+                comparison.cause = Cause::Routine;
             }
-            debt.arrivals = arrivals;
-            if debt.arrivals.is_empty() && debt.reach > *cursor {
-                *cursor = debt.reach;
-                moved.push((shard, debt.reach));
+            comparison.arrivals = arrivals;
+            if comparison.arrivals.is_empty() && comparison.reach > *cursor {
+                *cursor = comparison.reach;
+                moved.push((shard, comparison.reach));
             }
-            if !debt.is_empty() {
-                self.debts.insert(shard, debt);
+            if !comparison.is_empty() {
+                self.pending.insert(shard, comparison);
             }
         }
-        let whole = before.into_iter().filter(|(_, debt)| debt.is_whole);
-        let only_whole =
-            |debt| Debt { arrivals: Vec::new(), cause: Cause::Routine, reach: 0, ..debt };
-        self.debts.extend(whole.map(|(shard, debt)| (shard, only_whole(debt))));
+        let whole = before.into_iter().filter(|(_, comparison)| comparison.is_whole);
+        let only_whole = |comparison| PendingComparison {
+            arrivals: Vec::new(),
+            cause: Cause::Routine,
+            reach: 0,
+            ..comparison
+        };
+        self.pending.extend(whole.map(|(shard, comparison)| (shard, only_whole(comparison))));
         (self.position, self.answered_ms, self.refuses) = (position, now_ms, false);
         moved
     }
 
     /// Has a whole shard compared, whatever the logs say.
     pub(super) fn add_whole(&mut self, shard: ShardId) {
-        self.debts.entry(shard).or_insert_with(|| Debt::new(self.answered_ms)).is_whole = true;
+        self.pending
+            .entry(shard)
+            .or_insert_with(|| PendingComparison::new(self.answered_ms))
+            .is_whole = true;
     }
 
     /// Forgets the shards that the two nodes do not own together.
     pub(super) fn retain(&mut self, is_shared: impl Fn(ShardId) -> bool) {
-        self.debts.retain(|shard, _| is_shared(*shard));
+        self.pending.retain(|shard, _| is_shared(*shard));
         self.cursors.retain(|shard, _| is_shared(*shard));
     }
 
     /// Whether this node may have lost something of a shard before its start, as far as this co-owner can tell.
     pub(super) fn owes_for_start(&self, shard: ShardId) -> bool {
         self.process.is_none()
-            || self.debts.get(&shard).is_some_and(|debt| debt.cause == Cause::OwnStart)
+            || self
+                .pending
+                .get(&shard)
+                .is_some_and(|comparison| comparison.cause == Cause::OwnStart)
     }
 
     /// The most urgent comparison that may begin now. `may` gets the shard, the cause, and whether the comparison would
@@ -225,18 +240,22 @@ impl Backlog {
         hints_come: bool,
         may: impl Fn(ShardId, Cause, bool) -> bool,
     ) -> Option<Job> {
-        let ready = self.debts.iter().filter(|(_, debt)| debt.is_ready(hints_come));
+        let ready = self.pending.iter().filter(|(_, comparison)| comparison.is_ready(hints_come));
         // Arrivals are compared by themselves first, so that they never wait for a whole shard's turn.
         let ready =
             ready.map(|(id, it)| (id, it, it.arrivals.is_empty() && it.cause == Cause::Routine));
-        let ready = ready.filter(|(id, debt, is_whole)| may(**id, debt.cause, *is_whole));
-        let (shard, debt, is_whole) =
-            ready.min_by_key(|(_, debt, is_whole)| (!debt.is_read, debt.cause, *is_whole))?;
-        let highest = debt.arrivals.iter().map(|arrival| arrival.highest).max().unwrap_or_default();
+        let ready =
+            ready.filter(|(id, comparison, is_whole)| may(**id, comparison.cause, *is_whole));
+        let (shard, comparison, is_whole) = ready.min_by_key(|(_, comparison, is_whole)| {
+            (!comparison.is_read, comparison.cause, *is_whole)
+        })?;
+        let highest =
+            comparison.arrivals.iter().map(|arrival| arrival.highest).max().unwrap_or_default();
         // A bound would hide a lost value that a later write has replaced on the co-owner alone.
-        let up_to = if debt.cause == Cause::Routine { highest } else { Version(u64::MAX) };
-        let ranges = if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&debt.arrivals) };
-        let (cause, reach, position) = (debt.cause, debt.reach, self.position);
+        let up_to = if comparison.cause == Cause::Routine { highest } else { Version(u64::MAX) };
+        let ranges =
+            if is_whole { vec![(i64::MIN, i64::MAX)] } else { ranges(&comparison.arrivals) };
+        let (cause, reach, position) = (comparison.cause, comparison.reach, self.position);
         let process = self.process?;
         Some(Job { shard: *shard, cause, is_whole, ranges, up_to, reach, position, process })
     }
@@ -247,13 +266,14 @@ impl Backlog {
         if self.process != Some(job.process) {
             return None;
         }
-        if let Some(debt) = self.debts.get_mut(&job.shard) {
-            debt.arrivals.retain(|it| it.last > job.position && it.age_ms >= SETTLE_MS);
-            debt.is_whole &= !job.is_whole;
-            (debt.cause, debt.until, debt.is_read, debt.setback) = (Cause::Routine, 0, false, None);
-            debt.since = Instant::now();
-            if debt.is_empty() {
-                self.debts.remove(&job.shard);
+        if let Some(comparison) = self.pending.get_mut(&job.shard) {
+            comparison.arrivals.retain(|it| it.last > job.position && it.age_ms >= SETTLE_MS);
+            comparison.is_whole &= !job.is_whole;
+            (comparison.cause, comparison.until, comparison.is_read, comparison.last_failure) =
+                (Cause::Routine, 0, false, None);
+            comparison.since = Instant::now();
+            if comparison.is_empty() {
+                self.pending.remove(&job.shard);
             }
         }
         let cursor = self.cursors.entry(job.shard).or_default();
@@ -265,10 +285,14 @@ impl Backlog {
 
     /// Takes note of a comparison that has failed.
     pub(super) fn failed(&mut self, shard: ShardId, reason: String, is_theirs: bool) {
-        let Some(debt) = self.debts.get_mut(&shard) else { return };
-        let pause = debt.setback.as_ref().map_or(PAUSES.0, |last| (last.pause * 2).min(PAUSES.1));
+        let Some(comparison) = self.pending.get_mut(&shard) else { return };
+        let pause = comparison
+            .last_failure
+            .as_ref()
+            .map_or(PAUSES.0, |last| (last.pause * 2).min(PAUSES.1));
         let is_excused = is_theirs && pause >= EXCUSED_AT;
-        debt.setback = Some(Setback { reason, is_excused, retry: Instant::now() + pause, pause });
+        comparison.last_failure =
+            Some(LastFailure { reason, is_excused, retry: Instant::now() + pause, pause });
     }
 
     /// Whether a read of these times has to wait. If so, the shard is compared before the others.
@@ -276,30 +300,35 @@ impl Backlog {
         if self.process.is_none() {
             return !self.refuses;
         }
-        let Some(debt) = self.debts.get_mut(&shard) else { return false };
-        let overlaps = debt.arrivals.iter().any(|arrival| arrival.from < to && from < arrival.to);
-        let waits = debt.cause == Cause::OwnStart && overlaps && !debt.is_excused();
-        debt.is_read |= waits;
+        let Some(comparison) = self.pending.get_mut(&shard) else { return false };
+        let overlaps =
+            comparison.arrivals.iter().any(|arrival| arrival.from < to && from < arrival.to);
+        let waits = comparison.cause == Cause::OwnStart && overlaps && !comparison.is_excused();
+        comparison.is_read |= waits;
         waits && !self.refuses
     }
 
     /// Whether a comparison is outstanding that follows a start, that has failed, or that is overdue.
     pub(super) fn is_pending(&self, shard: ShardId) -> bool {
-        let counts = |debt: &Debt| {
-            let is_overdue = !debt.arrivals.is_empty() && debt.since.elapsed() >= OVERDUE;
-            debt.cause != Cause::Routine || debt.setback.is_some() || is_overdue
+        let counts = |comparison: &PendingComparison| {
+            let is_overdue =
+                !comparison.arrivals.is_empty() && comparison.since.elapsed() >= OVERDUE;
+            comparison.cause != Cause::Routine || comparison.last_failure.is_some() || is_overdue
         };
-        self.debts.get(&shard).is_some_and(|debt| counts(debt) && !debt.is_excused())
+        self.pending
+            .get(&shard)
+            .is_some_and(|comparison| counts(comparison) && !comparison.is_excused())
     }
 
     /// When this node was last proved to have what the co-owner has of a shard; 0 if never.
     pub(super) fn proved_ms(&self, shard: ShardId) -> u64 {
-        let debt = self.debts.get(&shard).filter(|debt| !debt.arrivals.is_empty());
-        debt.map_or(self.answered_ms, |debt| debt.proved_ms)
+        let comparison =
+            self.pending.get(&shard).filter(|comparison| !comparison.arrivals.is_empty());
+        comparison.map_or(self.answered_ms, |comparison| comparison.proved_ms)
     }
 
-    pub(super) const fn debts(&self) -> &BTreeMap<ShardId, Debt> {
-        &self.debts
+    pub(super) const fn pending(&self) -> &BTreeMap<ShardId, PendingComparison> {
+        &self.pending
     }
 }
 

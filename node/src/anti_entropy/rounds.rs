@@ -2,7 +2,8 @@
 //!
 //! Invariants: each co-owner is asked as soon as it is connected, and then every `compare_s`, however long comparisons take.
 //! A shard is compared with one co-owner at a time, so that missing rows are pulled once. Replicas that are being refilled
-//! are left to [`crate::repair::whole`], except that a node which has started fetches the writes that they have acknowledged.
+//! are left to [`crate::repair::rebuild`], except that a node which has started fetches the writes that they have
+//! acknowledged.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,13 +26,14 @@ use tokio::{
 use super::{
     AntiEntropy,
     backlog::{Cause, Job},
-    is_on, released,
-    standing::is_awaited,
+    is_on,
+    readiness::is_awaited,
+    released,
 };
 use crate::{
     arrivals::ShardArrivals,
     context::Context,
-    repair::{self, Task, include::Incomplete},
+    repair::{self, Task, pull_if_different::Incomplete},
     routing::Snapshot,
 };
 
@@ -149,7 +151,7 @@ impl Rounds {
     fn ask(&mut self) {
         let (anti_entropy, period) = (Arc::clone(&self.anti_entropy), self.period());
         let mut backlogs = anti_entropy.backlogs();
-        let has_debts = backlogs.values().any(|backlog| !backlog.debts().is_empty());
+        let has_pending = backlogs.values().any(|backlog| !backlog.pending().is_empty());
         for connection in anti_entropy
             .cx
             .pool
@@ -161,7 +163,7 @@ impl Rounds {
             let backlog = backlogs.entry(node).or_default();
             let is_due = self.asked.get(&node).is_none_or(|asked| {
                 let pause = match has_log(&connection) {
-                    _ if asked.has_failed || has_debts && backlog.has_hints => RETRY_PAUSE,
+                    _ if asked.has_failed || has_pending && backlog.has_hints => RETRY_PAUSE,
                     true => period,
                     false => RELEASED_INTERVAL,
                 };
@@ -252,7 +254,7 @@ impl Rounds {
     fn next_job(&self) -> Option<(Arc<Connection>, Job)> {
         let anti_entropy = &self.anti_entropy;
         let backlogs = anti_entropy.backlogs();
-        if backlogs.values().all(|backlog| backlog.debts().is_empty()) {
+        if backlogs.values().all(|backlog| backlog.pending().is_empty()) {
             return None;
         }
         // A member that has not answered yet may have hints too.
@@ -388,7 +390,9 @@ async fn compare(
     let (mut differing, mut unreadable) = (Vec::new(), None);
     for (from, to) in job.ranges.iter().copied() {
         let task = Task { shard: job.shard, from, to, up_to, with: None, dry_run: false };
-        match repair::include::include(&anti_entropy.repairs, connection.node(), task).await {
+        match repair::pull_if_different::include(&anti_entropy.repairs, connection.node(), task)
+            .await
+        {
             Ok(differed) => differing.extend(differed),
             // The co-owner may be able to give the rows of the other ranges.
             Err(error) if error.is_theirs => unreadable = Some(error),

@@ -8,8 +8,8 @@ use std::ops::Range;
 
 use quorate_protocol::message::Fate;
 
-use super::exceptions::Exceptions;
-use super::terminal::{DiscardReason, Terminal};
+use super::outcome::{DiscardReason, Terminal};
+use super::undelivered::Exceptions;
 
 /// The most pairs of (end, shard) that are counted separately. Further shards count as shard 0, so that years of
 /// dropped shards cannot grow the accounts without bound.
@@ -261,7 +261,7 @@ pub(super) fn decode_entries(bytes: &[u8]) -> Option<Vec<Ended>> {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::terminal::QuarantineReason;
+    use super::super::outcome::QuarantineReason;
     use super::*;
 
     fn terminal(choice: u8) -> Terminal {

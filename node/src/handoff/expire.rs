@@ -11,9 +11,9 @@ use quorate_protocol::id::{NodeId, ShardId};
 use serde::Serialize;
 
 use super::log::Item;
+use super::outcome::{QuarantineReason, Terminal};
 use super::queue::HintRecord;
 use super::reading::Want;
-use super::terminal::{QuarantineReason, Terminal};
 use super::{Handoff, HandoffError};
 use crate::marks::{Mark, MarkReason, Marks};
 

@@ -236,7 +236,7 @@ impl Ledger {
 
 #[cfg(test)]
 mod tests {
-    use super::super::terminal::Terminal;
+    use super::super::outcome::Terminal;
     use super::*;
     use crate::disk::{FaultDisk, Keep, MemoryDisk};
 

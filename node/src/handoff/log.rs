@@ -2,7 +2,7 @@
 //!
 //! Invariant: a hint is answered only after its record is synced, and only then do readers see it. A queue whose
 //! file has failed continues in a new file, so that no later hint depends on pages that the kernel may have
-//! dropped. `booking.rs` records how hints end.
+//! dropped. `record_outcome.rs` records how hints end.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -15,10 +15,10 @@ use tokio::sync::watch;
 
 use super::accounts::Accounts;
 use super::ledger::Ledger;
+use super::outcome::Terminal;
 use super::quarantine::Quarantine;
 use super::queue::{ANY_ACK, Queue, QueueState, Segment};
 use super::retry::{Choice, Take, Taken};
-use super::terminal::Terminal;
 use super::{HandoffConfig, HandoffError};
 use crate::disk::{Disk, is_full};
 use crate::handoff_error::refused;

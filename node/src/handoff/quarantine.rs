@@ -13,8 +13,8 @@ use bytes::Bytes;
 use quorate_protocol::id::{Sequence, ShardId};
 use serde::Serialize;
 
+use super::outcome::Terminal;
 use super::queue::ANY_ACK;
-use super::terminal::Terminal;
 use crate::disk::{Disk, DiskFile, Open};
 use crate::segment::header::{self, Header, Kind, Parsed};
 use crate::segment::record::RecordMeta;
@@ -329,7 +329,7 @@ pub(super) fn hint_of(meta: RecordMeta, payload: &Bytes) -> Option<Quarantined> 
 
 #[cfg(test)]
 mod tests {
-    use super::super::terminal::QuarantineReason;
+    use super::super::outcome::QuarantineReason;
     use super::*;
     use crate::disk::{Keep, MemoryDisk};
 

@@ -14,9 +14,9 @@ use quorate_protocol::batch::EncodedBatch;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
 use super::log::{HandoffLog, Item, Outcome, Output, answer};
+use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Kept, Progress, Quarantined};
 use super::queue::{ANY_ACK, Segment};
-use super::terminal::{QuarantineReason, Terminal};
 use super::{Handoff, HandoffError};
 use crate::handoff_error::refused;
 use crate::segment::{Found, Reader, RecordMeta, header};

@@ -5,7 +5,7 @@ use quorate_protocol::id::{NodeId, ShardId};
 use serde::Serialize;
 
 use super::accounts::Accounts;
-use super::terminal::Terminal;
+use super::outcome::Terminal;
 
 /// The figures of one queue, or of all together. Always
 /// `accepted = delivered + pending + quarantined + expired + discarded`.

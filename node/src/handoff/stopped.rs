@@ -11,8 +11,8 @@ use std::sync::Arc;
 use quorate_protocol::id::NodeId;
 use quorate_protocol::message::QueueVerified;
 
+use super::inspect::Look;
 use super::ledger;
-use super::look::Look;
 use super::open::{end_of, target_of};
 use super::queue::{Queue, QueueState, Segment};
 use super::verify::{self, Limit};

@@ -18,14 +18,14 @@ pub(crate) type Held = (OwnedSemaphorePermit, OwnedSemaphorePermit);
 
 /// One kind of room: a peer's limit within the total limit.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
+pub(crate) struct Quota {
     own: Arc<Semaphore>,
     all: Arc<Semaphore>,
     /// The most that can be taken at once.
     most: u32,
 }
 
-impl Room {
+impl Quota {
     fn new(own: u32, all: &Arc<Semaphore>, total: u32) -> Self {
         let own = own.min(total);
         Self { own: Arc::new(Semaphore::new(own as usize)), all: Arc::clone(all), most: own }
@@ -57,13 +57,13 @@ impl Room {
 #[derive(Debug)]
 pub(crate) struct Share {
     /// Requests that are not answered.
-    pub(crate) open: Room,
+    pub(crate) open: Quota,
     /// Requests that arrive or are not answered, in bytes.
-    pub(crate) requests: Room,
+    pub(crate) requests: Quota,
     /// The bytes of answers that wait to be sent.
-    pub(crate) answers: Room,
+    pub(crate) answers: Quota,
     /// The queries in progress.
-    pub(crate) queries: Room,
+    pub(crate) queries: Quota,
     /// The rate of new streams.
     pub(crate) streams: Rate,
     /// The rate of requests.
@@ -110,7 +110,7 @@ impl Shares {
         }
         // The number of connections bounds this sweep.
         shares.retain(|_, share| share.strong_count() > 0);
-        let room = |own, (all, total): &(Arc<Semaphore>, u32)| Room::new(own, all, *total);
+        let room = |own, (all, total): &(Arc<Semaphore>, u32)| Quota::new(own, all, *total);
         let share = Arc::new(Share {
             open: room(self.limits.peer_requests, &self.open),
             requests: room(self.limits.peer_request_bytes, &self.requests),

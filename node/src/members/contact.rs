@@ -3,7 +3,7 @@
 //!
 //! Invariants: the node contacts a member at once over each new connection. After that it sends only a changed extent,
 //! and asks for addresses only while a member is missing, so an idle cluster sends nothing. Reported addresses are only
-//! dialled ([`PeerHandle::add_addr`]), and do not enter the map. The answers go to [`super::freshness`].
+//! dialled ([`PeerHandle::add_addr`]), and do not enter the map. The answers go to [`super::stale_directory`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -10,7 +10,7 @@
 //!   again.
 //! - The old id follows the log until its vote no longer counts ([`crate::leaving`]), because the others might never
 //!   agree without it. Then its metadata and its vote are deleted ([`super::succession`]).
-//! - The node waits for silent members that may have been restored too ([`super::freshness`]).
+//! - The node waits for silent members that may have been restored too ([`super::stale_directory`]).
 //! - If the copy is from before the node's last id, the new id replaces that id ([`take_back`]). If that id answers, it
 //!   runs on another machine, and this node leaves.
 

@@ -61,7 +61,8 @@ impl Membership {
     }
 }
 
-/// Follows the first successor cluster that this node hears of, unless a former member has founded it ([`super::disowned`]).
+/// Follows the first successor cluster that this node hears of, unless a former member has founded it
+/// ([`super::refused_recovery`]).
 pub(crate) async fn watch(membership: Arc<Membership>) {
     let mut told = membership.cx.pool.dialer().successor();
     let is_rightful = |told: &Option<ClusterId>| {

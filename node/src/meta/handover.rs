@@ -20,8 +20,8 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     MetaError, Peer,
     command::Vote,
-    helm::{Helm, Metrics},
     quorum::{decides, majority},
+    raft_control::{Metrics, RaftControl},
 };
 
 /// How a handover ended.
@@ -35,7 +35,7 @@ pub(super) enum Handover {
     Impossible,
 }
 
-impl Helm {
+impl RaftControl {
     /// Has another voter take the lead: the most advanced of those that keep their vote.
     pub(super) async fn hand_over(&self, map: &ClusterMap, up: &BTreeSet<u64>) -> Handover {
         let deadline = Instant::now() + Duration::from_millis(self.config.handover_ms);

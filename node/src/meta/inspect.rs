@@ -11,6 +11,7 @@ use serde::de::DeserializeOwned;
 use super::{
     command::{LogId, Membership},
     error::StoreError,
+    forced_recovery::GAPS,
     gate::SPOKEN,
     inherited::INHERITED,
     log::{PURGED, VOTE},
@@ -18,7 +19,6 @@ use super::{
     rows,
     start::{FORGOT, IDENTITY, Identity},
     store::{FORMAT, FORMAT_KEY, TABLES, unseal},
-    succeed::GAPS,
 };
 use crate::lmdb::{Audit, EnvError, is_uninitialized};
 

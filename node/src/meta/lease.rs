@@ -17,9 +17,9 @@ use super::{
     MetaConfig,
     command::Vote,
     election::Heard,
-    helm::{Helm, Metrics},
     network::announcement,
     quorum::decides,
+    raft_control::{Metrics, RaftControl},
     stall::Stall,
 };
 
@@ -36,17 +36,19 @@ pub(super) fn has_expired(metrics: &Metrics, heard: &Heard, config: &MetaConfig)
 
 /// Runs until `cancel`.
 pub(super) async fn watch(
-    helm: Helm,
+    control: RaftControl,
     heard: Arc<Heard>,
     stall: Arc<Stall>,
     cancel: CancellationToken,
 ) {
     let work = async {
         loop {
-            sleep(Duration::from_millis(helm.config.heartbeat_ms)).await;
+            sleep(Duration::from_millis(control.config.heartbeat_ms)).await;
             // While the disk is stalled, Raft's timers stand still, and no vote can be stored.
-            if !stall.is_on() && has_expired(&helm.raft.metrics().borrow(), &heard, &helm.config) {
-                step_down_unless_confirmed(&helm, &heard).await;
+            if !stall.is_on()
+                && has_expired(&control.raft.metrics().borrow(), &heard, &control.config)
+            {
+                step_down_unless_confirmed(&control, &heard).await;
             }
         }
     };
@@ -57,34 +59,35 @@ pub(super) async fn watch(
     }
 }
 
-async fn step_down_unless_confirmed(helm: &Helm, heard: &Heard) {
-    let before = helm.metrics();
+async fn step_down_unless_confirmed(control: &RaftControl, heard: &Heard) {
+    let before = control.metrics();
     let configs = before.membership_config.membership().get_joint_config();
     let is_majority = |up: &BTreeSet<u64>| decides(configs, up);
     // A follower that is being sent a snapshot gets no heartbeats, but it answers this.
-    if is_majority(&helm.up(is_majority).await) || helm.metrics().vote != before.vote {
+    if is_majority(&control.up(is_majority).await) || control.metrics().vote != before.vote {
         return;
     }
     tracing::warn!("no majority of the voting nodes answers: this node no longer leads");
     // The library has no call for stepping down, but it steps down when it sees a higher term.
     let higher = Vote::new(before.current_term + 1, NOBODY);
     heard.isolate(true);
-    helm.raft.runtime_config().elect(false);
+    control.raft.runtime_config().elect(false);
     // An error means that Raft has stopped, which `Meta::failure` reports.
-    let _ = helm.raft.append_entries(announcement(higher)).await;
+    let _ = control.raft.append_entries(announcement(higher)).await;
 
     // Once a majority is connected again, its leader gets an election timeout to speak first.
     let mut alone_at = Instant::now();
-    while alone_at.elapsed() < Duration::from_millis(helm.config.election_timeout_ms) {
-        sleep(Duration::from_millis(helm.config.heartbeat_ms)).await;
-        if helm.metrics().vote != higher {
+    while alone_at.elapsed() < Duration::from_millis(control.config.election_timeout_ms) {
+        sleep(Duration::from_millis(control.config.heartbeat_ms)).await;
+        if control.metrics().vote != higher {
             break;
         }
-        let is_connected = |id: &u64| *id == helm.node || helm.transport.is_connected(NodeId(*id));
+        let is_connected =
+            |id: &u64| *id == control.node || control.transport.is_connected(NodeId(*id));
         if !is_majority(&before.membership_config.voter_ids().filter(is_connected).collect()) {
             alone_at = Instant::now();
         }
     }
     heard.isolate(false);
-    helm.raft.runtime_config().elect(!heard.is_held());
+    control.raft.runtime_config().elect(!heard.is_held());
 }

@@ -21,11 +21,11 @@ use super::{
     command::{Applied, Entry, LogId, Membership, SnapshotMeta, StorageError, Types},
     error::StoreError,
     feed::Feed,
+    forced_recovery::{GAPS, Gap},
     gate::Gate,
     inherited::{self, INHERITED, Inherited},
     rows, state,
     store::{Store, seal, unseal_part},
-    succeed::{GAPS, Gap},
 };
 
 pub(super) const APPLIED: &str = "applied";
@@ -40,7 +40,7 @@ pub(super) struct View {
     membership: Membership,
     /// The highest minor version of any command; see [`super::gate`].
     level: u16,
-    /// Ids that lost nodes may have assigned; see [`super::succeed`].
+    /// Ids that lost nodes may have assigned; see [`super::forced_recovery`].
     gaps: Arc<[Gap]>,
     /// Drains that have passed to new ids; see [`super::inherited`]. Snapshots do not have them.
     inherited: Vec<Inherited>,

@@ -24,8 +24,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     command::{Membership, Raft},
     handover::Handover,
-    helm::Helm,
     quorum::{decides, majority},
+    raft_control::RaftControl,
 };
 
 /// Entries a learner may be behind and still count as caught up.
@@ -206,15 +206,15 @@ fn progress(metrics: &RaftMetrics<u64, BasicNode>) -> Progress {
 }
 
 /// Decides the next step. Members are probed only if the step depends on which of them are up.
-async fn decide(helm: &Helm, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) {
-    let now = helm.metrics();
+async fn decide(control: &RaftControl, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) {
+    let now = control.metrics();
     let mut progress = progress(&now);
     let next = |progress: &Progress| {
-        next_step(map, &now.membership_config, progress, helm.config.max_voters)
+        next_step(map, &now.membership_config, progress, control.config.max_voters)
     };
     let mut step = next(&progress);
     if step.as_ref().is_some_and(Step::changes_voters) {
-        progress.up = helm.up(|_| false).await;
+        progress.up = control.up(|_| false).await;
         step = next(&progress);
     }
     (step, progress.up)
@@ -222,21 +222,21 @@ async fn decide(helm: &Helm, map: &ClusterMap) -> (Option<Step>, BTreeSet<u64>) 
 
 /// Carries out a step. No handover runs meanwhile.
 async fn take(
-    helm: &Helm,
+    control: &RaftControl,
     map: &ClusterMap,
     up: &BTreeSet<u64>,
     step: Step,
 ) -> Result<(), StepError> {
     if step != Step::HandOver {
-        let _proposes = helm.proposals.read().await;
-        return carry_out(&helm.raft, step).await;
+        let _proposes = control.proposals.read().await;
+        return carry_out(&control.raft, step).await;
     }
-    match helm.hand_over(map, up).await {
+    match control.hand_over(map, up).await {
         Handover::Done => Ok(()),
         Handover::Failed => Err(StepError::NoSuccessor),
         // With voters that cannot take over, the leader removes itself.
         Handover::Impossible => {
-            let now = helm.metrics();
+            let now = control.metrics();
             let configs = now.membership_config.membership().get_joint_config();
             let left = map.nodes.iter().any(|n| n.id.0 == now.id && n.state == NodeState::Removed);
             let step = match &configs[..] {
@@ -244,19 +244,19 @@ async fn take(
                 _ if left => Step::RemoveVoter(now.id),
                 _ => Step::Demote(now.id),
             };
-            let _proposes = helm.proposals.read().await;
-            carry_out(&helm.raft, step).await
+            let _proposes = control.proposals.read().await;
+            carry_out(&control.raft, step).await
         }
     }
 }
 
 /// Runs until `cancel`.
 pub(super) async fn reconcile(
-    helm: Helm,
+    control: RaftControl,
     mut map: watch::Receiver<Arc<ClusterMap>>,
     cancel: CancellationToken,
 ) {
-    let (raft, config) = (&helm.raft, &helm.config);
+    let (raft, config) = (&control.raft, &control.config);
     let first_retry = Duration::from_millis(config.heartbeat_ms);
     let mut retry = first_retry;
     let mut server = raft.server_metrics();
@@ -264,7 +264,7 @@ pub(super) async fn reconcile(
         let mut pause = Duration::from_millis(config.reconcile_ms);
         let now_map = Arc::clone(&map.borrow_and_update());
         server.borrow_and_update();
-        let now = helm.metrics();
+        let now = control.metrics();
         let voted_out =
             now.state.is_leader() && now.membership_config.voter_ids().all(|voter| voter != now.id);
         // The library lets a leader without a vote go on: this one falls silent, so that a voter takes
@@ -274,12 +274,12 @@ pub(super) async fn reconcile(
             if !now.state.is_leader() || voted_out {
                 return None;
             }
-            let (step, up) = decide(&helm, &now_map).await;
+            let (step, up) = decide(&control, &now_map).await;
             let step = step?;
             let what = format!("{step:?}");
             let result = match step {
                 Step::Wait => None,
-                step => Some(take(&helm, &now_map, &up, step).await),
+                step => Some(take(&control, &now_map, &up, step).await),
             };
             Some((what, result))
         };

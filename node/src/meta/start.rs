@@ -195,7 +195,7 @@ impl Meta {
         raft.runtime_config().elect(!self.heard.is_held());
         self.purge_surplus(&raft, entries).await;
         self.tasks.spawn(membership::reconcile(
-            self.helm(node.0, raft.clone()),
+            self.control(node.0, raft.clone()),
             self.watch(),
             self.cancel.clone(),
         ));
@@ -214,7 +214,7 @@ impl Meta {
             self.cancel.clone(),
         ));
         self.tasks.spawn(lease::watch(
-            self.helm(node.0, raft.clone()),
+            self.control(node.0, raft.clone()),
             Arc::clone(&self.heard),
             Arc::clone(&self.stall),
             self.cancel.clone(),

@@ -37,22 +37,22 @@ pub(super) fn rebalance(layout: &mut Layout<'_>) -> bool {
 }
 
 fn spread_over_zones(layout: &mut Layout<'_>) {
-    for piece in 0..layout.pieces.len() {
-        while let Some((from, to)) = better_zone(layout, piece) {
-            layout.plan(piece, Some(from), Some(to), MoveReason::Balance);
+    for planned in 0..layout.shards.len() {
+        while let Some((from, to)) = better_zone(layout, planned) {
+            layout.plan(planned, Some(from), Some(to), MoveReason::Balance);
         }
     }
 }
 
 /// An owner that shares its zone with other owners, and a node in a zone that has fewer.
-fn better_zone(layout: &Layout<'_>, piece: usize) -> Option<(usize, usize)> {
-    let crowding = |owner: &usize| layout.in_zone(piece, *owner, Some(*owner));
-    let crowded = layout.pieces[piece].owners.iter().copied().filter(|owner| crowding(owner) > 0);
+fn better_zone(layout: &Layout<'_>, planned: usize) -> Option<(usize, usize)> {
+    let crowding = |owner: &usize| layout.in_zone(planned, *owner, Some(*owner));
+    let crowded = layout.shards[planned].owners.iter().copied().filter(|owner| crowding(owner) > 0);
     let from = crowded.max_by_key(|owner| (crowding(owner), layout.hosts[*owner].bytes))?;
     let (limit, in_zone) =
-        (crowding(&from), |host: &usize| layout.in_zone(piece, *host, Some(from)));
-    let better = layout.candidates(piece).filter(|to| in_zone(to) < limit);
-    let roomy = better.filter(|to| layout.has_room(*to, piece));
+        (crowding(&from), |host: &usize| layout.in_zone(planned, *host, Some(from)));
+    let better = layout.candidates(planned).filter(|to| in_zone(to) < limit);
+    let roomy = better.filter(|to| layout.has_room(*to, planned));
     Some((from, roomy.min_by_key(|to| (in_zone(to), layout.hosts[*to].bytes))?))
 }
 
@@ -73,8 +73,10 @@ impl<'l, 'm> Balance<'l, 'm> {
         let all = 0..layout.hosts.len();
         let hosts: Vec<usize> = all.filter(|host| !layout.hosts[*host].is_draining).collect();
         let mut owned = vec![Vec::new(); layout.hosts.len()];
-        for (at, piece) in layout.pieces.iter().enumerate().filter(|(_, piece)| piece.bytes > 0) {
-            piece.owners.iter().for_each(|owner| owned[*owner].push((piece.bytes, at)));
+        for (at, planned) in
+            layout.shards.iter().enumerate().filter(|(_, planned)| planned.bytes > 0)
+        {
+            planned.owners.iter().for_each(|owner| owned[*owner].push((planned.bytes, at)));
         }
         owned.iter_mut().for_each(|list| list.sort_unstable_by_key(|entry| Reverse(*entry)));
         let total: u64 = hosts.iter().map(|host| layout.hosts[*host].bytes).sum();
@@ -85,7 +87,7 @@ impl<'l, 'm> Balance<'l, 'm> {
     fn keeps_promise(&self) -> bool {
         let bytes = || self.hosts.iter().map(|host| self.layout.hosts[*host].bytes);
         let (emptiest, fullest) = (bytes().min().unwrap_or(0), bytes().max().unwrap_or(0));
-        let largest = self.layout.pieces.iter().map(|piece| piece.bytes).max().unwrap_or(0);
+        let largest = self.layout.shards.iter().map(|planned| planned.bytes).max().unwrap_or(0);
         fullest - emptiest <= largest.max(emptiest / PROMISE)
     }
 
@@ -106,17 +108,17 @@ impl<'l, 'm> Balance<'l, 'm> {
             let (most, reason) = limit(self, from, to);
             let rest = &self.owned[from][next..];
             let too_large = rest.partition_point(|(bytes, _)| *bytes > most);
-            let may_move = |(_, piece): &(u64, usize)| self.may_move(*piece, from, to);
+            let may_move = |(_, planned): &(u64, usize)| self.may_move(*planned, from, to);
             let Some(skipped) = rest[too_large..].iter().position(may_move) else { return };
-            let (_, piece) = rest[too_large + skipped];
+            let (_, planned) = rest[too_large + skipped];
             next += too_large + skipped + 1;
-            self.layout.plan(piece, Some(from), Some(to), reason);
+            self.layout.plan(planned, Some(from), Some(to), reason);
         }
     }
 
-    fn may_move(&self, piece: usize, from: usize, to: usize) -> bool {
-        let owners = &self.layout.pieces[piece].owners;
-        let in_zone = |host| self.layout.in_zone(piece, host, Some(from));
+    fn may_move(&self, planned: usize, from: usize, to: usize) -> bool {
+        let owners = &self.layout.shards[planned].owners;
+        let in_zone = |host| self.layout.in_zone(planned, host, Some(from));
         owners.contains(&from) && !owners.contains(&to) && in_zone(to) <= in_zone(from)
     }
 

@@ -16,25 +16,27 @@ use super::{Obstacle, is_uploading, layout::Layout, wanted};
 pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstacle, Vec<ShardId>> {
     let mut due: Vec<(usize, usize)> = Vec::new();
     let mut obstacles: BTreeMap<Obstacle, Vec<ShardId>> = BTreeMap::new();
-    for (at, piece) in layout.pieces.iter().enumerate() {
-        let drained = piece.owners.iter().map(|it| &layout.hosts[*it]).find(|it| it.is_draining);
-        if let Some(host) = drained.filter(|_| is_uploading(&piece.place)) {
+    for (at, planned) in layout.shards.iter().enumerate() {
+        let drained = planned.owners.iter().map(|it| &layout.hosts[*it]).find(|it| it.is_draining);
+        if let Some(host) = drained.filter(|_| is_uploading(&planned.place)) {
             let obstacle = Obstacle::Uploading(host.node.id);
-            obstacles.entry(obstacle).or_default().push(piece.place.shard.id);
+            obstacles.entry(obstacle).or_default().push(planned.place.shard.id);
         }
         let is_drained = drained.is_some();
-        let wanted = wanted(map, &piece.place);
-        due.extend(wanted.filter(|it| is_drained || *it != piece.owners.len()).map(|it| (at, it)));
+        let wanted = wanted(map, &planned.place);
+        due.extend(
+            wanted.filter(|it| is_drained || *it != planned.owners.len()).map(|it| (at, it)),
+        );
     }
     // The shards with the fewest copies are in most danger, and the newest are written and read most.
     due.sort_by_key(|(at, _)| {
-        let piece = &layout.pieces[*at];
-        (piece.owners.len(), Reverse(piece.place.group.start))
+        let planned = &layout.shards[*at];
+        (planned.owners.len(), Reverse(planned.place.group.start))
     });
     for step in [make_up, drain, trim] {
-        for &(piece, wanted) in &due {
-            if let Err(obstacle) = step(layout, piece, wanted) {
-                obstacles.entry(obstacle).or_default().push(layout.pieces[piece].place.shard.id);
+        for &(planned, wanted) in &due {
+            if let Err(obstacle) = step(layout, planned, wanted) {
+                obstacles.entry(obstacle).or_default().push(layout.shards[planned].place.shard.id);
             }
         }
     }
@@ -42,56 +44,58 @@ pub(super) fn plan(map: &ClusterMap, layout: &mut Layout<'_>) -> BTreeMap<Obstac
 }
 
 /// Adds copies, as far as there are nodes for them.
-fn make_up(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
-    while layout.pieces[piece].owners.len() < wanted && layout.candidates(piece).next().is_some() {
-        let in_group = layout.in_group(piece);
+fn make_up(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
+    while layout.shards[planned].owners.len() < wanted
+        && layout.candidates(planned).next().is_some()
+    {
+        let in_group = layout.in_group(planned);
         let rank = |to: &usize| {
             let host = &layout.hosts[*to];
-            (host.is_silent, layout.in_zone(piece, *to, None), in_group[*to], host.bytes)
+            (host.is_silent, layout.in_zone(planned, *to, None), in_group[*to], host.bytes)
         };
-        let roomy = layout.candidates(piece).filter(|to| layout.has_room(*to, piece));
-        let copies = layout.pieces[piece].owners.len();
+        let roomy = layout.candidates(planned).filter(|to| layout.has_room(*to, planned));
+        let copies = layout.shards[planned].owners.len();
         let to = roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForCopy { copies })?;
-        layout.plan(piece, None, Some(to), MoveReason::LostCopy);
+        layout.plan(planned, None, Some(to), MoveReason::LostCopy);
     }
     Ok(())
 }
 
 /// Replaces the owners that are being drained.
-fn drain(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
+fn drain(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
     let drained = |layout: &Layout<'_>| {
-        layout.pieces[piece].owners.iter().copied().find(|owner| layout.hosts[*owner].is_draining)
+        layout.shards[planned].owners.iter().copied().find(|owner| layout.hosts[*owner].is_draining)
     };
     while let Some(from) = drained(layout) {
-        let is_needed = layout.pieces[piece].owners.len() <= wanted;
-        let to = is_needed.then(|| successor(layout, piece, from)).transpose()?;
-        layout.plan(piece, Some(from), to, MoveReason::Drain);
+        let is_needed = layout.shards[planned].owners.len() <= wanted;
+        let to = is_needed.then(|| successor(layout, planned, from)).transpose()?;
+        layout.plan(planned, Some(from), to, MoveReason::Drain);
     }
     Ok(())
 }
 
 /// The node that takes the place of a drained owner.
-fn successor(layout: &Layout<'_>, piece: usize, from: usize) -> Result<usize, Obstacle> {
+fn successor(layout: &Layout<'_>, planned: usize, from: usize) -> Result<usize, Obstacle> {
     let node = layout.hosts[from].node.id;
-    let in_zone = |host: usize| layout.in_zone(piece, host, Some(from));
-    let best = layout.candidates(piece).map(in_zone).min().ok_or(Obstacle::TooFewNodes(node))?;
-    let (worst, in_group) = (best.max(in_zone(from)), layout.in_group(piece));
+    let in_zone = |host: usize| layout.in_zone(planned, host, Some(from));
+    let best = layout.candidates(planned).map(in_zone).min().ok_or(Obstacle::TooFewNodes(node))?;
+    let (worst, in_group) = (best.max(in_zone(from)), layout.in_group(planned));
     let rank = |to: &usize| {
         let host = &layout.hosts[*to];
         (in_zone(*to), host.is_silent, in_group[*to], host.bytes)
     };
-    let fit = layout.candidates(piece).filter(|to| in_zone(*to) <= worst);
-    let roomy = fit.filter(|to| layout.has_room(*to, piece));
+    let fit = layout.candidates(planned).filter(|to| in_zone(*to) <= worst);
+    let roomy = fit.filter(|to| layout.has_room(*to, planned));
     roomy.min_by_key(rank).ok_or(Obstacle::NoRoomForDrain(node))
 }
 
 /// Removes the copies that an operator no longer wants: first in crowded zones, then on the fullest nodes.
 #[allow(clippy::unnecessary_wraps, reason = "all steps have one type")]
-fn trim(layout: &mut Layout<'_>, piece: usize, wanted: usize) -> Result<(), Obstacle> {
-    for _ in wanted..layout.pieces[piece].owners.len() {
-        let rank = |from: &usize| (layout.in_zone(piece, *from, None), layout.hosts[*from].bytes);
-        let from = layout.pieces[piece].owners.iter().copied().max_by_key(rank);
-        layout.plan(piece, from, None, MoveReason::Surplus);
+fn trim(layout: &mut Layout<'_>, planned: usize, wanted: usize) -> Result<(), Obstacle> {
+    for _ in wanted..layout.shards[planned].owners.len() {
+        let rank = |from: &usize| (layout.in_zone(planned, *from, None), layout.hosts[*from].bytes);
+        let from = layout.shards[planned].owners.iter().copied().max_by_key(rank);
+        layout.plan(planned, from, None, MoveReason::Surplus);
     }
     Ok(())
 }

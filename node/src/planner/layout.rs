@@ -54,8 +54,8 @@ impl Host<'_> {
     }
 }
 
-/// A shard.
-pub(super) struct Piece<'m> {
+/// A shard, with the owners that it will have under the plan.
+pub(super) struct PlannedShard<'m> {
     pub(super) place: ShardPlace<'m>,
     /// The size of its largest copy.
     pub(super) bytes: u64,
@@ -67,7 +67,7 @@ pub(super) struct Piece<'m> {
 
 pub(super) struct Layout<'m> {
     pub(super) hosts: Vec<Host<'m>>,
-    pub(super) pieces: Vec<Piece<'m>>,
+    pub(super) shards: Vec<PlannedShard<'m>>,
     /// The moves that have begun.
     pub(super) running: Vec<Planned<'m>>,
     /// The moves that were planned, in their order.
@@ -78,7 +78,7 @@ impl<'m> Layout<'m> {
     pub(super) fn new(map: &'m ClusterMap, loads: &Loads) -> Self {
         let hosts = hosts(map, loads);
         let mut layout =
-            Self { hosts, pieces: Vec::new(), running: Vec::new(), planned: Vec::new() };
+            Self { hosts, shards: Vec::new(), running: Vec::new(), planned: Vec::new() };
         let mut sizes: HashMap<ShardId, u64> = HashMap::new();
         for (shard, bytes) in loads.values().flat_map(|load| &load.shards) {
             sizes.entry(*shard).and_modify(|known| *known = *bytes.max(known)).or_insert(*bytes);
@@ -95,17 +95,17 @@ impl<'m> Layout<'m> {
         let owners = place.shard.owners.iter().filter_map(|owner| self.position(*owner));
         let owners: Vec<usize> = owners.collect();
         owners.iter().for_each(|owner| self.hosts[*owner].bytes += bytes);
-        let before = self.pieces.last().filter(|last| last.place.group.id == place.group.id);
-        let first_of_group = before.map_or(self.pieces.len(), |last| last.first_of_group);
-        self.pieces.push(Piece { place, bytes, owners, first_of_group });
+        let before = self.shards.last().filter(|last| last.place.group.id == place.group.id);
+        let first_of_group = before.map_or(self.shards.len(), |last| last.first_of_group);
+        self.shards.push(PlannedShard { place, bytes, owners, first_of_group });
     }
 
     fn complete_running(&mut self, map: &ClusterMap, loads: &Loads) {
         let progress = loads.values().flat_map(|load| &load.moves);
         let copied: BTreeMap<ShardId, u64> =
             progress.map(|it| (it.shard, it.copied_bytes)).collect();
-        for at in 0..self.pieces.len() {
-            let Piece { place, bytes, .. } = self.pieces[at];
+        for at in 0..self.shards.len() {
+            let PlannedShard { place, bytes, .. } = self.shards[at];
             let Some(running) = map.move_of(place.shard.id) else { continue };
             let (from, to, reason) = (running.from, running.to, running.reason);
             let position = |node: Option<NodeId>| self.position(node?);
@@ -126,21 +126,21 @@ impl<'m> Layout<'m> {
     /// Adds a move to the plan.
     pub(super) fn plan(
         &mut self,
-        piece: usize,
+        planned: usize,
         from: Option<usize>,
         to: Option<usize>,
         reason: MoveReason,
     ) {
-        let Piece { place, bytes, .. } = self.pieces[piece];
-        self.shift(piece, from, to, bytes);
+        let PlannedShard { place, bytes, .. } = self.shards[planned];
+        self.shift(planned, from, to, bytes);
         let id = |host: Option<usize>| host.map(|host| self.hosts[host].node.id);
         let (from, to) = (id(from), id(to));
         self.planned.push(Planned { place, from, to, reason, bytes, copied_bytes: 0 });
     }
 
     /// Changes the owners of a shard, as far as that has not happened yet. `missing` bytes are still to be copied.
-    fn shift(&mut self, piece: usize, from: Option<usize>, to: Option<usize>, missing: u64) {
-        let Piece { bytes, owners, .. } = &mut self.pieces[piece];
+    fn shift(&mut self, planned: usize, from: Option<usize>, to: Option<usize>, missing: u64) {
+        let PlannedShard { bytes, owners, .. } = &mut self.shards[planned];
         if let Some(from) = from {
             self.hosts[from].freed += *bytes;
             if owners.contains(&from) {
@@ -158,28 +158,28 @@ impl<'m> Layout<'m> {
     }
 
     /// The members that could become owners of a shard, if they have the room.
-    pub(super) fn candidates(&self, piece: usize) -> impl Iterator<Item = usize> {
-        let owners = &self.pieces[piece].owners;
+    pub(super) fn candidates(&self, planned: usize) -> impl Iterator<Item = usize> {
+        let owners = &self.shards[planned].owners;
         (0..self.hosts.len())
             .filter(|host| !self.hosts[*host].is_draining && !owners.contains(host))
     }
 
-    pub(super) fn has_room(&self, host: usize, piece: usize) -> bool {
-        self.hosts[host].room > self.pieces[piece].bytes
+    pub(super) fn has_room(&self, host: usize, planned: usize) -> bool {
+        self.hosts[host].room > self.shards[planned].bytes
     }
 
     /// The number of a shard's owners in the zone of `host`, without the owner that is `leaving`.
-    pub(super) fn in_zone(&self, piece: usize, host: usize, leaving: Option<usize>) -> usize {
-        let staying = self.pieces[piece].owners.iter().filter(|owner| Some(**owner) != leaving);
+    pub(super) fn in_zone(&self, planned: usize, host: usize, leaving: Option<usize>) -> usize {
+        let staying = self.shards[planned].owners.iter().filter(|owner| Some(**owner) != leaving);
         staying.filter(|owner| self.hosts[**owner].zone == self.hosts[host].zone).count()
     }
 
     /// For each member, how many shards it owns in the group of this shard.
-    pub(super) fn in_group(&self, piece: usize) -> Vec<usize> {
-        let Piece { place, first_of_group, .. } = self.pieces[piece];
+    pub(super) fn in_group(&self, planned: usize) -> Vec<usize> {
+        let PlannedShard { place, first_of_group, .. } = self.shards[planned];
         let mut counts = vec![0; self.hosts.len()];
-        let group = self.pieces.iter().skip(first_of_group).take(place.group.shards.len());
-        group.flat_map(|piece| &piece.owners).for_each(|owner| counts[*owner] += 1);
+        let group = self.shards.iter().skip(first_of_group).take(place.group.shards.len());
+        group.flat_map(|planned| &planned.owners).for_each(|owner| counts[*owner] += 1);
         counts
     }
 }

@@ -1,6 +1,6 @@
 //! Reports to the cluster which shards have lost their files on this node.
 //!
-//! Invariants: such a shard is made whole as after a lost disk ([`super::whole`]), because the other owners alone
+//! Invariants: such a shard is made whole as after a lost disk ([`super::rebuild`]), because the other owners alone
 //! cannot tell whether only the lost copies had some write. Until the cluster knows of the loss, this node refuses
 //! fences, and its marks about itself do not end ([`super::marks`]). The node reports again at each start and after
 //! each further loss. While a member runs an earlier version, only the marks bring the data back.
@@ -18,7 +18,7 @@ use quorate_protocol::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Repairs, whole::propose};
+use super::{Repairs, rebuild::propose};
 use crate::routing::Snapshot;
 
 /// The pause before a report is repeated.

@@ -97,7 +97,7 @@ pub(crate) async fn work_off(repairs: Arc<Repairs>) {
 }
 
 /// Whether the marked owner is lacking by the map, or will be once the cluster knows of its loss. Equal copies are not
-/// enough then, and [`super::whole`] comes first.
+/// enough then, and [`super::rebuild`] comes first.
 fn is_left_to_whole(repairs: &Repairs, mark: &Mark) -> bool {
     // This is read before the map, because the map has the losses by the time that they count as reported.
     let is_unreported = mark.owner == repairs.cx.node
@@ -106,7 +106,7 @@ fn is_left_to_whole(repairs: &Repairs, mark: &Mark) -> bool {
     is_unreported || repairs.cx.routing.current().map.is_lacking(mark.shard, mark.owner)
 }
 
-/// Whether [`super::whole`] refills the marked owner. It does so only while enough sound owners are up.
+/// Whether [`super::rebuild`] refills the marked owner. It does so only while enough sound owners are up.
 fn is_gathered(cx: &Context, mark: &Mark, up: &[NodeId]) -> bool {
     let map = Arc::clone(&cx.routing.current().map);
     let is_enough = |place: ShardPlace<'_>| {

@@ -1,4 +1,4 @@
-//! The first two steps of a move, on its new owner: it fills up, and then asks to count. [`super::whole`] does the rest.
+//! The first two steps of a move, on its new owner: it fills up, and then asks to count. [`super::rebuild`] does the rest.
 //!
 //! Invariants: the node pulls the rows of one shard at a time, so moves take the memory of one repair. The map and the stored
 //! rows are all the state of a move: after a restart the node compares its copy and fetches what is missing. The node asks
@@ -28,7 +28,7 @@ use super::{
     agree::AgreeError,
     bulk, image,
     pause::Pause,
-    whole::{fence, propose},
+    rebuild::{fence, propose},
 };
 
 /// The number of shards that fill at once, so that one file travels while the sender verifies another and this node a third.

@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{Repairs, whole::fence};
+use super::{Repairs, rebuild::fence};
 use crate::marks::MarkReason;
 
 /// How long an owner may take to read its copy. It reads at a low priority, and a shard may have many gigabytes.

@@ -24,8 +24,8 @@ use super::{
     Repairs,
     offer::offer,
     pause::Pause,
+    rebuild::{fence, propose},
     staying::Unsound,
-    whole::{fence, propose},
 };
 use crate::{context::Context, notice::notice, routing::Snapshot};
 

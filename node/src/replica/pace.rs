@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tokio::time::{Instant, sleep_until};
 
-use super::intake::Intake;
+use super::hint_admission::Intake;
 
 /// As much as one transaction of a fold writes by default, which has to keep out of the way of the journal too.
 const PORTION: usize = 256 << 10;

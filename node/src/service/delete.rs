@@ -26,7 +26,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{Core, grants::allows};
-use crate::{meta::MetaError, repair::whole, session::Peer};
+use crate::{meta::MetaError, repair::rebuild, session::Peer};
 
 /// The longest time that a deletion may take.
 const MAX_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,7 +52,7 @@ impl Core {
         if recorded(&map, &request).is_none() {
             let version = self.choose_version(&map, &request, deadline).await?;
             let change = Change::Delete { request: request.clone(), version };
-            map = self.map_at(whole::propose(&self.cx, change).await?).await?;
+            map = self.map_at(rebuild::propose(&self.cx, change).await?).await?;
         }
         // A later record that includes this one may have replaced it already.
         let newest = map.deletions_in(request.database).next_back();
@@ -138,7 +138,7 @@ impl Core {
     }
 
     async fn fence_member(&self, node: NodeId, index: MetaIndex) -> NodeId {
-        while whole::fence(&self.repairs, node, index).await.is_err() {
+        while rebuild::fence(&self.repairs, node, index).await.is_err() {
             sleep(PAUSE).await;
         }
         node

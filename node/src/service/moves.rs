@@ -6,7 +6,7 @@
 
 pub(crate) mod inherit;
 pub(crate) mod lead;
-pub(crate) mod room;
+pub(crate) mod low_space;
 
 use std::{sync::Arc, time::Duration};
 
@@ -25,7 +25,7 @@ use super::Core;
 use crate::{
     meta,
     planner::{Loads, Plan},
-    repair::whole,
+    repair::rebuild,
 };
 
 /// A member that takes longer to report its load counts as silent.
@@ -49,7 +49,7 @@ impl Core {
         let plan = plan.map_err(|why| self.cx.failure(Code::Invalid, why))?;
         let mut index = known.index;
         if !dry_run {
-            index = whole::propose(&self.cx, Change::Wish { wish }).await?;
+            index = rebuild::propose(&self.cx, Change::Wish { wish }).await?;
             tracing::info!(
                 ?wish,
                 moves = plan.count,
@@ -121,7 +121,7 @@ impl Core {
         {
             return Ok(());
         }
-        match whole::propose(&self.cx, Change::Wish { wish: Wish::KeepCopies }).await {
+        match rebuild::propose(&self.cx, Change::Wish { wish: Wish::KeepCopies }).await {
             Err(failure) if failure.code != Code::Unsupported => Err(failure),
             _ => Ok(()),
         }

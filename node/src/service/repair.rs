@@ -14,7 +14,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::Core;
 use crate::{
-    repair::{Task, Unheard, whole},
+    repair::{Task, Unheard, rebuild},
     session::{Peer, ReplySink},
 };
 
@@ -47,7 +47,7 @@ impl Core {
             let cancelled = core.cx.cancel.clone();
             let work = async {
                 if mode == RepairMode::Accept {
-                    let accepted = whole::accept(&core.repairs, shard, &progress).await;
+                    let accepted = rebuild::accept(&core.repairs, shard, &progress).await;
                     return accepted.map(|()| Unheard::new());
                 }
                 core.repairs.pull_missing(task, &progress).await

@@ -24,7 +24,7 @@ use super::{
     open::{Answer, NoRoom, Open},
     reply::failure,
 };
-use crate::limits::{self, Held, Room};
+use crate::limits::{self, Held, Quota};
 
 /// Answers that may wait for a stream's writer.
 const ANSWERS: usize = 64;
@@ -326,7 +326,7 @@ impl Stream {
 }
 
 /// Waits until a query may be worked on.
-async fn turn_of(queries: &Room) -> Option<Held> {
+async fn turn_of(queries: &Quota) -> Option<Held> {
     if let Some(turn) = queries.try_take(1) {
         return Some(turn);
     }

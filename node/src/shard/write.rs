@@ -5,8 +5,8 @@
 //! - Admission: [`fresh`] holds the batches within a budget, [`throttle`] slows writers down, [`stall`] refuses them
 //!   when folds cannot proceed, and [`cardinality`] detects new series.
 //! - New runs: [`fold`] writes fresh batches, and [`ingest`] writes rows of another owner. Both look up series
-//!   ([`identify`], [`series_cache`]), give ids to new ones ([`assign_ids`]), sort rows by series ([`gather`], [`join`]),
-//!   and [`publish`] the run.
+//!   ([`identify`], [`series_cache`]), give ids to new ones ([`assign_ids`]), sort rows by series ([`sort_by_series`],
+//!   [`join`]), and [`publish`] the run.
 //! - Memory: folds share one budget ([`memory`]), cut batches that exceed it ([`slices`]), and also run during the
 //!   [`replay`] of the journal.
 
@@ -14,7 +14,6 @@ pub(super) mod assign_ids;
 pub(super) mod cardinality;
 pub(super) mod fold;
 pub(super) mod fresh;
-pub(super) mod gather;
 pub(super) mod identify;
 pub(super) mod ingest;
 pub(super) mod join;
@@ -23,5 +22,6 @@ pub(super) mod publish;
 mod replay;
 pub(super) mod series_cache;
 mod slices;
+pub(super) mod sort_by_series;
 pub(super) mod stall;
 pub(super) mod throttle;

@@ -1,4 +1,4 @@
-//! Opens all stores of a node, and builds its rooms from them.
+//! Opens all stores of a node, and builds its other parts from them.
 //!
 //! Invariant: when [`open`] returns, the whole journal is visible in the shards, and everything that was found damaged
 //! or missing is noted as a loss.
@@ -12,7 +12,7 @@ use quorate_protocol::id::{Sequence, Version};
 use quorate_transport::pool::Pool;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-use super::{NodeEnv, StartError, ends, succession};
+use super::{NodeEnv, StartError, exit_history, succession};
 use crate::{
     anti_entropy::AntiEntropy,
     arrivals::Ledger,
@@ -20,22 +20,23 @@ use crate::{
     config::NodeConfig,
     context::Context,
     data::{DataDir, Identity},
-    drain::Drains,
     executor::Executor,
     feed::Feeds,
     handoff::Handoff,
+    hint_delivery::Drains,
     journal::{Journal, JournalHome, Recovery},
     leaving::Departure,
     losses::{Losses, Owner},
     marks::{self, MarkReason, Marks},
     members::{
-        Membership, cluster_file::ClusterFile, freshness::Freshness, second_cluster::SecondCluster,
+        Membership, cluster_file::ClusterFile, second_cluster::SecondCluster,
+        stale_directory::Freshness,
     },
     meta::{Meta, raft::Lanes},
     repair::Repairs,
     replica::{
         Replicas, accepted::Accepted, ahead::VersionsAhead, check::Checks, fence::Fences,
-        intake::Intake, pace::Pace,
+        hint_admission::Intake, pace::Pace,
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
@@ -54,7 +55,7 @@ pub(super) async fn open(
 ) -> Result<Arc<Core>, StartError> {
     let executor = if world.inline { Executor::Inline } else { Executor::Thread };
     let key = world.env.entropy.next_u64();
-    let doubtful = ends::begin(&data, world.env.clock.wall_ns());
+    let doubtful = exit_history::begin(&data, world.env.clock.wall_ns());
     if doubtful {
         tracing::warn!("this node ended twice in ten minutes without a stop; reading its files");
     }
@@ -223,7 +224,7 @@ fn deletions_of(cx: &Arc<Context>) -> DeletionSource {
     })
 }
 
-/// Builds the upper rooms from the lower ones.
+/// Builds the upper layers from the lower ones.
 fn assemble(
     replicas: Arc<Replicas>,
     membership: Arc<Membership>,

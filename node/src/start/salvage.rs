@@ -14,7 +14,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Dialer;
 use tokio::{task::JoinSet, time::timeout};
 
-use super::{NodeEnv, StartError, found::ask, succession::put_aside};
+use super::{NodeEnv, StartError, bootstrap::ask, succession::put_aside};
 use crate::{
     config::NodeConfig,
     data::{DataDir, DataError, Identity},

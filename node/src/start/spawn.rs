@@ -1,12 +1,15 @@
-//! Spawns the background tasks of all rooms, and hands each the handles that it needs.
+//! Spawns the background tasks of all modules, and hands each the handles that it needs.
 //!
 //! Invariant: every task belongs to the tracker of the node's context, and ends when the node stops.
 
 use std::sync::Arc;
 
 use crate::{
-    anti_entropy, drain, leaving,
-    members::{adopt, catch_up, cluster_file, contact, disowned, duplicates, new_id, succession},
+    anti_entropy, hint_delivery, leaving,
+    members::{
+        catch_up, cluster_file, contact, duplicates, new_id, refused_recovery, rewrite_lost_shards,
+        succession,
+    },
     repair,
     service::{Core, health::notices, moves},
     tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
@@ -23,21 +26,21 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(repair::marks::work_off(Arc::clone(repairs)));
     cx.spawn(repair::reset::run(Arc::clone(repairs)));
     cx.spawn(repair::lost::report(Arc::clone(repairs)));
-    cx.spawn(repair::whole::restore(Arc::clone(repairs)));
+    cx.spawn(repair::rebuild::restore(Arc::clone(repairs)));
     cx.spawn(repair::moves::run(Arc::clone(repairs)));
     cx.spawn(repair::surplus::run(Arc::clone(repairs)));
     cx.spawn(checksums::keep(Arc::clone(cx), shards.clone()));
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });
     cx.spawn(notices::watch(Arc::clone(core)));
-    cx.spawn(drain::run(Arc::clone(&core.drains)));
+    cx.spawn(hint_delivery::run(Arc::clone(&core.drains)));
     cx.spawn(leaving::run(Arc::clone(&core.departure)));
     cx.spawn(duplicates::watch(Arc::clone(membership)));
     cx.spawn(succession::watch(Arc::clone(membership)));
-    cx.spawn(disowned::watch(Arc::clone(membership)));
+    cx.spawn(refused_recovery::watch(Arc::clone(membership)));
     cx.spawn(catch_up::run(Arc::clone(membership)));
     cx.spawn(new_id::ask(Arc::clone(membership)));
-    cx.spawn(adopt::watch(Arc::clone(membership)));
+    cx.spawn(rewrite_lost_shards::watch(Arc::clone(membership)));
     cx.spawn(cluster_file::keep(Arc::clone(membership)));
     cx.spawn(lifecycle::expire(Arc::clone(cx)));
     cx.spawn(lifecycle::precreate(Arc::clone(cx), shards.clone()));
@@ -47,7 +50,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(large_groups::end_early(Arc::clone(cx), shards.clone()));
     cx.spawn(moves::lead::run(Arc::clone(core)));
     cx.spawn(moves::inherit::run(Arc::clone(core)));
-    cx.spawn(moves::room::run(Arc::clone(core)));
+    cx.spawn(moves::low_space::run(Arc::clone(core)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
     shards.start();
 }

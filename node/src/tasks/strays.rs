@@ -18,7 +18,7 @@ use tokio::time::sleep;
 use crate::{
     members::{
         Membership,
-        adopt::{Writer, WriterError},
+        rewrite_lost_shards::{Writer, WriterError},
     },
     replica::Replicas,
     shard::ScanFilter,

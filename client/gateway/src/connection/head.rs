@@ -13,9 +13,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use crate::{
     body::{self, Buffer},
     config::GatewayConfig,
+    memory_budget::MemoryBudget,
     parameters::{MAX_ENCODED_BYTES, Parameters},
     refusal::Refusal,
-    room::Room,
 };
 
 /// The bytes that are read at a time, and the smallest buffer that hyper accepts.
@@ -40,7 +40,7 @@ pub(super) fn max_bytes(config: &GatewayConfig) -> usize {
 /// Reads a head whose first byte is the next one of `stream`.
 pub(crate) async fn read(
     mut stream: impl AsyncRead + Unpin,
-    room: Room,
+    room: MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<LongHead, Refusal> {
     let (mut buffer, mut piece) = (Buffer::new(&room, 0, usize::MAX), vec![0; STEP]);

@@ -7,8 +7,8 @@
 use super::head::{self, STEP};
 use crate::{
     config::GatewayConfig,
+    memory_budget::{MemoryBudget, Share},
     refusal::Refusal,
-    room::{Room, Share},
 };
 
 /// The memory of all connections is the base, and this much for each of `max_connections`. Waiting connections need
@@ -30,7 +30,7 @@ const TLS_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of a gateway's connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    room: Room,
+    room: MemoryBudget,
     has_tls: bool,
     wide: usize,
 }
@@ -48,24 +48,24 @@ pub(crate) struct Buffers {
 impl Connections {
     pub(crate) fn new(config: &GatewayConfig) -> Self {
         Self {
-            room: Room::new(u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX)),
+            room: MemoryBudget::new(u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX)),
             has_tls: config.tls_cert.is_some(),
             wide: WIDE.min(head::max_bytes(config)),
         }
     }
 
     /// The share of a connection that has just been accepted.
-    pub(crate) fn open(&self, requests: &Room) -> Result<Share, Refusal> {
+    pub(crate) fn open(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
         self.take(TASK_BYTES + usize::from(self.has_tls) * TLS_STATE_BYTES, requests)
     }
 
     /// The share of a TLS handshake.
-    pub(crate) fn handshake(&self, requests: &Room) -> Result<Share, Refusal> {
+    pub(crate) fn handshake(&self, requests: &MemoryBudget) -> Result<Share, Refusal> {
         self.take(TLS_BUFFER_BYTES, requests)
     }
 
     /// Large buffers while memory is plentiful, and otherwise small ones.
-    pub(super) fn buffers(&self, requests: &Room) -> Result<Buffers, Refusal> {
+    pub(super) fn buffers(&self, requests: &MemoryBudget) -> Result<Buffers, Refusal> {
         let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
         let wide = self.room.take_within(fixed + COPIES * self.wide, self.room.total() / 2);
         let (head_bytes, is_wide, share) = match wide {
@@ -75,7 +75,7 @@ impl Connections {
         Ok(Buffers { head_bytes, is_wide, _share: share, more: None })
     }
 
-    fn take(&self, bytes: usize, requests: &Room) -> Result<Share, Refusal> {
+    fn take(&self, bytes: usize, requests: &MemoryBudget) -> Result<Share, Refusal> {
         let own = self.room.take_within(bytes, self.room.total());
         own.or_else(|| requests.take_within(bytes, requests.total()))
             .ok_or_else(|| Refusal::busy("too many requests at once (max_connections)"))
@@ -99,7 +99,7 @@ impl Buffers {
     }
 
     /// Makes hyper's buffer large enough for a head of `bytes` bytes.
-    pub(super) fn widen(&mut self, bytes: usize, requests: &Room) -> Result<(), Refusal> {
+    pub(super) fn widen(&mut self, bytes: usize, requests: &MemoryBudget) -> Result<(), Refusal> {
         if bytes > self.head_bytes {
             let more = self.more.get_or_insert_with(|| requests.for_query().share());
             more.grow(COPIES * (bytes - self.head_bytes))?;

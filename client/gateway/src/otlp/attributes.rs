@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use quorate_protocol::point::MAX_KEY_LEN;
 
-use crate::wire::{self, Fields, Malformed, Value};
+use crate::protobuf::{self, Fields, Malformed, Value};
 
 /// More attributes fit in no series key, where each takes at least four bytes.
 const MOST: usize = MAX_KEY_LEN / 4;
@@ -30,7 +30,7 @@ pub(super) fn read<'a>(
 ) -> Result<(), Malformed> {
     let mut fields = Fields::of(message);
     while let Some(attribute) = fields.next_bytes(number)? {
-        let (key, value) = wire::pair(attribute)?;
+        let (key, value) = protobuf::pair(attribute)?;
         if !key.is_empty() {
             let tag = (key, text(value)?);
             *made += own_bytes(&tag);
@@ -169,7 +169,7 @@ fn write_map(out: &mut Vec<u8>, map: &[u8], depth: usize) -> Result<(), Malforme
     let mut pairs = Vec::new();
     let mut fields = Fields::of(map);
     while let Some(pair) = fields.next_bytes(1)? {
-        let (key, value) = wire::pair(pair)?;
+        let (key, value) = protobuf::pair(pair)?;
         add(&mut pairs, key, value)?;
     }
     settle(&mut pairs);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::Batch;
 
 use super::{Mapping, json};
-use crate::{fuzzing::drain, room::Room};
+use crate::{fuzzing::drain, memory_budget::MemoryBudget};
 
 /// Reads a request in protobuf. Returns the number of refused points, or `None` if the request is malformed.
 pub fn otlp_protobuf(body: &[u8], each: &mut dyn FnMut(&Batch)) -> Option<usize> {
@@ -16,5 +16,5 @@ pub fn otlp_protobuf(body: &[u8], each: &mut dyn FnMut(&Batch)) -> Option<usize>
 /// Turns a request in JSON into protobuf, within so many bytes of memory.
 #[must_use]
 pub fn otlp_json(body: &[u8], room: u32) -> Option<Bytes> {
-    json::pack(body, &Room::new(room)).ok().map(|body| body.bytes)
+    json::pack(body, &MemoryBudget::new(room)).ok().map(|body| body.bytes)
 }

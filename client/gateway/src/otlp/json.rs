@@ -12,9 +12,9 @@ use serde::de::{
 };
 
 use super::schema::{Field, Kind, REQUEST};
-use crate::{body::Body, refusal::Refusal, room::Room, store::quoted};
+use crate::{body::Body, memory_budget::MemoryBudget, refusal::Refusal, store::quoted};
 
-/// Room is taken in pieces of at least this size.
+/// Memory is taken in pieces of at least this size.
 const PIECE: usize = 64 << 10;
 /// The protobuf is at most so many times as long as the JSON.
 const GROWTH: usize = 5;
@@ -22,7 +22,7 @@ const GROWTH: usize = 5;
 const LENGTH: usize = 5;
 
 /// Turns a body into the same request in protobuf.
-pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
+pub(super) fn pack(json: &[u8], room: &MemoryBudget) -> Result<Body, Refusal> {
     let (body, most) = (Body::empty(room), room.most());
     let measures = json.len().saturating_mul(GROWTH) > most;
     let mut packer =
@@ -47,7 +47,7 @@ pub(super) fn pack(json: &[u8], room: &Room) -> Result<Body, Refusal> {
 struct Packer<'r> {
     body: Body,
     bytes: Vec<u8>,
-    room: &'r Room,
+    room: &'r MemoryBudget,
     /// The most bytes that the protobuf could have in an idle gateway.
     most: usize,
     /// Whether it could have more. Then it is measured to its end even if the gateway is busy, or a gateway that is never

@@ -19,8 +19,8 @@ use super::{
 use crate::{
     escape,
     intake::{self, Batches, Intake},
+    protobuf::Malformed,
     store::quoted,
-    wire::Malformed,
 };
 
 const START: &str = "start_time_unix_nano";

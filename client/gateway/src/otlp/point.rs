@@ -6,7 +6,7 @@
 use quorate_client::Value;
 
 use super::walk::Kind;
-use crate::wire::{Fields, Malformed, Value as Wire};
+use crate::protobuf::{Fields, Malformed, Value as Wire};
 
 /// The most buckets or quantiles of a data point. Senders have 15 buckets unless told otherwise.
 pub(super) const MOST: usize = 1_000;

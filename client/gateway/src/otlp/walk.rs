@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use super::attributes::{self, Tag};
-use crate::wire::{self, Fields, Malformed, Value};
+use crate::protobuf::{self, Fields, Malformed, Value};
 
 /// The field that has the next lower level, in requests and in each kind of metric.
 const RESOURCES: u32 = 1;
@@ -116,7 +116,7 @@ impl<'a> Walk<'a> {
         let (mut about, mut made) = (Fields::of(message), 0);
         while let Some(scope) = about.next_bytes(1)? {
             // Its name and its version stand in fields 1 and 2.
-            let (name, version) = wire::pair(scope)?;
+            let (name, version) = protobuf::pair(scope)?;
             for (key, value) in [("otel.library.name", name), ("otel.library.version", version)] {
                 if !value.is_empty() {
                     self.tags.push((key.as_bytes(), Cow::Borrowed(value)));

@@ -21,7 +21,7 @@ use crate::{
     escape,
     intake::{self, Batches, Intake},
     known_series::{CachedBatch, SeriesIndex, SeriesSlot},
-    wire::Malformed,
+    protobuf::Malformed,
 };
 
 /// The field of finite samples.

@@ -5,7 +5,7 @@
 //! symbols of 2.0 are kept, four bytes for each, and a symbol has at least two.
 
 use super::labels::{Fault, Labels};
-use crate::wire::{self, Fields, Malformed, Value};
+use crate::protobuf::{self, Fields, Malformed, Value};
 
 /// The field of a request that has the symbols of 2.0.
 const SYMBOLS: u32 = 4;
@@ -111,11 +111,11 @@ impl<'a> Message<'a> {
             let Some(field) = fields.next() else { break };
             match (field?, self.version) {
                 ((LABELS, Value::Bytes(label)), Version::V1) => {
-                    let (name, value) = wire::pair(label)?;
+                    let (name, value) = protobuf::pair(label)?;
                     labels.push(name, value);
                 }
                 ((LABELS, Value::Bytes(packed)), Version::V2) => {
-                    for reference in wire::varints(packed) {
+                    for reference in protobuf::varints(packed) {
                         self.refer(reference?, &mut half, labels);
                     }
                 }
@@ -188,7 +188,8 @@ impl Sample {
         // The keys of a sample and of its value, with the length of the sample between them.
         let [0x12, length @ 0..0x80, 0x09, rest @ ..] = fields else { return None };
         let (value, [0x10, time @ ..]) = rest.split_first_chunk()? else { return None };
-        let time = wire::only_varint(time).filter(|_| usize::from(*length) == 1 + rest.len())?;
+        let time =
+            protobuf::only_varint(time).filter(|_| usize::from(*length) == 1 + rest.len())?;
         Some(Self { value: f64::from_le_bytes(*value), time: time.cast_signed() })
     }
 }

@@ -6,7 +6,7 @@ use quorate_client::Point;
 
 use super::{mapping::Mapping, message::Message, *};
 use crate::{allowance::UNUSED_FOR, known_series::KnownSeries};
-use crate::{intake::Batches, wire::Malformed};
+use crate::{intake::Batches, protobuf::Malformed};
 
 mod messages;
 

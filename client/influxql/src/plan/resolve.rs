@@ -11,7 +11,7 @@ use std::{
 use bytes::Bytes;
 
 use super::{
-    Setting,
+    PlanContext,
     allowance::{Allowance, COLUMN, NAME_BYTES, SOURCE},
     columns::{Columns, selects_tags},
     condition::Part,
@@ -67,7 +67,7 @@ impl Plan {
     /// Plans a statement. The outcome only counts once `keys` holds all the tag keys that planning asks it for.
     pub(crate) fn new(
         select: &Select,
-        setting: Setting<'_>,
+        setting: PlanContext<'_>,
         keys: &mut TagKeys,
     ) -> Result<Self, Error> {
         let descending = select.order == Some(Order::Descending);
@@ -88,7 +88,7 @@ impl Plan {
         select: &Select,
         shown: bool,
         outer: &Heritage<'_>,
-        setting: Setting<'_>,
+        setting: PlanContext<'_>,
         keys: &mut TagKeys,
     ) -> Result<Self, Error> {
         if select.order.is_some_and(|order| (order == Order::Descending) != outer.descending) {
@@ -147,7 +147,7 @@ impl Plan {
     fn scope(
         select: &Select,
         heritage: &Heritage<'_>,
-        setting: Setting<'_>,
+        setting: PlanContext<'_>,
         keys: &mut TagKeys,
     ) -> Result<Scope, Error> {
         let mut scope = Scope::default();

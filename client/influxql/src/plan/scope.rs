@@ -14,7 +14,7 @@ use quorate_client::Query;
 use quorate_protocol::{map::Measurement, schema::FieldType};
 
 use super::{
-    Setting,
+    PlanContext,
     allowance::{Allowance, NAME_BYTES},
     grouping::span,
     resolve::Plan,
@@ -102,7 +102,7 @@ impl Scope {
     pub(super) fn add_stored(
         &mut self,
         from: &ast::Measurement,
-        setting: Setting<'_>,
+        setting: PlanContext<'_>,
         allowance: &Allowance,
     ) -> Result<(), Error> {
         let database =

@@ -62,7 +62,7 @@ fn planned(text: &str, keys: &mut TagKeys) -> Result<Plan, Error> {
     let (map, budget) = (&map(), &Governor::new(Limits::default()).budget());
     Plan::new(
         &select,
-        Setting {
+        PlanContext {
             map,
             database: Some("db"),
             policy: None,

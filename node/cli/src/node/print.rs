@@ -108,7 +108,7 @@ pub(crate) fn print_gateway(config: &GatewayConfig, memory: Memory) -> Result<St
     for (name, docs) in fields(memory::SOURCE, "MemorySetting") {
         setting(&mut out, name, &docs, set.get(name), None);
     }
-    for (name, docs) in rooms().iter().flat_map(|(_, all)| all) {
+    for (name, docs) in sections().iter().flat_map(|(_, all)| all) {
         if let Some(name) = name.strip_prefix("gateway_settings.") {
             setting(&mut out, name, docs, at(&values, name), at(&defaults, name));
         }
@@ -123,16 +123,16 @@ pub(super) fn print(settings: &Settings) -> Result<String, Fail> {
     let (values, mut defaults) = (table(settings)?, table(&derived)?);
     defaults.remove("memory");
     let mut out = HEAD.to_owned();
-    let rooms = rooms();
+    let sections = sections();
     let show = |out: &mut String, name: &str, docs: &str| {
         setting(out, name, docs, at(&values, name), at(&defaults, name));
     };
     for common in COMMON {
-        let found = rooms.iter().flat_map(|(_, all)| all).find(|(name, _)| name == common);
+        let found = sections.iter().flat_map(|(_, all)| all).find(|(name, _)| name == common);
         found.iter().for_each(|(name, docs)| show(&mut out, name, docs));
     }
     out.push_str(RARE);
-    for (about, all) in &rooms {
+    for (about, all) in &sections {
         if !about.is_empty() {
             out.push_str("\n\n");
             text(&mut out, about);
@@ -152,18 +152,18 @@ fn at<'t>(all: &'t Table, name: &str) -> Option<&'t Value> {
 }
 
 /// All settings by their full names with their meanings, room by room, and what each room is about.
-fn rooms() -> Vec<(String, Vec<(String, String)>)> {
+fn sections() -> Vec<(String, Vec<(String, String)>)> {
     let is_table = |name: &str| tables().any(|(table, ..)| table == name);
     let top = top().into_iter().filter(|(name, _)| !is_table(name));
-    let mut rooms =
+    let mut sections =
         vec![(String::new(), top.map(|(name, docs)| (name.to_owned(), docs)).collect())];
-    rooms.extend(tables().map(|(table, kind, source)| {
+    sections.extend(tables().map(|(table, kind, source)| {
         let about = docs_before(source, &format!("pub struct {kind} {{"));
         let full = |(name, docs): (&str, String)| (format!("{table}.{name}"), docs);
         let all = fields(source, kind).into_iter().map(full).filter(|(name, _)| !is_table(name));
         (format!("{table}: {}", about.trim()), all.collect())
     }));
-    rooms
+    sections
 }
 
 /// What stands before the tables, tables included: the node's, and what the command adds.

@@ -17,7 +17,7 @@ use quorate_transport::{
 use super::*;
 use crate::{
     endpoint,
-    replica::take_in::tests::{OWN, START, map, rows, started},
+    replica::repair_rows::tests::{OWN, START, map, rows, started},
     server::{Greeting, Server, Service},
     service::Core,
     session::{Peer, ReplySink},

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::*;
 use crate::{
-    replica::take_in::tests::{OWN, START, map, rows, started},
+    replica::repair_rows::tests::{OWN, START, map, rows, started},
     shard::{Config, MAX_INGEST_BYTES},
 };
 

@@ -12,7 +12,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep};
 
 use super::ANSWER;
-use crate::{repair::whole::propose, service::Core};
+use crate::{repair::rebuild::propose, service::Core};
 
 /// The pause after a failure. Followers also leave this time to the leader, which may run a version that does not ask.
 const PAUSE: Duration = Duration::from_secs(2);

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::ANSWER;
 use crate::{
     planner::{self, Plan, admit},
-    repair::whole::{fence, propose},
+    repair::rebuild::{fence, propose},
     service::Core,
 };
 

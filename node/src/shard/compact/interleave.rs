@@ -12,7 +12,7 @@ use crate::shard::{
         source::Sources,
     },
     format::series::SeriesId,
-    write::gather::add_merged,
+    write::sort_by_series::add_merged,
 };
 
 /// Passes all rows of a series to the assembler. Each cursor whose run has the series must be at its first row.

@@ -18,7 +18,7 @@ use quorate_protocol::id::ShardId;
 use super::{
     handle::OpenShard,
     outline::Outline,
-    registry::{Registry, Room, Unused},
+    registry::{Registry, Unused, Vacancy},
     versions::VersionCache,
 };
 use crate::shard::{
@@ -196,15 +196,15 @@ impl OpenShards {
                 continue;
             }
             match registry.room(limit) {
-                Room::Free => return self.open(registry, id),
-                Room::Close(other) => self.close_unpinned(registry, other),
-                Room::Taken if may_wait => {
+                Vacancy::Free => return self.open(registry, id),
+                Vacancy::Close(other) => self.close_unpinned(registry, other),
+                Vacancy::Taken if may_wait => {
                     let is_full = |registry: &Registry| {
-                        registry.get(id).is_none() && registry.room(limit) == Room::Taken
+                        registry.get(id).is_none() && registry.room(limit) == Vacancy::Taken
                     };
                     drop(self.wait_while(registry, Duration::MAX, is_full));
                 }
-                Room::Taken => return Ok(None),
+                Vacancy::Taken => return Ok(None),
             }
         }
     }

@@ -36,7 +36,7 @@ impl Entry {
 
 /// Whether one more shard can be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum Vacancy {
     Free,
     /// This shard has to be closed first.
     Close(ShardId),
@@ -155,21 +155,21 @@ impl Registry {
     /// Picks the least recently used shard if the pool is full, with two exceptions for writable shards. Few of them
     /// stay open, because each takes memory and file descriptors. And within their quarter of the pool they are closed last, so that a
     /// read of many shards does not cost folds their series caches.
-    pub(super) fn room(&self, limit: usize) -> Room {
+    pub(super) fn room(&self, limit: usize) -> Vacancy {
         let writable = self.open.values().filter(|entry| entry.is_writable()).count();
         let unpinned = self.open.iter().filter(|(_, entry)| !entry.is_pinned());
         if writable >= MIN_WRITABLE.max(limit / 4) {
             let candidates = unpinned.clone().filter(|(_, entry)| entry.is_writable());
             if let Some((id, _)) = candidates.min_by_key(|(_, entry)| entry.used) {
-                return Room::Close(*id);
+                return Vacancy::Close(*id);
             }
         }
         if self.open.len() + self.claimed.values().filter(|takes| **takes).count() < limit {
-            return Room::Free;
+            return Vacancy::Free;
         }
         let is_spared = |entry: &Entry| entry.is_writable() && writable <= limit / 4;
         let oldest = unpinned.min_by_key(|(_, entry)| (is_spared(entry), entry.used));
-        oldest.map_or(Room::Taken, |(id, _)| Room::Close(*id))
+        oldest.map_or(Vacancy::Taken, |(id, _)| Vacancy::Close(*id))
     }
 
     /// The writable shard to close, if all of them together take more than `bytes`. The last one stays open.

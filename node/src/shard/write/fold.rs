@@ -13,13 +13,13 @@ use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::{
     fresh::Entry,
-    gather::{self, Gathered},
     identify::Identifier,
     join::Part,
     memory::CELL_BYTES,
     publish::{begin, make_live},
     series_cache::SeriesCache,
     slices::Slices,
+    sort_by_series::{self, Gathered},
 };
 use crate::{
     losses::Owner,
@@ -89,7 +89,7 @@ fn write_slices(
 ) -> Result<(), ShardError> {
     let (header, stripped) = (entry.batch.header(), OnceLock::new());
     let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
-    let outlines = gather::outlines(&entry.batch, (deletions.as_deref(), &stripped));
+    let outlines = sort_by_series::outlines(&entry.batch, (deletions.as_deref(), &stripped));
     let mut slices = match outlines.and_then(|all| Ok(Slices::new(all, header.part.version)?)) {
         Ok(slices) => slices,
         Err(error) => {
@@ -137,7 +137,7 @@ fn take<'a>(
         work.yield_cpu();
         let parts = match entry.batch.header().part.shard {
             shard if shard != work.slot.id => Err(format!("it is addressed to shard {shard}")),
-            _ => gather::parts(&entry.batch, (deletions.as_deref(), stripped), identifier)
+            _ => sort_by_series::parts(&entry.batch, (deletions.as_deref(), stripped), identifier)
                 .map_err(|error| error.to_string()),
         };
         let count: usize = parts.iter().flatten().flatten().map(Part::cells).sum();

@@ -10,9 +10,9 @@ use std::sync::atomic::Ordering;
 use quorate_protocol::{batch::Column, id::ShardId};
 
 use super::{
-    gather::Gathered,
     identify::{Identifier, new_series_bytes},
     publish::{begin, make_live},
+    sort_by_series::Gathered,
 };
 use crate::shard::{
     Inner, SeriesRows, ShardStore, build::work::Work, error::ShardError, fault::Step,

@@ -8,7 +8,9 @@ use std::{io, sync::MutexGuard};
 
 use quorate_protocol::id::{Sequence, Version};
 
-use super::{assign_ids, gather::Gathered, identify::UnknownSeries, series_cache::SeriesCache};
+use super::{
+    assign_ids, identify::UnknownSeries, series_cache::SeriesCache, sort_by_series::Gathered,
+};
 use crate::shard::{
     build::{
         assemble::{Assembler, Limits},

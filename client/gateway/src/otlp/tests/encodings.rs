@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::*;
 
 fn map_json(text: &str) -> Result<Outcome, Refusal> {
-    let body = json::pack(text.as_bytes(), &Room::new(1 << 30))?;
+    let body = json::pack(text.as_bytes(), &MemoryBudget::new(1 << 30))?;
     map(&body.bytes).map_err(|error| Refusal::invalid(error.to_string()))
 }
 
@@ -90,7 +90,7 @@ fn room_is_taken_for_what_json_becomes() {
     let text = "{\"resourceMetrics\":[{}]}";
     // The status in a room of which another request holds some.
     let refused = |text: &str, total, held| {
-        let room = Room::new(total);
+        let room = MemoryBudget::new(total);
         let mut other = room.for_request().share();
         other.grow(held).unwrap();
         json::pack(text.as_bytes(), &room).unwrap_err().status.as_u16()
@@ -105,7 +105,7 @@ fn room_is_taken_for_what_json_becomes() {
     assert_eq!(refused(&text, 950_000, 500_000), 503);
     // What can never fit is too large, whether the gateway is busy or not.
     assert_eq!([refused(&text, 800_000, 0), refused(&text, 800_000, 500_000)], [413, 413]);
-    let packed = json::pack(text.as_bytes(), &Room::new(1_000_000)).unwrap().bytes.len();
+    let packed = json::pack(text.as_bytes(), &MemoryBudget::new(1_000_000)).unwrap().bytes.len();
     assert!(packed < 5 * text.len(), "{packed} of {}", text.len());
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: it shares neither messages nor bit handling with the encoder, and panics on anything that Prometheus
 //! would reject.
 
-use crate::wire::{self, Fields, Value};
+use crate::protobuf::{self, Fields, Value};
 
 /// The labels of a series, and the time and bits of each sample.
 pub(super) type Decoded = (Vec<(String, String)>, Vec<(i64, u64)>);
@@ -23,7 +23,7 @@ fn number(message: &[u8], wanted: u32) -> u64 {
 
 fn labels(series: &[u8]) -> Vec<(String, String)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
-    let pairs = messages(series, 1).into_iter().map(|label| wire::pair(label).unwrap());
+    let pairs = messages(series, 1).into_iter().map(|label| protobuf::pair(label).unwrap());
     pairs.map(|(name, value)| (text(name), text(value))).collect()
 }
 

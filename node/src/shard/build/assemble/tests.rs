@@ -16,9 +16,9 @@ use crate::shard::{
     format::block::{self, Density, Scratch, View},
     tests::support::{Cell, Content, SHARD, add_batch, add_rows, batch, cell},
     write::{
-        gather::{self, Gathered},
         identify::Identifier,
         series_cache::{CacheBudget, SeriesCache},
+        sort_by_series::{self, Gathered},
     },
 };
 
@@ -61,7 +61,7 @@ fn assemble_encoded(
         add_batch(&mut model, batch);
         gathered.add(
             batch.header().part.version,
-            gather::parts(batch, (None, &stripped), &identifier).unwrap().unwrap(),
+            sort_by_series::parts(batch, (None, &stripped), &identifier).unwrap().unwrap(),
         );
     }
     let names = identifier.into_unknown();

@@ -25,7 +25,7 @@ use crate::shard::{
     },
     read::digest::stored::{self, Buckets},
     store::handle::OpenShard,
-    write::gather::add_merged,
+    write::sort_by_series::add_merged,
 };
 
 /// Copies the runs of one shard, in several rounds if folds add new ones.

@@ -138,7 +138,7 @@ impl AntiEntropy {
         let mut shards: Vec<ShardProof> = own.map(proof).collect();
         // After a start, the map may not have caught up with shards that other owners have told of.
         for backlog in backlogs.values() {
-            let unknown = backlog.debts().keys().copied().filter(|it| it.0 >= map.next.shard);
+            let unknown = backlog.pending().keys().copied().filter(|it| it.0 >= map.next.shard);
             let pending = unknown.filter(|shard| backlog.is_pending(*shard));
             shards.extend(pending.map(|shard| ShardProof { shard, pending: true, proved_ms: 0 }));
         }
@@ -168,10 +168,12 @@ impl AntiEntropy {
     pub(crate) fn comparison_notice(&self) -> Option<Notice> {
         let backlogs = self.backlogs();
         let up = backlogs.iter().filter(|(node, _)| comparable(&self.cx, **node).is_some());
-        let debts = up.flat_map(|(node, it)| it.debts().iter().map(move |debt| (node, debt)));
-        let mut stuck = debts.filter_map(|(node, (shard, debt))| {
-            let setback = debt.setback.as_ref().filter(|setback| !setback.is_excused)?;
-            (debt.since.elapsed() >= STUCK).then_some((node, shard, &setback.reason))
+        let pending =
+            up.flat_map(|(node, it)| it.pending().iter().map(move |comparison| (node, comparison)));
+        let mut stuck = pending.filter_map(|(node, (shard, comparison))| {
+            let last_failure =
+                comparison.last_failure.as_ref().filter(|last_failure| !last_failure.is_excused)?;
+            (comparison.since.elapsed() >= STUCK).then_some((node, shard, &last_failure.reason))
         });
         let (node, shard, reason) = stuck.next()?;
         let name = self.cx.routing.current().map.node(*node)?.name.clone();

@@ -2,7 +2,7 @@
 //!
 //! Invariants: no peer takes this node for a member before it is one. A node without a cluster tells other such nodes
 //! so at once, so that a founder need not wait for them. Any other peer waits briefly for the node to open. A member
-//! that dials here is looking for a former member, and [`super::found`] gets its address.
+//! that dials here is looking for a former member, and [`super::bootstrap`] gets its address.
 
 use std::{
     net::SocketAddr,
@@ -36,7 +36,7 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_MS: u32 = 300;
 
 /// Answers for a node that may not be open yet.
-pub(super) struct Lobby {
+pub(super) struct StartupService {
     dialer: Arc<Dialer>,
     /// Whether the node is in no cluster.
     outside: AtomicBool,
@@ -46,8 +46,8 @@ pub(super) struct Lobby {
     sought_by: watch::Sender<Option<SocketAddr>>,
 }
 
-impl Lobby {
-    /// Creates the lobby of a node that has no cluster yet (`outside`), or of a member that is not open yet.
+impl StartupService {
+    /// Creates the service of a node that has no cluster yet (`outside`), or of a member that is not open yet.
     pub(super) fn new(dialer: Arc<Dialer>, outside: bool) -> Self {
         Self {
             dialer,
@@ -99,7 +99,7 @@ impl Lobby {
     }
 }
 
-impl Service for Lobby {
+impl Service for StartupService {
     fn greeting(&self) -> Greeting {
         let outside = || Greeting { minor: self.dialer.local().minor, ..Greeting::default() };
         self.node.get().map_or_else(outside, Service::greeting)

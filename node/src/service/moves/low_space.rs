@@ -18,7 +18,7 @@ use quorate_protocol::{
 use tokio::time::{Instant, sleep};
 
 use super::ANSWER;
-use crate::{repair::whole::propose, service::Core, tasks::large_groups};
+use crate::{repair::rebuild::propose, service::Core, tasks::large_groups};
 
 const PAUSE: Duration = Duration::from_secs(2);
 

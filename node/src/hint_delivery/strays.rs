@@ -8,7 +8,7 @@ use quorate_protocol::{batch::EncodedBatch, code::Code, id::Sequence, map::Clust
 use super::Drains;
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
-    members::adopt::{Writer, WriterError},
+    members::rewrite_lost_shards::{Writer, WriterError},
     shard::SeriesRows,
 };
 

@@ -19,7 +19,7 @@ const SHORT_QUERY: usize = 16 << 10;
 
 /// The room as one request sees it. Clones belong to the same request.
 #[derive(Clone, Debug)]
-pub(crate) struct Room {
+pub(crate) struct MemoryBudget {
     total: usize,
     used: Arc<Used>,
     /// Bytes that this request holds.
@@ -37,11 +37,11 @@ struct Used {
 /// Bytes that a request holds until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Share {
-    room: Room,
+    room: MemoryBudget,
     bytes: usize,
 }
 
-impl Room {
+impl MemoryBudget {
     pub(crate) fn new(bytes: u32) -> Self {
         Self {
             total: bytes as usize,
@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn a_request_is_too_large_by_its_own_bytes_and_busy_by_those_of_others() {
-        let mine = Room::new(100);
+        let mine = MemoryBudget::new(100);
         let (mut packed, mut unpacked, mut other) =
             (mine.share(), mine.share(), mine.for_request().share());
         assert_eq!([status(packed.grow(30)), status(other.grow(50))], [200, 200]);
@@ -215,7 +215,7 @@ mod tests {
 
     #[test]
     fn long_queries_leave_room_for_short_ones_and_for_writes() {
-        let room = Room::new(1 << 20);
+        let room = MemoryBudget::new(1 << 20);
         let [mut long, mut other] = [(); 2].map(|()| room.for_query().share());
         assert_eq!([status(long.grow(513 << 10)), status(long.grow(512 << 10))], [413, 200]);
         assert_eq!([status(other.grow(17 << 10)), status(other.grow(16 << 10))], [503, 200]);
@@ -226,7 +226,7 @@ mod tests {
 
     #[test]
     fn batches_take_room_and_never_make_a_request_too_large() {
-        let mine = Room::new(100);
+        let mine = MemoryBudget::new(100);
         let mut body = mine.share();
         body.grow(90).unwrap();
         assert!(!mine.has_spare());

@@ -1,6 +1,7 @@
-//! Tests that the modules of this crate, its rooms, depend on each other in one direction only.
+//! Tests that the top-level modules of this crate depend on each other in one direction only.
 //!
-//! Invariant: a room imports only rooms that stand after it in [`ORDER`]. Tests may import any room. Comments do not count.
+//! Invariant: a module imports only modules that stand after it in [`ORDER`]. Tests may import any module. Comments do not
+//! count.
 
 use std::{
     collections::BTreeSet,
@@ -8,12 +9,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The rooms from top to bottom, one floor on each line.
+/// The modules from top to bottom, one layer on each line.
 #[rustfmt::skip]
 const ORDER: &[&str] = &[
     "testing", "tools", "start",
     "service", "server", "session", "endpoint",
-    "tasks", "planner", "leaving", "anti_entropy", "repair", "drain", "members",
+    "tasks", "planner", "leaving", "anti_entropy", "repair", "hint_delivery", "members",
     "sink", "replica", "feed", "arrivals",
     "context", "config", "clock", "routing", "limits", "peer", "notice", "data",
     "meta", "shard", "journal", "handoff", "marks",
@@ -27,7 +28,7 @@ const FOREIGN: &[&str] = &["disk", "executor", "segment", "small_disk", "spec"];
 struct Source {
     /// The path below `src`.
     path: PathBuf,
-    room: String,
+    module: String,
     code: String,
 }
 
@@ -40,16 +41,16 @@ fn sources() -> Vec<Source> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let source = |file: PathBuf| {
         let path = file.strip_prefix(&root).unwrap().to_owned();
-        let module = path.with_extension("");
-        let room = module.iter().next()?.to_str()?.to_owned();
-        let is_test = module.iter().any(|name| name == "tests");
-        if is_test || path.extension()? != "rs" || room == "lib" || room == "rooms" {
+        let stem = path.with_extension("");
+        let module = stem.iter().next()?.to_str()?.to_owned();
+        let is_test = stem.iter().any(|name| name == "tests");
+        if is_test || path.extension()? != "rs" || module == "lib" || module == "layers" {
             return None;
         }
         let text = fs::read_to_string(&file).unwrap();
         let lines = text.lines().take_while(|line| *line != "mod tests {");
         let code: Vec<&str> = lines.filter(|line| !line.trim_start().starts_with("//")).collect();
-        Some(Source { path, room, code: code.join("\n") })
+        Some(Source { path, module, code: code.join("\n") })
     };
     files_in(&root).into_iter().filter_map(source).collect()
 }
@@ -92,20 +93,20 @@ fn imports_are_found_in_lists_in_paths_and_through_super() {
 }
 
 #[test]
-fn rooms_import_only_the_rooms_below_them() {
+fn modules_import_only_the_modules_below_them() {
     let sources = sources();
-    let rooms: BTreeSet<&str> = sources.iter().map(|source| &source.room[..]).collect();
-    assert_eq!(rooms, ORDER.iter().copied().collect(), "every room needs a place in ORDER");
+    let modules: BTreeSet<&str> = sources.iter().map(|source| &source.module[..]).collect();
+    assert_eq!(modules, ORDER.iter().copied().collect(), "every module needs a place in ORDER");
     let mut upwards = Vec::new();
-    for Source { path, room, code } in &sources {
-        let allowed = &ORDER[ORDER.iter().position(|name| name == room).unwrap()..];
+    for Source { path, module, code } in &sources {
+        let allowed = &ORDER[ORDER.iter().position(|name| name == module).unwrap()..];
         for name in imports(code, path.iter().count()) {
             if !allowed.contains(&name) && !FOREIGN.contains(&name) {
                 upwards.push(format!("{} imports {name}", path.display()));
             }
         }
     }
-    assert!(upwards.is_empty(), "hand these rooms what they need, or move it down: {upwards:#?}");
+    assert!(upwards.is_empty(), "hand these modules what they need, or move it down: {upwards:#?}");
 }
 
 #[test]
@@ -113,7 +114,7 @@ fn only_the_service_and_the_start_have_methods_of_the_core() {
     let mut sources = sources();
     sources.retain(|source| source.code.contains("impl Core {"));
     assert!(!sources.is_empty(), "the core has another name now");
-    sources.retain(|source| source.room != "service" && source.room != "start");
+    sources.retain(|source| source.module != "service" && source.module != "start");
     let paths: Vec<&PathBuf> = sources.iter().map(|source| &source.path).collect();
     assert!(paths.is_empty(), "{paths:?}");
 }

@@ -16,7 +16,7 @@ use super::{
 };
 
 /// A node's handle for controlling its Raft instance.
-pub(super) struct Helm {
+pub(super) struct RaftControl {
     pub(super) node: u64,
     pub(super) raft: Raft,
     pub(super) network: Network,
@@ -28,7 +28,7 @@ pub(super) struct Helm {
 
 pub(super) type Metrics = RaftMetrics<u64, BasicNode>;
 
-impl Helm {
+impl RaftControl {
     pub(super) fn metrics(&self) -> Metrics {
         self.raft.metrics().borrow().clone()
     }
@@ -65,18 +65,18 @@ impl Meta {
     async fn vote_refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
         let node = quorum::loses_vote(change)?;
         let (id, raft) = self.raft.get()?;
-        let helm = self.helm(id.0, raft.clone());
+        let control = self.control(id.0, raft.clone());
         let max_wait = Duration::from_millis(self.config.election_timeout_ms);
         let until = deadline.min(Instant::now() + max_wait);
         loop {
-            let now = helm.metrics();
+            let now = control.metrics();
             if !now.state.is_leader() {
                 return None;
             }
             let voters = now.membership_config.voter_ids().collect();
             let map = self.map();
             let why = |up: &_| quorum::refusal(&map, &voters, node, up);
-            let up = helm.up(|up| why(up).is_none()).await;
+            let up = control.up(|up| why(up).is_none()).await;
             let why = why(&up)?;
             if Instant::now() >= until {
                 return Some(why);
@@ -89,8 +89,8 @@ impl Meta {
     /// node that is about to stop. Takes a bounded time, whatever the result.
     pub async fn hand_over(&self) {
         let Some((id, raft)) = self.raft.get() else { return };
-        let helm = self.helm(id.0, raft.clone());
-        let now = helm.metrics();
+        let control = self.control(id.0, raft.clone());
+        let now = control.metrics();
         if !now.state.is_leader() {
             return;
         }
@@ -99,9 +99,9 @@ impl Meta {
         if configs.iter().all(|voters| voters.len() < 3) {
             return;
         }
-        let up = helm.up(spared).await;
+        let up = control.up(spared).await;
         if spared(&up) {
-            let ended = helm.hand_over(&self.map(), &up).await;
+            let ended = control.hand_over(&self.map(), &up).await;
             tracing::info!(?ended, "this leader stops");
         }
     }
@@ -115,7 +115,7 @@ impl Meta {
         if self.stall.is_on() || self.heard.is_held() {
             return Err(MetaError::NoLeader);
         }
-        self.helm(id.0, raft.clone()).stand(leader, term).await
+        self.control(id.0, raft.clone()).stand(leader, term).await
     }
 
     /// Waits briefly until this node knows a leader other than `old`, which may be itself. Returns whether it does.
@@ -141,8 +141,8 @@ impl Meta {
         Some(voters.into_iter().map(NodeId).collect())
     }
 
-    pub(super) fn helm(&self, node: u64, raft: Raft) -> Helm {
-        Helm {
+    pub(super) fn control(&self, node: u64, raft: Raft) -> RaftControl {
+        RaftControl {
             node,
             raft,
             network: Network::new(

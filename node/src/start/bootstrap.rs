@@ -21,7 +21,7 @@ use tokio::{
 use super::{
     StartError, StartMode,
     join::{Unjoined, join, join_until},
-    lobby::Lobby,
+    startup_service::StartupService,
 };
 use crate::{config::NodeConfig, data::Identity, members::cluster_file::ClusterFile};
 
@@ -69,17 +69,17 @@ impl Members {
 pub(super) async fn enter(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
-    lobby: &Lobby,
+    startup: &StartupService,
     identity: &mut Identity,
     advertise: &str,
     mode: StartMode,
 ) -> Result<(), StartError> {
     let joined = match mode {
         _ if identity.rejoins => {
-            Some(rejoin(config, dialer, lobby, identity, advertise, mode).await?)
+            Some(rejoin(config, dialer, startup, identity, advertise, mode).await?)
         }
         StartMode::Bootstrap => {
-            look_for_cluster(config, dialer, lobby, identity, advertise).await?
+            look_for_cluster(config, dialer, startup, identity, advertise).await?
         }
         StartMode::Join(addresses) => {
             Some(join(config, dialer, identity, advertise, &addresses).await?)
@@ -92,7 +92,7 @@ pub(super) async fn enter(
         None => (ClusterId(dialer.env().next_u128()), NodeId(1)),
     };
     identity.set_member(cluster, node);
-    lobby.enter();
+    startup.enter();
     Ok(())
 }
 
@@ -100,7 +100,7 @@ pub(super) async fn enter(
 async fn rejoin(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
-    lobby: &Lobby,
+    startup: &StartupService,
     identity: &Identity,
     advertise: &str,
     mode: StartMode,
@@ -111,7 +111,7 @@ async fn rejoin(
     }
     let until = Instant::now() + config.join_timeout();
     while Instant::now() < until {
-        if let Some(living) = search(dialer, lobby, &through, config.found_after()).await {
+        if let Some(living) = search(dialer, startup, &through, config.found_after()).await {
             through.insert(0, living);
             return come_back(config, dialer, identity, advertise, &through).await;
         }
@@ -125,7 +125,7 @@ async fn rejoin(
 async fn look_for_cluster(
     config: &NodeConfig,
     dialer: &Arc<Dialer>,
-    lobby: &Lobby,
+    startup: &StartupService,
     identity: &Identity,
     advertise: &str,
 ) -> Result<Option<Joined>, StartError> {
@@ -145,7 +145,7 @@ async fn look_for_cluster(
     } else {
         tracing::info!("asking {asked} for a cluster before this node makes one");
     }
-    let Some(living) = search(dialer, lobby, &members.addresses, timeout).await else {
+    let Some(living) = search(dialer, startup, &members.addresses, timeout).await else {
         if members.had_others {
             tracing::warn!("nobody there is in a cluster: this node makes a new one");
         }
@@ -162,7 +162,7 @@ async fn look_for_cluster(
 /// answered in time.
 async fn search(
     dialer: &Arc<Dialer>,
-    lobby: &Lobby,
+    startup: &StartupService,
     addresses: &[String],
     timeout: Duration,
 ) -> Option<String> {
@@ -186,7 +186,7 @@ async fn search(
     };
     tokio::select! {
         biased;
-        member = lobby.sought() => Some(member.to_string()),
+        member = startup.sought() => Some(member.to_string()),
         living = answers => living,
         () = sleep_until(until) => None,
     }

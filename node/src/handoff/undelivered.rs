@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::terminal::Terminal;
+use super::outcome::Terminal;
 
 /// The most runs that are kept.
 const RUNS: usize = 1024;
@@ -108,7 +108,7 @@ impl Exceptions {
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::terminal::{DiscardReason, QuarantineReason};
+    use super::super::outcome::{DiscardReason, QuarantineReason};
     use super::*;
 
     const ENDS: [Terminal; 4] = [

@@ -13,9 +13,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_protocol::id::{NodeId, Sequence, ShardId};
 
+use super::outcome::{QuarantineReason, Terminal};
 use super::quarantine::{self, Kept, Progress, Quarantined};
 use super::queue::{ANY_ACK, Cursor, Queue, Segment};
-use super::terminal::{QuarantineReason, Terminal};
 use super::{Handoff, HandoffError};
 use crate::disk::Disk;
 use crate::executor::Executor;
