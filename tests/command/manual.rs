@@ -105,7 +105,8 @@ impl Help {
                     return Some(flag.to_owned());
                 }
             } else if let Some((_, rest)) = help.split_once("\nCommands:\n") {
-                let mut listed = rest.lines().take_while(|line| !line.is_empty());
+                let mut listed =
+                    rest.lines().take_while(|line| line.is_empty() || line.starts_with(' '));
                 if listed.any(|line| line.split_whitespace().next() == Some(word)) {
                     subcommands.push(word.to_owned());
                 } else if !rest.contains("\nArguments:\n") {

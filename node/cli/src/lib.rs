@@ -23,6 +23,7 @@ mod findings;
 pub mod fleet;
 mod gateway;
 mod grants;
+mod help;
 mod hints;
 mod hints_import;
 mod http;
@@ -58,7 +59,7 @@ pub mod writers;
 
 use std::{future::Future, pin::Pin, process::ExitCode};
 
-use clap::{CommandFactory, Parser, Subcommand};
+use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use quorate_client::Env;
 use tracing_subscriber::EnvFilter;
 
@@ -87,7 +88,7 @@ Set up three nodes by hand, as you would on three hosts:
 Exit codes: 0 for success; 1 if something failed or was rejected or dropped; 2 for wrong usage.
 Output to a terminal has colours, unless NO_COLOR is set.";
 
-/// Quorate: a replicated time-series write network.
+/// Quorate: a replicated time-series database.
 #[derive(Debug, Parser)]
 #[command(name = "quorate", version, after_help = EXAMPLES)]
 struct Cli {
@@ -146,7 +147,8 @@ enum Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    let matches = help::grouped(Cli::command()).try_get_matches();
+    let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
         Err(error) => {
             // Help goes to standard output and is not an error, even if standard output is closed.
