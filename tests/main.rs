@@ -110,7 +110,7 @@ mod metadata {
 mod moves {
     mod copies;
     mod dead_ends;
-    mod faults;
+    mod interrupted;
     mod model;
     mod placement;
     mod remaining_copies;

@@ -61,26 +61,26 @@ pub enum DataError {
         /// The directory.
         path: PathBuf,
         /// The name of the node that owns the directory.
-        bootstrap: String,
+        found: String,
         /// The name of the node that tried to open it.
         expected: String,
     },
     /// The directory belongs to another cluster.
     #[error(
-        "data directory {path} belongs to cluster {bootstrap:?}, this certificate is of {expected:?}; \
+        "data directory {path} belongs to cluster {found:?}, this certificate is of {expected:?}; \
          use a certificate of that cluster or an empty directory"
     )]
     OtherCluster {
         /// The directory.
         path: PathBuf,
         /// The directory's cluster.
-        bootstrap: String,
+        found: String,
         /// The certificate's cluster.
         expected: String,
     },
     /// A later version has written the directory.
     #[error(
-        "data directory {path} has format {bootstrap}, this version knows {FORMAT}; upgrade quorate"
+        "data directory {path} has format {found}, this version knows {FORMAT}; upgrade quorate"
     )]
     NewerFormat {
         /// The directory.

@@ -27,7 +27,7 @@ const THREE: NodeId = NodeId(3);
 const VERSION: Version = Version(1_700_000_000_000_000_001);
 
 /// A batch of a policy that is not there: no owner will ever take it, which holders do not look at.
-pub(super) fn poison(map: &ClusterMap) -> (Write, Bytes) {
+pub(crate) fn poison(map: &ClusterMap) -> (Write, Bytes) {
     let (request, good) = encode(map, "db", &[sample(1, 1)], VERSION);
     let part = EncodedBatch::parse(good).unwrap().header().part;
     let part = PartHeader { policy: PolicyId(99), ..part };
