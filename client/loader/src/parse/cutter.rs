@@ -179,8 +179,8 @@ impl Cutter {
     }
 
     fn cut(&mut self, end: usize, form: Option<Form>) -> Chunk {
-        let rest = self.buffer.split_off(end);
-        let text = std::mem::replace(&mut self.buffer, rest);
+        // The buffer is kept. A new one would grow by doubling for each chunk, and the allocator keeps what that frees.
+        let text = self.buffer.drain(..end).as_slice().to_vec();
         let first_line = self.line;
         self.line += newlines(&text);
         let form = form.unwrap_or_else(|| self.form.clone());
