@@ -6,7 +6,10 @@
 
 use std::{cell::Cell, future::Future, net::SocketAddr, sync::Arc, time::Duration};
 
-use quorate_tests::harness::{limit::real, observe::wait_until};
+use quorate_tests::harness::{
+    limit::real,
+    observe::{TIME_LIMIT, wait_for, wait_until},
+};
 use tokio::{
     sync::Barrier,
     task::JoinSet,
@@ -55,7 +58,7 @@ fn a_gateway_lives_within_its_memory_and_answers_others_whatever_senders_do() {
         let grown = gateway.peak() - before;
         println!("the gateway grew by {} of {} MiB", grown / MIB, GROWTH / MIB);
         assert!(grown <= GROWTH, "{grown} bytes, {GROWTH} allowed");
-        assert_eq!(ask(addr, &point()).await.unwrap().status, 204);
+        assert_eq!(served(addr).await.ask(&point()).await.unwrap().status, 204);
 
         let gateway = GatewayProcess::narrow(&cluster, &[IMPATIENT, LIMITS].concat()).await;
         let addr = gateway.addr();
@@ -250,9 +253,7 @@ async fn connections(gateway: SocketAddr) {
     let mut open = Vec::new();
     // One is taken by whoever writes beside this.
     for _ in 0..59 {
-        let mut connection = Connection::open(gateway).await.unwrap();
-        assert_eq!(connection.ask(&ping).await.unwrap().status, 204);
-        open.push(connection);
+        open.push(served(gateway).await);
     }
     let refused = ask(gateway, &ping).await.unwrap();
     assert!(is_busy(&refused), "one connection too many was served: {}", refused.text());
@@ -260,8 +261,18 @@ async fn connections(gateway: SocketAddr) {
         assert_eq!(connection.ask(&ping).await.unwrap().status, 204);
     }
     open.pop();
-    wait_until("its place", async || {
-        ask(gateway, &ping).await.is_ok_and(|answer| answer.status == 204)
+    served(gateway).await;
+}
+
+/// A connection that the gateway serves. The gateway may need a moment to notice that others were closed.
+async fn served(gateway: SocketAddr) -> Connection {
+    wait_for("a free place", TIME_LIMIT, async || {
+        let mut connection = Connection::open(gateway).await.unwrap();
+        match connection.ask(&Request::new("GET /ping")).await {
+            Ok(answer) if answer.status == 204 => Ok(connection),
+            Ok(answer) => Err(answer.text()),
+            Err(error) => Err(error.to_string()),
+        }
     })
-    .await;
+    .await
 }
