@@ -1,27 +1,21 @@
 //! The shard store and its journal, through their public API.
 //!
-//! `cargo bench -p quorate-benches --bench shard -- [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]`
+//! `cargo bench -p quorate-benches --bench shard -- [PART]... [--full | --quick] [--runs N] [--dir DIR]`
 //!
-//! Parts: `ingest`, `rest` (with scans and aggregates), `compare`, `space`, `sustained`; all of them unless some are named.
+//! Parts: `rest` (with scans and aggregates) and `compare`; both unless one is named.
 //! Every run of a part is a process of its own, so that memory and CPU time are that run's alone; its
 //! load is made beforehand and read from a file. Prints `RES` lines of every run, then medians
-//! (`MED`) and goals (`GOAL`). `--full` does what the goals are measured by, five times: an hour and a half. Without it
+//! (`MED`) and goals (`GOAL`). `--full` does what the goals are measured by, five times. Without it
 //! everything is a tenth of that, once; with `--quick` it shows no more than that the benchmark works.
 
 #[path = "shard/compare.rs"]
 mod compare;
 #[path = "shard/engine.rs"]
 mod engine;
-#[path = "shard/ingest.rs"]
-mod ingest;
 #[path = "shard/rest.rs"]
 mod rest;
-#[path = "shard/space.rs"]
-mod space;
 #[path = "shard/spool.rs"]
 mod spool;
-#[path = "shard/sustained.rs"]
-mod sustained;
 
 use std::{
     io::{BufRead, BufReader},
@@ -34,10 +28,10 @@ use quorate_benches::{
     scale::Scale,
 };
 
-const PARTS: [&str; 5] = ["ingest", "rest", "compare", "space", "sustained"];
+const PARTS: [&str; 2] = ["rest", "compare"];
 const USAGE: &str = "\
-usage: shard [PART]... [--full | --quick] [--runs N] [--minutes M] [--dir DIR]
-parts: ingest rest compare space sustained";
+usage: shard [PART]... [--full | --quick] [--runs N] [--dir DIR]
+parts: rest compare";
 
 /// What was asked for.
 #[derive(Clone, Debug)]
@@ -45,23 +39,21 @@ struct Plan {
     parts: Vec<String>,
     runs: usize,
     scale: Scale,
-    minutes: f64,
     dir: PathBuf,
 }
 
 impl Plan {
     fn read(args: &[String]) -> Option<Self> {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("shard-bench");
-        let mut plan = Self { parts: Vec::new(), runs: 1, scale: Scale::Short, minutes: 0.5, dir };
+        let mut plan = Self { parts: Vec::new(), runs: 1, scale: Scale::Short, dir };
         let mut args = args.iter();
         while let Some(arg) = args.next() {
             match arg.as_str() {
                 // What cargo adds.
                 "--bench" => {}
-                "--quick" => (plan.scale, plan.minutes) = (Scale::Quick, 0.05),
-                "--full" => (plan.scale, plan.runs, plan.minutes) = (Scale::Full, 5, 10.0),
+                "--quick" => plan.scale = Scale::Quick,
+                "--full" => (plan.scale, plan.runs) = (Scale::Full, 5),
                 "--runs" => plan.runs = args.next()?.parse().ok()?,
-                "--minutes" => plan.minutes = args.next()?.parse().ok()?,
                 "--dir" => plan.dir = args.next()?.into(),
                 part if PARTS.contains(&part) => plan.parts.push(part.to_owned()),
                 _ => return None,
@@ -115,17 +107,10 @@ fn child(args: &[String]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.expect("threads can be started");
     match part.as_str() {
-        "ingest" => runtime.block_on(ingest::run(dir, number(args, 1), number(args, 2))),
         "rest" => runtime.block_on(rest::write(dir, &args[1], number(args, 2), number(args, 3))),
         "scan" => runtime.block_on(rest::scan(dir, &args[1])),
         "finish" => runtime.block_on(compare::finish(dir)),
         "compare" => runtime.block_on(compare::run(dir)),
-        "space" => runtime.block_on(space::run(dir, number(args, 1), number(args, 2))),
-        "peak" => runtime.block_on(sustained::peak(dir, number(args, 1))),
-        "bare" | "full" => {
-            let (rate, millis) = (number(args, 1), number(args, 2));
-            runtime.block_on(sustained::load(dir, rate, millis, part == "full"));
-        }
         other => panic!("no part is named {other}"),
     }
 }
@@ -143,20 +128,11 @@ fn main() -> ExitCode {
     std::fs::create_dir_all(&plan.dir).expect("the directory can be made");
     let mut summary = Summary::default();
     let mut goals = String::new();
-    if plan.wants("ingest") {
-        goals.push_str(&ingest::parent(&plan, &mut summary));
-    }
     if plan.wants("rest") {
         goals.push_str(&rest::parent(&plan, &mut summary));
     }
     if plan.wants("compare") {
         goals.push_str(&compare::parent(&plan, &mut summary));
-    }
-    if plan.wants("space") {
-        goals.push_str(&space::parent(&plan, &mut summary));
-    }
-    if plan.wants("sustained") {
-        goals.push_str(&sustained::parent(&plan, &mut summary));
     }
     print!("{}{goals}", summary.text());
     // The load is made again next time; everything else is gone already.

@@ -3,16 +3,14 @@
 //! `cargo bench -p quorate-benches --bench storage [-- FILTER]`
 //!
 //! Groups `shard` (append, compact, scan, aggregate) and `handoff` (append, drain, open), on a real disk. Short, for
-//! watching changes: criterion compares with the run before. Goals are measured by `shard.rs` and `handoff.rs`,
-//! with more data, in processes of their own.
+//! watching changes: criterion compares with the run before. `shard.rs` measures with more data.
 
-#[path = "handoff/back.rs"]
-mod back;
+#[path = "storage/cluster.rs"]
+mod cluster;
+#[path = "storage/delivery.rs"]
+mod delivery;
 #[path = "shard/engine.rs"]
 mod engine;
-#[path = "handoff/world.rs"]
-#[expect(dead_code, reason = "the hint queues' own benchmark uses all of it")]
-mod world;
 
 use std::{
     error::Error,
@@ -42,8 +40,8 @@ use quorate_protocol::{
 use tempfile::TempDir;
 use tokio::{runtime::Runtime, sync::Mutex, task::JoinSet};
 
+use cluster::{Hosts, World};
 use engine::Engine;
-use world::{Hosts, World};
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -178,7 +176,7 @@ async fn keep(handoff: &Arc<Handoff>, payload: &Bytes, writers: u64, each: u64) 
 }
 
 fn open(path: &Path) -> Handoff {
-    back::open(path.to_owned(), HandoffConfig::default()).expect("they can be opened")
+    delivery::open(path.to_owned(), HandoffConfig::default()).expect("they can be opened")
 }
 
 fn handoff(criterion: &mut Criterion) {
@@ -206,7 +204,7 @@ fn handoff(criterion: &mut Criterion) {
         let from = made.fetch_add(HINTS, Ordering::Relaxed);
         let hints = (from..from + HINTS).map(|number| world.part(number, 1)).collect();
         let hints: Outcome<Vec<_>> = hints;
-        let rate = back::drain(&mut world, hints.expect("the fleet is valid")).await;
+        let rate = delivery::drain(&mut world, hints.expect("the fleet is valid")).await;
         Duration::from_secs_f64(1.0 / rate.expect("they are delivered"))
     };
     group.throughput(Throughput::Elements(HINTS));

@@ -15,11 +15,7 @@ use std::{
 use bytes::Bytes;
 use quorate_benches::fleet::{self, Rows, Shape, Source, Values};
 use quorate_certs::{Authority, Config as CertsConfig, Role, UnixTime};
-use quorate_client::{
-    Client, Env, WriteOptions,
-    config::TransportConfig,
-    connection::{Connection, Dialer},
-};
+use quorate_client::{Client, WriteOptions};
 use quorate_node::{
     config::NodeConfig,
     start::{Node, NodeEnv, StartMode},
@@ -36,7 +32,7 @@ use tokio::runtime::Runtime;
 
 use super::Outcome;
 
-/// Bytes per second of drains that are to wait: next to nothing.
+/// Bytes per second of deliveries that are to wait: next to nothing.
 const HELD: u64 = 1;
 
 pub(crate) const TARGET: NodeId = NodeId(1);
@@ -62,27 +58,11 @@ pub(crate) struct World {
 pub(crate) struct Hosts {
     target: Arc<Runtime>,
     holders: Arc<Runtime>,
-    /// As `holders`, at the lowest priority: what happens there takes nothing from the target, as if
-    /// they had processors of their own.
-    far: Arc<Runtime>,
 }
 
 impl Hosts {
     pub(crate) fn new() -> Outcome<Self> {
-        let make = |nice: i32| -> Outcome<Arc<Runtime>> {
-            let mut builder = tokio::runtime::Builder::new_multi_thread();
-            // One that cannot be lowered goes on as it is.
-            builder.enable_all().on_thread_start(move || {
-                let _ = rustix::process::nice(nice);
-            });
-            Ok(Arc::new(builder.build()?))
-        };
-        Ok(Self { target: make(0)?, holders: make(0)?, far: make(19)? })
-    }
-
-    /// With holders far away.
-    pub(crate) fn far(&self) -> Self {
-        Self { holders: Arc::clone(&self.far), ..self.clone() }
+        Ok(Self { target: Arc::new(Runtime::new()?), holders: Arc::new(Runtime::new()?) })
     }
 }
 
@@ -92,7 +72,7 @@ struct Member {
 }
 
 impl World {
-    /// All up, and a database on all of them. Nothing drains yet.
+    /// All up, and a database on all of them. Nothing is delivered yet.
     pub(crate) async fn start(root: TempDir, hosts: Hosts, holders: u64) -> Outcome<Self> {
         let authority = Authority::ephemeral("bench", CertsConfig::default(), UnixTime::now())?;
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
@@ -123,11 +103,6 @@ impl World {
         client.write(DATABASE, &first, &WriteOptions::at(Level::All)).await?;
         let map = client.map();
         Ok(Self { root, authority, hosts, members, client, map, rows: Mutex::new(rows) })
-    }
-
-    /// Those that hold hints.
-    pub(crate) fn holders(&self) -> Vec<NodeId> {
-        self.members.keys().copied().filter(|id| *id != TARGET).collect()
     }
 
     /// Where a holder has its queues; for use while it is down.
@@ -161,24 +136,13 @@ impl World {
         }
     }
 
-    /// All holders drain, each at this many bytes per second at most; 0 for no limit.
+    /// All holders deliver, each at this many bytes per second at most; 0 for no limit.
     pub(crate) fn let_go(&self, rate: u64) {
         let mut config = NodeConfig::default();
         config.drain.rate_limit = rate;
         for node in self.members.values().filter_map(|member| member.node.as_ref()) {
             node.reload(&config);
         }
-    }
-
-    /// A connection to the target as the holder's own.
-    pub(crate) async fn dial(&self) -> Outcome<Arc<Connection>> {
-        let (env, transport) = (Env::system(), TransportConfig::default());
-        let name = format!("n{HOLDER}");
-        let target = self.members.get(&TARGET).ok_or("no target")?.addr.to_string();
-        let credentials = self.authority.issue_node_in_memory(&name, &[], UnixTime::now())?;
-        let endpoint = env.client_endpoint(&transport)?;
-        let dialer = Dialer::new(env, endpoint, credentials, transport)?;
-        Ok(dialer.dial(&target, TARGET).await?)
     }
 
     /// What a holder says of its queue: delivered, pending.

@@ -17,7 +17,7 @@ use tokio::{task::JoinSet, time::sleep};
 
 use super::{
     Outcome,
-    world::{HOLDER, TARGET, World},
+    cluster::{HOLDER, TARGET, World},
 };
 
 /// How often the holder is asked.
