@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 use quorate_client::WriteOptions;
 use quorate_protocol::{consistency::Level, id::NodeId};
 use quorate_tests::harness::{
+    dice::Dice,
     history::Ledger,
     limit::real,
     load::{sample, write},
@@ -219,14 +220,8 @@ fn requests_that_are_none_do_no_harm() {
         let cluster = start().await;
         let addr = cluster.http(TWO);
         let long = [b"GET /health HTTP/1.1\r\nX: ", &[b'x'; 1 << 20][..]].concat();
-        let mut noise = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut garbage = Vec::new();
-        for _ in 0..4096 {
-            noise ^= noise << 13;
-            noise ^= noise >> 7;
-            noise ^= noise << 17;
-            garbage.extend(noise.to_le_bytes());
-        }
+        let dice = Dice::new(1);
+        let garbage: Vec<u8> = (0..32 << 10).map(|_| dice.below(256) as u8).collect();
         for request in [&long[..], &garbage, b"GET", b"\r\n\r\n", b"GET /health HTTP/9.9\r\n\r\n"] {
             let answer = send(addr, request).await;
             assert!(!answer.contains(" 200 "), "{answer}");

@@ -23,6 +23,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, host},
     disk::Keep,
     limit::simulated,
+    load::batch_of,
     observe::{TIME_LIMIT, create_database, export, exports, leader, wait_drained, wait_for},
     raw::{Raw, encode},
 };
@@ -40,9 +41,7 @@ fn point(host: &str, value: impl Into<Value>, time: i64) -> Point {
 }
 
 async fn write(client: &Client, points: &[Point], level: Level) {
-    let mut batch = Batch::new();
-    points.iter().for_each(|point| batch.push(point));
-    client.write("db", &batch, &WriteOptions::at(level)).await.unwrap();
+    client.write("db", &batch_of(points), &WriteOptions::at(level)).await.unwrap();
 }
 
 /// Three nodes that all have one point of the hosts `a` and `b`, in one shard.

@@ -23,6 +23,12 @@ impl Dice {
         self.0.next_u64() % end.max(1)
     }
 
+    /// Lower-case letters that do not compress.
+    pub fn letters(&self, count: usize) -> String {
+        let words = std::iter::repeat_with(|| self.0.next_u64().to_le_bytes());
+        words.flatten().take(count).map(|byte| char::from(b'a' + byte % 26)).collect()
+    }
+
     /// One node, a minority, a majority or all of them.
     pub fn some(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let all = nodes.len() as u64;

@@ -15,7 +15,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::history::Ledger;
+use super::{dice::Dice, history::Ledger};
 
 /// Time of the first points, in ns: 2023-11-14, a moment before every simulated clock starts.
 pub const EPOCH: i64 = 1_699_999_999_000_000_000;
@@ -40,17 +40,24 @@ pub fn sample(writer: u64, n: u64) -> Point {
 /// If `n` is no time.
 #[must_use]
 pub fn large(n: u64, bytes: usize) -> Point {
-    let mut state = n.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
-    let text: String = (0..bytes)
-        .map(|_| {
-            state ^= state << 13;
-            state ^= state >> 7;
-            state ^= state << 17;
-            char::from(b'a' + (state % 26) as u8)
-        })
-        .collect();
+    let text = Dice::new(n).letters(bytes);
     let n = i64::try_from(n).unwrap();
     Point::builder("large").tag("t", "t").field("text", text).at(EPOCH + n).unwrap()
+}
+
+/// A batch of these points.
+#[must_use]
+pub fn batch_of(points: &[Point]) -> Batch {
+    let mut batch = Batch::new();
+    points.iter().for_each(|point| batch.push(point));
+    batch
+}
+
+/// Writes the first twenty points of a writer into the database `db`, one at a time.
+pub async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
+    for n in 0..20 {
+        write(client, "db", &[sample(writer, n)], &WriteOptions::default(), ledger).await.unwrap();
+    }
 }
 
 /// One write of the points, recorded.
@@ -61,9 +68,7 @@ pub async fn write(
     options: &WriteOptions,
     ledger: &Ledger,
 ) -> Result<Receipt, WriteError> {
-    let mut batch = Batch::new();
-    points.iter().for_each(|point| batch.push(point));
-    let result = client.write(database, &batch, options).await;
+    let result = client.write(database, &batch_of(points), options).await;
     ledger.record(points, &result);
     result
 }

@@ -14,10 +14,7 @@ use std::{
     io::{self, IoSliceMut},
     net::{IpAddr, Ipv4Addr, SocketAddr},
     pin::Pin,
-    sync::{
-        Arc, Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
     time::Duration,
 };
@@ -28,6 +25,8 @@ use quinn::{
 };
 use quorate_client::env::{BoxFuture, Clock, Entropy, Env, Sockets};
 use tokio::time::{Instant, Sleep};
+
+use super::seams::Seeded;
 
 /// How the network treats datagrams.
 #[derive(Clone, Debug)]
@@ -117,24 +116,10 @@ struct State {
     order: u64,
 }
 
-/// The generator behind everything that is drawn here: SplitMix64.
-#[derive(Debug)]
-struct SplitMix(u64);
-
-impl SplitMix {
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    fn chance(&mut self, share: f64) -> bool {
-        // Always drawn, so that a change of one setting does not shift everything behind it.
-        let drawn = (self.next() >> 11) as f64 / (1u64 << 53) as f64;
-        drawn < share
-    }
+fn chance(random: &Seeded, share: f64) -> bool {
+    // Always drawn, so that a change of one setting does not shift everything behind it.
+    let drawn = (random.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
+    drawn < share
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -174,10 +159,10 @@ impl SimNet {
     #[must_use]
     pub fn env(&self, host: Ipv4Addr) -> Env {
         let (seed, rate) = self.with(|state| (state.seed, state.clock_rate));
-        let mut mixed = SplitMix(seed ^ u64::from(u32::from(host)));
+        let mixed = Seeded::new(seed ^ u64::from(u32::from(host)));
         Env {
             clock: Arc::new(SimClock { start: self.0.start, rate }),
-            entropy: Arc::new(SimEntropy(AtomicU64::new(mixed.next()))),
+            entropy: Arc::new(Seeded::new(mixed.next_u64())),
             sockets: Arc::new(SimHost { net: self.clone(), host: host.into() }),
         }
     }
@@ -257,11 +242,11 @@ impl SimNet {
         let which = state.alike.entry((from, to, datagram.len())).or_default();
         *which += 1;
         let mut parts = [at, address(from), address(to), datagram.len() as u64, *which, 0];
-        let mut random = SplitMix(hash(state.seed, &parts));
-        let lost = random.chance(state.link.loss);
+        let random = Seeded::new(hash(state.seed, &parts));
+        let lost = chance(&random, state.link.loss);
         let queued = state.queue(from.ip(), to.ip(), datagram.len(), now);
         let lost = lost || queued > Link::QUEUE;
-        let twice = random.chance(state.link.duplicate);
+        let twice = chance(&random, state.link.duplicate);
         let fate = if state.blocked.contains(&(from.ip(), to.ip())) {
             state.counters.blocked += 1;
             1
@@ -290,7 +275,7 @@ impl SimNet {
         };
         for _ in 0..copies {
             let jitter = u64::try_from(state.link.jitter.as_nanos()).unwrap_or(u64::MAX);
-            let more = Duration::from_nanos(random.next() % jitter.saturating_add(1).max(1));
+            let more = Duration::from_nanos(random.next_u64() % jitter.saturating_add(1).max(1));
             state.order += 1;
             state.counters.delivered += 1;
             state.counters.delivered_bytes += datagram.len() as u64;
@@ -359,15 +344,6 @@ impl Clock for SimClock {
 
     fn steady_ns(&self) -> u64 {
         u64::try_from((self.start.elapsed() * self.rate).as_nanos()).unwrap_or(0)
-    }
-}
-
-struct SimEntropy(AtomicU64);
-
-impl Entropy for SimEntropy {
-    fn next_u64(&self) -> u64 {
-        let count = self.0.fetch_add(0x9e37_79b9_7f4a_7c15, Ordering::Relaxed);
-        SplitMix(count).next()
     }
 }
 

@@ -20,7 +20,7 @@ use quorate_tests::harness::{
     disk::Keep,
     history::Ledger,
     limit::{simulated, soak_or},
-    load::{sample, write},
+    load::{sample, write, write_some},
     net::SimNet,
     observe::{
         TIME_LIMIT, create_database, exports, healthy, leader, statuses, wait_drained, wait_for,
@@ -69,13 +69,6 @@ async fn set_minor(cluster: &mut Cluster, node: NodeId, minor: u16) {
     cluster.stop(node).await;
     cluster.set_minor(node, minor);
     cluster.restart(node).await;
-}
-
-async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
-    for n in 0..20 {
-        let options = WriteOptions::default();
-        write(client, "db", &[sample(writer, n)], &options, ledger).await.unwrap();
-    }
 }
 
 async fn begin(nodes: u64, seed: u64) -> (Cluster, Client, Ledger) {

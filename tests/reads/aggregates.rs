@@ -15,6 +15,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, write},
@@ -91,20 +92,9 @@ async fn released_windows(raw: &Raw, client: &Client, query: &Query, every: u64)
     found
 }
 
-/// A small generator of numbers, so that the same test always does the same.
-struct Draw(u64);
-
-impl Draw {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 =
-            self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % end
-    }
-}
-
 /// Points of five series with every type of field over some weeks, some of them more than once.
-fn points(draw: &mut Draw, count: usize) -> Vec<Point> {
-    let point = |draw: &mut Draw| {
+fn points(draw: &Dice, count: usize) -> Vec<Point> {
+    let point = |draw: &Dice| {
         let n = i64::try_from(draw.below(1000)).unwrap();
         let mut point = Point::builder("cpu")
             .tag("host", format!("h{}", draw.below(5)))
@@ -154,11 +144,11 @@ fn all_ways_to_aggregate_give_the_same_fresh_and_folded() {
         // With two copies on three nodes there are three shards per group.
         create_database(&client, "db", 2).await;
         let raw = Raw::new(cluster.client_env(), cluster.client_credentials("released"));
-        let mut draw = Draw(401);
+        let draw = Dice::new(401);
         let all = WriteOptions::at(Level::All);
         let mut model: BTreeMap<(Bytes, i64), i64> = BTreeMap::new();
         for round in 0..4 {
-            let some = points(&mut draw, 400);
+            let some = points(&draw, 400);
             write(&client, "db", &some, &all, &ledger).await.unwrap();
             for point in &some {
                 let count = point.fields().iter().find(|(name, _)| &name[..] == b"count").unwrap();
@@ -325,7 +315,7 @@ fn the_command_shows_the_same_at_every_level() {
         let client = cluster.client().await;
         wait_healthy(&client, &cluster.ids()).await;
         create_database(&client, "db", 3).await;
-        let points = points(&mut Draw(403), 600);
+        let points = points(&Dice::new(403), 600);
         let all = WriteOptions::at(Level::All);
         write(&client, "db", &points, &all, &Ledger::new()).await.unwrap();
         client.close().await;

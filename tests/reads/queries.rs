@@ -13,6 +13,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     history::Ledger,
     limit::{real, simulated},
     load::{EPOCH, large, write},
@@ -317,15 +318,10 @@ fn the_command_ends_with_1_when_it_could_not_read_all() {
         assert_eq!(cluster.quorate(&args).await.code, Some(0));
         // More than pipes, pages and what is read ahead can hold: 32 MB.
         let file = cluster.root().join("lines");
-        let mut state = 1_u64;
+        let dice = Dice::new(1);
         let mut text = String::new();
         for row in 0..ROWS {
-            let noise: String = (0..2_000)
-                .map(|_| {
-                    state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                    char::from(b'a' + (state >> 33) as u8 % 26)
-                })
-                .collect();
+            let noise = dice.letters(2_000);
             text.push_str(&format!("m,t=t{row:05} f=\"{noise}\" 1700000000000000000\n"));
         }
         std::fs::write(&file, text).unwrap();

@@ -28,6 +28,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     cluster::{Cluster, Plan, client_host, host},
+    dice::Dice,
     history::Ledger,
     limit::{simulated, soak_or},
     load::{EPOCH, Writer, large, sample, write},
@@ -294,26 +295,25 @@ fn nothing_is_missed_whatever_becomes_of_one_owner_after_the_other() {
             for listener in &listeners {
                 wait_until("some", async || listener.look(|heard| heard.source.is_some())).await;
             }
-            let mut draw = 0x9e37_79b9_7f4a_7c15_u64.wrapping_mul(seed + 1);
+            let dice = Dice::new(seed);
             for _ in 0..4 {
-                draw = draw.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-                let node = NodeId(1 + (draw >> 33) % 3);
+                let (node, fault) = (NodeId(1 + dice.below(3)), dice.below(5));
                 let (to_writer, to_reader) = (client_host(2), client_host(3));
-                match (draw >> 40) % 5 {
+                match fault {
                     0 => cluster.crash(node, Keep::Synced),
                     1 => cluster.stop(node).await,
                     2 => cluster.isolate(node),
                     3 => cluster.net().partition(host(node), to_reader),
                     _ => cluster.net().partition(host(node), to_writer),
                 }
-                let moment = Duration::from_millis((draw >> 45) % 3_000);
+                let moment = Duration::from_millis(dice.below(3_000));
                 sleep(moment).await;
                 // What is folded cannot be replayed.
                 for other in cluster.ids().into_iter().filter(|other| *other != node) {
                     cluster.node(other).fold().await;
                 }
                 sleep(moment).await;
-                match (draw >> 40) % 5 {
+                match fault {
                     0 | 1 => cluster.restart(node).await,
                     _ => cluster.rejoin(node),
                 }

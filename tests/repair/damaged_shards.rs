@@ -20,7 +20,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     history::Ledger,
     limit::simulated,
-    load::{sample, write},
+    load::write_some,
     observe::{TIME_LIMIT, create_database, export, exports, wait_for, wait_healthy},
 };
 use tokio::time::sleep;
@@ -36,13 +36,6 @@ fn plan(nodes: u64) -> Plan {
         config.journal.idle_trim_ms = 1_000;
         config.shard.fold_age_ms = 100;
     })
-}
-
-async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
-    for n in 0..20 {
-        let options = WriteOptions::default();
-        write(client, "db", &[sample(writer, n)], &options, ledger).await.unwrap();
-    }
 }
 
 /// The directory of the only shard on a node.

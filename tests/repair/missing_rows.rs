@@ -12,7 +12,7 @@ use quorate_tests::harness::{
     cluster::{Cluster, Plan},
     history::Ledger,
     limit::simulated,
-    load::{sample, write},
+    load::{sample, write, write_some},
     observe::{TIME_LIMIT, create_database, export, exports, wait_drained, wait_for, wait_healthy},
 };
 use tokio::time::{Instant, sleep};
@@ -24,13 +24,6 @@ const THREE: NodeId = NodeId(3);
 /// Three nodes that do not compare themselves, so that only marks and commands repair them.
 fn plan() -> Plan {
     Plan::of(3).configured(|_, config| config.compare_s = 0)
-}
-
-async fn write_some(client: &Client, writer: u64, ledger: &Ledger) {
-    for n in 0..20 {
-        let options = WriteOptions::default();
-        write(client, "db", &[sample(writer, n)], &options, ledger).await.unwrap();
-    }
 }
 
 fn only_shard(client: &Client) -> ShardId {

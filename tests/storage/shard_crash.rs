@@ -6,6 +6,7 @@ use quorate_client::{Client, WriteOptions};
 use quorate_node::shard::verify_dir;
 use quorate_protocol::{id::NodeId, point::Point};
 use quorate_tests::harness::{
+    dice::Dice,
     history::Ledger,
     limit::{real, soak},
     load::{Writer, sample, write},
@@ -112,7 +113,7 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
         let options =
             WriteOptions { timeout: Duration::from_millis(300), ..WriteOptions::default() };
         let (rounds, mut kills) = (soak(14), 0);
-        let mut luck = 0x9e37_79b9_7f4a_7c15_u64;
+        let dice = Dice::new(1);
         let mut ends = Vec::new();
         for round in 0..rounds {
             // A client of its own, which need not find out first that the last node was killed.
@@ -125,16 +126,15 @@ fn a_node_killed_again_and_again_under_load_loses_nothing_acknowledged() {
                 others.push(newcomers(&client, name(at), number, options.clone(), ledger, &stop));
                 writers.push(Writer::start(&client, &name(at), number, 6, pause, options, ledger));
             }
-            luck = luck.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            writers[round % 3].acked((luck >> 59) as usize).await;
-            sleep(Duration::from_micros(luck >> 47 & 0xffff)).await;
+            writers[round % 3].acked(dice.below(32) as usize).await;
+            sleep(Duration::from_micros(dice.below(1 << 16))).await;
             cluster.kill(ONE).await;
             kills += 1;
             seen.verify(&data, &format!("after kill {kills}"));
             cluster.restart(ONE).await;
             // Kills it again while it folds the replayed records and trims its journal.
             if round % 2 == 0 {
-                sleep(Duration::from_micros(luck >> 50)).await;
+                sleep(Duration::from_micros(dice.below(1 << 14))).await;
                 cluster.kill(ONE).await;
                 kills += 1;
                 seen.verify(&data, &format!("after kill {kills}"));

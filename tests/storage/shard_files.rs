@@ -16,6 +16,7 @@ use quorate_protocol::{
 };
 use quorate_tests::harness::{
     bad_disk::BadDisk,
+    dice::Dice,
     history::Ledger,
     limit::{real, soak},
     load::{large, write},
@@ -76,13 +77,8 @@ fn bytes_changed_anywhere_in_the_file_are_never_served_as_values() {
         let model = fill(dir.path()).await;
         let data = Path::new("7/data.mdb");
         let intact = fs::read(dir.path().join(data)).unwrap();
-        let mut luck = 0x9e37_79b9_7f4a_7c15_u64;
-        let mut next = |below: usize| {
-            luck ^= luck << 13;
-            luck ^= luck >> 7;
-            luck ^= luck << 17;
-            luck as usize % below
-        };
+        let dice = Dice::new(1);
+        let next = |below: usize| dice.below(below as u64) as usize;
         let mut outcomes = Outcomes::default();
         for round in 0..soak(40) {
             let copy = scratch();

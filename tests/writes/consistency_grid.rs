@@ -16,6 +16,7 @@ use quorate_protocol::batch::Batch;
 use quorate_protocol::{consistency::Level, id::NodeId, point::Point};
 use quorate_tests::harness::{
     cluster::{Cluster, Plan},
+    dice::Dice,
     limit::{simulated, soak_or},
     load::EPOCH,
     observe::{TIME_LIMIT, create_database, export, queues},
@@ -135,12 +136,10 @@ fn possible(owners: usize) -> Vec<Vec<Outcome>> {
 /// A seeded choice.
 fn sample(owners: usize, count: usize, seed: u64) -> Vec<Vec<Outcome>> {
     let mut left = possible(owners);
-    let mut state = seed;
+    let dice = Dice::new(seed);
     let mut chosen = Vec::new();
     while chosen.len() < count && !left.is_empty() {
-        state =
-            state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        chosen.push(left.swap_remove((state >> 33) as usize % left.len()));
+        chosen.push(left.swap_remove(dice.below(left.len() as u64) as usize));
     }
     chosen
 }

@@ -5,7 +5,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
 use quorate_client::{
-    Batch, Client, Code, Level, Point, Pushed, Receipt, Spool, WriteOptions, WriterConfig,
+    Client, Code, Level, Point, Pushed, Receipt, Spool, WriteOptions, WriterConfig,
     admin::DeleteQuery, write::Step,
 };
 use quorate_node::{disk::MemoryDisk, executor::Executor};
@@ -17,6 +17,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::{Cluster, client_host, host},
     limit::simulated,
+    load::batch_of,
     net::Link,
     observe::{TIME_LIMIT, create_database, exports, wait_drained, wait_for},
     raw::{Raw, encode},
@@ -40,15 +41,9 @@ fn point(key: &str, value: i64) -> Point {
     Point::builder("m").tag("k", key).field("v", value).at(1).unwrap()
 }
 
-fn batch(points: &[Point]) -> Batch {
-    let mut batch = Batch::new();
-    points.iter().for_each(|point| batch.push(point));
-    batch
-}
-
 async fn write(client: &Client, key: &str, value: i64) -> Receipt {
     let options = WriteOptions { history_bytes: 1 << 16, ..WriteOptions::at(Level::Quorum) };
-    client.write("db", &batch(&[point(key, value)]), &options).await.unwrap()
+    client.write("db", &batch_of(&[point(key, value)]), &options).await.unwrap()
 }
 
 fn new_versions(receipt: &Receipt) -> usize {
@@ -119,7 +114,7 @@ fn a_deletion_that_misses_a_member_puts_no_version_ahead() {
         sleep(SECOND).await;
         scene.cluster.net().heal_all();
         let options = WriteOptions { retry_for: TIME_LIMIT, ..WriteOptions::default() };
-        scene.idle.write("db", &batch(&[point("p", 2)]), &options).await.unwrap();
+        scene.idle.write("db", &batch_of(&[point("p", 2)]), &options).await.unwrap();
         scene.ends_with(2).await;
     });
 }
@@ -148,7 +143,7 @@ fn an_idle_client_wins_after_a_third_clock_in_every_way_of_writing_and_beside_ea
                         receipt.version
                     }
                     2 => {
-                        let (batch, options) = (batch(&[later]), scene.idle.options());
+                        let (batch, options) = (batch_of(&[later]), scene.idle.options());
                         let sent = scene.idle.send("db", &batch, options).await;
                         sent.outcome().await.unwrap().version
                     }
@@ -240,13 +235,13 @@ fn covered_rows_and_resends_keep_their_versions_while_the_other_rows_win() {
         scene.run_ahead(30_000).await;
         write(&scene.busy, "p", 1).await;
         let resend = WriteOptions { version: Some(old), ..WriteOptions::default() };
-        let resent = scene.busy.write("db", &batch(&[point("p", 0)]), &resend).await.unwrap();
+        let resent = scene.busy.write("db", &batch_of(&[point("p", 0)]), &resend).await.unwrap();
         assert_eq!(resent.version, old);
         assert_eq!(scene.values("p").await, ["1i 1"; 3]);
 
         // The write is sent before the deletion, and arrives after it.
         scene.cut_off_idle(&scene.cluster.ids());
-        let rows = batch(&[point("gone", 2), point("p", 2)]);
+        let rows = batch_of(&[point("gone", 2), point("p", 2)]);
         let (result, ()) =
             tokio::join!(scene.idle.write("db", &rows, scene.idle.options()), async {
                 scene.busy.admin().delete(&DeleteQuery::all("db").tag("k", "gone")).await.unwrap();
@@ -290,7 +285,7 @@ fn the_successor_of_a_lost_disk_reports_versions_that_only_the_other_owners_have
         // The rows go with their database, so no refill can bring their version.
         create_database(&scene.busy, "scratch", 3).await;
         let (fast, all) = (scene.cluster.client_ahead(55_000).await, WriteOptions::at(Level::All));
-        let ahead = fast.write("scratch", &batch(&[point("p", 1)]), &all).await.unwrap().version;
+        let ahead = fast.write("scratch", &batch_of(&[point("p", 1)]), &all).await.unwrap().version;
         scene.busy.admin().drop_database("scratch").await.unwrap();
         scene.cluster.kill(THREE);
         let successor = scene.cluster.replace(THREE).await;

@@ -17,7 +17,7 @@ use quorate_protocol::{
 use quorate_tests::harness::{
     cluster::Cluster,
     limit::simulated,
-    load::EPOCH,
+    load::{EPOCH, batch_of},
     observe::{create_database, export},
 };
 use tokio::time::Instant;
@@ -34,12 +34,6 @@ fn place(client: &Client, point: &Point) -> (ShardId, NodeId) {
     (shard.id, shard.owners[0])
 }
 
-fn batch(points: &[Point]) -> Batch {
-    let mut batch = Batch::new();
-    points.iter().for_each(|point| batch.push(point));
-    batch
-}
-
 #[test]
 fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
     simulated(async {
@@ -54,7 +48,7 @@ fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
             (0..3).flat_map(|week| (0..30).map(move |host| (host, week))).collect();
         let old: Vec<Point> = places.iter().map(|place| point(*place, 1)).collect();
         let options = WriteOptions::at(Level::All);
-        client.write("db", &batch(&old), &options).await.unwrap();
+        client.write("db", &batch_of(&old), &options).await.unwrap();
         // Three groups of three shards, one of each on each node; without one of node one's, eight.
         let shard = |at: (i64, i64)| place(&client, &point(at, 1));
         let first = places.iter().map(|at| shard(*at)).find(|(_, owner)| *owner == NodeId(1));
@@ -67,7 +61,7 @@ fn three_of_eight_shards_fail_and_only_their_rows_are_sent_again() {
         let points: Vec<Point> = places.iter().map(|place| point(*place, -1)).collect();
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
-        let batch = batch(&points);
+        let batch = batch_of(&points);
         let error = client.write("db", &batch, &options).await.unwrap_err();
         assert_eq!((error.kind(), error.retryable()), (WriteErrorKind::Partial, true));
         let expected: BTreeSet<RowId> = (0..)
@@ -170,7 +164,7 @@ fn a_batch_that_was_sent_is_filled_again_before_the_cluster_has_answered() {
         let (options, mut used, mut sent) =
             (WriteOptions::at(Level::All), Batch::new(), Vec::new());
         // The first one waits for its group and its field.
-        client.send("db", &batch(&points(0)), &options).await.outcome().await.unwrap();
+        client.send("db", &batch_of(&points(0)), &options).await.outcome().await.unwrap();
         let begun = Instant::now();
         for time in 1..4 {
             used.clear_rows();
@@ -192,12 +186,13 @@ fn a_batch_that_was_sent_is_filled_again_before_the_cluster_has_answered() {
         cluster.stop(THREE).await;
         cluster.wait_up(&client, &[NodeId(1), NodeId(2)]).await;
         let last = points(4);
-        let error = client.send("db", &batch(&last), &options).await.outcome().await.unwrap_err();
+        let error =
+            client.send("db", &batch_of(&last), &options).await.outcome().await.unwrap_err();
         let lost = last.iter().filter(|point| place(&client, point).1 == THREE).count();
         assert_eq!((error.kind(), error.rows().count()), (WriteErrorKind::Partial, lost));
         cluster.restart(THREE).await;
         cluster.wait_up(&client, &cluster.ids()).await;
-        client.resend("db", &batch(&last), &error, &options).await.unwrap();
+        client.resend("db", &batch_of(&last), &error, &options).await.unwrap();
         let found = export(&client, "db", None).await.unwrap();
         let line = |point: Point| String::from_utf8(point.to_line().to_vec()).unwrap();
         let all: BTreeSet<String> = (0..5).flat_map(points).map(line).collect();

@@ -2,6 +2,10 @@
 //!
 //! Invariant: the same seed, the same bytes.
 
+use quorate_client::env::Entropy;
+
+use crate::harness::seams::Seeded;
+
 /// Longest input.
 const MOST: usize = 64 << 10;
 
@@ -21,20 +25,15 @@ const NUMBERS: [u64; 12] = [
     u64::MAX,
 ];
 
-pub struct Mutator(u64);
+pub struct Mutator(Seeded);
 
 impl Mutator {
     pub fn new(seed: u64) -> Self {
-        Self(seed | 1)
+        Self(Seeded::new(seed | 1))
     }
 
-    fn draw(&mut self) -> u64 {
-        // splitmix64
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut word = self.0;
-        word = (word ^ word >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        word = (word ^ word >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
-        word ^ word >> 31
+    fn draw(&self) -> u64 {
+        self.0.next_u64()
     }
 
     fn below(&mut self, end: usize) -> usize {
