@@ -5,7 +5,7 @@
 
 mod any_node;
 pub(crate) mod backlog;
-mod greeter;
+mod connection_check;
 mod health;
 pub(crate) mod metadata_requests;
 mod refusals;
@@ -27,7 +27,7 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use self::{
-    backlog::Backlog, greeter::ClientGreeter, metadata_requests::MetadataRequests,
+    backlog::Backlog, connection_check::ClientGreeter, metadata_requests::MetadataRequests,
     refusals::Refusals, topology::Topology, versions::Versions,
 };
 use crate::{config::ClientConfig, error::Error};

@@ -24,18 +24,18 @@
 //! protocol, together with the reason. The log then says what to do.
 //!
 //! Reading order: `store` is an open spool, `directory` claims and lists its files, `entry` is the content of a record,
-//! `log` appends records, `catalog` reads them, and `drain` sends them to the cluster.
+//! `log` appends records, `catalog` reads them, and `replay` sends them to the cluster.
 //!
 //! [`Pushed::Written`]: crate::Pushed::Written
 //! [`Pushed::Spooled`]: crate::Pushed::Spooled
 
 mod catalog;
 mod directory;
-mod drain;
 mod entry;
 #[doc(hidden)]
 pub mod fuzzing;
 mod log;
+mod replay;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -49,7 +49,7 @@ use quorate_segment::{
     executor::Executor,
 };
 
-pub(crate) use self::{directory::Owner, drain::Drain, entry::Entry, store::Store};
+pub(crate) use self::{directory::Owner, entry::Entry, replay::Replay, store::Store};
 #[doc(hidden)]
 pub use crate::error::SpoolError;
 use crate::{admin::PolicyOptions, config::FOREVER, writer::WriterConfig};

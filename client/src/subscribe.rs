@@ -60,11 +60,11 @@
 //! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one stream per node, and `direct` reacts
 //! to changes of the map and the connections. None of them ever waits for the consumer.
 
+mod assign;
 mod batch;
-mod direct;
+mod deduplicate;
 mod events;
 mod filter;
-mod seen;
 mod shards;
 mod stream;
 
@@ -300,7 +300,7 @@ async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     tokio::select! {
         biased;
         () = stop.cancelled() => {}
-        () = direct::run(&shared, &stop) => {}
+        () = assign::run(&shared, &stop) => {}
     }
     // An error that was recorded earlier is kept.
     shared.end(None);

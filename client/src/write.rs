@@ -30,21 +30,21 @@
 // owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `drops`
 // handle the rows that meet a deletion.
 
+mod backpressure;
 mod budget;
 mod call;
 mod converged;
 mod copy;
 mod covered;
-mod drops;
-mod gate;
+mod dropped_fields;
+mod hint_gate;
 mod metadata;
 mod outcomes;
 mod part;
-mod renew;
+mod redirect;
 mod report;
 mod resend;
 mod retry;
-mod room;
 pub(crate) mod route;
 mod rows;
 mod sent;

@@ -4,18 +4,18 @@
 //! memory. If one task pushes two points with the same series and time, the later point wins. Nothing is awaited under
 //! the lock.
 //!
-//! Reading order: `key` groups points, `lane` decides when a batch is sent, and `state` keeps the order between lanes.
+//! Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard queues.
 //! `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
 //! writer.
 
+#[cfg(feature = "recorder")]
+mod background;
 mod close;
 mod config;
-#[cfg(feature = "recorder")]
-mod feed;
 mod key;
-mod lane;
 mod open;
 mod send;
+mod shard_queue;
 mod spooled;
 mod state;
 mod stats;
@@ -49,11 +49,11 @@ use tokio_util::sync::DropGuard;
 pub use writable::Writable;
 
 use self::{
-    lane::Lane,
     open::{Opening, linger, open},
     send::{Points, Push},
+    shard_queue::ShardQueue,
     spooled::Stall,
-    state::{Job, Lanes},
+    state::{Job, ShardQueues},
     stats::Counters,
 };
 #[doc(hidden)]
@@ -63,7 +63,7 @@ use crate::{
     config::WriteOptions,
     core::Core,
     error::{RowId, SpoolError},
-    spool::{Drain, Owner, Spool, SpoolStats, Store},
+    spool::{Owner, Replay, Spool, SpoolStats, Store},
     write::target::Target,
 };
 
@@ -138,7 +138,7 @@ struct Shared {
     config: WriterConfig,
     /// Bytes of points that the writer can still accept.
     budget: Arc<Semaphore>,
-    state: Mutex<Lanes>,
+    state: Mutex<ShardQueues>,
     counters: Counters,
     closed_at: OnceLock<Instant>,
     /// The spool, if the writer has one.
@@ -178,7 +178,8 @@ impl Writers {
         let options =
             WriteOptions { retry_for: Duration::ZERO, history_bytes: 0, ..config.options.clone() };
         let target = Arc::new(Target::new(core, database, spool.create_database));
-        core.tasks.spawn(Drain::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
+        core.tasks
+            .spawn(Replay::new(Arc::clone(&target), options, Arc::clone(&store), found).run());
         Ok(self.start(target, config, Some(store)))
     }
 
@@ -303,7 +304,7 @@ impl fmt::Debug for Writer {
 }
 
 impl Shared {
-    fn lock(&self) -> MutexGuard<'_, Lanes> {
+    fn lock(&self) -> MutexGuard<'_, ShardQueues> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -360,10 +361,13 @@ impl Shared {
     /// points of the caller's own batch.
     fn give_up(&self, lost: usize) {
         self.budget.close();
-        let mut lanes = self.lock().give_up();
-        let waiting = lanes.values_mut().flat_map(Lane::waiting).map(|points| points.pushes.len());
+        let mut shard_queues = self.lock().give_up();
+        let waiting = shard_queues
+            .values_mut()
+            .flat_map(ShardQueue::waiting)
+            .map(|points| points.pushes.len());
         let points = (lost + waiting.sum::<usize>()) as u64;
-        drop(lanes);
+        drop(shard_queues);
         if points == 0 {
             return;
         }

@@ -5,10 +5,12 @@
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
+use documented::{Documented, DocumentedFields};
 use quorate_protocol::hlc::MAX_CLOCK_SKEW_NS;
 use quorate_transport::config::{CertificatesConfig, TransportConfig};
 use serde::{Deserialize, Serialize};
 
+#[doc(inline)]
 pub use crate::{
     handoff::{DrainConfig, HandoffConfig},
     journal::{Durability, JournalConfig},
@@ -24,8 +26,8 @@ mod memory;
 
 pub use self::{feed::FeedConfig, http::HttpConfig, leaving::LeavingConfig};
 
-/// The tables of a node's file of settings, by name: the type, and the source that it stands in. Its comments are
-/// those of the file.
+/// Unused. It stays for programs that were written against a release.
+#[doc(hidden)]
 pub const TABLES: [(&str, &str, &str); 11] = [
     ("transport", "TransportConfig", quorate_transport::config::TRANSPORT_SOURCE),
     ("certificates", "CertificatesConfig", quorate_transport::config::CERTIFICATES_SOURCE),
@@ -40,13 +42,14 @@ pub const TABLES: [(&str, &str, &str); 11] = [
     ("http_limits", "HttpConfig", include_str!("config/http.rs")),
 ];
 
-/// The same for what stands before the tables.
+/// Unused. It stays for programs that were written against a release.
+#[doc(hidden)]
 pub const SETTINGS: (&str, &str) = ("NodeConfig", include_str!("config.rs"));
 
 const YEAR: u64 = 365 * 24 * 3600;
 
 /// One node's settings.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeConfig {
     /// The data directory. The node creates it if it is missing.
@@ -154,7 +157,8 @@ pub struct NodeConfig {
     pub feed: FeedConfig,
     /// The hint queues.
     pub handoff: HandoffConfig,
-    /// Delivering hints.
+    /// Delivering hints. A configuration file calls this table `hint_delivery`, or by its released name `drain`.
+    #[serde(alias = "hint_delivery")]
     pub drain: DrainConfig,
     /// The Raft group of the metadata.
     pub meta: MetaConfig,

@@ -4,7 +4,7 @@
 //! own handle to it when the node starts, so the module's struct shows which data it can touch.
 
 pub(crate) mod audit;
-mod ending;
+mod group_end;
 mod propose;
 
 use std::{pin::Pin, sync::Arc, time::Duration};

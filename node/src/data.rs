@@ -3,9 +3,9 @@
 //! The node writes `identity.json` before it first contacts another node, and never changes its name or instance
 //! afterwards. It holds `LOCK` while it runs. `version` has the highest accepted version from the last time that
 //! the journal released records. Invariant: once a node has become a member with a directory, only this node can
-//! open it. Before that, any node may use it. All of these files have a checksum ([`checked`]).
+//! open it. Before that, any node may use it. All of these files have a checksum ([`checksummed_json`]).
 
-pub(crate) mod checked;
+pub(crate) mod checksummed_json;
 mod succession;
 
 use std::{
@@ -270,11 +270,13 @@ impl DataDir {
         // A later format may have another checksum. So the checksum is checked only if one flipped bit could explain
         // the number.
         let may_be_flipped = (format ^ FORMAT).is_power_of_two();
-        if format > FORMAT && (!may_be_flipped || checked::decode::<Format>(&bytes).is_ok()) {
+        if format > FORMAT
+            && (!may_be_flipped || checksummed_json::decode::<Format>(&bytes).is_ok())
+        {
             return Err(DataError::NewerFormat { path: self.path.clone(), found: format });
         }
         let mut identity: Identity =
-            checked::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
+            checksummed_json::decode(&bytes).map_err(|error| damaged(error.to_string()))?;
         // A node that no cluster admitted has left this identity behind.
         if identity.node == NodeId(0) {
             cluster.clone_into(&mut identity.cluster_name);
@@ -315,7 +317,7 @@ impl DataDir {
     /// Gives an identity that a released version wrote its checksum.
     pub(crate) fn protect_identity(&self) -> Result<(), DataError> {
         match self.read(&self.join("identity.json"))? {
-            Some(bytes) if !checked::has_checksum(&bytes) => self.update_identity(|_| {}),
+            Some(bytes) if !checksummed_json::has_checksum(&bytes) => self.update_identity(|_| {}),
             _ => Ok(()),
         }
     }
@@ -361,7 +363,7 @@ impl DataDir {
         let path = self.join("identity.json");
         let damaged = |reason: String| DataError::Damaged { path: path.clone(), reason };
         let bytes = self.read(&path)?.unwrap_or_default();
-        let identity = checked::decode(&bytes);
+        let identity = checksummed_json::decode(&bytes);
         let mut identity: Identity = identity.map_err(|error| damaged(error.to_string()))?;
         change(&mut identity);
         self.save_identity(&identity)
@@ -372,7 +374,7 @@ impl DataDir {
         let bytes = self.read(&self.join("version"))?.unwrap_or_default();
         // After damage the node only knows a lower version, and clients' clocks make up for that.
         let text = std::str::from_utf8(&bytes).unwrap_or_default();
-        let checked = checked::decode(&bytes).map(|file: Highest| file.version);
+        let checked = checksummed_json::decode(&bytes).map(|file: Highest| file.version);
         // Released versions wrote the bare number.
         Ok(checked.unwrap_or_else(|_| Version(text.trim().parse().unwrap_or(0))))
     }
@@ -395,13 +397,13 @@ impl DataDir {
     ) -> Result<Option<T>, DataError> {
         let path = self.join(name);
         let Some(bytes) = self.read(&path)? else { return Ok(None) };
-        let read = checked::decode(&bytes);
+        let read = checksummed_json::decode(&bytes);
         read.map(Some).map_err(|error| DataError::Damaged { path, reason: error.to_string() })
     }
 
     /// Writes a small file so that a crash leaves the old or the new one.
     pub(crate) fn write_json<T: Serialize>(&self, name: &str, value: &T) -> Result<(), DataError> {
-        let text = checked::encode(value);
+        let text = checksummed_json::encode(value);
         self.replace(&self.join(name), &text.map_err(|e| self.failed(io::Error::other(e)))?)
     }
 
@@ -426,16 +428,7 @@ impl DataDir {
 
     /// Replaces a small file so that a crash leaves the old or the new one.
     pub(crate) fn replace(&self, path: &Path, bytes: &[u8]) -> Result<(), DataError> {
-        let temporary = path.with_extension("new");
-        let write = || {
-            let file = self.disk.open(&temporary, Open::Create)?;
-            file.set_length(0)?;
-            file.write_at(0, bytes)?;
-            file.sync_data()?;
-            self.disk.rename(&temporary, path)?;
-            self.disk.sync_directory(&self.path)
-        };
-        write().map_err(|error| self.failed(error))
+        crate::disk::replace(&*self.disk, path, bytes).map_err(|error| self.failed(error))
     }
 }
 

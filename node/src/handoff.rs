@@ -2,7 +2,7 @@
 //!
 //! Invariant: [`Handoff::append`] answers only when the hint is written, checksummed and synced. Every accepted
 //! hint ends exactly once (see [`Terminal`]), and the accounts balance across crashes. Sessions append hints.
-//! The drain takes them with [`Handoff::peek`] and reports results with [`Handoff::complete`]. A timer calls
+//! The delivery takes them with [`Handoff::peek`] and reports results with [`Handoff::complete`]. A timer calls
 //! [`Handoff::expire`].
 //!
 //! Reading order: `queue.rs` is what readers share, `reading.rs` and `pick.rs` hand

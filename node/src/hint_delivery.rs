@@ -1,6 +1,6 @@
 //! Delivers hints: one task for each target, as fast as the target and the rate limit allow.
 //!
-//! A drain starts when its target is up. It keeps a few messages in progress, each with many records, on a lane
+//! A delivery starts when its target is up. It keeps a few messages in progress, each with many records, on a lane
 //! of the lowest priority. Each record gets an answer of its own. Invariants: a record leaves its queue only
 //! after an answer, or because of what metadata says about its shard. A record that is refused for good, or
 //! whose shard is busy, never delays those after it. The limit applies to every second, and waiting for it ends
@@ -10,7 +10,7 @@
 //! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves. `strays.rs`
 //! saves hints whose group has ended before them.
 
-mod aside;
+mod deferred;
 mod hand_on;
 mod pace;
 mod retarget;
@@ -24,6 +24,7 @@ use std::{
 };
 
 use quorate_protocol::id::{MetaIndex, NodeId, ShardId};
+use quorate_transport::backoff::Backoff;
 use quorate_transport::connection::Connection;
 use tokio::{
     sync::watch,
@@ -31,7 +32,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use self::{aside::Aside, pace::Pace, send::Sent};
+use self::{deferred::Aside, pace::Pace, send::Sent};
 use crate::{
     context::Context,
     handoff::{DrainConfig, Handoff, HintRecord},
@@ -43,7 +44,7 @@ use crate::{
 const PROBE_HINTS: usize = 16;
 
 /// The delivery of this node's hints, and the handles that it uses.
-pub(crate) struct Drains {
+pub(crate) struct Deliveries {
     cx: Arc<Context>,
     handoff: Arc<Handoff>,
     /// Stores the hints whose shard this node owns by now.
@@ -53,7 +54,7 @@ pub(crate) struct Drains {
     config: watch::Sender<DrainConfig>,
 }
 
-impl Drains {
+impl Deliveries {
     pub(crate) fn new(
         replicas: Arc<Replicas>,
         handoff: Arc<Handoff>,
@@ -69,21 +70,21 @@ impl Drains {
         }
     }
 
-    /// Applies new settings to all drains.
+    /// Applies new settings to all deliveries.
     pub(crate) fn reconfigure(&self, new: &DrainConfig) {
         self.config.send_if_modified(|config| std::mem::replace(config, new.clone()) != *new);
     }
 }
 
-/// Runs a drain for every target that has a queue.
-pub(crate) async fn run(drains: Arc<Drains>) {
+/// Runs a delivery for every target that has a queue.
+pub(crate) async fn run(deliveries: Arc<Deliveries>) {
     let mut running: BTreeMap<NodeId, ()> = BTreeMap::new();
     let mut tasks = JoinSet::new();
-    let mut changes = drains.handoff.changed();
+    let mut changes = deliveries.handoff.changed();
     loop {
-        for target in drains.handoff.targets() {
+        for target in deliveries.handoff.targets() {
             if running.insert(target, ()).is_none() {
-                tasks.spawn(Drain::new(Arc::clone(&drains), target).run());
+                tasks.spawn(Delivery::new(Arc::clone(&deliveries), target).run());
             }
         }
         if changes.changed().await.is_err() {
@@ -92,14 +93,15 @@ pub(crate) async fn run(drains: Arc<Drains>) {
     }
 }
 
-/// One target's drain.
-struct Drain {
-    drains: Arc<Drains>,
+/// One target's delivery.
+struct Delivery {
+    deliveries: Arc<Deliveries>,
     target: NodeId,
     config: watch::Receiver<DrainConfig>,
     pace: Pace,
     aside: Aside,
-    failures: u32,
+    /// `None` until something fails, so that it begins with the settings of that moment.
+    backoff: Option<Backoff>,
     maps: watch::Receiver<MetaIndex>,
     hints: watch::Receiver<u64>,
     /// The shards that the target owned at the last sweep of the queue; `None` before the first.
@@ -114,20 +116,20 @@ enum End {
     Failed,
 }
 
-impl Drain {
-    fn new(drains: Arc<Drains>, target: NodeId) -> Self {
-        let config = drains.config.subscribe();
-        let mut maps = drains.cx.routing.changes();
+impl Delivery {
+    fn new(deliveries: Arc<Deliveries>, target: NodeId) -> Self {
+        let config = deliveries.config.subscribe();
+        let mut maps = deliveries.cx.routing.changes();
         // The map of this moment counts as new.
         maps.mark_changed();
         Self {
             pace: Pace::new(config.clone()),
             aside: Aside::default(),
-            failures: 0,
+            backoff: None,
             maps,
-            hints: drains.handoff.changed(),
+            hints: deliveries.handoff.changed(),
             swept: None,
-            drains,
+            deliveries,
             target,
             config,
         }
@@ -140,7 +142,7 @@ impl Drain {
     async fn run(mut self) {
         loop {
             self.hints.mark_unchanged();
-            if !self.drains.handoff.ready(self.target) {
+            if !self.deliveries.handoff.ready(self.target) {
                 if self.hints.changed().await.is_err() {
                     return;
                 }
@@ -150,9 +152,9 @@ impl Drain {
             let end = self.deliver(&connection).await;
             self.aside.clear();
             match end {
-                End::Empty => self.failures = 0,
+                End::Empty => self.backoff = None,
                 End::Failed => {
-                    self.drains.handoff.rewind(self.target);
+                    self.deliveries.handoff.rewind(self.target);
                     sleep(self.backoff()).await;
                 }
             }
@@ -166,8 +168,8 @@ impl Drain {
             let changed = tokio::select! {
                 biased;
                 changed = self.maps.changed() => changed,
-                connection = up(&self.drains.cx, self.target) => {
-                    if connection.is_none() && self.drains.cx.pool.peer(self.target).is_none() {
+                connection = up(&self.deliveries.cx, self.target) => {
+                    if connection.is_none() && self.deliveries.cx.pool.peer(self.target).is_none() {
                         // The target is no member, so the hints that an older map has added meanwhile must be
                         // retargeted too.
                         self.swept = None;
@@ -190,7 +192,7 @@ impl Drain {
     /// Checks the whole queue against the map, if the target has lost a shard since the last sweep. Returns false if
     /// some hints could not be handled now.
     async fn sweep(&mut self) -> bool {
-        let owned = retarget::owned(&self.drains.cx.routing.current(), self.target);
+        let owned = retarget::owned(&self.deliveries.cx.routing.current(), self.target);
         let owned = Arc::new(owned);
         let swept = self.swept.replace(Arc::clone(&owned));
         if swept.is_some_and(|swept| swept.is_subset(&owned)) {
@@ -198,7 +200,7 @@ impl Drain {
         }
         let (mut whole, mut next) = (true, None);
         loop {
-            let picked = self.drains.handoff.pick(self.target, Arc::clone(&owned), next);
+            let picked = self.deliveries.handoff.pick(self.target, Arc::clone(&owned), next);
             let picked = match picked.await {
                 Ok(picked) => picked,
                 Err(error) => {
@@ -208,9 +210,10 @@ impl Drain {
             };
             if !picked.records.is_empty() {
                 let all: Vec<_> = picked.records.iter().map(|record| record.sequence).collect();
-                whole &= retarget::sort(&self.drains, self.target, picked.records).await.is_some();
+                whole &=
+                    retarget::sort(&self.deliveries, self.target, picked.records).await.is_some();
                 // The hints that have ended are not put back.
-                self.drains.handoff.put_back(self.target, &all);
+                self.deliveries.handoff.put_back(self.target, &all);
             }
             next = picked.next;
             if next.is_none() {
@@ -222,11 +225,8 @@ impl Drain {
     /// The pause after a failure. It doubles with each failure in a row, and up to half of it is jitter.
     fn backoff(&mut self) -> Duration {
         let config = self.config();
-        let doubled = config.backoff_min_ms.saturating_mul(1 << self.failures.min(16));
-        self.failures = self.failures.saturating_add(1);
-        let pause = doubled.min(config.backoff_max_ms.max(config.backoff_min_ms));
-        let jitter = self.drains.cx.env.entropy.next_u64() % (pause / 2 + 1);
-        Duration::from_millis(pause / 2 + jitter)
+        let [min, max] = [config.backoff_min_ms, config.backoff_max_ms].map(Duration::from_millis);
+        self.backoff.get_or_insert(Backoff::new(min, max)).failed(&*self.deliveries.cx.env.entropy)
     }
 
     /// Delivers until nothing is left or something fails.
@@ -246,11 +246,11 @@ impl Drain {
                     Some(records) => {
                         let bytes = records.iter().map(|record| record.bytes.len()).sum();
                         self.pace.take(bytes).await;
-                        let (drains, connection) =
-                            (Arc::clone(&self.drains), Arc::clone(connection));
+                        let (deliveries, connection) =
+                            (Arc::clone(&self.deliveries), Arc::clone(connection));
                         let (target, timeout_ms) = (self.target, config.timeout_ms);
                         under_way
-                            .spawn(send::send(drains, connection, target, records, timeout_ms));
+                            .spawn(send::send(deliveries, connection, target, records, timeout_ms));
                     }
                     None => failed = true,
                 }
@@ -275,7 +275,7 @@ impl Drain {
     async fn next(&mut self, config: &DrainConfig) -> Option<Vec<HintRecord>> {
         loop {
             let bytes = self.pace.message_bytes(config.message_bytes);
-            let records = self.drains.handoff.peek(self.target, config.records(), bytes).await;
+            let records = self.deliveries.handoff.peek(self.target, config.records(), bytes).await;
             let records = match records {
                 Ok(records) if records.is_empty() => return Some(records),
                 Ok(records) => records,
@@ -284,7 +284,7 @@ impl Drain {
                     return None;
                 }
             };
-            let sorted = retarget::sort(&self.drains, self.target, records).await?;
+            let sorted = retarget::sort(&self.deliveries, self.target, records).await?;
             for shard in sorted.ended {
                 self.free(shard);
             }
@@ -297,7 +297,7 @@ impl Drain {
                 }
                 !holds
             });
-            self.drains.handoff.set_aside(self.target, &held);
+            self.deliveries.handoff.set_aside(self.target, &held);
             if !left.is_empty() || self.aside.count() >= config.aside_records.max(1) {
                 return Some(left);
             }
@@ -310,14 +310,14 @@ impl Drain {
             return;
         }
         // Some may have ended meanwhile: they were too old, or an operator has dropped them.
-        self.drains.handoff.look_aside(self.target, |count, is_left| {
+        self.deliveries.handoff.look_aside(self.target, |count, is_left| {
             if count != self.aside.count() {
                 self.aside.retain(is_left);
             }
         });
         let due = self.aside.due(now, PROBE_HINTS);
         if !due.is_empty() {
-            self.drains.handoff.resume(self.target, &due);
+            self.deliveries.handoff.resume(self.target, &due);
         }
     }
 
@@ -329,10 +329,10 @@ impl Drain {
         }
         // A target that accepts some hints is not failing, however long it refuses others.
         if !sent.taken.is_empty() {
-            self.failures = 0;
+            self.backoff = None;
         }
         for (shard, refused) in sent.refused {
-            self.drains.handoff.set_aside(self.target, &refused.sequences);
+            self.deliveries.handoff.set_aside(self.target, &refused.sequences);
             self.aside.refused(shard, refused, Instant::now());
         }
         // A shard that has accepted a hint has room again, even if it refused others.
@@ -346,7 +346,7 @@ impl Drain {
     fn free(&mut self, shard: ShardId) {
         let sequences = self.aside.taken(shard);
         if !sequences.is_empty() {
-            self.drains.handoff.resume(self.target, &sequences);
+            self.deliveries.handoff.resume(self.target, &sequences);
         }
     }
 }

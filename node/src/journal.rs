@@ -5,12 +5,12 @@
 //! [`Durability::Interval`] may the sync come later, and the answer then says so. Sessions append records. The
 //! shard store is the sink, and releases records that it has folded into LMDB.
 
+mod batch_checksum;
 mod config;
 mod durability;
 mod error;
 mod log;
 mod recovery;
-mod seed;
 mod spare;
 mod trim;
 
@@ -28,8 +28,8 @@ use crate::disk::Disk;
 use crate::executor::Executor;
 use crate::poison::Poison;
 use crate::segment::commit::{Committer, Limits, SubmitError, TrySubmitError};
+use batch_checksum::Seed;
 use log::{Item, JournalLog};
-use seed::Seed;
 use spare::{Spares, Surplus};
 
 pub use config::{JournalConfig, JournalHome};

@@ -30,11 +30,11 @@ use tokio::{
 use crate::{
     context::Context,
     data::DataDir,
-    hint_delivery::Drains,
+    hint_delivery::Deliveries,
     members::{Membership, new_id},
     meta::raft::HANDOVER,
     notice::notice,
-    repair::{Repairs, marks, offer},
+    repair::{Repairs, marks, push_missing},
 };
 
 /// How often a removed node checks whether its vote still counts, and retries handing its hints on.
@@ -45,7 +45,7 @@ pub(crate) struct Departure {
     cx: Arc<Context>,
     data: Arc<DataDir>,
     membership: Arc<Membership>,
-    drains: Arc<Drains>,
+    drains: Arc<Deliveries>,
     repairs: Arc<Repairs>,
     /// Set when the node has left and has nothing more to hand on.
     pub(crate) left: watch::Sender<bool>,
@@ -58,7 +58,7 @@ impl Departure {
         cx: Arc<Context>,
         data: Arc<DataDir>,
         membership: Arc<Membership>,
-        drains: Arc<Drains>,
+        drains: Arc<Deliveries>,
         repairs: Arc<Repairs>,
     ) -> Self {
         let (left, awaited) = (watch::Sender::new(false), AtomicBool::new(false));
@@ -108,7 +108,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
         );
         sleep(POLL_INTERVAL).await;
     }
-    offer::before_leaving(&departure.repairs).await;
+    push_missing::before_leaving(&departure.repairs).await;
     match departure.data.save_left() {
         Ok(()) => tracing::warn!("this node has left the cluster; it will not start again"),
         // After a restart, the node would learn of its removal again.

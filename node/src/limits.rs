@@ -20,7 +20,7 @@ use std::{
 };
 
 use quorate_certs::Identity;
-use quorate_memory::{Purpose, has_room};
+use quorate_memory::{Purpose, can_allocate};
 use tokio::time::Instant;
 
 use self::{
@@ -106,7 +106,7 @@ impl Limits {
         if self.connections() >= self.max_connections {
             return Verdict::Refuse("max_connections");
         }
-        if self.connections() >= MANY && !has_room(Purpose::Write, LEAST_WINDOW) {
+        if self.connections() >= MANY && !can_allocate(Purpose::Write, LEAST_WINDOW) {
             return Verdict::Refuse("memory");
         }
         let shaking = self.handshakes.load(Ordering::Relaxed);

@@ -4,7 +4,7 @@
 //! that a node uses.
 //!
 //! - The log holds a `command` in each entry, and `state` says what a command does to the map. `gate` holds back the
-//!   commands that some member does not know yet, and `feed` sends the changes of the map to its watchers.
+//!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
 //!   opened, and `stall` waits for a full disk.
 //! - `network`, `append` and `serve` carry Raft's messages.
@@ -25,22 +25,21 @@ mod command;
 mod config;
 mod election;
 mod error;
-mod feed;
 mod forced_recovery;
-mod gate;
 mod handover;
-mod inherited;
+mod inherited_drains;
 mod inspect;
 mod lease;
 mod log;
 mod machine;
+mod map_history;
 mod membership;
 mod network;
 mod position;
 mod quorum;
 pub(crate) mod raft;
 mod raft_control;
-mod remedy;
+mod removal_advice;
 mod restoring;
 mod rows;
 mod serve;
@@ -48,6 +47,7 @@ mod stall;
 mod start;
 mod state;
 mod store;
+mod version_gate;
 
 #[cfg(test)]
 mod tests;
@@ -84,11 +84,11 @@ use store::Store;
 
 pub use config::MetaConfig;
 pub use error::{MetaError, StoreError};
-pub use feed::News;
 pub(crate) use forced_recovery::{Gap, former_map};
 pub(crate) use inspect::{Intact, Stored, inspect};
+pub use map_history::News;
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
-pub(crate) use remedy::if_gone_for_good;
+pub(crate) use removal_advice::if_gone_for_good;
 pub(crate) use restoring::unfinished_restore;
 pub use stall::Trouble;
 pub(crate) use state::with_wish;
@@ -125,10 +125,10 @@ pub struct Meta {
     transport: Arc<dyn RaftTransport>,
     /// Taken out by a shutdown, so that the environment closes.
     store: Mutex<Option<Store>>,
-    feed: Arc<feed::Feed>,
+    map_history: Arc<map_history::MapHistory>,
     raft: OnceCell<(NodeId, Raft)>,
     heard: Arc<election::Heard>,
-    gate: Arc<gate::Gate>,
+    gate: Arc<version_gate::Gate>,
     stall: Arc<stall::Stall>,
     /// See [`Meta::has_forgotten`].
     forgotten: AtomicBool,
@@ -153,10 +153,10 @@ impl Meta {
     ) -> Result<Self, MetaError> {
         config.check()?;
         let store = Store::open(dir, &config, executor)?;
-        let feed = Arc::new(feed::Feed::new(config.delta_bytes as usize));
+        let map_history = Arc::new(map_history::MapHistory::new(config.delta_bytes as usize));
         // Also publishes the stored map; Raft gets a machine of its own when it starts.
-        let gate = Arc::new(gate::Gate::load(&store)?);
-        machine::Machine::open(store.clone(), Arc::clone(&feed), Arc::clone(&gate))?;
+        let gate = Arc::new(version_gate::Gate::load(&store)?);
+        machine::Machine::open(store.clone(), Arc::clone(&map_history), Arc::clone(&gate))?;
         let stall = Arc::clone(&store.stall);
         let forgotten = AtomicBool::new(store.get(start::FORGOT)?.unwrap_or_default());
         Ok(Self {
@@ -164,7 +164,7 @@ impl Meta {
             clock,
             transport,
             store: Mutex::new(Some(store)),
-            feed,
+            map_history,
             raft: OnceCell::new(),
             heard: Arc::new(election::Heard::new()),
             gate,
@@ -179,24 +179,24 @@ impl Meta {
     /// The map as this node knows it.
     #[must_use]
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.feed.map()
+        self.map_history.map()
     }
 
     /// Tells of every new map.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<ClusterMap>> {
-        self.feed.watch()
+        self.map_history.watch()
     }
 
     /// The updates that lead from the map at `after` to this node's newest map.
     #[must_use]
     pub fn since(&self, after: MetaIndex) -> News {
-        self.feed.since(after)
+        self.map_history.since(after)
     }
 
     /// Like [`Self::since`], for a peer that speaks this minor version. It may get smaller updates.
     pub(crate) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
-        self.feed.since_for(after, minor)
+        self.map_history.since_for(after, minor)
     }
 
     /// Commits a change if this node leads. The outcome may be a refusal; see

@@ -8,18 +8,18 @@
 //! state on the other node, so an interrupted repair starts again and fetches what is still missing. At most
 //! [`AT_ONCE`] repairs run at once, each with one run of rows in memory, on threads of low priority.
 //!
-//! - [`narrow`] finds where two copies differ, [`agree`] asks for the digests, and [`fetch`] pulls the rows.
+//! - [`narrow`] finds where two copies differ, [`reconcile`] asks for the digests, and [`fetch`] pulls the rows.
 //! - [`damage`] turns losses into marks, [`marks`] works marks off, and [`mod@include`] serves [`crate::anti_entropy`].
 //! - [`reset`] empties shards with damaged files, and [`lost`] reports them to the cluster.
 //! - [`rebuild`] refills shards, beginning with [`bulk`].
 //! - [`priority`] decides which repairs have a guaranteed share of the node.
-//! - [`spread`] copies the rows of a node before it leaves.
+//! - [`before_leaving`] copies the rows of a node before it leaves.
 //! - [`moves`] fills a new owner before it counts, and [`image`] copies finished shards as files.
-//! - [`surplus`] deletes copies that have moved, after [`offer`] has sent the owners whatever only they have.
-//! - [`staying`] reads the copies that stay, before any copy goes.
+//! - [`surplus`] deletes copies that have moved, after [`push_missing`] has sent the owners whatever only they have.
+//! - [`verify_remaining`] reads the copies that stay, before any copy goes.
 //! - [`ingest`] takes in those rows, and the rows of a restore.
 
-mod agree;
+mod before_leaving;
 mod bulk;
 pub(crate) mod compressed;
 pub(crate) mod damage;
@@ -30,16 +30,16 @@ pub(crate) mod lost;
 pub(crate) mod marks;
 pub(crate) mod moves;
 mod narrow;
-pub(crate) mod offer;
 mod pause;
 mod priority;
 pub(crate) mod pull_if_different;
+pub(crate) mod push_missing;
 pub(crate) mod rebuild;
+mod reconcile;
 mod refill;
 pub(crate) mod reset;
-mod spread;
-mod staying;
 pub(crate) mod surplus;
+mod verify_remaining;
 
 use std::{
     sync::{Arc, atomic::AtomicU64},
@@ -60,7 +60,8 @@ use tokio::{
 };
 
 use self::{
-    moves::Fills, narrow::Region, refill::Refill, spread::Spreads, staying::Readings, surplus::Kept,
+    before_leaving::Spreads, moves::Fills, narrow::Region, refill::Refill, surplus::Kept,
+    verify_remaining::Readings,
 };
 use crate::{
     context::Context,
@@ -226,7 +227,7 @@ impl Repairs {
         let former = task.with.filter(|with| snapshot.map.releasing(task.shard) == Some(*with));
         let others = place.owners.iter().copied().chain(former).filter(|it| *it != self.cx.node);
         for owner in others.filter(|owner| task.with.is_none_or(|with| with == *owner)) {
-            if let Err(why) = agree::agree(self, owner, task, region, progress).await {
+            if let Err(why) = reconcile::agree(self, owner, task, region, progress).await {
                 unheard.push((owner, why.to_string()));
             }
         }

@@ -4,18 +4,18 @@
 //! against the map and its deletions, counted for truncations, and reflected in the highest version.
 //!
 //! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a repair, and [`image`]
-//! installs a whole file. [`accepted`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
-//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`ahead`] remembers the
+//! installs a whole file. [`latest_times`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
+//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`highest_version`] remembers the
 //! versions that later writes must exceed.
 
-pub(crate) mod accepted;
-pub(crate) mod ahead;
 pub(crate) mod check;
 pub(crate) mod digest;
 mod failure;
 pub(crate) mod fence;
+pub(crate) mod highest_version;
 pub(crate) mod hint_admission;
 mod image;
+pub(crate) mod latest_times;
 pub(crate) mod pace;
 pub(crate) mod repair_rows;
 mod series_limit;
@@ -28,7 +28,7 @@ use std::sync::{
 
 use quorate_protocol::id::Version;
 
-use self::{accepted::Accepted, ahead::VersionsAhead, check::Checks, fence::Fences};
+use self::{check::Checks, fence::Fences, highest_version::VersionsAhead, latest_times::Accepted};
 use crate::{
     arrivals::Ledger, context::Context, data::DataDir, executor::Executor, feed::Feeds,
     journal::Journal, shard::ShardStore,

@@ -186,7 +186,7 @@ async fn serve(
         Err(_) => return refuse("timeout", format_args!("handshake took over {limit:?}")),
     };
     let session = shared.last_session.fetch_add(1, Ordering::Relaxed) + 1;
-    match timeout(limit, session::greet(&quic, &shared, remote, session)).await {
+    match timeout(limit, session::handshake(&quic, &shared, remote, session)).await {
         Ok(Ok(greeted)) => {
             drop(handshake);
             session::run(quic, greeted, credentials, Arc::clone(&shared)).await;

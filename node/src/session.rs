@@ -6,7 +6,7 @@
 //! peer. [`crate::server`] runs one task for each session and two for each stream.
 
 mod access;
-mod greet;
+mod handshake;
 mod open;
 mod reply;
 mod service;
@@ -32,7 +32,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use crate::limits::{self, LEAST_WINDOW, Share, Window};
 
 pub use access::{CHANGES, Denied, Grant, OPS, Rule, Who, allowed, rule};
-pub(crate) use greet::{Greeted, greet, has_left, refusal};
+pub(crate) use handshake::{Greeted, handshake, has_left, refusal};
 pub use reply::{Gone, ReplySink, failure};
 pub(crate) use service::Shared;
 pub use service::{Greeting, Service};

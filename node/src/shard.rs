@@ -105,11 +105,11 @@ pub(crate) use self::{
     image::{ImageHome, Incoming},
     read::{
         access::Access,
+        admission::{Class, Seat},
         first_pages::{FirstPage, FirstPages, Wanted},
         list::Listing,
         memory::{Lease, condition_bytes},
         repair_scan::RepairScan,
-        seat::{Class, Seat},
         select::Selecting,
         time_range::Progress,
         turn::Turn,

@@ -1,5 +1,5 @@
-//! What the command `quorate` uses of a node besides running it: the data directory of a stopped node, the form
-//! of reports, and the text of the settings. A benchmark uses the planner.
+//! What the command `quorate` uses of a node besides running it: the data directory of a stopped node, and the form
+//! of reports. A benchmark uses the planner.
 //!
 //! Not for applications: it can change with any version.
 

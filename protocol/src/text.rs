@@ -10,7 +10,7 @@ use std::borrow::Cow;
 mod decode;
 mod display;
 mod encoding;
-mod ends;
+mod line_endings;
 #[cfg(test)]
 mod tests;
 
@@ -18,7 +18,7 @@ pub use decode::Decoder;
 pub use display::{abridged, guard, is_formula};
 pub use encoding::{Encoding, UnknownEncoding};
 use encoding::{Form, MARK};
-use ends::is_from_windows;
+use line_endings::is_from_windows;
 
 /// A whole text is decoded in pieces of this size: on the way each piece takes several times its room.
 const PIECE: usize = 64 << 10;

@@ -10,7 +10,10 @@ use std::{
     time::Duration,
 };
 
-use quorate_client::{Client, transport::backoff::Backoff};
+use quorate_client::{
+    Client,
+    transport::backoff::{Backoff, Retries},
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::error::Error;
@@ -154,14 +157,27 @@ impl Run {
                 Ok(done) => return Ok(done),
                 Err(error) => error.into(),
             };
-            retries.wait(error).await?;
+            self.wait(&mut retries, error).await?;
         }
     }
 
     /// The state of [`Self::retry`], for a step that needs a mutable borrow.
-    pub(crate) fn retries(&self) -> Retries<'_> {
+    pub(crate) fn retries(&self) -> Retries {
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
-        Retries { run: self, backoff, waited: Duration::ZERO }
+        Retries::new(backoff, self.transfer.patience)
+    }
+
+    /// Pauses before the next attempt, or returns the error if there is to be none.
+    pub(crate) async fn wait(&self, retries: &mut Retries, error: Error) -> Result<(), Error> {
+        match &error {
+            Error::Cluster(error) if error.retryable() => {}
+            // A node that has just returned may still be filling its replica.
+            Error::Differs { .. } => {}
+            _ => return Err(error),
+        }
+        let announce = || (self.transfer.on_event)(Event::Retrying(&error));
+        sleep(retries.failed(&*self.client.env().entropy, announce).ok_or(error)?).await;
+        Ok(())
     }
 
     fn report(&self, change: impl FnOnce(&mut Progress)) {
@@ -175,35 +191,5 @@ impl Run {
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// The failures of one step. Only pauses count against the patience, because an attempt may rightly take long.
-pub(crate) struct Retries<'a> {
-    run: &'a Run,
-    backoff: Backoff,
-    waited: Duration,
-}
-
-impl Retries<'_> {
-    /// Pauses before the next attempt, or returns the error if there is to be none.
-    pub(crate) async fn wait(&mut self, error: Error) -> Result<(), Error> {
-        let Run { client, transfer, .. } = self.run;
-        let may_pass = match &error {
-            Error::Cluster(error) => error.retryable(),
-            // A node that has just returned may still be filling its replica.
-            Error::Differs { .. } => true,
-            _ => false,
-        };
-        if !may_pass || self.waited >= transfer.patience {
-            return Err(error);
-        }
-        if self.waited.is_zero() {
-            (transfer.on_event)(Event::Retrying(&error));
-        }
-        let pause = self.backoff.failed(&*client.env().entropy);
-        self.waited += pause;
-        sleep(pause).await;
-        Ok(())
     }
 }

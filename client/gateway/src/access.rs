@@ -14,7 +14,7 @@
 mod browser;
 mod credentials;
 pub(crate) mod fuzzing;
-mod known;
+mod token_cache;
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -28,7 +28,7 @@ use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::browser::is_browser;
-use self::known::Known;
+use self::token_cache::Known;
 use crate::{config::GatewayConfig, parameters::Parameters, refusal::Refusal};
 
 /// How long a gateway that starts waits for the tokens: requests that come before them are told to come back.
@@ -79,7 +79,7 @@ impl Access {
     pub(crate) async fn start(client: &Client, config: &GatewayConfig) -> Self {
         let (open, allowed_hosts) = (config.open, config.allowed_hosts.clone());
         let (tell, mut known) = watch::channel(None);
-        let following = (!open).then(|| tokio::spawn(known::follow(client.clone(), tell)));
+        let following = (!open).then(|| tokio::spawn(token_cache::follow(client.clone(), tell)));
         if !open {
             let _ = timeout(FIRST, known.wait_for(Option::is_some)).await;
         }

@@ -2,16 +2,18 @@
 
 use std::{path::PathBuf, time::Duration};
 
+use documented::{Documented, DocumentedFields};
 use quorate_client::ClientConfig;
 use quorate_influxql::Limits;
 use quorate_protocol::consistency::Level;
 use serde::{Deserialize, Serialize};
 
-/// This file: its comments are those of the file of settings.
+/// Unused. It stays for programs that were written against a release.
+#[doc(hidden)]
 pub const GATEWAY_SOURCE: &str = include_str!("config.rs");
 
 /// Who may send to the gateway, what it does with requests that do not say, and its limits.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct GatewayConfig {
     /// The certificate for HTTPS: a PEM file with the whole chain, or a directory made by 'quorate certs node --san

@@ -8,8 +8,8 @@ use hyper::{HeaderMap, Method};
 use quorate_client::Batch;
 
 use crate::{
-    access, answer::Dialect, body, config::GatewayConfig, connection::head, destination,
-    intake::Batches, memory_budget::MemoryBudget, parameters::Parameters, route,
+    access, answer::Dialect, batching::Batches, body, config::GatewayConfig, connection::head,
+    destination, memory_budget::MemoryBudget, parameters::Parameters, route,
 };
 pub use crate::{
     otlp::fuzzing::{otlp_json, otlp_protobuf},

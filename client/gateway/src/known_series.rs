@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     active_series::Census,
-    allowance::{Allowance, UNUSED_FOR},
+    series_cache_memory::{Allowance, UNUSED_FOR},
 };
 
 /// Minimum size in bytes of a request that uses the cache. Smaller requests gain more from sharing batches with other

@@ -33,9 +33,9 @@
 
 mod access;
 mod active_series;
-mod allowance;
 mod answer;
 mod audit;
+mod batching;
 mod body;
 mod config;
 mod connection;
@@ -46,12 +46,10 @@ mod exchange;
 #[doc(hidden)]
 pub mod fuzzing;
 mod health;
-mod intake;
 mod known_series;
 mod lines;
 mod memory;
 mod memory_budget;
-mod meter;
 mod otlp;
 mod overview;
 mod page;
@@ -59,12 +57,14 @@ mod parameters;
 mod pipeline;
 mod prometheus;
 mod protobuf;
+mod query_metrics;
 mod refusal;
 mod reject;
 mod remote_read;
 mod request;
 mod route;
 mod senders;
+mod series_cache_memory;
 mod server;
 mod shared;
 mod spare_batches;

@@ -14,9 +14,9 @@ use quorate_client::{
 
 use crate::{
     answer::{self, Answer, Dialect},
+    batching::{BatchLimits, Batches, Intake, count_refused},
     body::{self, Body},
     destination,
-    intake::{BatchLimits, Batches, Intake, count_refused},
     known_series::MIN_REQUEST_BYTES,
     parameters::Parameters,
     pipeline,

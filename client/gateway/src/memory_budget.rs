@@ -10,7 +10,7 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use quorate_memory::{Purpose, advice, has_room};
+use quorate_memory::{Purpose, advice, can_allocate};
 
 use crate::refusal::Refusal;
 
@@ -131,7 +131,7 @@ impl Share {
         let is_short = room.own.load(Relaxed) + bytes <= SHORT_QUERY;
         // Some requests always get through, because the process may stay short of memory whatever they do.
         let is_much = !is_short && by_all.load(Relaxed) + bytes > room.total / 8;
-        if is_much && !has_room(room.purpose, bytes as u64) {
+        if is_much && !can_allocate(room.purpose, bytes as u64) {
             return Err(Refusal::busy("the process is short of memory"));
         }
         if !add(by_all, bytes, room.total) {

@@ -10,7 +10,7 @@
 use hyper::{HeaderMap, header::CONTENT_TYPE};
 
 use crate::{
-    answer::Answer, body, destination, intake::Intake, pipeline, refusal::Refusal,
+    answer::Answer, batching::Intake, body, destination, pipeline, refusal::Refusal,
     request::Request, shared::Shared,
 };
 

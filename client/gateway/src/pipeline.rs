@@ -14,7 +14,7 @@ use tokio::{task::yield_now, time::Instant};
 
 use crate::{
     access::Caller,
-    intake::{BatchLimits, Batches, Intake},
+    batching::{BatchLimits, Batches, Intake},
     memory_budget::MemoryBudget,
     protobuf::Malformed,
     refusal::Refusal,

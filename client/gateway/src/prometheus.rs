@@ -19,8 +19,8 @@ use tokio::time::Instant;
 use crate::{
     access::Caller,
     answer::{self, Answer, Dialect},
+    batching::BatchLimits,
     body, destination,
-    intake::BatchLimits,
     known_series::CachedBatch,
     memory_budget::MemoryBudget,
     pipeline,

@@ -23,8 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     answer::{self, Answer},
-    body, destination, meter,
+    body, destination,
     protobuf::{Fields, Malformed, Value},
+    query_metrics,
     refusal::Refusal,
     request::Request,
     shared::Shared,
@@ -104,7 +105,7 @@ pub(crate) async fn answer(shared: &Shared, request: Request) -> Result<Answer, 
     let is_unread = Arc::new(move || pace.is_unread());
     let pieces = respond(shared.engine.governor(), form, selectors, source, is_unread);
     let pieces = pieces.inspect(move |_| _ = held.bytes()).boxed();
-    let pieces = meter::metered("remote_read", pieces).map_err(refusal);
+    let pieces = query_metrics::metered("remote_read", pieces).map_err(refusal);
     if form == Form::Chunks {
         let kind = "application/x-streamed-protobuf; proto=prometheus.ChunkedReadResponse";
         return answer::streamed(kind, pieces).await.map(|answer| encoded(answer, "identity"));

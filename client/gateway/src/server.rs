@@ -22,13 +22,13 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
     access::Access,
-    allowance::Allowance,
     config::GatewayConfig,
     connection::{Connection, Connections},
     known_series::KnownSeries,
     memory_budget::MemoryBudget,
     refusal::Refusal,
     reject::dismiss,
+    series_cache_memory::Allowance,
     shared::Shared,
     spare_batches::SpareBatches,
     store::Store,

@@ -8,8 +8,8 @@ use quorate_influxql::Engine;
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    access::Access, allowance::UNUSED_FOR, config::GatewayConfig, connection::Connections,
-    known_series::KnownSeries, memory_budget::MemoryBudget, senders::Senders,
+    access::Access, config::GatewayConfig, connection::Connections, known_series::KnownSeries,
+    memory_budget::MemoryBudget, senders::Senders, series_cache_memory::UNUSED_FOR,
     spare_batches::SpareBatches, store::Store, usage::Usages,
 };
 

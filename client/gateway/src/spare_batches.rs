@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::{
     active_series::Census,
-    allowance::{Allowance, UNUSED_FOR},
+    series_cache_memory::{Allowance, UNUSED_FOR},
     store,
 };
 

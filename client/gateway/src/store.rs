@@ -19,7 +19,9 @@ use quorate_client::{
 };
 use tokio::time::{Instant, sleep_until, timeout_at};
 
-use crate::{allowance::UNUSED_FOR, audit::Author, config::GatewayConfig, refusal::Refusal};
+use crate::{
+    audit::Author, config::GatewayConfig, refusal::Refusal, series_cache_memory::UNUSED_FOR,
+};
 
 mod reasons;
 

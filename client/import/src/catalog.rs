@@ -19,7 +19,7 @@ use crate::{
     plan::fix_tag,
     reader::{Column, Reader, Scope, Shards, key},
     span::Span,
-    work::Sides,
+    tasks::Sides,
 };
 
 /// The database of InfluxDB's own statistics.

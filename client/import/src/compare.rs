@@ -1,4 +1,4 @@
-//! Compares a slice in the cluster with InfluxDB, by the number of values of each series and field.
+//! Compares a portion in the cluster with InfluxDB, by the number of values of each series and field.
 //!
 //! Invariants: a surplus of one series or field never makes up for a lack of another. In the end InfluxDB's counts were
 //! taken before a copy and the cluster's after it, so senders that keep writing cannot make a complete copy look
@@ -12,19 +12,19 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::{
     error::Error,
+    portions::{self, Portion, Tally, column},
     report::Counts,
-    slices::{self, Slice, Tally, column},
-    work::Sides,
+    tasks::Sides,
 };
 
 /// Values that expire within this many nanoseconds are not expected, because the clocks of the nodes may be ahead.
 const CLOCK_MARGIN: i64 = 60_000_000_000;
 
-/// What the cluster has of a slice's fields.
+/// What the cluster has of a portion's fields.
 #[derive(Default)]
 pub(crate) struct Found {
     values: u64,
-    /// See [`Slice::census`].
+    /// See [`Portion::census`].
     census: u64,
     /// A hash of the counts, sums and first and last times of all series. It changes if the cluster's values do.
     pub(crate) fingerprint: u64,
@@ -41,35 +41,39 @@ impl Found {
     }
 }
 
-/// Reads what the cluster has of a slice.
-pub(crate) async fn find(sides: &Sides, slice: &Slice) -> Result<Found, Error> {
-    find_columns(sides, slice, &Tally::new()).await
+/// Reads what the cluster has of a portion.
+pub(crate) async fn find(sides: &Sides, portion: &Portion) -> Result<Found, Error> {
+    find_columns(sides, portion, &Tally::new()).await
 }
 
 /// Counts the values that the cluster lacks. InfluxDB is asked again only if the two sides have different series or counts.
-pub(crate) async fn compare(sides: &Sides, slice: &Slice, found: &Found) -> Result<Counts, Error> {
-    if found.census == slice.census || found.values == 0 {
-        let (influx, quorate) = (slice.values, found.values);
+pub(crate) async fn compare(
+    sides: &Sides,
+    portion: &Portion,
+    found: &Found,
+) -> Result<Counts, Error> {
+    if found.census == portion.census || found.values == 0 {
+        let (influx, quorate) = (portion.values, found.values);
         let missing = influx.saturating_sub(quorate);
         return Ok(Counts { influx, quorate, missing, ..Counts::default() });
     }
-    let expected = slices::tally(sides, slice, Some(slice.span)).await?;
-    Ok(find_columns(sides, slice, &expected).await?.against(&expected))
+    let expected = portions::tally(sides, portion, Some(portion.span)).await?;
+    Ok(find_columns(sides, portion, &expected).await?.against(&expected))
 }
 
-/// Runs a copy of a slice, and compares its result. Values that expire or are deleted in InfluxDB meanwhile are not expected.
+/// Runs a copy of a portion, and compares its result. Values that expire or are deleted in InfluxDB meanwhile are not expected.
 pub(crate) async fn compare_after(
     sides: &Sides,
-    slice: &Slice,
+    portion: &Portion,
     copy: impl Future<Output = Result<Counts, Error>>,
 ) -> Result<Counts, Error> {
-    let mut expected = slices::tally(sides, slice, Some(slice.span)).await?;
+    let mut expected = portions::tally(sides, portion, Some(portion.span)).await?;
     let copied = copy.await?;
-    let found = find_columns(sides, slice, &expected).await?;
+    let found = find_columns(sides, portion, &expected).await?;
     if found.against(&expected).missing > 0 {
-        let horizon = sides.options.horizon(slice.table.retention);
-        let first = if slice.table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
-        let left = slices::tally(sides, slice, slice.span.clip(first, i64::MAX)).await?;
+        let horizon = sides.options.horizon(portion.table.retention);
+        let first = if portion.table.retention == 0 { horizon } else { horizon + CLOCK_MARGIN };
+        let left = portions::tally(sides, portion, portion.span.clip(first, i64::MAX)).await?;
         for (column, count) in &mut expected {
             *count = left.get(column).map_or(0, |left| *left.min(count));
         }
@@ -79,12 +83,12 @@ pub(crate) async fn compare_after(
     Ok(counts)
 }
 
-async fn find_columns(sides: &Sides, slice: &Slice, wanted: &Tally) -> Result<Found, Error> {
-    sides.retry(|| find_once(&sides.client, slice, wanted)).await
+async fn find_columns(sides: &Sides, portion: &Portion, wanted: &Tally) -> Result<Found, Error> {
+    sides.retry(|| find_once(&sides.client, portion, wanted)).await
 }
 
-async fn find_once(client: &Client, slice: &Slice, wanted: &Tally) -> Result<Found, Error> {
-    let Slice { table, span, .. } = slice;
+async fn find_once(client: &Client, portion: &Portion, wanted: &Tally) -> Result<Found, Error> {
+    let Portion { table, span, .. } = portion;
     let (target, map, mut found) = (&table.target, client.map(), Found::default());
     let database = map.database_named(&target.database);
     if database.and_then(|database| database.policy_named(Some(&target.policy))).is_none() {
@@ -104,7 +108,7 @@ async fn find_once(client: &Client, slice: &Slice, wanted: &Tally) -> Result<Fou
     while let Some(series) = answer.next().await {
         for field in series?.fields {
             let Some(source) = sources.get(&field.name[..]) else { continue };
-            let column = column(slices::series(&field.key), source);
+            let column = column(portions::series(&field.key), source);
             for (_, partial) in &field.windows {
                 found.values += partial.count;
                 found.census = found.census.wrapping_add(column.wrapping_mul(partial.count));

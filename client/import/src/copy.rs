@@ -1,7 +1,7 @@
-//! Copies one slice, or rehearses that for a dry run.
+//! Copies one portion, or rehearses that for a dry run.
 //!
-//! Invariants: at most two batches of a slice are in memory: one is filled while the other is written at quorum. Copying
-//! a slice again changes nothing, so an attempt that breaks off is repeated from the slice's beginning. A value that
+//! Invariants: at most two batches of a portion are in memory: one is filled while the other is written at quorum. Copying
+//! a portion again changes nothing, so an attempt that breaks off is repeated from the portion's beginning. A value that
 //! Quorate can never store does not stop the others. A rehearsal does everything but the writes, so it meets the same values.
 
 use std::{
@@ -21,15 +21,15 @@ use quorate_protocol::{
 };
 
 use crate::{
+    dry_run,
     error::Error,
     influx::{Row, Token, quote},
     options::Event,
     plan::{Field, Table, fix_tag},
-    probe,
+    portions::Portion,
     reader::Column,
     report::Counts,
-    slices::Slice,
-    work::{OUTAGE, Pool, Sides},
+    tasks::{OUTAGE, Pool, Sides},
 };
 
 /// The size at which a batch is written, counting eight bytes for each cell, and the bytes of strings and tags.
@@ -42,41 +42,41 @@ const SERIES: &str = "the database has too many series; raise shard.max_series_p
                       nodes, or leave the measurement out with --exclude";
 const ADVICE: &str = "correct that in InfluxDB, or leave the measurement out with --exclude";
 
-/// What happens to the batches of a slice.
+/// What happens to the batches of a portion.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Write,
     Rehearse,
 }
 
-/// Copies a slice. `shown` is the number of its values that count as progress already.
+/// Copies a portion. `shown` is the number of its values that count as progress already.
 pub(crate) async fn copy(
     sides: &Arc<Sides>,
-    slice: &Slice,
+    portion: &Portion,
     shown: u64,
     mode: Mode,
 ) -> Result<Counts, Error> {
     let shown = AtomicU64::new(shown);
     let advance = |read: u64| {
-        let read = read.min(slice.values);
+        let read = read.min(portion.values);
         let before = shown.fetch_max(read, Ordering::Relaxed);
         sides.options.emit(Event::Advanced(read.saturating_sub(before)));
     };
-    let counts = sides.retry(|| copy_once(sides, slice, mode, &advance)).await;
-    let counts = counts.map_err(|error| slice.table.explain(error))?;
-    advance(slice.values);
+    let counts = sides.retry(|| copy_once(sides, portion, mode, &advance)).await;
+    let counts = counts.map_err(|error| portion.table.explain(error))?;
+    advance(portion.values);
     Ok(counts)
 }
 
 async fn copy_once(
     sides: &Arc<Sides>,
-    slice: &Slice,
+    portion: &Portion,
     mode: Mode,
     advance: &(dyn Fn(u64) + Sync),
 ) -> Result<Counts, Error> {
-    let table = &slice.table;
+    let table = &portion.table;
     let columns = Vec::from_iter(table.fields.iter().map(column));
-    let mut parts = slice.scope.read(&columns, slice.span, "*");
+    let mut parts = portion.scope.read(&columns, portion.span, "*");
     let (mut filling, mut writes, mut read) = (Filling::default(), Pool::new(1), 0);
     while let Some(mut part) = parts.next(sides).await? {
         let fields = part.columns.clone();
@@ -131,7 +131,7 @@ async fn write(
         return Ok(counts);
     }
     if mode == Mode::Rehearse {
-        if probe::is_too_late(&sides.client, latest.unwrap_or(i64::MIN)).await? {
+        if dry_run::is_too_late(&sides.client, latest.unwrap_or(i64::MIN)).await? {
             counts.refusal = Some(FUTURE.to_owned());
         }
         return Ok(counts);

@@ -1,8 +1,8 @@
 //! The phases of an import.
 //!
-//! Invariants: a slice is skipped only if it was copied completely into the same policy, and the counts and sums of
+//! Invariants: a portion is skipped only if it was copied completely into the same policy, and the counts and sums of
 //! its series have since changed on neither side. Equal counts on both sides are not enough, because the cluster may have
-//! other points. Every slice is compared, whether it was copied or skipped.
+//! other points. Every portion is compared, whether it was copied or skipped.
 
 use std::{mem, sync::Arc};
 
@@ -15,17 +15,17 @@ use crate::{
     compare::{Found, compare, compare_after, find},
     copy::{Mode, copy},
     create::create,
+    dry_run,
     error::Error,
     influx::Influx,
     options::{Event, ImportOptions, Phase},
     plan::{self, Place, Plan, Table},
-    probe,
+    portions::{self, Portion},
     reader::CURSORS,
     report::{Counts, MeasurementReport, Report},
-    slices::{self, Slice},
     span::Span,
     state::State,
-    work::{Pool, Sides},
+    tasks::{Pool, Sides},
 };
 
 const HIDDEN: &str = "InfluxDB may have more databases than it shows this user; log in as an admin of \
@@ -93,22 +93,22 @@ impl Import {
         Ok(())
     }
 
-    /// Counts the values on both sides, and changes nothing. It also reads the slices that the cluster lacks, and reports
+    /// Counts the values on both sides, and changes nothing. It also reads the portions that the cluster lacks, and reports
     /// what [`Self::run`] would refuse in [`Counts::refusal`] and [`Report::obstacles`].
     ///
     /// # Errors
     /// If one of the sides refuses a request, or fails for more than a minute.
     pub async fn dry_run(&self) -> Result<Report, Error> {
         self.sides.options.state.as_deref().map(State::check).transpose()?;
-        let (slices, mut partials) = self.count().await?;
+        let (portions, mut partials) = self.count().await?;
         let mut lacking = Vec::new();
-        for (slice, counts) in self.compare(slices, None).await? {
-            lacking.extend((counts.missing > 0).then(|| slice.clone()));
-            partials.push((slice.table.index, counts));
+        for (portion, counts) in self.compare(portions, None).await? {
+            lacking.extend((counts.missing > 0).then(|| portion.clone()));
+            partials.push((portion.table.index, counts));
         }
         partials.extend(self.rehearse(lacking).await?);
         let mut report = self.report(partials);
-        let probe = || probe::lacking_rights(&self.sides.client, &self.plan.schemas);
+        let probe = || dry_run::lacking_rights(&self.sides.client, &self.plan.schemas);
         report.obstacles.extend(self.sides.retry(probe).await?);
         Ok(report)
     }
@@ -124,20 +124,21 @@ impl Import {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
         self.create().await?;
-        let (slices, mut partials) = self.count().await?;
-        partials.extend(self.copy(&slices, &state).await?);
-        let compared = self.compare(slices, Some(&state)).await?;
-        partials.extend(compared.into_iter().map(|(slice, counts)| (slice.table.index, counts)));
+        let (portions, mut partials) = self.count().await?;
+        partials.extend(self.copy(&portions, &state).await?);
+        let compared = self.compare(portions, Some(&state)).await?;
+        partials
+            .extend(compared.into_iter().map(|(portion, counts)| (portion.table.index, counts)));
         Ok(self.report(partials))
     }
 
-    /// Returns the slices of all tables, and the counts of the expired values.
-    async fn count(&self) -> Result<(Vec<Slice>, Vec<Partial>), Error> {
+    /// Returns the portions of all tables, and the counts of the expired values.
+    async fn count(&self) -> Result<(Vec<Portion>, Vec<Partial>), Error> {
         let steps = self.plan.tables.iter().map(|table| table.spans.len() as u64).sum();
         let mut pool = self.begin(Phase::Counting, steps);
-        let (mut slices, mut partials) = (Vec::new(), Vec::new());
-        let mut keep = |(found, expired): (Vec<Slice>, Option<Partial>)| {
-            slices.extend(found);
+        let (mut portions, mut partials) = (Vec::new(), Vec::new());
+        let mut keep = |(found, expired): (Vec<Portion>, Option<Partial>)| {
+            portions.extend(found);
             partials.extend(expired);
         };
         for table in &self.plan.tables {
@@ -148,47 +149,47 @@ impl Import {
         }
         pool.finish().await?.into_iter().for_each(keep);
         // In this order the cluster fills one shard group after another. It keeps few open, and compacts each only once.
-        slices.sort_by(|a, b| order(a).cmp(&order(b)));
-        Ok((slices, partials))
+        portions.sort_by(|a, b| order(a).cmp(&order(b)));
+        Ok((portions, partials))
     }
 
-    async fn copy(&self, slices: &[Slice], state: &Arc<State>) -> Result<Vec<Partial>, Error> {
-        let mut due = slices.to_vec();
-        due.retain(|slice| !is_skipped(&self.sides, slice, state));
-        let mut pool = self.begin(Phase::Copying, slices::values(&due));
-        for slice in due {
+    async fn copy(&self, portions: &[Portion], state: &Arc<State>) -> Result<Vec<Partial>, Error> {
+        let mut due = portions.to_vec();
+        due.retain(|portion| !is_skipped(&self.sides, portion, state));
+        let mut pool = self.begin(Phase::Copying, portions::values(&due));
+        for portion in due {
             let (sides, state) = (Arc::clone(&self.sides), Arc::clone(state));
             let copy = async move {
-                Ok((slice.table.index, copy_slice(&sides, &slice, 0, &state).await?))
+                Ok((portion.table.index, copy_portion(&sides, &portion, 0, &state).await?))
             };
             pool.spawn(copy).await?;
         }
         pool.finish().await
     }
 
-    /// Reads slices as a copy would, and returns only the refusals.
-    async fn rehearse(&self, slices: Vec<Slice>) -> Result<Vec<Partial>, Error> {
-        let mut pool = self.begin(Phase::Rehearsing, slices::values(&slices));
-        for slice in slices {
+    /// Reads portions as a copy would, and returns only the refusals.
+    async fn rehearse(&self, portions: Vec<Portion>) -> Result<Vec<Partial>, Error> {
+        let mut pool = self.begin(Phase::Rehearsing, portions::values(&portions));
+        for portion in portions {
             let sides = Arc::clone(&self.sides);
             let rehearsal = async move {
-                let refusal = copy(&sides, &slice, 0, Mode::Rehearse).await?.refusal;
-                Ok((slice.table.index, Counts { refusal, ..Counts::default() }))
+                let refusal = copy(&sides, &portion, 0, Mode::Rehearse).await?.refusal;
+                Ok((portion.table.index, Counts { refusal, ..Counts::default() }))
             };
             pool.spawn(rehearsal).await?;
         }
         pool.finish().await
     }
 
-    /// Compares all slices. With the state of a real run, it copies those that lack values or have changed in the cluster.
+    /// Compares all portions. With the state of a real run, it copies those that lack values or have changed in the cluster.
     async fn compare(
         &self,
-        slices: Vec<Slice>,
+        portions: Vec<Portion>,
         state: Option<&Arc<State>>,
-    ) -> Result<Vec<(Slice, Counts)>, Error> {
-        let mut pool = self.begin(Phase::Comparing, slices::values(&slices));
-        for slice in slices {
-            pool.spawn(compare_slice(Arc::clone(&self.sides), slice, state.cloned())).await?;
+    ) -> Result<Vec<(Portion, Counts)>, Error> {
+        let mut pool = self.begin(Phase::Comparing, portions::values(&portions));
+        for portion in portions {
+            pool.spawn(compare_portion(Arc::clone(&self.sides), portion, state.cloned())).await?;
         }
         pool.finish().await
     }
@@ -228,80 +229,82 @@ fn check(options: &ImportOptions) -> Result<(), &'static str> {
     }
 }
 
-fn order(slice: &Slice) -> (&str, &str, Span, usize) {
-    let Table { target, index, .. } = &*slice.table;
-    (&target.database, &target.policy, slice.span, *index)
+fn order(portion: &Portion) -> (&str, &str, Span, usize) {
+    let Table { target, index, .. } = &*portion.table;
+    (&target.database, &target.policy, portion.span, *index)
 }
 
-/// The slices of a table within a span, and the count of its expired values if it has any.
+/// The portions of a table within a span, and the count of its expired values if it has any.
 async fn count_span(
     sides: Arc<Sides>,
     table: Arc<Table>,
     span: Span,
-) -> Result<(Vec<Slice>, Option<Partial>), Error> {
+) -> Result<(Vec<Portion>, Option<Partial>), Error> {
     let (horizon, reader) = (sides.options.horizon(table.retention), &table.reader);
-    let (mut slices, mut expired) = (Vec::new(), 0);
+    let (mut portions, mut expired) = (Vec::new(), 0);
     let periods = sides.retry(|| reader.periods(&sides, span)).await;
     for period in periods.map_err(|error| table.explain(error))? {
         let scope = sides.retry(|| reader.scope(&sides, period)).await;
         let source = (&table, &scope.map_err(|error| table.explain(error))?);
         let old = period.span.clip(i64::MIN, horizon.saturating_sub(1));
-        expired += slices::values(&slices::count(&sides, source, old).await?);
-        slices.extend(slices::count(&sides, source, period.span.clip(horizon, i64::MAX)).await?);
+        expired += portions::values(&portions::count(&sides, source, old).await?);
+        portions
+            .extend(portions::count(&sides, source, period.span.clip(horizon, i64::MAX)).await?);
     }
     sides.options.emit(Event::Advanced(1));
-    Ok((slices, (expired > 0).then(|| (table.index, Counts { expired, ..Counts::default() }))))
+    Ok((portions, (expired > 0).then(|| (table.index, Counts { expired, ..Counts::default() }))))
 }
 
-/// Copies a slice, and records it if that is complete. `shown` values count as progress already.
-async fn copy_slice(
+/// Copies a portion, and records it if that is complete. `shown` values count as progress already.
+async fn copy_portion(
     sides: &Arc<Sides>,
-    slice: &Slice,
+    portion: &Portion,
     shown: u64,
     state: &State,
 ) -> Result<Counts, Error> {
-    let key = key(sides, slice);
-    let counts = copy(sides, slice, shown, Mode::Write).await?;
-    if counts.refusal.is_none() && counts.copied >= slice.values && sides.options.state.is_some() {
-        state.record(key_of_result(key, &find(sides, slice).await?))?;
+    let key = key(sides, portion);
+    let counts = copy(sides, portion, shown, Mode::Write).await?;
+    if counts.refusal.is_none() && counts.copied >= portion.values && sides.options.state.is_some()
+    {
+        state.record(key_of_result(key, &find(sides, portion).await?))?;
         state.record(key)?;
     }
     Ok(counts)
 }
 
-async fn compare_slice(
+async fn compare_portion(
     sides: Arc<Sides>,
-    slice: Slice,
+    portion: Portion,
     state: Option<Arc<State>>,
-) -> Result<(Slice, Counts), Error> {
-    let found = find(&sides, &slice).await?;
-    let mut counts = compare(&sides, &slice, &found).await?;
+) -> Result<(Portion, Counts), Error> {
+    let found = find(&sides, &portion).await?;
+    let mut counts = compare(&sides, &portion, &found).await?;
     if let Some(state) = state {
         // The counts miss a value that was deleted in the cluster if its series has got another one there.
-        let has_changed = is_skipped(&sides, &slice, &state)
-            && !state.has(key_of_result(key(&sides, &slice), &found));
+        let has_changed = is_skipped(&sides, &portion, &state)
+            && !state.has(key_of_result(key(&sides, &portion), &found));
         if has_changed || counts.missing > 0 {
-            let copy = copy_slice(&sides, &slice, slice.values, &state);
-            counts = compare_after(&sides, &slice, copy).await?;
+            let copy = copy_portion(&sides, &portion, portion.values, &state);
+            counts = compare_after(&sides, &portion, copy).await?;
         }
     }
-    sides.options.emit(Event::Advanced(slice.values));
-    Ok((slice, counts))
+    sides.options.emit(Event::Advanced(portion.values));
+    Ok((portion, counts))
 }
 
-/// Whether an earlier run has copied what InfluxDB has of a slice now.
-fn is_skipped(sides: &Sides, slice: &Slice, state: &State) -> bool {
-    !sides.options.again && state.has(key(sides, slice))
+/// Whether an earlier run has copied what InfluxDB has of a portion now.
+fn is_skipped(sides: &Sides, portion: &Portion, state: &State) -> bool {
+    !sides.options.again && state.has(key(sides, portion))
 }
 
-/// Identifies a slice together with what the cluster has of it.
+/// Identifies a portion together with what the cluster has of it.
 fn key_of_result(key: u64, found: &Found) -> u64 {
     xxh3_64_with_seed(&found.fingerprint.to_le_bytes(), key)
 }
 
-/// Identifies a slice in the state file. A policy that is dropped and created again gets a new id, and thus new keys.
-fn key(sides: &Sides, slice: &Slice) -> u64 {
-    let Slice { table, span, fingerprint, .. } = slice;
+/// Identifies a portion in the state file. A policy that is dropped and created again gets a new id, and thus new keys.
+fn key(sides: &Sides, portion: &Portion) -> u64 {
+    let Portion { table, span, fingerprint, .. } = portion;
     let (Table { source, target, .. }, map) = (&**table, sides.client.map());
     let database = map.database_named(&target.database);
     let policy = database.and_then(|database| database.policy_named(Some(&target.policy)));

@@ -15,35 +15,35 @@
 //! ```
 //!
 //! An import has four phases. It *checks* the names and field types of InfluxDB against the cluster. It *counts* the
-//! values of each measurement, and divides them into slices of time. It *copies* each slice that is new or has changed
-//! since an earlier run. Finally it *compares* the count of each series and field in each slice with the cluster's, and
-//! copies a slice that lacks values once more.
+//! values of each measurement, and divides them into portions. It *copies* each portion that is new or has changed
+//! since an earlier run. Finally it *compares* the count of each series and field in each portion with the cluster's, and
+//! copies a portion that lacks values once more.
 //!
 //! Invariants: InfluxDB is only read. Nothing in the cluster changes before the check has passed. Values arrive exactly as
 //! InfluxDB stores them. Points are streamed, so memory grows only with the schema, the series and the number of
-//! slices. InfluxDB holds a bounded number of cursors for all jobs together. Dropping a future of this library, or killing
-//! the process, loses at most the work on the current slices.
+//! portions. InfluxDB holds a bounded number of cursors for all jobs together. Dropping a future of this library, or killing
+//! the process, loses at most the work on the current portions.
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
-// what the cluster gets, and `create` creates that. `slices`, `copy` and `compare` do the work of the other phases, and
-// `state` remembers the slices that were copied. `probe` asks the cluster what it would refuse. `reader` divides every
+// what the cluster gets, and `create` creates that. `portions`, `copy` and `compare` do the work of the other phases, and
+// `state` remembers the portions that were copied. `probe` asks the cluster what it would refuse. `reader` divides every
 // `SELECT` into statements that are small enough for InfluxDB.
 mod catalog;
 mod compare;
 mod copy;
 mod create;
+mod dry_run;
 mod error;
 mod import;
 mod influx;
 mod options;
 mod plan;
-mod probe;
+mod portions;
 mod reader;
 mod report;
-mod slices;
 mod span;
 mod state;
-mod work;
+mod tasks;
 
 #[doc(hidden)]
 pub use crate::influx::fuzzing;

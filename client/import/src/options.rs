@@ -133,14 +133,14 @@ impl ImportOptions {
         self
     }
 
-    /// A file that records which slices were copied, so that a later run skips those that have not changed. Any number of
+    /// A file that records which portions were copied, so that a later run skips those that have not changed. Any number of
     /// imports can share one file. Without it, every run copies everything.
     pub fn state(mut self, path: impl Into<PathBuf>) -> Self {
         self.state = Some(path.into());
         self
     }
 
-    /// Also copies the slices that the state file records.
+    /// Also copies the portions that the state file records.
     pub fn again(mut self, again: bool) -> Self {
         self.again = again;
         self

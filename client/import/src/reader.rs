@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     influx::{Answer, Row},
     span::Span,
-    work::Sides,
+    tasks::Sides,
 };
 
 /// The cursors that InfluxDB may have open for an import. A cursor on numbers takes about 20 kB.

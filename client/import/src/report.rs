@@ -9,9 +9,9 @@
 pub struct Counts {
     /// The values that InfluxDB had when the import counted them, without the expired ones.
     pub influx: u64,
-    /// The values that the cluster has in the same slices of time. It can have more, if senders write to it too.
+    /// The values that the cluster has in the same portions. It can have more, if senders write to it too.
     pub quorate: u64,
-    /// The values that the cluster lacks. A surplus in one slice, series or field does not make up for a lack in another.
+    /// The values that the cluster lacks. A surplus in one portion, series or field does not make up for a lack in another.
     pub missing: u64,
     /// The values that this run has written.
     pub copied: u64,

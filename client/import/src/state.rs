@@ -1,10 +1,10 @@
-//! The state file, which lists the slices that were copied.
+//! The state file, which lists the portions that were copied.
 //!
-//! The file has a header, and then the key of one slice in each line. A key is a hash of where the slice comes from,
+//! The file has a header, and then the key of one portion in each line. A key is a hash of where the portion comes from,
 //! where it goes, what InfluxDB has counted in it, and what the cluster had after the copy.
 //!
-//! Invariant: a key is appended only after the cluster has acknowledged all of its slice. A lost or torn line only makes
-//! a later run copy that slice again, so the file needs neither a lock nor a sync.
+//! Invariant: a key is appended only after the cluster has acknowledged all of its portion. A lost or torn line only makes
+//! a later run copy that portion again, so the file needs neither a lock nor a sync.
 
 use std::{
     collections::HashSet,
@@ -17,7 +17,7 @@ use crate::error::Error;
 
 const HEADER: &str = "quorate-import 1";
 
-/// The slices that earlier runs have copied. The default remembers nothing.
+/// The portions that earlier runs have copied. The default remembers nothing.
 #[derive(Debug, Default)]
 pub(crate) struct State {
     copied: HashSet<u64>,
@@ -57,7 +57,7 @@ impl State {
         self.copied.contains(&key)
     }
 
-    /// Records a slice for later runs.
+    /// Records a portion for later runs.
     pub(crate) fn record(&self, key: u64) -> Result<(), Error> {
         let Some((path, file)) = self.file.as_ref().filter(|_| !self.has(key)) else {
             return Ok(());
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_torn_line_loses_only_its_own_slice() {
+    fn a_torn_line_loses_only_its_own_portion() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/state");
         let keys = [u64::MAX, u64::MAX - 1, 7];

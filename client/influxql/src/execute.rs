@@ -1,24 +1,24 @@
 //! Runs a `SELECT` over a [`Source`].
 //!
-//! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `slices` if it is large.
-//! `gather` regroups the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
-//! through `lane`s, `join`s those, and computes the columns.
+//! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `portions` if it is large.
+//! `regroup` regroups the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
+//! through `pipeline`s, `join`s those, and computes the columns.
 //!
 //! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the
 //! query's budget before it grows, and every loop pauses there. Rows pass in small pieces, which are counted once made.
 
 mod collect;
-mod filler;
-mod gather;
+mod empty_windows;
 mod group;
 mod into;
 mod join;
-mod lane;
 mod output;
 mod piece;
+mod pipeline;
+mod portions;
+mod regroup;
 mod scan;
 mod shape;
-mod slices;
 mod stage;
 
 use std::{

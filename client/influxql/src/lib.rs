@@ -23,7 +23,7 @@
 //!
 //! The engine may do whatever its client may. A server that runs the statements of others first checks
 //! [`Statement::needs`]. [`Limits`] bound the time and the memory of each query, and of all together. [`Engine::over`] runs
-//! statements on another [`source`], such as the points in a [`Memory`].
+//! statements on another [`source`].
 
 mod column;
 mod delete;
@@ -45,13 +45,14 @@ mod show;
 pub mod source;
 mod syntax;
 
+#[doc(hidden)]
+pub use self::memory::Memory;
 pub use self::{
     column::Column,
     engine::{Context, Engine},
     error::{Error, Limit},
     limits::{Budget, Governor, Held, LIMITS_SOURCE, Limits, Turns},
     loss::Loss,
-    memory::Memory,
     result::{Chunk, Chunks, Series},
     rights::{Need, Role},
     series_filter::SeriesFilter,

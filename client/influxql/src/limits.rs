@@ -4,6 +4,7 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 mod account;
@@ -20,11 +21,12 @@ pub use self::{
 };
 use crate::error::{Error, Limit};
 
-/// This file: the comments of [`Limits`] are those of the file of settings.
+/// Unused. It stays for programs that were written against a release.
+#[doc(hidden)]
 pub const LIMITS_SOURCE: &str = include_str!("limits.rs");
 
 /// What queries may use. The limits hold for InfluxQL and for remote read.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
     /// How many windows `GROUP BY time()` may make of a query's time range. Default 1,000,000. A query with
@@ -35,7 +37,7 @@ pub struct Limits {
     /// How many rows a query may return. Default 100,000,000. Answers are streamed, so more rows cost no more memory.
     pub max_rows: u64,
     /// How much memory one query may hold, in bytes, and at most three quarters of `total_memory_bytes`. Default:
-    /// derived from `memory`. A query reads its data in slices of up to a quarter of this, so with less, large queries
+    /// derived from `memory`. A query reads its data in portions of up to a quarter of this, so with less, large queries
     /// need more reads.
     pub memory_bytes: u64,
     /// How much memory all queries together may hold, in bytes. Default: derived from `memory`. A quarter of it is kept

@@ -41,7 +41,7 @@ use crate::{
     ast::{Cast, Expr},
     error::Error,
     limits::Budget,
-    syntax::brief,
+    syntax::shorten,
 };
 
 /// What a statement is planned against.
@@ -102,7 +102,7 @@ const fn as_tag(_: &str, _: Option<Cast>) -> Option<Role> {
 }
 
 fn no_test(Part { expr, .. }: &Part) -> Error {
-    Error::Statement(brief(format_args!(
+    Error::Statement(shorten(format_args!(
         "series cannot be selected by {expr}; compare a tag with a text or a regular expression"
     )))
 }
@@ -116,7 +116,7 @@ pub(crate) fn doubtful_time(condition: &Expr, now: i64) -> Option<&Expr> {
 /// Returns an error in the statement, with a text as for `format!`. A long text loses its middle.
 macro_rules! refuse {
     ($($text:tt)*) => {
-        return Err(crate::error::Error::Statement(crate::syntax::brief(format_args!($($text)*))))
+        return Err(crate::error::Error::Statement(crate::syntax::shorten(format_args!($($text)*))))
     };
 }
 use refuse;

@@ -10,21 +10,21 @@
 
 pub mod ast;
 mod bound;
-mod brief;
 mod chains;
 pub(crate) mod duration;
-mod forms;
 mod lexer;
 mod meter;
 mod parser;
 mod pattern;
 mod print;
+mod shorten;
 mod size;
 mod token;
+mod unsupported;
 
 pub use self::{
     bound::Bound,
     parser::{ParseError, parse, parse_measured},
     pattern::Pattern,
 };
-pub(crate) use self::{brief::brief, meter::MOST_WORK, parser::parse_counted, size::Size};
+pub(crate) use self::{meter::MOST_WORK, parser::parse_counted, shorten::shorten, size::Size};

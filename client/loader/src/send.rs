@@ -4,22 +4,18 @@
 //! is reported if it was rejected or failed. Results count in the order of the input, so there is always a checkpoint
 //! before which everything has been counted and after which nothing has. Of two lines for one point, the later one wins.
 
-mod rate;
 mod retry;
 
 use std::{collections::BTreeMap, future::poll_fn, sync::Arc, task::Poll, time::Duration};
 
-use quorate_client::{Client, WriteOptions};
+use quorate_client::{Client, WriteOptions, transport::rate_limit::RateLimiter};
 use quorate_protocol::line::Options;
 use tokio::{
     task::{JoinError, JoinSet},
     time::{Instant, sleep_until},
 };
 
-use self::{
-    rate::RateLimiter,
-    retry::{RetryPolicy, Sent},
-};
+use self::retry::{RetryPolicy, Sent};
 use crate::{
     error::Error,
     event::{Event, Observer, Progress},
@@ -51,7 +47,9 @@ pub(crate) struct Sender {
     /// Maximum number of batches in flight.
     in_flight: usize,
     retry: RetryPolicy,
-    limiter: Option<RateLimiter>,
+    /// The limit in points per second, if there is one.
+    rate: Option<u64>,
+    limiter: RateLimiter,
     /// Batches that take at least this long are traced, and so are failed batches.
     trace: Option<Duration>,
     observer: Observer,
@@ -86,10 +84,11 @@ impl Sender {
         in_flight: usize,
     ) -> Self {
         let write = options.write.clone();
-        let limiter = options.rate.map(RateLimiter::new);
         let mut batch_size = BatchSize::new(options.batch);
-        if let Some(limiter) = limiter {
-            let lines = limiter.lines(batch_size.get());
+        if let Some(rate) = options.rate {
+            // A batch has at most the points of a tenth of a second, so that the load sends evenly.
+            let lines =
+                usize::try_from(rate / 10).unwrap_or(usize::MAX).min(batch_size.get()).max(1);
             batch_size = batch_size.limited(lines);
         }
         Self {
@@ -98,7 +97,8 @@ impl Sender {
             options: Arc::new(if options.trace.is_some() { write.with_history() } else { write }),
             in_flight,
             retry: RetryPolicy::new(options),
-            limiter,
+            rate: options.rate,
+            limiter: RateLimiter::new(Duration::from_millis(100)),
             trace: options.trace,
             observer: options.observer.clone(),
             parsing,
@@ -165,16 +165,17 @@ impl Sender {
             let answered = self.tasks.join_next().await;
             self.answered(answered)?;
         }
-        while let Some(then) = self.limiter.and_then(|limiter| limiter.wait(Instant::now())) {
+        let due = self.limiter.due(Instant::now());
+        while Instant::now() < due {
             tokio::select! {
-                () = sleep_until(then) => {}
+                () = sleep_until(due) => {}
                 answered = self.tasks.join_next(), if !self.tasks.is_empty() => {
                     self.answered(answered)?;
                 }
             }
         }
-        if let Some(limiter) = &mut self.limiter {
-            limiter.record(parsed.points, Instant::now());
+        if let Some(rate) = self.rate {
+            self.limiter.reserve(parsed.points, rate.max(1) as f64, Instant::now());
         }
         let number = self.begun;
         self.begun += 1;

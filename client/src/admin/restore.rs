@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures_util::StreamExt;
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     code::Code,
@@ -24,7 +25,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 
 use super::Admin;
-use crate::{cluster, concurrent::Concurrent, error::Error};
+use crate::{cluster, concurrent::concurrently, error::Error};
 
 /// The size at which a list continues in the next command, in bytes. Nodes take four times as much by default.
 const COMMAND_BYTES: usize = 256 << 10;
@@ -102,7 +103,7 @@ impl Admin<'_> {
                 (at, self.fill_restored(metadata, source, database, owners).await)
             });
         }
-        let mut filling = Concurrent::new(filling.into_iter(), DATABASES_AT_ONCE);
+        let mut filling = concurrently(filling, DATABASES_AT_ONCE);
         let mut restores = BTreeMap::new();
         while let Some((at, restore)) = filling.next().await {
             restores.insert(at, restore?);

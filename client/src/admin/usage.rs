@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use quorate_protocol::{
     code::Code,
     id::{MetaIndex, NodeId, ShardId},
@@ -20,7 +21,7 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{Admin, ClusterReport};
-use crate::{concurrent::Concurrent, error::Error, lookup};
+use crate::{concurrent::concurrently, error::Error, lookup};
 
 /// How long a node may take to show that it is up.
 const ALIVE: Duration = Duration::from_secs(2);
@@ -123,7 +124,7 @@ impl Admin<'_> {
                 let answer = self.measure(node, &request).await;
                 (request.shards, answer)
             };
-            let mut answers = Concurrent::new(requests.into_iter().map(ask), AT_ONCE);
+            let mut answers = concurrently(requests.into_iter().map(ask).collect(), AT_ONCE);
             progress(shards.len() - wanted.len(), shards.len());
             while let Some((asked, answer)) = answers.next().await {
                 footprint.add(settle(&mut wanted, &asked, answer)?);

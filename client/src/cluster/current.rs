@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures_util::StreamExt;
 use quorate_protocol::{
     code::Code,
     id::MetaIndex,
@@ -17,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::follow;
-use crate::{concurrent::Concurrent, core::Core, error::Error};
+use crate::{concurrent::concurrently, core::Core, error::Error};
 
 /// The longest time that a node gets to catch up.
 const ATTEMPT: Duration = Duration::from_secs(2);
@@ -99,7 +100,7 @@ async fn attempt(core: &Core, timeout: Duration) -> Result<(), Unconfirmed> {
         }
         sync(core, connection, timeout).await
     });
-    let mut asked = Concurrent::new(asked, able.len());
+    let mut asked = concurrently(asked.collect(), able.len());
     let mut worst =
         Unconfirmed::new(core.last_failure().unwrap_or_else(|| "no node is up".to_owned()));
     while let Some(answer) = asked.next().await {
@@ -173,7 +174,7 @@ async fn newest_of_majority(
     let asked = up.iter().map(|connection| async move {
         Some((connection.node(), follow::fetch(core, connection, deadline).await?))
     });
-    let mut asked = Concurrent::new(asked, up.len());
+    let mut asked = concurrently(asked.collect(), up.len());
     let mut answers = Vec::new();
     let is_majority = |answers: &[_]| {
         let map = core.topology.map();

@@ -39,7 +39,7 @@ pub(super) struct Segment {
 /// spool must send them.
 pub(crate) type Written = oneshot::Receiver<()>;
 
-/// Shared by the log and the drain.
+/// Shared by the log and the replay.
 #[derive(Debug)]
 pub(super) struct Catalog {
     state: Mutex<Contents>,

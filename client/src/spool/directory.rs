@@ -240,26 +240,8 @@ impl Directory {
         self.disk.create_directory(&refused)?;
         self.disk.sync_directory(&self.path)?;
         let path = refused.join(format!("{}.lp", name::of(number)));
-        self.replace(&path, text)?;
+        quorate_segment::disk::replace(&*self.disk, &path, text)?;
         Ok(path)
-    }
-
-    /// Writes a file so that a crash leaves all of it or nothing.
-    fn replace(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let temporary = path.with_extension("new");
-        let write = || -> io::Result<()> {
-            let file = self.disk.open(&temporary, Open::Create)?;
-            file.set_length(0)?;
-            file.write_at(0, bytes)?;
-            file.sync_data()?;
-            self.disk.rename(&temporary, path)
-        };
-        if let Err(error) = write() {
-            // A partial file would waste space on a disk that may be full.
-            let _ = self.disk.remove(&temporary);
-            return Err(error);
-        }
-        self.disk.sync_directory(path.parent().unwrap_or(path))
     }
 
     /// Records this owner in a new spool, or checks that an existing spool belongs to this owner.
@@ -274,7 +256,8 @@ impl Directory {
                 if entries.iter().any(|entry| name::parse(&entry.name).is_some()) {
                     return Err(SpoolError::NoIdentity(self.path.clone()));
                 }
-                self.replace(&path, text.as_bytes()).map_err(failed)?;
+                quorate_segment::disk::replace(&*self.disk, &path, text.as_bytes())
+                    .map_err(failed)?;
                 // The directory itself may be new. If its parent cannot be opened, the directory existed before.
                 let above = self.path.parent().filter(|above| !above.as_os_str().is_empty());
                 let _ = self.disk.sync_directory(above.unwrap_or(Path::new(".")));

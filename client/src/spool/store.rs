@@ -1,4 +1,4 @@
-//! An open spool, which a writer appends to and its drain reads from.
+//! An open spool, which a writer appends to and its replay reads from.
 //!
 //! Invariants: points that [`Store::keep`] has accepted are sent by this process, or by the next process that opens the
 //! spool. The directory is unlocked once [`Store::finish`] has returned.
@@ -31,11 +31,11 @@ pub(crate) struct Store {
     /// How long the cluster may take before points go to the disk.
     pub(crate) cluster_timeout: Duration,
     close_timeout: Duration,
-    /// Cancelled when the writer closes. The drain then sends what it can, without retries.
+    /// Cancelled when the writer closes. The replay then sends what it can, without retries.
     pub(super) closing: CancellationToken,
-    /// Cancelled when the drain must stop sending.
+    /// Cancelled when the replay must stop sending.
     pub(super) stopped: CancellationToken,
-    /// The drain has ended.
+    /// The replay has ended.
     pub(super) drained: CancellationToken,
 }
 

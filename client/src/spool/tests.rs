@@ -46,7 +46,7 @@ fn number(entry: &Entry) -> i64 {
     n
 }
 
-/// Takes records out as the drain does.
+/// Takes records out as the replay does.
 struct Reading {
     cursor: Cursor,
     ready: VecDeque<StoredEntry>,

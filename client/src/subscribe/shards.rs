@@ -16,11 +16,12 @@ use quorate_protocol::{
     id::{NodeId, Sequence, ShardId},
     message::{Bodies, FollowShard, Followed},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::time::{Duration, Instant};
 
 use super::{
     Gap, GapReason, SubscribeOptions,
-    seen::{Name, Seen},
+    deduplicate::{Name, Seen},
 };
 use crate::error::Error;
 
@@ -67,7 +68,7 @@ struct Owner {
 /// A failed node, which is not asked again before `until`.
 struct Failed {
     until: Instant,
-    pause: Duration,
+    backoff: Backoff,
     code: Code,
     detail: String,
 }
@@ -266,9 +267,9 @@ impl Shards {
 
     /// Records that a request to a node has failed, and backs off from that node.
     pub(super) fn failed(&mut self, node: NodeId, code: Code, detail: String, now: Instant) {
-        let last = self.failed.get(&node).map(|failed| failed.pause);
-        let pause = last.map_or(FIRST_PAUSE, |last| (last * 2).min(LAST_PAUSE));
-        self.failed.insert(node, Failed { until: now + pause, pause, code, detail });
+        let last = self.failed.get(&node).map(|failed| failed.backoff);
+        let mut backoff = last.unwrap_or(Backoff::new(FIRST_PAUSE, LAST_PAUSE));
+        self.failed.insert(node, Failed { until: now + backoff.step(), backoff, code, detail });
         for shard in self.shards.values_mut() {
             if let Some(owner) = shard.owners.get_mut(&node) {
                 owner.begun = false;

@@ -1,6 +1,6 @@
 //! One node's stream of a subscription.
 //!
-//! Invariants: the request always matches what [`super::direct`] currently wants from the node. Every answer is
+//! Invariants: the request always matches what [`super::assign`] currently wants from the node. Every answer is
 //! verified before it is accepted. A silent node is pinged, so a mute node is detected. Nothing here waits for the
 //! consumer.
 

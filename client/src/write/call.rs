@@ -23,8 +23,8 @@ use tracing::Instrument;
 
 use super::{
     covered::{self, Coverage},
-    drops::Drops,
-    gate::Gate,
+    dropped_fields::Drops,
+    hint_gate::Gate,
     metadata::Rest,
     outcomes::{Outcomes, Started},
     part::{self, Goal, Part},

@@ -9,15 +9,17 @@
 
 use std::time::Duration;
 
+use futures_util::StreamExt;
 use quorate_protocol::{
     id::{NodeId, Sequence},
     message::Fate,
 };
+use quorate_transport::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use crate::{
     admin::{Admin, DigestRange},
-    concurrent::Concurrent,
+    concurrent::concurrently,
     core::Core,
     error::{Lacking, NotConverged},
     receipt::{PartReceipt, Receipt},
@@ -46,7 +48,7 @@ pub(crate) async fn converged(
     timeout: Duration,
 ) -> Result<(), NotConverged> {
     let deadline = Instant::now() + timeout;
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = Backoff::new(FIRST_PAUSE, LAST_PAUSE);
     let mut left: Vec<(&PartReceipt, NodeId)> =
         receipt.parts.iter().flat_map(|part| owners(core, part)).collect();
     loop {
@@ -54,7 +56,7 @@ pub(crate) async fn converged(
             let status = check(core, part, *owner, deadline);
             async move { (at, status.await) }
         });
-        let (mut checks, mut still) = (Concurrent::new(checks, CONCURRENCY), Vec::new());
+        let (mut checks, mut still) = (concurrently(checks.collect(), CONCURRENCY), Vec::new());
         while let Some((at, status)) = checks.next().await {
             let (part, owner) = left[at];
             let no = |reason| NotConverged { owner, shard: part.shard, reason };
@@ -70,8 +72,7 @@ pub(crate) async fn converged(
             return Err(*last);
         }
         left = still.into_iter().map(|(at, _)| left[at]).collect();
-        sleep(pause.min(deadline.saturating_duration_since(Instant::now()))).await;
-        pause = (pause * 2).min(LAST_PAUSE);
+        sleep(backoff.step().min(deadline.saturating_duration_since(Instant::now()))).await;
     }
 }
 
@@ -105,7 +106,7 @@ async fn check(core: &Core, part: &PartReceipt, owner: NodeId, deadline: Instant
     };
     // The copy is lost only if none of its hints can be delivered and the client is placing no new hint.
     let hints = copy.hints.into_iter().map(|hint| follow(core, part, owner, hint, deadline));
-    let mut hints = Concurrent::new(hints, CONCURRENCY);
+    let mut hints = concurrently(hints.collect(), CONCURRENCY);
     while let Some(found) = hints.next().await {
         match (found, &status) {
             (CopyStatus::Stored, _) => return CopyStatus::Stored,

@@ -12,6 +12,7 @@ use quorate_protocol::{
     id::{MetaIndex, NodeId, Sequence},
     message::{Answer, Written},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::{
     sync::{mpsc, oneshot},
     time::{Instant, sleep},
@@ -29,7 +30,7 @@ use crate::{
     pool::Pass,
     receipt::copy_progress::CopyTracker,
     write::{
-        gate::HintInFlight,
+        hint_gate::HintInFlight,
         part::{Goal, Part, hopeless},
     },
 };
@@ -253,7 +254,7 @@ impl CopyTask {
 
     /// Places hints until enough holders have one; goes back to the owner if it is up again.
     async fn hint(&self, mut holders: Vec<NodeId>, why: Code) {
-        let mut pause = RETRY_PAUSE;
+        let mut backoff = Backoff::new(RETRY_PAUSE, Duration::from_secs(1));
         loop {
             self.core.redialled(self.late().deadline).await;
             let candidates = self.candidates(&holders);
@@ -297,8 +298,7 @@ impl CopyTask {
             if self.is_overdue() || self.core.cancel.is_cancelled() {
                 return self.abandon();
             }
-            sleep(pause).await;
-            pause = (pause * 2).min(Duration::from_secs(1));
+            sleep(backoff.step()).await;
             // Hold the gate as for a hint, so that the write is not reported as definitely failed during this attempt.
             let Some(_under_way) = self.part.gate.enter() else { return };
             if self.core.is_live(self.owner)

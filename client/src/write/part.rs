@@ -14,10 +14,10 @@
 //! - If a node has the part, or may have it, the part stays in its shard, because rows in two shards would be read
 //!   twice. The missing copies are marked for repair on the nodes that have the part.
 //! - If a node may have the part and only the owners have changed, the same bytes go to the new owners
-//!   ([`crate::write::renew`]), and this attempt ends.
+//!   ([`crate::write::redirect`]), and this attempt ends.
 
 mod acknowledge;
-mod rest;
+mod after_answers;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -50,8 +50,8 @@ use crate::{
         budget::Share,
         copy::{Carry, CopyTask, Event},
         covered::{Coverage, Covered},
-        gate::Gate,
-        renew::renewed,
+        hint_gate::Gate,
+        redirect::renewed,
     },
 };
 

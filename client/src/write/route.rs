@@ -18,7 +18,7 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-use super::drops::Drops;
+use super::dropped_fields::Drops;
 use crate::{
     error::{Certainty, FailedRows, RowId},
     receipt::Dropped,

@@ -53,7 +53,7 @@ impl Points {
     }
 }
 
-/// A batch's in-flight slot in its lane. If it is dropped before the batch has finished, the runtime has stopped or a
+/// A batch's in-flight slot in its shard queue. If it is dropped before the batch has finished, the runtime has stopped or a
 /// task has panicked. No waiting batch could be sent then, so the writer gives up all points.
 pub(super) struct Slot {
     pub(super) shared: Arc<Shared>,

@@ -1,9 +1,9 @@
-//! All lanes of a writer, and the order between them.
+//! All shard queues of a writer, and the order between them.
 //!
 //! Invariant: of two points with the same series and time, the point that is added later gets the higher version, even
-//! in another lane.
+//! in another shard queue.
 //!
-//! A batch has the version of its last point. Points of one series and time share a lane while the policy is unchanged
+//! A batch has the version of its last point. Points of one series and time share a shard queue while the policy is unchanged
 //! and either all or none of them need a change of metadata. When that condition changes, the open batches are closed.
 //! No batch is sent before the nodes have reported their highest versions; the waiting batches then rise above them,
 //! in the same order. The writer's lock protects this state.
@@ -20,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 use super::{
     PushError, Shared, Writer,
     key::Key,
-    lane::Lane,
     send::{Points, Slot},
+    shard_queue::ShardQueue,
 };
 
 /// A batch that is ready to be sent.
@@ -42,8 +42,8 @@ pub(super) enum Opened {
 }
 
 #[derive(Default)]
-pub(super) struct Lanes {
-    lanes: HashMap<Key, Lane<Points>>,
+pub(super) struct ShardQueues {
+    shard_queues: HashMap<Key, ShardQueue<Points>>,
     /// One token per unfinished batch, cancelled when the batch finishes.
     ends: HashMap<(Key, u64), CancellationToken>,
     /// The policy by which points are currently grouped.
@@ -56,7 +56,7 @@ pub(super) struct Lanes {
     pub(super) before_close: Vec<CloseHook>,
 }
 
-impl Lanes {
+impl ShardQueues {
     /// Returns true once, to the caller that must start the task that opens the writer.
     pub(super) fn must_open(&mut self) -> bool {
         let must = self.opened == Opened::No;
@@ -68,7 +68,7 @@ impl Lanes {
 
     /// Shards that batches wait for.
     pub(super) fn shards(&self) -> Vec<ShardId> {
-        self.lanes.keys().filter_map(|key| key.shard()).collect()
+        self.shard_queues.keys().filter_map(|key| key.shard()).collect()
     }
 
     /// The key of a point by this map.
@@ -88,7 +88,7 @@ impl Lanes {
             _ => false,
         };
         if !same {
-            self.lanes.values_mut().for_each(Lane::freeze);
+            self.shard_queues.values_mut().for_each(ShardQueue::freeze);
             self.policy = policy.cloned();
         }
         let both = database.zip(policy);
@@ -101,54 +101,56 @@ impl Lanes {
         key: Key,
         new: impl FnOnce() -> Points,
     ) -> (&mut Points, Option<u64>) {
-        if let Some(lane) = self.lanes.get_mut(&key)
-            && let Some(points) = lane.filling()
+        if let Some(shard_queue) = self.shard_queues.get_mut(&key)
+            && let Some(points) = shard_queue.filling()
         {
             if points.turn.takes_more() {
                 points.turn.refresh();
             } else {
-                lane.cut();
+                shard_queue.cut();
             }
         }
-        let begins = self.lanes.get(&key).is_none_or(|lane| !lane.is_filling(None));
+        let begins =
+            self.shard_queues.get(&key).is_none_or(|shard_queue| !shard_queue.is_filling(None));
         if begins {
-            let others = self.lanes.iter_mut().filter(|(of, _)| of.is_known() != key.is_known());
-            others.for_each(|(_, lane)| lane.freeze());
+            let others =
+                self.shard_queues.iter_mut().filter(|(of, _)| of.is_known() != key.is_known());
+            others.for_each(|(_, shard_queue)| shard_queue.freeze());
         }
-        let (points, begun) = self.lanes.entry(key).or_default().fill(new);
+        let (points, begun) = self.shard_queues.entry(key).or_default().fill(new);
         if let Some(number) = begun {
             self.ends.insert((key, number), CancellationToken::new());
         }
         (points, begun)
     }
 
-    /// Closes the lane's current batch if it has reached `max_rows`.
+    /// Closes the shard queue's current batch if it has reached `max_rows`.
     pub(super) fn filled(&mut self, key: Key, max_rows: usize) {
-        if let Some(lane) = self.lanes.get_mut(&key) {
-            lane.filled(max_rows);
+        if let Some(shard_queue) = self.shard_queues.get_mut(&key) {
+            shard_queue.filled(max_rows);
         }
     }
 
     /// Whether this batch still takes points.
     pub(super) fn is_filling(&self, key: Key, number: u64) -> bool {
-        self.lanes.get(&key).is_some_and(|lane| lane.is_filling(Some(number)))
+        self.shard_queues.get(&key).is_some_and(|shard_queue| shard_queue.is_filling(Some(number)))
     }
 
     /// Ends the linger time of a batch.
     pub(super) fn due(&mut self, key: Key, number: u64) {
-        if let Some(lane) = self.lanes.get_mut(&key) {
-            lane.due(Some(number));
+        if let Some(shard_queue) = self.shard_queues.get_mut(&key) {
+            shard_queue.due(Some(number));
         }
     }
 
-    /// Takes the batches of a lane that may be sent now.
+    /// Takes the batches of a shard queue that may be sent now.
     #[must_use]
     pub(super) fn send(&mut self, shared: &Arc<Shared>, key: Key) -> Vec<Job> {
         if self.opened != Opened::Yes {
             return Vec::new();
         }
-        let Some(lane) = self.lanes.get_mut(&key) else { return Vec::new() };
-        let next = || lane.send(shared.config.in_flight);
+        let Some(shard_queue) = self.shard_queues.get_mut(&key) else { return Vec::new() };
+        let next = || shard_queue.send(shared.config.in_flight);
         let slot = |number, waiting| Slot::new(Arc::clone(shared), key, number, waiting);
         std::iter::from_fn(next)
             .map(|(number, points)| (slot(number, points.pushes.len()), points))
@@ -158,14 +160,14 @@ impl Lanes {
     /// Ends the linger time of all batches, and takes those that may be sent now.
     #[must_use]
     pub(super) fn send_all(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
-        self.lanes.values_mut().for_each(|lane| lane.due(None));
+        self.shard_queues.values_mut().for_each(|shard_queue| shard_queue.due(None));
         self.send_ready(shared)
     }
 
-    /// Takes the batches of all lanes that may be sent now.
+    /// Takes the batches of all shard queues that may be sent now.
     #[must_use]
     pub(super) fn send_ready(&mut self, shared: &Arc<Shared>) -> Vec<Job> {
-        let keys: Vec<Key> = self.lanes.keys().copied().collect();
+        let keys: Vec<Key> = self.shard_queues.keys().copied().collect();
         keys.into_iter().flat_map(|key| self.send(shared, key)).collect()
     }
 
@@ -175,10 +177,10 @@ impl Lanes {
         if let Some(end) = self.ends.remove(&(key, number)) {
             end.cancel();
         }
-        let Some(lane) = self.lanes.get_mut(&key) else { return Vec::new() };
-        lane.sent();
-        if lane.is_empty() {
-            self.lanes.remove(&key);
+        let Some(shard_queue) = self.shard_queues.get_mut(&key) else { return Vec::new() };
+        shard_queue.sent();
+        if shard_queue.is_empty() {
+            self.shard_queues.remove(&key);
             return Vec::new();
         }
         self.send(shared, key)
@@ -196,10 +198,10 @@ impl Lanes {
 
     /// Closes the writer and takes all waiting batches. The caller must release the lock before it drops them.
     #[must_use]
-    pub(super) fn give_up(&mut self) -> HashMap<Key, Lane<Points>> {
+    pub(super) fn give_up(&mut self) -> HashMap<Key, ShardQueue<Points>> {
         self.closed = true;
         std::mem::take(&mut self.ends).into_values().for_each(|end| end.cancel());
-        std::mem::take(&mut self.lanes)
+        std::mem::take(&mut self.shard_queues)
     }
 }
 
@@ -268,7 +270,7 @@ mod tests {
 
     /// Adds a point as the writer does, and returns its key and version.
     fn add(
-        state: &mut Lanes,
+        state: &mut ShardQueues,
         map: &ClusterMap,
         point: &Point,
         clock: &Arc<Versions>,
@@ -282,35 +284,36 @@ mod tests {
     #[test]
     fn what_needs_metadata_travels_alone() {
         let map = map(&[(7, 0)], &["a"]);
-        let key = |point: &Point| Lanes::default().key(&map, "db", None, point, 0);
+        let key = |point: &Point| ShardQueues::default().key(&map, "db", None, point, 0);
         assert_eq!(key(&point("a", 5)), Key::Shard(ShardId(7)));
         assert_eq!(key(&point("b", 5)), Key::Fields(ShardId(7)));
         // One command creates groups for 32 hours. The ranges are aligned so that this one starts 16 hours before 1970.
         assert_eq!(key(&point("a", HOUR + 5)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 15 * HOUR)), Key::Groups(-16 * HOUR));
         assert_eq!(key(&point("b", 16 * HOUR)), Key::Groups(16 * HOUR));
-        let elsewhere = Lanes::default().key(&map, "other", None, &point("a", 5), 0);
+        let elsewhere = ShardQueues::default().key(&map, "other", None, &point("a", 5), 0);
         assert_eq!(elsewhere, Key::Unknown);
     }
 
     #[tokio::test]
     async fn a_write_between_two_points_has_a_version_between_theirs() {
-        let (mut state, clock, known) = (Lanes::default(), versions(), map(&[(7, 0)], &["a"]));
+        let (mut state, clock, known) =
+            (ShardQueues::default(), versions(), map(&[(7, 0)], &["a"]));
         let (key, first) = add(&mut state, &known, &point("a", 5), &clock);
         let between = clock.begin().version().0;
         let (_, second) = add(&mut state, &known, &point("a", 5), &clock);
-        let (_, sent) = state.lanes.get_mut(&key).unwrap().send(1).unwrap();
+        let (_, sent) = state.shard_queues.get_mut(&key).unwrap().send(1).unwrap();
         assert_eq!(sent.turn.version().0, first);
         assert!(first < between && between < second, "{first} {between} {second}");
     }
 
     #[tokio::test]
-    async fn later_points_of_a_place_have_later_versions_in_whatever_lane() {
-        let (mut state, clock) = (Lanes::default(), versions());
+    async fn later_points_of_a_place_have_later_versions_in_whatever_shard_queue() {
+        let (mut state, clock) = (ShardQueues::default(), versions());
         let known = map(&[(7, 0)], &["a"]);
         let more = map(&[(7, 0)], &["a", "b"]);
         let both = Point::builder("m").field("a", 1.0).field("b", 1.0).at(5).unwrap();
-        // An open batch takes more points, but not after another lane has taken a point of the same series and time.
+        // An open batch takes more points, but not after another shard queue has taken a point of the same series and time.
         let steps = [(&known, point("a", 5)), (&known, both.clone()), (&known, point("a", 5))];
         let steps = steps.into_iter().chain([(&more, both.clone()), (&more, point("a", 5))]);
         let mut last = 0;

@@ -1,9 +1,9 @@
-//! `quorate backup`: adds a snapshot to a directory. [`upkeep`] has the subcommands, which need no cluster.
+//! `quorate backup`: adds a snapshot to a directory. [`offline`] has the subcommands, which need no cluster.
 //!
 //! Invariant: the command fails unless the snapshot is complete and durable.
 
+mod offline;
 pub(crate) mod progress;
-mod upkeep;
 
 use std::{num::NonZeroU64, path::PathBuf, time::Instant};
 
@@ -45,7 +45,7 @@ Examples:
 #[command(after_help = EXAMPLES, args_conflicts_with_subcommands = true, subcommand_negates_reqs = true)]
 pub(crate) struct Backup {
     #[command(subcommand)]
-    upkeep: Option<upkeep::Upkeep>,
+    upkeep: Option<offline::Upkeep>,
     /// The directory of the backup; it is created if it is missing
     #[arg(value_name = "DIR", required = true)]
     dir: Option<PathBuf>,
@@ -67,7 +67,7 @@ pub(crate) fn lower_priority() {
 
 pub(crate) async fn run(args: Backup, env: Env) -> Result<(), Fail> {
     let dir = match (args.upkeep, args.dir) {
-        (Some(upkeep), _) => return upkeep::run(upkeep),
+        (Some(upkeep), _) => return offline::run(upkeep),
         (None, dir) => dir.ok_or_else(|| Fail::usage("name the directory of the backup"))?,
     };
     let (meter, began) = (Meter::new(), Instant::now());

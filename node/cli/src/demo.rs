@@ -7,9 +7,9 @@ mod fleet;
 mod host;
 mod ledger;
 mod report;
+mod scenario;
 mod screen;
 mod stay;
-mod story;
 mod verify;
 mod writers;
 
@@ -33,8 +33,8 @@ use super::{
 };
 use fleet::Generator;
 use report::Facts;
+use scenario::{DEFAULT_SECONDS, Story, StoryPlan};
 use screen::Screen;
-use story::{DEFAULT_SECONDS, Story, StoryPlan};
 
 const ABOUT: &str = "\
 Creates certificates, starts three nodes, and writes to them: live metrics of this host, and the

@@ -1,4 +1,4 @@
-//! The generated load of `quorate bench write` and of all benchmarks: a fleet of hosts that report their CPUs.
+//! The generated load of `quorate demo`, `quorate bench write` and all benchmarks: a fleet of hosts that report their CPUs.
 //!
 //! One measurement `cpu`, 10 tags, 10 float fields, a report every 10 s. Every value is a random walk with steps
 //! of N(0,1) between 0 and 100, rounded as [`Values`] says. Rows are ordered by time, then host. Invariants: the
@@ -187,26 +187,30 @@ pub struct Row {
     pub values: [f64; FIELDS.len()],
 }
 
-struct Walk {
+/// The values of one host, from its first report on.
+#[derive(Clone, Debug)]
+pub(crate) struct Walk {
     numbers: Numbers,
     values: [f64; FIELDS.len()],
+    rounding: Values,
 }
 
 impl Walk {
-    fn new(seed: u64, host: usize) -> Self {
-        let mut numbers = Numbers(seed ^ (host as u64).wrapping_mul(0xd6e8_feb8_6659_fd93));
+    pub(crate) fn new(shape: &Shape, host: usize) -> Self {
+        let mut numbers = Numbers(shape.seed ^ (host as u64).wrapping_mul(0xd6e8_feb8_6659_fd93));
         let values = [(); FIELDS.len()].map(|()| numbers.unit() * 100.0);
-        Self { numbers, values }
+        Self { numbers, values, rounding: shape.values }
     }
 
-    fn step(&mut self) -> &[f64; FIELDS.len()] {
+    /// The values of the next report.
+    pub(crate) fn step(&mut self) -> [f64; FIELDS.len()] {
         for pair in self.values.chunks_mut(2) {
             let (first, second) = self.numbers.normal();
             for (value, step) in pair.iter_mut().zip([first, second]) {
                 *value = (*value + step).clamp(0.0, 100.0);
             }
         }
-        &self.values
+        self.values.map(|value| self.rounding.round(value))
     }
 }
 
@@ -222,7 +226,7 @@ impl Rows {
     /// From the first report on.
     #[must_use]
     pub fn new(shape: Shape) -> Self {
-        let walks = (0..shape.hosts).map(|host| Walk::new(shape.seed, host)).collect();
+        let walks = (0..shape.hosts).map(|host| Walk::new(&shape, host)).collect();
         Self { shape, walks, step: 0, host: 0 }
     }
 
@@ -241,7 +245,7 @@ impl Rows {
     fn next(&mut self) -> Row {
         let time = self.shape.start + self.step * INTERVAL;
         let host = self.host;
-        let values = self.walks[host].step().map(|value| self.shape.values.round(value));
+        let values = self.walks[host].step();
         self.host += 1;
         if self.host == self.shape.hosts {
             (self.host, self.step) = (0, self.step + 1);

@@ -188,7 +188,7 @@ pub(crate) async fn run(args: GatewayArgs, env: Env) -> Result<(), Fail> {
     let (mut config, memory) = args.settings()?;
     if args.serving.print_config {
         let mut out = Output::new();
-        out.line(print_gateway(&config, memory)?.trim_end())?;
+        out.line(print_gateway(&config, memory, args.serving.all)?.trim_end())?;
         return out.flush();
     }
     files::raise();

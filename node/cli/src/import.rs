@@ -36,7 +36,7 @@ policies that exist in Quorate keep their settings. If both sides have a value f
 field and time, the value of InfluxDB wins.
 
 Run the same command again to continue after an interruption, or to catch up. InfluxDB counts and sums
-each series by the hour, and the import copies only the slices of time that have changed. It does not
+each series by the hour, and the import copies only the time ranges that have changed. It does not
 notice an overwritten string or boolean, or a point that has moved within its hour; --again copies
 those. It deletes nothing.
 

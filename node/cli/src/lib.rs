@@ -18,7 +18,6 @@ mod export;
 mod fail;
 mod fields;
 mod files;
-mod findings;
 #[doc(hidden)]
 pub mod fleet;
 mod gateway;
@@ -38,6 +37,7 @@ mod node_ctl;
 mod other_policies;
 mod output;
 mod piece;
+mod progress;
 mod ql;
 mod query;
 mod repair;
@@ -54,6 +54,7 @@ mod table;
 mod time;
 mod token;
 mod usage;
+mod verify_report;
 mod write;
 pub mod writers;
 

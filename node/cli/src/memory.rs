@@ -8,14 +8,12 @@ pub(crate) mod allocator;
 use std::str::FromStr;
 
 use bytesize::ByteSize;
+use documented::{Documented, DocumentedFields};
 use quorate_gateway::GatewayConfig;
 use quorate_memory::{Limit, Machine, Part, format_size};
 use quorate_node::NodeConfig;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use toml::{Table, Value};
-
-/// The source of this file. `--print-config` takes its text from the comment in [`MemorySetting`].
-pub(crate) const SOURCE: &str = include_str!("memory.rs");
 
 const LEAST: u64 = 128 << 20;
 /// The largest default outside a cgroup, where other programs may share the machine.
@@ -33,7 +31,9 @@ const SHARES: [(&str, &str, &str); 4] = [
 ];
 
 /// The part of a configuration file that nodes and gateways have in common.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields,
+)]
 pub(crate) struct MemorySetting {
     /// The memory that the process may allocate, such as "256MiB" or "4GiB"; at least 128 MiB. Default: five eighths of
     /// the cgroup's limit. Without such a limit it is five eighths of the machine's memory, and at most 1,280 MiB. The

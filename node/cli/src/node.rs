@@ -7,6 +7,7 @@ pub(crate) mod directories;
 pub(crate) mod hosted;
 pub(crate) mod notify;
 pub(crate) mod print;
+mod reference;
 pub(crate) mod settings;
 
 use std::{future::Future, net::SocketAddr, path::PathBuf, pin::Pin, sync::Arc};
@@ -54,7 +55,7 @@ For example:
   memory = \"4GiB\"
   [handoff]
   max_bytes = 10737418240
-  [drain]
+  [hint_delivery]
   rate_limit = 67108864
 
 With --gateway 127.0.0.1:8086 Telegraf, Prometheus and others write into the cluster over HTTP, through
@@ -64,7 +65,7 @@ this process. See 'quorate gateway --help', and the table gateway_settings for T
 things that need attention. /metrics and /health have no TLS: other machines read /metrics on the
 port of --gateway, with a token, or through a proxy with TLS.
 
-On SIGHUP a node reads the file again: changes of [drain] take effect at once, others after a restart.
+On SIGHUP a node reads the file again: changes of [hint_delivery] take effect at once, others after a restart.
 A node also loads changed certificates and ca.crl without a restart: on SIGHUP, or within 30 s
 (certificates.poll). Only connections of revoked certificates close.";
 
@@ -172,7 +173,7 @@ pub(crate) async fn run(args: NodeArgs) -> Result<(), Fail> {
     let mut settings = args.settings_on(Machine::read())?;
     if args.serving.print_config {
         let mut out = Output::new();
-        out.line(print::print(&settings)?.trim_end())?;
+        out.line(print::print(&settings, args.serving.all)?.trim_end())?;
         return out.flush();
     }
     files::raise();

@@ -7,7 +7,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use quorate_client::{Client, Env, Error, RepairRange, RepairReport};
 use quorate_protocol::{
     id::{NodeId, Version},
@@ -22,7 +22,7 @@ use crate::{
     connect::Connect,
     fail::Fail,
     output::Output,
-    shard::wanted::{Wanted, name_of, wanted},
+    shard::selection::{Wanted, name_of, wanted},
     signals::Signals,
     table::{Table, bytes, count, grouped},
     time::{Time, parse_time},
@@ -240,13 +240,7 @@ async fn interrupted(client: &Client, rest: &[Wanted], range: RepairRange) -> Re
 /// A progress bar over this many shards. It is hidden unless standard error is a terminal.
 pub(crate) fn progress_bar(shards: usize) -> ProgressBar {
     let bar = ProgressBar::new(shards as u64);
-    let style = "{bar:24} shards {pos}/{len}  {msg}  {elapsed}  left {eta}";
-    if let Ok(style) = ProgressStyle::with_template(style) {
-        bar.set_style(style);
-    }
-    if !bar.is_hidden() {
-        bar.enable_steady_tick(Duration::from_millis(200));
-    }
+    crate::progress::animate(&bar, "{bar:24} shards {pos}/{len}  {msg}  {elapsed}  left {eta}");
     bar
 }
 

@@ -15,9 +15,12 @@ pub(crate) struct Serving {
     /// Memory that the process may allocate, such as 256MiB [default: 5/8 of the cgroup's limit, or else 5/8 of the machine's memory and at most 1280MiB]
     #[arg(long, value_name = "SIZE")]
     pub(crate) memory: Option<Size>,
-    /// Print all settings with their meaning as a configuration file, and exit
+    /// Print the common settings with their meanings as a configuration file, and exit
     #[arg(long)]
     pub(crate) print_config: bool,
+    /// With --print-config, print the rarely changed settings too
+    #[arg(long, requires = "print_config")]
+    pub(crate) all: bool,
     /// Stop when standard input is closed, so that this process never outlives its parent
     #[arg(long, hide = true)]
     pub(crate) exit_with_stdin: bool,

@@ -4,8 +4,8 @@
 
 mod digest;
 mod ls;
+pub(crate) mod selection;
 mod verify;
-pub(crate) mod wanted;
 
 use clap::Subcommand;
 use quorate_client::Env;

@@ -3,7 +3,7 @@
 //! Invariant: a figure that leaves shards out is never shown without a warning, and the exit code is then 1.
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use quorate_client::{
     Client, Env, Error,
     admin::{DatabaseUsage, MeasurementUsage},
@@ -108,9 +108,7 @@ fn is_out_of_reach(error: &Error) -> bool {
 /// Measures a database, with a progress bar on a terminal.
 async fn measure(client: &Client, database: &str) -> Result<DatabaseUsage, Error> {
     let bar = ProgressBar::new(0);
-    if let Ok(style) = ProgressStyle::with_template("{wide_bar} {pos}/{len} shards") {
-        bar.set_style(style);
-    }
+    bar.set_style(crate::progress::style("{wide_bar} {pos}/{len} shards"));
     let progress = |done: usize, all: usize| {
         bar.set_length(all as u64);
         bar.set_position(done as u64);

@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use self::flags::ReadFlags;
 pub(crate) use self::{
     flags::{WithFlag, parse_rate},
-    progress::{Console, animate, short},
+    progress::Console,
     report::{describe, round, sentence, verdict},
 };
 use super::{

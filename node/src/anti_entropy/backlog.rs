@@ -9,6 +9,7 @@ use quorate_protocol::{
     id::{ShardId, Version},
     message::Arrival,
 };
+use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
 use crate::arrivals::ShardArrivals;
@@ -61,7 +62,7 @@ pub(super) struct LastFailure {
     /// The co-owner cannot give its rows, so it counts as down for this shard.
     pub(super) is_excused: bool,
     retry: Instant,
-    pause: Duration,
+    backoff: Backoff,
 }
 
 /// What has to be compared of one shard.
@@ -286,13 +287,12 @@ impl Backlog {
     /// Takes note of a comparison that has failed.
     pub(super) fn failed(&mut self, shard: ShardId, reason: String, is_theirs: bool) {
         let Some(comparison) = self.pending.get_mut(&shard) else { return };
-        let pause = comparison
-            .last_failure
-            .as_ref()
-            .map_or(PAUSES.0, |last| (last.pause * 2).min(PAUSES.1));
+        let last = comparison.last_failure.as_ref().map(|last| last.backoff);
+        let mut backoff = last.unwrap_or(Backoff::new(PAUSES.0, PAUSES.1));
+        let pause = backoff.step();
         let is_excused = is_theirs && pause >= EXCUSED_AT;
         comparison.last_failure =
-            Some(LastFailure { reason, is_excused, retry: Instant::now() + pause, pause });
+            Some(LastFailure { reason, is_excused, retry: Instant::now() + pause, backoff });
     }
 
     /// Whether a read of these times has to wait. If so, the shard is compared before the others.

@@ -1,10 +1,11 @@
 //! Settings for followers of shards.
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// Followers are clients that subscribe to what this node's shards store. These are limits of what the node
 /// keeps for them and sends to them. Without followers it keeps nothing.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct FeedConfig {
     /// Bytes of the newest batches that the node keeps of each followed shard, for all its followers

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// Limits of `/metrics` and `/health`. A request's head may have 8 KiB and 64 lines at most.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct HttpConfig {
     /// Connections served at the same time. Default 64. Further ones wait in the kernel's queue. More lets

@@ -1,9 +1,10 @@
 //! Settings for a node that was removed from the cluster.
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// How a removed node leaves the cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeavingConfig {
     /// How often a node without a leader asks whether it is still a member, in milliseconds. Default 2,000.

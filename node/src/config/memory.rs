@@ -118,7 +118,7 @@ impl NodeConfig {
             2 * u64::from(limits.window_bytes),
             self.feed.total_bytes,
         ];
-        let healing = [
+        let replication = [
             shard.repair_bytes,
             self.hint_receive_bytes.into(),
             self.handoff.group_bytes as u64,
@@ -130,7 +130,7 @@ impl NodeConfig {
             part("shard caches", &caches),
             part("reads", &[limits.query_bytes]),
             part("network", &network),
-            part("hints and repairs", &healing),
+            part("hints and repairs", &replication),
         ]
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{
     fs::{self, OpenOptions},
-    io::{self, Write},
+    io,
     os::unix::fs::OpenOptionsExt,
     path::Path,
     sync::Arc,
@@ -17,6 +17,8 @@ use std::{
 use aws_lc_rs::hmac;
 use quinn_proto::HashedConnectionIdGenerator;
 use quorate_transport::env::Entropy;
+
+use crate::disk::{self, SystemDisk};
 
 /// The file in the data directory.
 const FILE: &str = "reset.key";
@@ -49,13 +51,11 @@ impl ResetKey {
         for part in key.chunks_exact_mut(8) {
             part.copy_from_slice(&entropy.next_u64().to_le_bytes());
         }
-        let new = path.with_extension("new");
-        // A file that was left behind may have other permissions.
-        let _ = fs::remove_file(&new);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;
-        file.write_all(&key)?;
-        file.sync_data()?;
-        fs::rename(&new, &path)?;
+        let draft = disk::draft_of(&path);
+        // Only the owner may read the key. A draft that was left behind may have other permissions.
+        let _ = fs::remove_file(&draft);
+        OpenOptions::new().write(true).create_new(true).mode(0o600).open(&draft)?;
+        disk::replace(&SystemDisk, &path, &key)?;
         Ok(Self(key))
     }
 

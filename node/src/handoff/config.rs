@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// Hinted handoff. A hint is a write that this node keeps for another node, its target, which is down. There is
 /// one queue of hints for each target.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct HandoffConfig {
     /// Bytes of one segment file, preallocated. Default 10 MiB. A larger hint gets a segment of its own size.

@@ -11,7 +11,7 @@ use super::retry::{Choice, Taken};
 use super::{Handoff, HandoffError};
 
 impl Handoff {
-    /// Drops the chosen hints for `target` that are pending now. Unreadable hints stay for the drain, which quarantines
+    /// Drops the chosen hints for `target` that are pending now. Unreadable hints stay for the delivery, which quarantines
     /// them.
     ///
     /// # Errors

@@ -1,15 +1,16 @@
 //! Settings for the delivery of hints. All of them can change while the node runs.
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// How this node delivers its hints once their target is up again.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct DrainConfig {
     /// Most bytes of hints per second to one target; 0 for no limit. Default 64 MiB/s. A lower limit protects
     /// a node that comes back under load, but that node lags for longer.
     pub rate_limit: u64,
-    /// Lowest rate to which a drain slows down while its target answers "busy", in bytes per second. Default
+    /// Lowest rate to which a delivery slows down while its target answers "busy", in bytes per second. Default
     /// 256 KiB/s; never more than `rate_limit`. A lower rate helps a node that is overloaded for long.
     pub rate_floor: u64,
     /// Unanswered messages to one target, at most. Default 4.
@@ -19,8 +20,8 @@ pub struct DrainConfig {
     pub message_bytes: usize,
     /// Most hints in one message. Default 256, at most 1,024.
     pub message_records: usize,
-    /// Hints of busy shards that a drain sets aside to deliver others first. Default: derived from `memory`. Each
-    /// takes about 100 bytes of memory. At this number the drain waits for the busy shards.
+    /// Hints of busy shards that a delivery sets aside to deliver others first. Default: derived from `memory`. Each
+    /// takes about 100 bytes of memory. At this number the delivery waits for the busy shards.
     pub aside_records: usize,
     /// Pause after a first failure, in milliseconds; each further failure doubles it. Default 1,000.
     pub backoff_min_ms: u64,

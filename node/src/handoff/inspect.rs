@@ -1,6 +1,6 @@
 //! Lists the hints of a queue for operators.
 //!
-//! Invariant: nothing is handed out, moved or written, so a drain does not notice. A listed hint was synced and pending
+//! Invariant: nothing is handed out, moved or written, so a delivery does not notice. A listed hint was synced and pending
 //! when it was read. Memory is bounded by one page. A listing ends with the last hint that was accepted when it began.
 //! [`Handoff::look`] begins one, and so does [`super::Stopped`] for a stopped node.
 

@@ -1,7 +1,7 @@
 //! Hands out the hints of certain shards from anywhere in a queue, for hints that end without their target.
 //!
 //! Invariant: such a hint is in flight like any other, and the cursor passes it later. Of all other hints only
-//! the headers are read, so memory does not grow with the queue. One segment is read at a time, so that a drain
+//! the headers are read, so memory does not grow with the queue. One segment is read at a time, so that a delivery
 //! does not wait for long.
 
 use std::{collections::BTreeSet, sync::Arc};
@@ -102,7 +102,7 @@ impl Queue {
             if picked.len() >= RECORDS || bytes >= BYTES {
                 return Ok(Some(Next::Returned(sequence)));
             }
-            // A damaged record is reported when the drain reads it.
+            // A damaged record is reported when the delivery reads it.
             let Some(record) = self.reread(disk, sequence, &place)? else { continue };
             let mut state = self.state();
             if state.returned.remove(&sequence).is_some() {

@@ -2,7 +2,7 @@
 //!
 //! Invariant: only synced records are handed out, each to one reader at a time, and in order except for those
 //! that are picked. A record is in flight, set aside, handed back, ended, or else ahead of the cursor. The
-//! committer publishes records after each sync, and the drain takes them. The lock is held for bookkeeping only,
+//! committer publishes records after each sync, and the delivery takes them. The lock is held for bookkeeping only,
 //! never during disk reads or awaits.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -87,7 +87,7 @@ pub(super) struct QueueState {
     pub(super) segments: VecDeque<Segment>,
     pub(super) cursor: Cursor,
     pub(super) in_flight: BTreeMap<u64, RecordLocation>,
-    /// The hints that the drain has set aside. Only expiry may take them.
+    /// The hints that the delivery has set aside. Only expiry may take them.
     pub(super) aside: BTreeMap<u64, RecordLocation>,
     pub(super) returned: BTreeMap<u64, RecordLocation>,
     pub(super) lost: Vec<Lost>,

@@ -1,4 +1,4 @@
-//! The hint queues as sessions and the drain see them: order, exact accounts and limits.
+//! The hint queues as sessions and the delivery see them: order, exact accounts and limits.
 
 mod aside;
 mod faults;
@@ -329,7 +329,7 @@ async fn concurrent_hints_on_a_real_disk_are_drained_beside_appends() {
             })
         })
         .collect();
-    let drain = tokio::spawn({
+    let delivery = tokio::spawn({
         let handoff = Arc::clone(&handoff);
         async move {
             let mut changed = handoff.changed();
@@ -352,7 +352,7 @@ async fn concurrent_hints_on_a_real_disk_are_drained_beside_appends() {
     for writer in writers {
         writer.await.unwrap();
     }
-    drain.await.unwrap();
+    delivery.await.unwrap();
     handoff.close().await;
     assert!(matches!(append(&handoff, 1).await, Err(HandoffError::Closed)));
     let (again, report) = opened();

@@ -1,7 +1,7 @@
 //! Gives hints to other holders before this node leaves.
 //!
 //! Invariant: a hint ends here only when another node has answered that it has synced it, or that its shard is gone.
-//! Hints that no node accepts stay. The drains continue meanwhile, and the first recorded end of a hint counts.
+//! Hints that no node accepts stay. The deliveries continue meanwhile, and the first recorded end of a hint counts.
 
 use std::{sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::{Drains, retarget, send::finish};
+use super::{Deliveries, retarget, send::finish};
 use crate::{
     context::Context,
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
@@ -27,10 +27,10 @@ use crate::{
 const RECORDS: usize = 256;
 /// The most bytes in flight.
 const BYTES: usize = 4 << 20;
-/// The pause while the drains have all hints in flight, or no node accepts any.
+/// The pause while the deliveries have all hints in flight, or no node accepts any.
 const PAUSE: Duration = Duration::from_millis(100);
 
-impl Drains {
+impl Deliveries {
     /// Gives this node's hints to other nodes until none is left or the time is over.
     pub(crate) async fn hand_on(self: &Arc<Self>, request: HandOn) -> HandedOn {
         let deadline = Instant::now() + Duration::from_millis(request.deadline_ms.into());
@@ -53,8 +53,8 @@ impl Drains {
 }
 
 /// Gives some hints for one target to other holders. Returns their number.
-async fn hand_on(drains: &Arc<Drains>, target: NodeId, deadline: Instant) -> u64 {
-    let records = match drains.handoff.peek(target, RECORDS, BYTES).await {
+async fn hand_on(deliveries: &Arc<Deliveries>, target: NodeId, deadline: Instant) -> u64 {
+    let records = match deliveries.handoff.peek(target, RECORDS, BYTES).await {
         Ok(records) => records,
         Err(error) => {
             tracing::warn!(%target, %error, "hints cannot be read");
@@ -66,20 +66,20 @@ async fn hand_on(drains: &Arc<Drains>, target: NodeId, deadline: Instant) -> u64
         return 0;
     }
     let mut moved = 0;
-    if let Some(sorted) = retarget::sort(drains, target, records).await {
+    if let Some(sorted) = retarget::sort(deliveries, target, records).await {
         let mut under_way = JoinSet::new();
         for record in sorted.left {
-            let drains = Arc::clone(drains);
-            under_way.spawn(async move { give(&drains.cx, target, record, deadline).await });
+            let deliveries = Arc::clone(deliveries);
+            under_way.spawn(async move { give(&deliveries.cx, target, record, deadline).await });
         }
         let ends: Vec<_> = under_way.join_all().await.into_iter().flatten().collect();
         let count = ends.len() as u64;
-        if finish(drains, target, ends).await {
+        if finish(deliveries, target, ends).await {
             moved = count;
         }
     }
     // The hints that have ended are not put back.
-    drains.handoff.put_back(target, &all);
+    deliveries.handoff.put_back(target, &all);
     moved
 }
 

@@ -1,12 +1,13 @@
-//! Controls the rate of a drain: at most the limit, and lower while the target is busy.
+//! Controls the rate of a delivery: at most the limit, and lower while the target is busy.
 //!
-//! After "busy", the drain sends a tenth less than the target has just accepted, and grows by half in each quiet half
+//! After "busy", the delivery sends a tenth less than the target has just accepted, and grows by half in each quiet half
 //! second. Halving the rate at each refusal would leave most of the target's bandwidth unused. Invariant: within any
 //! second, at most the limit plus a tenth of it passes, even if the limit changes. A busy target still gets at least
 //! the lowest rate.
 
 use std::time::Duration;
 
+use quorate_transport::rate_limit::RateLimiter;
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -25,19 +26,18 @@ const RECOVERY: f64 = 1.5;
 const SHARE: f64 = 0.9;
 /// One busy answer lowers the rate at most to this share.
 const RETREAT: f64 = 0.5;
-/// Bytes per second at which an unlimited drain counts as recovered.
+/// Bytes per second at which an unlimited delivery counts as recovered.
 const UNLIMITED: f64 = 1e11;
 
-/// The rate of one drain.
+/// The rate of one delivery.
 #[derive(Debug)]
 pub(super) struct Pace {
     config: watch::Receiver<DrainConfig>,
     limit: u64,
     floor: u64,
-    /// The rate to which busy answers have lowered the drain, in bytes per second.
+    /// The rate to which busy answers have lowered the delivery, in bytes per second.
     slowed: Option<f64>,
-    /// The time by which the bytes sent so far are due at the rate.
-    paid_until: Instant,
+    limiter: RateLimiter,
     /// The start and the accepted bytes of this interval, and the length and bytes of the last one.
     answered: (Instant, u64),
     before: (Duration, u64),
@@ -53,7 +53,7 @@ impl Pace {
             limit: 0,
             floor: 0,
             slowed: None,
-            paid_until: now,
+            limiter: RateLimiter::new(BURST),
             answered: (now, 0),
             before: (Duration::ZERO, 0),
             busy: None,
@@ -72,7 +72,7 @@ impl Pace {
         let before = self.rate();
         self.read();
         if let Some(before) = before {
-            self.owe(before);
+            self.shorten_wait(before);
         }
     }
 
@@ -98,28 +98,23 @@ impl Pace {
         loop {
             let Some(rate) = self.rate() else { return };
             let now = Instant::now();
-            // Unused time is not saved up beyond one burst.
-            let from = self.paid_until.max(now.checked_sub(BURST).unwrap_or(now));
             let changed = tokio::select! {
                 biased;
                 Ok(()) = self.config.changed() => true,
-                () = sleep_until(from) => false,
+                () = sleep_until(self.limiter.due(now)) => false,
             };
             if changed {
                 self.reread();
                 continue;
             }
-            self.paid_until = from + Duration::from_secs_f64(bytes as f64 / rate);
+            self.limiter.reserve(bytes, rate, now);
             return;
         }
     }
 
     /// Shortens the remaining wait if the rate has risen from `before`.
-    fn owe(&mut self, before: f64) {
-        let now = Instant::now();
-        let owed = self.paid_until.saturating_duration_since(now);
-        let factor = self.rate().map_or(0.0, |rate| before / rate).min(1.0);
-        self.paid_until = now + owed.mul_f64(factor);
+    fn shorten_wait(&mut self, before: f64) {
+        self.limiter.shorten(self.rate().map_or(0.0, |rate| before / rate), Instant::now());
     }
 
     /// Records that the target has accepted this many bytes.
@@ -138,7 +133,7 @@ impl Pace {
             let most = if self.limit > 0 { self.limit as f64 } else { UNLIMITED };
             self.slowed = (faster < most).then_some(faster);
             if let Some(rate) = rate {
-                self.owe(rate);
+                self.shorten_wait(rate);
             }
         }
     }
@@ -162,7 +157,7 @@ impl Pace {
         let slowed = (speed * SHARE).max(least).max(self.floor as f64);
         self.slowed = Some(before.map_or(slowed, |rate| slowed.min(rate.max(self.floor as f64))));
         if let Some(before) = before {
-            self.owe(before);
+            self.shorten_wait(before);
         }
     }
 }
@@ -211,7 +206,7 @@ mod tests {
     async fn a_changed_limit_counts_at_once() {
         let (sender, mut pace) = pace(1_000);
         seconds(&mut pace, 2, 1 << 20).await;
-        // A message that would keep the drain for an hour.
+        // A message that would keep the delivery for an hour.
         pace.take(3_600_000).await;
         let start = Instant::now();
         let change = async {

@@ -12,7 +12,7 @@ use quorate_protocol::{
     id::{NodeId, ShardId},
 };
 
-use super::{Drains, send::finish, strays};
+use super::{Deliveries, send::finish, strays};
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
     routing::Snapshot,
@@ -68,12 +68,12 @@ pub(super) struct Sorted {
 /// Ends the hints that are no longer for `target`, and returns the others. Returns `None` if some could not be ended
 /// now.
 pub(super) async fn sort(
-    drains: &Drains,
+    deliveries: &Deliveries,
     target: NodeId,
     records: Vec<HintRecord>,
 ) -> Option<Sorted> {
-    let snapshot = drains.cx.routing.current();
-    let gaps = drains.cx.meta.gaps();
+    let snapshot = deliveries.cx.routing.current();
+    let gaps = deliveries.cx.meta.gaps();
     let is_lost = |shard: ShardId| gaps.iter().any(|gap| gap.shards().contains(&shard.0));
     let mut sorted = Sorted { left: Vec::with_capacity(records.len()), ended: BTreeSet::new() };
     let (mut ends, mut whole) = (Vec::new(), true);
@@ -89,7 +89,7 @@ pub(super) async fn sort(
             }
             Destination::Gone => Terminal::Discarded(DiscardReason::ShardGone),
             Destination::Retarget(batch, owners) => {
-                match retarget(drains, &snapshot, &owners, record, &batch).await {
+                match retarget(deliveries, &snapshot, &owners, record, &batch).await {
                     Some(end) => end,
                     // The following hints may belong to a shard without this problem.
                     None => {
@@ -102,15 +102,15 @@ pub(super) async fn sort(
         sorted.ended.insert(record.shard);
         ends.push((record.sequence, end));
     }
-    strays::save(drains, &records, &mut ends).await;
+    strays::save(deliveries, &records, &mut ends).await;
     // The finished hints are recorded even if others failed.
-    (finish(drains, target, ends).await && whole).then_some(sorted)
+    (finish(deliveries, target, ends).await && whole).then_some(sorted)
 }
 
 /// Makes a hint durable for every present owner of its shard. Returns how it ends, or `None` if an owner cannot be
 /// served now. This node comes first, because the others would refuse a hint that it refuses for good.
 async fn retarget(
-    drains: &Drains,
+    deliveries: &Deliveries,
     snapshot: &Arc<Snapshot>,
     owners: &[NodeId],
     record: &HintRecord,
@@ -120,27 +120,28 @@ async fn retarget(
     let failed = |owner: NodeId, error: &dyn std::fmt::Display| {
         tracing::warn!(%shard, %owner, %error, "a hint could not be passed to a new owner");
     };
-    if owners.contains(&drains.cx.node) {
-        match drains.replicas.take_hint(snapshot, batch.clone()).await.map_err(|it| it.code) {
+    if owners.contains(&deliveries.cx.node) {
+        match deliveries.replicas.take_hint(snapshot, batch.clone()).await.map_err(|it| it.code) {
             Ok(_) => {}
             Err(Code::ShardGone) => return Some(Terminal::Discarded(DiscardReason::ShardGone)),
-            // Live writes go first, and the drain retries later.
+            // Live writes go first, and the delivery retries later.
             Err(Code::Busy) => return None,
             Err(code) if code.class() == Class::Never => {
                 return Some(Terminal::Quarantined(QuarantineReason::Refused(code.number())));
             }
             Err(code) => {
-                failed(drains.cx.node, &code);
+                failed(deliveries.cx.node, &code);
                 return None;
             }
         }
     }
     // The hint moves between queues, which the answer to a truncation may be reading just now.
-    drains.replicas.accepted.note(shard, batch.header().max_time);
-    for owner in owners.iter().filter(|owner| **owner != drains.cx.node) {
+    deliveries.replicas.accepted.note(shard, batch.header().max_time);
+    for owner in owners.iter().filter(|owner| **owner != deliveries.cx.node) {
         let bytes = record.bytes.clone();
         // The hint keeps its age.
-        let kept = drains.handoff.append(*owner, shard, bytes, record.any_ack, record.appended_at);
+        let kept =
+            deliveries.handoff.append(*owner, shard, bytes, record.any_ack, record.appended_at);
         if let Err(error) = kept.await {
             failed(*owner, &error);
             return None;

@@ -1,6 +1,6 @@
 //! Sends one message of hints, and handles the answer for each record.
 //!
-//! Invariant: a record ends only by its answer, and its end is recorded before the drain continues. A record that is
+//! Invariant: a record ends only by its answer, and its end is recorded before the delivery continues. A record that is
 //! refused for good goes to quarantine and delays nothing.
 
 use std::{
@@ -18,7 +18,7 @@ use quorate_protocol::{
 use quorate_transport::connection::Connection;
 use tokio::time::Instant;
 
-use super::{Drains, aside::Refused, strays};
+use super::{Deliveries, deferred::Refused, strays};
 use crate::handoff::{DiscardReason, HandoffError, HintRecord, QuarantineReason, Terminal};
 
 /// The result of one message.
@@ -55,14 +55,14 @@ enum Verdict {
 
 /// Sends records, and records the ends of those that have ended.
 pub(super) async fn send(
-    drains: Arc<Drains>,
+    deliveries: Arc<Deliveries>,
     connection: Arc<Connection>,
     target: NodeId,
     records: Vec<HintRecord>,
     timeout_ms: u32,
 ) -> Sent {
     let request = Deliver {
-        meta_index: drains.cx.routing.index(),
+        meta_index: deliveries.cx.routing.index(),
         deadline_ms: timeout_ms,
         items: records
             .iter()
@@ -96,8 +96,8 @@ pub(super) async fn send(
             Verdict::Stop => sent.stop = true,
         }
     }
-    strays::save(&drains, &records, &mut ends).await;
-    if !finish(&drains, target, ends).await {
+    strays::save(&deliveries, &records, &mut ends).await;
+    if !finish(&deliveries, target, ends).await {
         sent.stop = true;
     }
     sent
@@ -120,16 +120,16 @@ fn verdict(answer: Answer) -> Verdict {
 
 /// Records the ends of hints. Returns false if that failed.
 pub(super) async fn finish(
-    drains: &Drains,
+    deliveries: &Deliveries,
     target: NodeId,
     ends: Vec<(Sequence, Terminal)>,
 ) -> bool {
     let refused = ends.iter().filter(|(_, end)| matches!(end, Terminal::Quarantined(_))).count();
     if refused > 0 {
-        let target = drains.cx.name_of(target);
+        let target = deliveries.cx.name_of(target);
         tracing::warn!(%target, refused, "hints refused for good; see 'quorate hints ls'");
     }
-    match drains.handoff.complete_all(target, ends).await {
+    match deliveries.handoff.complete_all(target, ends).await {
         // The age limit or an earlier delivery may have ended a hint already.
         Ok(()) | Err(HandoffError::NotPending { .. }) => true,
         Err(error) => {

@@ -5,7 +5,7 @@
 
 use quorate_protocol::{batch::EncodedBatch, code::Code, id::Sequence, map::ClusterMap};
 
-use super::Drains;
+use super::Deliveries;
 use crate::{
     handoff::{DiscardReason, HintRecord, QuarantineReason, Terminal},
     members::rewrite_lost_shards::{Writer, WriterError},
@@ -14,7 +14,7 @@ use crate::{
 
 /// Writes the rows of the records that were refused with `OutOfGroup` again, and changes their ends accordingly.
 pub(super) async fn save(
-    drains: &Drains,
+    deliveries: &Deliveries,
     records: &[HintRecord],
     ends: &mut [(Sequence, Terminal)],
 ) {
@@ -23,11 +23,12 @@ pub(super) async fn save(
         return;
     }
     let saved = async {
-        let (client, map) = (drains.membership.connect_writer().await?, drains.cx.meta.map());
+        let (client, map) =
+            (deliveries.membership.connect_writer().await?, deliveries.cx.meta.map());
         let mut result = Ok(());
         for (sequence, end) in ends.iter_mut().filter(|(_, end)| *end == refused) {
             let Some(record) = records.iter().find(|it| it.sequence == *sequence) else { continue };
-            match write(drains, &*client, &map, record).await {
+            match write(deliveries, &*client, &map, record).await {
                 Ok(()) => *end = Terminal::Discarded(DiscardReason::Retargeted),
                 Err(error) => result = Err(error),
             }
@@ -41,7 +42,7 @@ pub(super) async fn save(
 }
 
 async fn write(
-    drains: &Drains,
+    deliveries: &Deliveries,
     client: &dyn Writer,
     map: &ClusterMap,
     record: &HintRecord,
@@ -51,5 +52,5 @@ async fn write(
     let place = map.shard(record.shard).filter(|it| it.group.start <= batch.header().min_time);
     let place = place.ok_or("a hint does not belong to its shard")?;
     let rows = batch.decode()?.into_rows().map(|(key, _, rows)| SeriesRows { key, rows }).collect();
-    drains.membership.write_again(client, (map, &place), rows).await
+    deliveries.membership.write_again(client, (map, &place), rows).await
 }

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use documented::{Documented, DocumentedFields};
 use quorate_protocol::id::{NodeId, Sequence};
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,7 @@ use super::Durability;
 
 /// The journal: the log on disk that makes a write durable before the node answers it. It consists of segment
 /// files. The node releases a segment when shards have everything in it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct JournalConfig {
     /// Bytes of one segment file, preallocated. Default 64 MiB. Larger segments mean fewer file operations,

@@ -14,7 +14,7 @@ use quorate_protocol::id::{Sequence, ShardId};
 
 use tokio::sync::Notify;
 
-use super::seed::{Checksum, Seed};
+use super::batch_checksum::{Checksum, Seed};
 use super::spare::Spares;
 use super::{
     Appended, Committed, Durability, JournalConfig, JournalError, JournalHome, JournalStats, Sink,

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 /// Limits on what peers may take of a node: each address until its peer has shown a certificate, each
 /// certificate afterwards, and all peers together. `[transport]` has the limits of a single connection. Nodes
 /// of the cluster count only for connections and handshakes.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct LimitsConfig {
     /// Connections from one address at once, handshakes included. Default 512. The node refuses further ones.

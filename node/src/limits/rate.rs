@@ -1,44 +1,40 @@
 //! A rate per second, with a burst of the same size; whatever exceeds it waits.
 //!
-//! Invariant: callers get their turn in the order of asking. This is a generic cell rate algorithm: its only
-//! state is the time up to which the rate is used up. Used by sessions for streams and requests.
+//! Invariant: callers get their turn in the order of asking. Sessions use it for streams and requests.
 
 use std::{
     sync::{Mutex, PoisonError},
     time::Duration,
 };
 
+use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
 #[derive(Debug)]
 pub(crate) struct Rate {
-    /// The time between two turns. `None` means no limit.
-    gap: Option<Duration>,
-    used_until: Mutex<Option<Instant>>,
+    per_second: u32,
+    limiter: Mutex<RateLimiter>,
 }
 
 impl Rate {
     /// A rate of 0 means no limit.
-    pub(crate) fn per_second(rate: u32) -> Self {
-        let gap = (rate > 0).then(|| Duration::from_secs(1) / rate);
-        Self { gap, used_until: Mutex::default() }
+    pub(crate) fn per_second(per_second: u32) -> Self {
+        // One turn passes beyond the burst, so that a second's worth may come at once.
+        let burst = Duration::from_secs(1) - Duration::from_secs(1) / per_second.max(1);
+        Self { per_second, limiter: Mutex::new(RateLimiter::rested(burst, Instant::now())) }
     }
 
     /// Waits for the next turn, and returns whether it had to wait. A turn is lost if the future is dropped.
     pub(crate) async fn turn(&self) -> bool {
-        let Some(wait) = self.reserve(Instant::now()) else { return false };
-        sleep_until(wait).await;
-        true
-    }
-
-    /// Reserves a turn. Returns its time if that is in the future.
-    fn reserve(&self, now: Instant) -> Option<Instant> {
-        let gap = self.gap?;
-        let mut used_until = self.used_until.lock().unwrap_or_else(PoisonError::into_inner);
-        let used = used_until.map_or(now, |until| until.max(now));
-        *used_until = Some(used + gap);
-        // A second's worth may come at once.
-        (used + gap > now + Duration::from_secs(1)).then(|| used + gap - Duration::from_secs(1))
+        if self.per_second == 0 {
+            return false;
+        }
+        let (now, rate) = (Instant::now(), self.per_second.into());
+        let due = self.limiter.lock().unwrap_or_else(PoisonError::into_inner).reserve(1, rate, now);
+        if due > now {
+            sleep_until(due).await;
+        }
+        due > now
     }
 }
 

@@ -14,6 +14,7 @@ use quorate_protocol::{
     map::ClusterMap,
     message::{Failure, Notice, Propose},
 };
+use quorate_transport::backoff::Backoff;
 use quorate_transport::pool::PeerHandle;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -62,14 +63,15 @@ pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
     let (mut watch, mut changes) = (cx.meta.watch(), cx.pool.changes());
     // A zone that an operator sets later stays until the node is started with another zone.
     let mut zone = cx.config.zone.clone();
-    let mut pause = PAUSE;
+    let mut backoff = Backoff::new(PAUSE, MAX_PAUSE);
     loop {
         let known = watch.wait_for(|map| map.node(cx.node).is_some()).await;
         let Ok(known) = known.map(|map| says(&map, cx.node, &addr, zone.as_ref())) else {
             return;
         };
         if known {
-            (zone, pause) = (None, PAUSE);
+            zone = None;
+            backoff.reset();
             if watch.changed().await.is_err() {
                 return;
             }
@@ -80,8 +82,7 @@ pub(crate) async fn announce(cx: Arc<Context>, addr: String) {
             Ok(index) => {
                 // Until this node's own map has the change, the loop would propose it again.
                 drop(cx.routing.reach(index, MAP_TIMEOUT).await);
-                sleep(pause).await;
-                pause = (pause * 2).min(MAX_PAUSE);
+                sleep(backoff.step()).await;
             }
             Err(failure) => {
                 let (code, detail) = (failure.code, failure.detail);

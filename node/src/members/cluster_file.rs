@@ -8,13 +8,7 @@
 //! Invariants: the file follows the map for as long as the node runs. A crash leaves the old file or the new one. A
 //! node never fails because of this file.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write},
-    path::Path,
-    sync::Arc,
-    time::Duration,
-};
+use std::{fs, io, path::Path, sync::Arc, time::Duration};
 
 use quorate_protocol::{
     id::{ClusterId, NodeId},
@@ -26,7 +20,8 @@ use tokio::{task::spawn_blocking, time::sleep};
 use super::Membership;
 use crate::{
     config::NodeConfig,
-    data::{Identity, checked},
+    data::{Identity, checksummed_json},
+    disk::{self, SystemDisk},
 };
 
 /// The name of the cluster file in a directory of certificates.
@@ -80,7 +75,7 @@ impl ClusterFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        let file: Self = checked::decode(&bytes)?;
+        let file: Self = checksummed_json::decode(&bytes)?;
         if file.format > FORMAT {
             return Err(Unread::Format(file.format));
         }
@@ -132,14 +127,7 @@ impl ClusterFile {
     }
 
     fn write(&self, path: &Path) -> io::Result<()> {
-        let text = checked::encode(self)?;
-        let temporary = path.with_extension("new");
-        let mut file = File::create(&temporary)?;
-        file.write_all(&text)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)?;
-        let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-        File::open(directory.unwrap_or(Path::new(".")))?.sync_all()
+        disk::replace(&SystemDisk, path, &checksummed_json::encode(self)?)
     }
 }
 
@@ -177,7 +165,9 @@ fn update(path: &Path, map: &ClusterMap, node: NodeId) -> io::Result<()> {
     let there = ClusterFile::read(path, &map.name, &me.name).ok().flatten();
     match ClusterFile::of(map, node, there.as_ref()) {
         // The bytes differ also if a released version wrote them, without a checksum.
-        Some(file) if fs::read(path).ok() != Some(checked::encode(&file)?) => file.write(path),
+        Some(file) if fs::read(path).ok() != Some(checksummed_json::encode(&file)?) => {
+            file.write(path)
+        }
         _ => Ok(()),
     }
 }

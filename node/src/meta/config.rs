@@ -3,6 +3,7 @@
 //! Invariant: [`MetaConfig::check`] accepts only settings under which an election can succeed.
 //! Read once, when [`Meta`](super::Meta) opens.
 
+use documented::{Documented, DocumentedFields};
 use serde::{Deserialize, Serialize};
 
 use super::MetaError;
@@ -12,7 +13,7 @@ use super::MetaError;
 const SLOTS: u64 = 5;
 
 /// Settings of the metadata's Raft group. All members should have the same ones.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaConfig {
     /// How often the leader sends a heartbeat, and how long one of its messages may take, in ms. Default 250.

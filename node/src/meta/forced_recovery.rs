@@ -115,7 +115,7 @@ impl Meta {
         let store = self.store()?;
         store.persist(move |store, txn| go_on(store, txn, cluster, node)).await?;
         // Opening the state machine publishes the new map.
-        Machine::open(store, Arc::clone(&self.feed), Arc::clone(&self.gate))?;
+        Machine::open(store, Arc::clone(&self.map_history), Arc::clone(&self.gate))?;
         Ok(())
     }
 }

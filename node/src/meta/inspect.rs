@@ -12,13 +12,13 @@ use super::{
     command::{LogId, Membership},
     error::StoreError,
     forced_recovery::GAPS,
-    gate::SPOKEN,
-    inherited::INHERITED,
+    inherited_drains::INHERITED,
     log::{PURGED, VOTE},
     machine::{APPLIED, LEVEL, MEMBERSHIP},
     rows,
     start::{FORGOT, IDENTITY, Identity},
     store::{FORMAT, FORMAT_KEY, TABLES, unseal},
+    version_gate::SPOKEN,
 };
 use crate::lmdb::{Audit, EnvError, is_uninitialized};
 

@@ -20,12 +20,12 @@ use serde::de::DeserializeOwned;
 use super::{
     command::{Applied, Entry, LogId, Membership, SnapshotMeta, StorageError, Types},
     error::StoreError,
-    feed::Feed,
     forced_recovery::{GAPS, Gap},
-    gate::Gate,
-    inherited::{self, INHERITED, Inherited},
+    inherited_drains::{self, INHERITED, Inherited},
+    map_history::MapHistory,
     rows, state,
     store::{Store, seal, unseal_part},
+    version_gate::Gate,
 };
 
 pub(super) const APPLIED: &str = "applied";
@@ -38,11 +38,11 @@ pub(super) struct View {
     map: Arc<ClusterMap>,
     applied: Option<LogId>,
     membership: Membership,
-    /// The highest minor version of any command; see [`super::gate`].
+    /// The highest minor version of any command; see [`super::version_gate`].
     level: u16,
     /// Ids that lost nodes may have assigned; see [`super::forced_recovery`].
     gaps: Arc<[Gap]>,
-    /// Drains that have passed to new ids; see [`super::inherited`]. Snapshots do not have them.
+    /// Deliveries that have passed to new ids; see [`super::inherited_drains`]. Snapshots do not have them.
     inherited: Vec<Inherited>,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct View {
 pub(super) struct Machine {
     store: Store,
     view: View,
-    feed: Arc<Feed>,
+    map_history: Arc<MapHistory>,
     gate: Arc<Gate>,
 }
 
@@ -150,11 +150,15 @@ fn next_part<T: DeserializeOwned + Default>(rest: &mut &[u8]) -> Result<T, Store
 
 impl Machine {
     /// Loads the stored state and publishes its map.
-    pub(super) fn open(store: Store, feed: Arc<Feed>, gate: Arc<Gate>) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        store: Store,
+        map_history: Arc<MapHistory>,
+        gate: Arc<Gate>,
+    ) -> Result<Self, StoreError> {
         let view = View::load(&store)?;
         gate.set_level(view.level);
-        feed.replace(&view.map);
-        Ok(Self { store, view, feed, gate })
+        map_history.replace(&view.map);
+        Ok(Self { store, view, map_history, gate })
     }
 
     /// Commits `next` and then publishes it. `steps` lead to it, unless it replaces the whole state.
@@ -188,8 +192,8 @@ impl Machine {
         self.gate.set_level(next.level);
         match Arc::unwrap_or_clone(steps) {
             Some(steps) if steps.is_empty() => {}
-            Some(steps) => self.feed.publish(&next.map, steps),
-            None => self.feed.replace(&next.map),
+            Some(steps) => self.map_history.publish(&next.map, steps),
+            None => self.map_history.replace(&next.map),
         }
         self.view = next;
         Ok(())
@@ -221,7 +225,7 @@ impl RaftStateMachine<Types> for Machine {
                     next.level = next.level.max(command.change.required_minor());
                     let before = Arc::clone(&next.map);
                     let outcome = state::apply(Arc::make_mut(&mut next.map), index, &command);
-                    inherited::note(&mut next.inherited, (&before, &next.map), &command);
+                    inherited_drains::note(&mut next.inherited, (&before, &next.map), &command);
                     steps.push(MapDelta::between(&before, &next.map));
                     outcome
                 }

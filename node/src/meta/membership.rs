@@ -18,6 +18,7 @@ use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, Node, NodeState},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -258,7 +259,7 @@ pub(super) async fn reconcile(
 ) {
     let (raft, config) = (&control.raft, &control.config);
     let first_retry = Duration::from_millis(config.heartbeat_ms);
-    let mut retry = first_retry;
+    let mut backoff = Backoff::new(first_retry, Duration::from_millis(config.retry_max_ms));
     let mut server = raft.server_metrics();
     loop {
         let mut pause = Duration::from_millis(config.reconcile_ms);
@@ -289,21 +290,20 @@ pub(super) async fn reconcile(
             done = work => done,
         };
         match done {
-            None => retry = first_retry,
+            None => backoff.reset(),
             Some((_, None)) => pause = first_retry,
             Some((step, Some(Ok(())))) => {
                 tracing::info!(step, "changed the metadata group's members");
-                retry = first_retry;
+                backoff.reset();
                 // The metrics may lag behind the answer; their change ends the pause.
                 pause = first_retry;
             }
             Some((step, Some(Err(error)))) => {
                 tracing::warn!(step, %error, "changing members failed; will retry");
-                pause = retry;
-                retry = (retry * 2).min(Duration::from_millis(config.retry_max_ms));
+                pause = backoff.step();
             }
         }
-        let failed = retry != first_retry;
+        let failed = backoff.peek() > first_retry;
         tokio::select! {
             biased;
             () = cancel.cancelled() => return,

@@ -12,7 +12,7 @@ use tokio::{sync::RwLock, time::Instant};
 
 use super::{
     Meta, MetaConfig, MetaError, RaftTransport, command::Raft, handover, network::Network, quorum,
-    remedy,
+    removal_advice,
 };
 
 /// A node's handle for controlling its Raft instance.
@@ -54,7 +54,7 @@ impl Meta {
     pub(super) async fn refusal(&self, change: &Change, deadline: Instant) -> Option<String> {
         self.leads()?;
         let why = self.restore_refusal(change, deadline).await;
-        match why.or_else(|| remedy::last_taker(&self.map(), change)) {
+        match why.or_else(|| removal_advice::last_taker(&self.map(), change)) {
             None => self.vote_refusal(change, deadline).await,
             why => why,
         }

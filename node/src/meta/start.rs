@@ -183,8 +183,11 @@ impl Meta {
         let entries = log.indexes()?;
         let members = store.get(machine::MEMBERSHIP)?.unwrap_or_default();
         let log = if inspect::votes_alone(&members, node) { log } else { log.resigned(node.0) };
-        let machine =
-            machine::Machine::open(store.clone(), Arc::clone(&self.feed), Arc::clone(&self.gate))?;
+        let machine = machine::Machine::open(
+            store.clone(),
+            Arc::clone(&self.map_history),
+            Arc::clone(&self.gate),
+        )?;
         let append_timeout = Duration::from_millis(self.config.snapshot_timeout_ms);
         let network =
             network::Network::new(Arc::clone(&self.transport), self.watch(), append_timeout);

@@ -11,7 +11,7 @@ mod fields;
 mod grants;
 mod groups;
 mod leave;
-mod lose;
+mod lost_shards;
 mod moves;
 mod nodes;
 mod policies;
@@ -116,7 +116,7 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         }
         Change::GrantToken { name, all, databases } => tokens::grant(map, name, *all, databases),
         Change::RevokeToken { name } => tokens::revoke(map, name),
-        Change::Lose { node, shards } => lose::lose(map, *node, shards),
+        Change::Lose { node, shards } => lost_shards::lose(map, *node, shards),
         Change::BeginMoves { moves } => Ok(moves::begin(map, *at_ns, moves)),
         Change::CountMoves { shards } => Ok(moves::count(map, *at_ns, shards)),
         Change::CancelMoves { shards } => Ok(moves::cancel(map, *at_ns, shards)),

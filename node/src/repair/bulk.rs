@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use super::{
     Repairs,
-    agree::{AgreeError, ask, digests, values},
     fetch::Source,
     narrow::{Grid, Region},
+    reconcile::{AgreeError, ask, digests, values},
 };
 use crate::shard::BucketDigest;
 

@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{Repairs, agree::AgreeError, compressed, narrow::Region};
+use super::{Repairs, compressed, narrow::Region, reconcile::AgreeError};
 use crate::shard::SeriesRows;
 
 /// How long the other owner may be silent while it sends rows.

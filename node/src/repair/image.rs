@@ -18,9 +18,9 @@ use tokio::sync::watch;
 
 use super::{
     Repairs,
-    agree::{AgreeError, ask, digests},
     fetch::Source,
     narrow::Region,
+    reconcile::{AgreeError, ask, digests},
 };
 use crate::shard::Incoming;
 

@@ -7,8 +7,8 @@ use quorate_protocol::{code::Code, id::ShardId, message::Failure};
 
 use super::{
     Repairs,
-    agree::AgreeError,
     fetch::{Page, Run},
+    reconcile::AgreeError,
 };
 use crate::shard::SeriesRows;
 

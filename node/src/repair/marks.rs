@@ -19,6 +19,7 @@ use quorate_protocol::{
     map::ShardPlace,
     message::{self, Digest, Digested, Repaired},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -48,7 +49,7 @@ struct Attempt {
     /// The owners that were up.
     up: Vec<NodeId>,
     next: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// The rows that the mark stands for have no later version than this.
     since: Version,
     /// Whether the mark had to wait for a refill, whatever the copies had.
@@ -81,7 +82,8 @@ pub(crate) async fn work_off(repairs: Arc<Repairs>) {
             if same.is_some_and(|last| Instant::now() < last.next) {
                 continue;
             }
-            let pause = same.map_or(MIN_BACKOFF, |last| (last.pause * 2).min(MAX_BACKOFF));
+            let mut backoff =
+                same.map_or(Backoff::new(MIN_BACKOFF, MAX_BACKOFF), |last| last.backoff);
             let known = last.filter(|last| last.added == seen.added);
             let since = known.map_or_else(|| repairs.cx.highest_credible(), |last| last.since);
             if is_settled(&repairs, &seen.mark, since).await
@@ -89,8 +91,8 @@ pub(crate) async fn work_off(repairs: Arc<Repairs>) {
             {
                 end(&repairs, seen).await;
             } else {
-                let (added, next) = (seen.added, Instant::now() + pause);
-                tried.insert(seen.mark.key(), Attempt { added, up, next, pause, since, is_left });
+                let (added, next) = (seen.added, Instant::now() + backoff.step());
+                tried.insert(seen.mark.key(), Attempt { added, up, next, backoff, since, is_left });
             }
         }
     }

@@ -24,11 +24,10 @@ use tokio::{
 };
 
 use super::{
-    Repairs,
-    agree::AgreeError,
-    bulk, image,
+    Repairs, bulk, image,
     pause::Pause,
     rebuild::{fence, propose},
+    reconcile::AgreeError,
 };
 
 /// The number of shards that fill at once, so that one file travels while the sender verifies another and this node a third.

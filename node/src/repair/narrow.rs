@@ -4,7 +4,7 @@
 //! digests of both copies cell by cell. A cell that differs is fetched if that costs no more than a finer comparison,
 //! and is divided again otherwise. So the work follows the difference: a lost batch narrows the times, and a lost
 //! series the slices. Invariants: every cell that differs and has values on the other side is fetched or divided. A
-//! divided region is smaller than its parent, so narrowing ends. This file is pure; [`super::agree`] does the I/O.
+//! divided region is smaller than its parent, so narrowing ends. This file is pure; [`super::reconcile`] does the I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -14,9 +14,9 @@ use tokio::sync::watch;
 
 use super::{
     Repairs, Task,
-    agree::{self, AgreeError},
     fetch::Source,
     narrow::Region,
+    reconcile::{self, AgreeError},
 };
 
 /// Why a comparison did not reach its end.
@@ -56,13 +56,13 @@ pub(crate) async fn include(
     };
     let (progress, seen) = watch::channel(Repaired::default());
     let source = Source::reach(repairs, owner, task.shard, &progress).await?;
-    let request = agree::digests(&source, region, (0, 1), task.up_to);
+    let request = reconcile::digests(&source, region, (0, 1), task.up_to);
     let here = async { repairs.replicas.compare_of(request).await.map_err(AgreeError::Here) };
-    let (here, there) = tokio::try_join!(here, agree::ask(&source, request))?;
+    let (here, there) = tokio::try_join!(here, reconcile::ask(&source, request))?;
     if here == there {
         return Ok(None);
     }
-    agree::agree(repairs, owner, task, region, &progress).await?;
+    reconcile::agree(repairs, owner, task, region, &progress).await?;
     let Repaired { rows, lacking, .. } = *seen.borrow();
     if rows > 0 {
         tracing::info!(shard = %task.shard, %owner, lacking, rows, "a comparison has pulled missing rows");

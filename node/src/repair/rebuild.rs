@@ -7,7 +7,7 @@
 //! The search in `tests/moves/model.rs` shows that each of these invariants is needed. Every owner first ends the
 //! writes that older maps admitted ([`crate::replica::fence`]), and is compared only then. An agreement in one epoch
 //! counts for no other. An owner that is lacking, or whose data directory is an old copy, vouches for nothing. A round
-//! that lets a copy go first has the others read ([`super::staying`]).
+//! that lets a copy go first has the others read ([`super::verify_remaining`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,6 +24,7 @@ use quorate_protocol::{
     map::{ClusterMap, MoveStep, NotWhole, Shard, ShardPlace},
     message::{Failure, Fence, Repaired},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::{
     sync::watch,
     time::{Instant, sleep},
@@ -82,10 +83,10 @@ fn former(repairs: &Repairs, map: &ClusterMap, shard: ShardId) -> Option<NodeId>
     map.releasing(shard).filter(|node| repairs.cx.is_up(*node))
 }
 
-/// The pause before the next attempt for one shard.
-struct Backoff {
+/// A shard whose last attempt has failed.
+struct Postponed {
     until: Instant,
-    pause: Duration,
+    backoff: Backoff,
     /// The reason for the notice, if the owners did not agree.
     why: Option<String>,
 }
@@ -111,22 +112,22 @@ enum Unready {
 /// Makes shards whole for as long as the node runs.
 pub(crate) async fn restore(repairs: Arc<Repairs>) {
     let mut maps = repairs.cx.routing.changes();
-    let mut backoffs: BTreeMap<(ShardId, Epoch), Backoff> = BTreeMap::new();
+    let mut postponed: BTreeMap<(ShardId, Epoch), Postponed> = BTreeMap::new();
     loop {
         maps.borrow_and_update();
         let map = Arc::clone(&repairs.cx.routing.current().map);
         let work = work(&repairs, &map);
-        if !backoffs.is_empty() {
+        if !postponed.is_empty() {
             let keys: BTreeSet<_> = work.iter().map(Work::key).collect();
-            backoffs.retain(|key, _| keys.contains(key));
+            postponed.retain(|key, _| keys.contains(key));
         }
         let mut left = work.len();
         repairs.refill.left(left);
         let mut stuck = None;
         for one in work {
-            let backoff = backoffs.get(&one.key());
-            if let Some(backoff) = backoff.filter(|backoff| Instant::now() < backoff.until) {
-                if let Some(why) = &backoff.why {
+            let last = postponed.get(&one.key());
+            if let Some(last) = last.filter(|last| Instant::now() < last.until) {
+                if let Some(why) = &last.why {
                     stuck.get_or_insert((one.shard, Some(why.clone())));
                 }
                 continue;
@@ -134,10 +135,11 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
             let (repairs, map, work, progress) = (&repairs, &map, &one, repairs.refill.progress());
             let round = Round { repairs, map, work, progress, accepts: false, why: None };
             let result = repairs.on_behalf_of(repairs.cx.node, one.shard, round.run()).await;
+            let mut backoff =
+                last.map_or(Backoff::new(RETRY_PAUSE, MAX_DISAGREE_BACKOFF), |last| last.backoff);
             if let Err(why @ (Unready::TooFew { why: Some(_), .. } | Unready::Failed(_))) = &result
             {
-                let pause = backoff.map_or(RETRY_PAUSE, |backoff| backoff.pause * 2);
-                repairs.fills.note_wait(map, one.shard, why.to_string(), pause);
+                repairs.fills.note_wait(map, one.shard, why.to_string(), backoff.peek());
             }
             match result {
                 Ok(()) => {
@@ -148,22 +150,16 @@ pub(crate) async fn restore(repairs: Arc<Repairs>) {
                     stuck.get_or_insert((one.shard, None));
                 }
                 Err(why @ Unready::TooFew { .. }) => {
-                    let pause = backoff.map_or(RETRY_PAUSE, |backoff| {
-                        (backoff.pause * 2).min(MAX_DISAGREE_BACKOFF)
-                    });
-                    let (until, why) = (Instant::now() + pause, why.to_string());
+                    let (until, why) = (Instant::now() + backoff.step(), why.to_string());
                     stuck.get_or_insert((one.shard, Some(why.clone())));
-                    backoffs.insert(one.key(), Backoff { until, pause, why: Some(why) });
+                    postponed.insert(one.key(), Postponed { until, backoff, why: Some(why) });
                 }
                 Err(Unready::Changed) => {}
                 Err(why) => {
                     tracing::debug!(shard = %one.shard, %why, "a shard is not whole yet");
                     // The attempt may have read the whole shard before it failed, for example for lack of a leader.
-                    let pause = backoff.map_or(RETRY_PAUSE, |backoff| {
-                        (backoff.pause * 2).min(MAX_FAILURE_BACKOFF)
-                    });
-                    let until = Instant::now() + pause;
-                    backoffs.insert(one.key(), Backoff { until, pause, why: None });
+                    let until = Instant::now() + backoff.step().min(MAX_FAILURE_BACKOFF);
+                    postponed.insert(one.key(), Postponed { until, backoff, why: None });
                 }
             }
         }

@@ -1,7 +1,7 @@
 //! Deletes this node's copies of live shards that it no longer holds, after a move or a cancelled one.
 //!
-//! Invariants: a copy is deleted only after every owner has read its own ([`super::staying`]), and has been shown to have all
-//! values of this one ([`super::offer`]). If the only owner is damaged, this node becomes an owner again. The
+//! Invariants: a copy is deleted only after every owner has read its own ([`super::verify_remaining`]), and has been shown to have all
+//! values of this one ([`super::push_missing`]). If the only owner is damaged, this node becomes an owner again. The
 //! map that calls it surplus is at least as new as the start of this process: a node that replays its log sees maps from
 //! before it got its shards. A node that is no member, or whose data directory is an old copy, deletes nothing.
 
@@ -22,10 +22,10 @@ use tokio::time::timeout;
 
 use super::{
     Repairs,
-    offer::offer,
     pause::Pause,
+    push_missing::push_missing,
     rebuild::{fence, propose},
-    staying::Unsound,
+    verify_remaining::Unsound,
 };
 use crate::{context::Context, notice::notice, routing::Snapshot};
 
@@ -129,7 +129,7 @@ async fn give_up(repairs: &Arc<Repairs>, shard: ShardId) -> Result<(), String> {
     read.map_err(|why| why.to_string())?;
     repairs.kept.lock().remove(&shard);
     for owner in &place.owners {
-        let offered = offer(repairs, shard, *owner).await;
+        let offered = push_missing(repairs, shard, *owner).await;
         offered.map_err(|error| format!("node {}: {error}", snapshot.map.name_of(*owner)))?;
     }
     let cx = Arc::clone(&repairs.cx);

@@ -10,6 +10,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_transport::rate_limit::RateLimiter;
 use tokio::time::{Instant, sleep_until};
 
 use super::hint_admission::Intake;
@@ -21,8 +22,7 @@ pub(crate) struct Pace {
     intake: Arc<Intake>,
     /// 0 means no limit.
     bytes_per_s: u64,
-    /// When the next piece may begin.
-    next: Mutex<Instant>,
+    limiter: Mutex<RateLimiter>,
 }
 
 /// A piece that is being handed out.
@@ -34,17 +34,16 @@ pub(crate) struct Portions {
 
 impl Pace {
     pub(crate) fn new(intake: Arc<Intake>, bytes_per_s: u64) -> Self {
-        Self { intake, bytes_per_s, next: Mutex::new(Instant::now()) }
+        Self { intake, bytes_per_s, limiter: Mutex::new(RateLimiter::new(Duration::ZERO)) }
     }
 
     /// Gives a piece its turn behind the earlier ones.
     pub(crate) fn portions(&self, piece: Bytes) -> Portions {
         let due = (self.bytes_per_s > 0 && self.intake.is_live()).then(|| {
-            let time = |bytes| Duration::from_secs_f64(bytes as f64 / self.bytes_per_s as f64);
-            let mut next = self.next.lock().unwrap_or_else(PoisonError::into_inner);
-            let begins = Instant::now().max(*next);
-            *next = begins + time(piece.len());
-            (begins, time(PORTION))
+            let rate = self.bytes_per_s as f64;
+            let mut limiter = self.limiter.lock().unwrap_or_else(PoisonError::into_inner);
+            let begins = limiter.reserve(piece.len(), rate, Instant::now());
+            (begins, Duration::from_secs_f64(PORTION as f64 / rate))
         });
         Portions { rest: piece, due }
     }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: the rows could also have come as a write: this node owns the shard by the newest map, and times,
 //! series and fields belong to the shard ([`super::check`]). No row gets behind the end of a group that is being
-//! truncated ([`super::accepted`]). Followers of the shard hear that there is something besides the batches. A
+//! truncated ([`super::latest_times`]). Followers of the shard hear that there is something besides the batches. A
 //! caller that gives up leaves nothing half done. Refused rows were not stored. If the result is unknown, the
 //! caller repeats the request.
 

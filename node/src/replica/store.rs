@@ -2,7 +2,7 @@
 //!
 //! Invariants: a refused batch was not appended. The node answers `ShardGone` only if its map is at least as new as the
 //! batch. While a group is being truncated, a batch after its wanted end is refused, or this node's answer to the
-//! truncation includes it ([`super::accepted`]).
+//! truncation includes it ([`super::latest_times`]).
 
 use std::sync::Arc;
 

@@ -4,7 +4,7 @@
 //! when the wish would be. What the groups want is recorded before any change that would make it unknown, but never by an
 //! upgrade alone, because a cluster cannot go back to a released version afterwards. [`lead`] carries the plans out.
 
-pub(crate) mod inherit;
+pub(crate) mod inherit_drains;
 pub(crate) mod lead;
 pub(crate) mod low_space;
 

@@ -2,7 +2,7 @@
 //! to their queues.
 //!
 //! Invariants: nothing is answered as stored before its sync, unless the answer says that it is only buffered. Hints
-//! are always synced, and count for truncations as copies do ([`crate::replica::accepted`]). A live write is stored in
+//! are always synced, and count for truncations as copies do ([`crate::replica::latest_times`]). A live write is stored in
 //! its epoch, or before a fence of the next epoch is answered ([`crate::replica::fence`]). A row that a deletion covers is
 //! never acknowledged, and the other values of its write are stored.
 

@@ -24,7 +24,7 @@ use crate::limits::{self, Held};
 
 /// Why a request finds no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NoRoom {
+pub(super) enum Overloaded {
     /// The peer has too many open requests, or too many bytes outside of its credit. It may retry.
     Requests,
     /// The peer has sent more bytes than its credit, which breaks the protocol.
@@ -68,7 +68,7 @@ impl Open {
         request: &Frame,
         held: Option<Held>,
         answers: mpsc::Sender<Answer>,
-    ) -> Result<Arc<Self>, NoRoom> {
+    ) -> Result<Arc<Self>, Overloaded> {
         let config = &session.shared.config;
         let length = request.payload.len() as u64;
         let (bytes, others) = match Nature::of(request.op).map(|nature| nature.payload) {
@@ -96,9 +96,9 @@ impl Open {
         };
         let most = u64::from(config.granted_credit());
         let refused = if total > most {
-            NoRoom::Credit
+            Overloaded::Credit
         } else if crowded || all_others > most || count > config.max_requests.max(1) as usize {
-            NoRoom::Requests
+            Overloaded::Requests
         } else {
             return Ok(Arc::new(open));
         };

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     ReplySink, Session, access, count_denied,
-    open::{Answer, NoRoom, Open},
+    open::{Answer, Open, Overloaded},
     reply::failure,
 };
 use crate::limits::{self, Held, Quota};
@@ -75,7 +75,7 @@ enum Broken {
     #[error("a frame arrived too slowly: {0} (stall_ms)")]
     Stalled(StreamError),
     #[error("no room for more requests in {0:?} (request_bytes, peer_request_bytes)")]
-    NoRoom(std::time::Duration),
+    Overloaded(std::time::Duration),
 }
 
 /// The close code and reason, if the peer is at fault.
@@ -84,7 +84,7 @@ const fn blame(error: &Broken) -> Option<(Close, &'static str)> {
         Broken::Stream(stream) if !stream.is_violation() => None,
         Broken::Credit(_) => Some((Close::Overloaded, "credit")),
         Broken::Stalled(_) => Some((Close::Overloaded, "stalled")),
-        Broken::NoRoom(_) => Some((Close::Overloaded, "request_bytes")),
+        Broken::Overloaded(_) => Some((Close::Overloaded, "request_bytes")),
         _ => Some((Close::Protocol, "protocol")),
     }
 }
@@ -178,7 +178,7 @@ impl Stream {
         }
         limits::busy("request_bytes");
         let taken = tokio::time::timeout(limit, room.take(bytes)).await;
-        taken.ok().flatten().ok_or(Broken::NoRoom(limit))
+        taken.ok().flatten().ok_or(Broken::Overloaded(limit))
     }
 
     /// Collects the frames of a request that may have several.
@@ -249,11 +249,11 @@ impl Stream {
         }
         let open = match Open::admit(&self.session, &request, held, self.answers.clone()) {
             Ok(open) => open,
-            Err(NoRoom::Credit) => {
+            Err(Overloaded::Credit) => {
                 let granted = self.session.shared.config.granted_credit();
                 return Err(Broken::Credit(granted));
             }
-            Err(NoRoom::Requests) => {
+            Err(Overloaded::Requests) => {
                 limits::busy("requests");
                 self.busy(request.id, "too much is open on this connection").await;
                 return Ok(());

@@ -3,6 +3,7 @@
 //! Invariant: the settings bound the memory of the store, and the methods here say how each budget is divided.
 //! [`crate::config::NodeConfig::memory_parts`] adds them up.
 
+use documented::{Documented, DocumentedFields};
 use quorate_protocol::message::IMAGE_PIECE;
 use serde::{Deserialize, Serialize};
 
@@ -11,7 +12,9 @@ use super::MAX_INGEST_BYTES;
 /// The shard store. Writes first stay in memory: they are fresh. A fold writes the fresh data of a shard to its
 /// file, as a sorted run. A merge makes one run out of several. A dense pass rewrites a shard that is over, as
 /// small as possible.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields,
+)]
 #[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Shards open at once; default 256. A shard that is only read takes one file descriptor. A shard that is

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the node keeps damaged data for the operator until the shard is dropped.
 //!
-//! [`excise`] removes damaged blocks and keeps copies in [`quarantine`]. [`reset`] replaces all files of a shard.
+//! [`remove_blocks`] removes damaged blocks and keeps copies in [`quarantine`]. [`reset`] replaces all files of a shard.
 
-pub(super) mod excise;
 pub(super) mod quarantine;
+pub(super) mod remove_blocks;
 pub(super) mod reset;

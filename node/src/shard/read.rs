@@ -4,7 +4,7 @@
 //! so the read misses none.
 //!
 //! - Every read has a [`scope`], reaches its shard through [`access`], and returns its results through [`paged`].
-//! - A query takes a [`seat`] in the [`memory`] of all reads, and works one [`turn`] at a time.
+//! - A query takes a [`admission`] in the [`memory`] of all reads, and works one [`turn`] at a time.
 //! - The [`scanner`] merges [`fresh_rows`] with [`stored`] rows. [`fresh_index`], [`walk`] and [`slicing`] find the
 //!   series, [`fresh_pieces`] and [`seek`] find their rows, and [`block_cache`] keeps shared blocks. [`selections`]
 //!   keeps what the tag index has found for later pages.
@@ -15,6 +15,7 @@
 //!   where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
 pub(super) mod access;
+pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;
 pub(super) mod digest;
@@ -34,7 +35,6 @@ pub(super) mod repair_worker;
 pub(super) mod scan;
 pub(super) mod scanner;
 pub(super) mod scope;
-pub(super) mod seat;
 pub(super) mod seek;
 pub(super) mod select;
 mod selections;

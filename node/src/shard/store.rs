@@ -2,11 +2,11 @@
 //!
 //! Invariant: every shard with data has a [`slot`], whether or not it is open. Only a limited number of shards are open
 //! at once: the [`pool`] opens a [`handle`] on demand. [`recovery`] creates the slots when the store opens.
-//! [`idle`] closes the shards that nobody uses, and their [`outline`]s let reads pass them by. [`forget`] deletes the
+//! [`idle`] closes the shards that nobody uses, and their [`outline`]s let reads pass them by. [`delete_copy`] deletes the
 //! copy of a shard that has moved away. [`versions`] caches the version tables of all open shards.
 
+mod delete_copy;
 mod disk_usage;
-mod forget;
 pub(super) mod handle;
 pub(super) mod idle;
 pub(super) mod outline;

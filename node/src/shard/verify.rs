@@ -6,8 +6,8 @@
 //! merged away is not counted, and the verification begins again if a dense pass rewrites the shard.
 //!
 //! [`runs`] and [`tables`] have the checks, and [`report`] their result. [`precheck`] runs the cheap checks before a
-//! shard is used, [`certify`] handles shards without a checksum, and [`background`] verifies all shards regularly.
-//! [`image`] checks a file that travels to another shard, and [`proof`] a copy that stays when another one goes.
+//! shard is used, [`unchecked_files`] handles shards without a checksum, and [`background`] verifies all shards regularly.
+//! [`image`] checks a file that travels to another shard, and [`remaining_copy`] a copy that stays when another one goes.
 
 use std::{path::Path, sync::Arc};
 
@@ -30,13 +30,13 @@ use crate::{
 };
 
 pub(super) mod background;
-mod certify;
 pub(super) mod image;
 mod precheck;
-pub(super) mod proof;
+pub(super) mod remaining_copy;
 pub(super) mod report;
 mod runs;
 mod tables;
+mod unchecked_files;
 
 pub(super) use self::precheck::check_closed;
 pub use self::report::{MAX_PROBLEMS, Problem, ProblemKind, VerifyReport};

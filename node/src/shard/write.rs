@@ -7,12 +7,13 @@
 //! - New runs: [`fold`] writes fresh batches, and [`ingest`] writes rows of another owner. Both look up series
 //!   ([`identify`], [`series_cache`]), give ids to new ones ([`assign_ids`]), sort rows by series ([`sort_by_series`],
 //!   [`join`]), and [`publish`] the run.
-//! - Memory: folds share one budget ([`memory`]), cut batches that exceed it ([`slices`]), and also run during the
+//! - Memory: folds share one budget ([`memory`]), cut batches that exceed it ([`fragments`]), and also run during the
 //!   [`replay`] of the journal.
 
 pub(super) mod assign_ids;
 pub(super) mod cardinality;
 pub(super) mod fold;
+mod fragments;
 pub(super) mod fresh;
 pub(super) mod identify;
 pub(super) mod ingest;
@@ -21,7 +22,6 @@ pub(super) mod memory;
 pub(super) mod publish;
 mod replay;
 pub(super) mod series_cache;
-mod slices;
 pub(super) mod sort_by_series;
 pub(super) mod stall;
 pub(super) mod throttle;

@@ -23,7 +23,7 @@ use crate::{
     executor::Executor,
     feed::Feeds,
     handoff::Handoff,
-    hint_delivery::Drains,
+    hint_delivery::Deliveries,
     journal::{Journal, JournalHome, Recovery},
     leaving::Departure,
     losses::{Losses, Owner},
@@ -35,8 +35,8 @@ use crate::{
     meta::{Meta, raft::Lanes},
     repair::Repairs,
     replica::{
-        Replicas, accepted::Accepted, ahead::VersionsAhead, check::Checks, fence::Fences,
-        hint_admission::Intake, pace::Pace,
+        Replicas, check::Checks, fence::Fences, highest_version::VersionsAhead,
+        hint_admission::Intake, latest_times::Accepted, pace::Pace,
     },
     routing::RoutingTable,
     service::{Core, image::Transfers},
@@ -234,8 +234,11 @@ fn assemble(
     let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
     let transfers = Transfers::new(cx.config.shard.image_pieces());
     let intake = Arc::new(Intake::new(&cx.config));
-    let drains =
-        Arc::new(Drains::new(Arc::clone(&replicas), Arc::clone(&handoff), Arc::clone(&membership)));
+    let drains = Arc::new(Deliveries::new(
+        Arc::clone(&replicas),
+        Arc::clone(&handoff),
+        Arc::clone(&membership),
+    ));
     let pace = Pace::new(Arc::clone(&intake), cx.config.transfer_bytes_per_s);
     let repairs = Arc::new(Repairs::new(
         Arc::clone(&replicas),

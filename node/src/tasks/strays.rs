@@ -13,6 +13,7 @@ use quorate_protocol::{
     id::ShardId,
     map::{ClusterMap, ShardPlace},
 };
+use quorate_transport::backoff::Backoff;
 use tokio::time::sleep;
 
 use crate::{
@@ -31,7 +32,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 /// Runs for as long as the node does.
 pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
     let (routing, shards) = (&replicas.cx.routing, &replicas.shards);
-    let (mut maps, mut pause) = (routing.layout_changes(), MIN_PAUSE);
+    let (mut maps, mut backoff) = (routing.layout_changes(), Backoff::new(MIN_PAUSE, MAX_PAUSE));
     // The end after which each shard is known to have no rows.
     let mut examined: BTreeMap<ShardId, i64> = BTreeMap::new();
     loop {
@@ -54,10 +55,9 @@ pub(crate) async fn run(replicas: Arc<Replicas>, membership: Arc<Membership>) {
             }
         }
         if has_failed {
-            sleep(pause).await;
-            pause = (pause * 2).min(MAX_PAUSE);
+            sleep(backoff.step()).await;
         } else if maps.changed().await.is_ok() {
-            pause = MIN_PAUSE;
+            backoff.reset();
         } else {
             return;
         }

@@ -35,7 +35,7 @@ impl Gauge {
         Self { limit, last: Mutex::default() }
     }
 
-    pub(crate) fn has_room(
+    pub(crate) fn can_allocate(
         &self,
         purpose: Purpose,
         bytes: u64,
@@ -78,7 +78,7 @@ mod tests {
         let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release });
         let measure = || Some((MEMORY.get().0 + MEMORY.get().1) << 20);
         let room = |mib: u64| {
-            [Purpose::Query, Purpose::Write].map(|it| gauge.has_room(it, mib << 20, measure))
+            [Purpose::Query, Purpose::Write].map(|it| gauge.can_allocate(it, mib << 20, measure))
         };
         MEMORY.set((10, 40));
         assert_eq!((room(1), MEMORY.get()), ([true, true], (10, 40)));

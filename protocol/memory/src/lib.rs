@@ -1,7 +1,7 @@
 //! The memory of a process that runs a node or a gateway.
 //!
 //! The setting `memory` is divided into [`Part`]s, and each part counts its own bytes before it takes them. No count
-//! sees what the allocator wastes. A part that can refuse work therefore also asks [`has_room`], which looks at what the
+//! sees what the allocator wastes. A part that can refuse work therefore also asks [`can_allocate`], which looks at what the
 //! process really uses.
 //!
 //! A process has no limit until it calls [`Limit::install`]. Until then there is always room.
@@ -92,8 +92,8 @@ impl Limit {
 /// The answer can stay `false` for reasons that the caller cannot change. A caller therefore lets a small amount of work
 /// through without asking, so that it always makes progress.
 #[must_use]
-pub fn has_room(purpose: Purpose, bytes: u64) -> bool {
-    GAUGE.get().is_none_or(|gauge| gauge.has_room(purpose, bytes, used))
+pub fn can_allocate(purpose: Purpose, bytes: u64) -> bool {
+    GAUGE.get().is_none_or(|gauge| gauge.can_allocate(purpose, bytes, used))
 }
 
 /// Makes the allocator return its free memory to the system, including what it keeps for the calling thread.

@@ -1,11 +1,12 @@
 //! The disk as a parameter: the few operations that durable files need.
 //!
 //! Invariant: the journal, the hint queues and the repair marks touch files only through these traits. So a test
-//! can fail, tear or lose any single operation. [`SystemDisk`] is the real one. [`FaultDisk`] wraps another one
-//! and injects faults. [`MemoryDisk`] forgets on demand what was not synced. LMDB has its own file access.
+//! can fail, tear or lose any single operation. [`SystemDisk`] is the real one. For tests, `FaultDisk` wraps
+//! another one and injects faults, and `MemoryDisk` forgets on demand what was not synced. LMDB has its own file access.
 
 mod fault;
 mod memory;
+mod replace;
 mod system;
 
 use std::fmt;
@@ -13,8 +14,11 @@ use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
 
+#[doc(hidden)]
 pub use fault::{FaultDisk, Injected};
+#[doc(hidden)]
 pub use memory::{Keep, MemoryDisk};
+pub use replace::{draft_of, replace};
 pub use system::SystemDisk;
 
 /// How [`Disk::open`] treats a file that is or is not there.

@@ -32,13 +32,50 @@ impl Lock {
     /// # Errors
     /// [`LockError`]; nothing is waited for.
     pub fn take(path: &Path) -> Result<Self, LockError> {
-        let Some(file) = lock(path)? else {
+        let Some(lock) = lock(path)? else {
             return Err(LockError::Held(holder(path)));
         };
-        let lock = Self { file };
         // The id is only for a message, and a full disk must not keep anybody out.
         let _ = lock.file.set_len(0).and_then(|()| writeln!(&lock.file, "{}", std::process::id()));
         Ok(lock)
+    }
+}
+
+/// Who else may lock a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Sharing {
+    /// Nobody.
+    Exclusive,
+    /// Others who share it.
+    Shared,
+}
+
+#[cfg(unix)]
+impl Lock {
+    /// Locks an open file or directory, and does not write to it. Returns `None` if another lock is in the way.
+    ///
+    /// # Errors
+    /// If the operating system refuses, for example because the file system has no locks.
+    pub fn of(file: File, sharing: Sharing) -> io::Result<Option<Self>> {
+        use rustix::{
+            fs::{FlockOperation, flock},
+            io::Errno,
+        };
+        let operation = match sharing {
+            Sharing::Exclusive => FlockOperation::NonBlockingLockExclusive,
+            Sharing::Shared => FlockOperation::NonBlockingLockShared,
+        };
+        match flock(&file, operation) {
+            Ok(()) => Ok(Some(Self { file })),
+            Err(Errno::WOULDBLOCK) => Ok(None),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// The locked file.
+    #[must_use]
+    pub const fn file(&self) -> &File {
+        &self.file
     }
 }
 
@@ -58,31 +95,23 @@ fn holder(path: &Path) -> Option<u32> {
     text.trim().parse().ok()
 }
 
-/// The open file, if nobody else has locked it.
+/// Locks the file, unless somebody else has.
 #[cfg(unix)]
-fn lock(path: &Path) -> io::Result<Option<File>> {
-    use rustix::{
-        fs::{FlockOperation, flock},
-        io::Errno,
-    };
+fn lock(path: &Path) -> io::Result<Option<Lock>> {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
-    match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-        Ok(()) => Ok(Some(file)),
-        Err(Errno::WOULDBLOCK) => Ok(None),
-        Err(error) => Err(error.into()),
-    }
+    Lock::of(file, Sharing::Exclusive)
 }
 
-/// The open file, if nobody else has it open for writing.
+/// Locks the file by opening it, unless somebody else has it open for writing.
 #[cfg(windows)]
-fn lock(path: &Path) -> io::Result<Option<File>> {
+fn lock(path: &Path) -> io::Result<Option<Lock>> {
     use std::os::windows::fs::OpenOptionsExt;
     const READ: u32 = 1;
     const SHARING_VIOLATION: i32 = 32;
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).share_mode(READ);
     match options.open(path) {
-        Ok(file) => Ok(Some(file)),
+        Ok(file) => Ok(Some(Lock { file })),
         Err(error) if error.raw_os_error() == Some(SHARING_VIOLATION) => Ok(None),
         Err(error) => Err(error),
     }

@@ -15,12 +15,12 @@ use crate::point::{PointError, check_time, time::unix_ns};
 mod cell;
 mod cells;
 mod error;
-mod slice;
+mod whole_column;
 
 pub use cell::Cell;
 pub use cells::Cells;
 pub use error::FillError;
-pub use slice::CellSlice;
+pub use whole_column::CellSlice;
 
 use cells::{Target, sealed};
 

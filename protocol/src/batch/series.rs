@@ -10,7 +10,7 @@ use crate::{
 };
 
 mod adopt;
-mod spelled;
+mod by_spelling;
 
 pub(super) use adopt::Adopted;
 
@@ -32,7 +32,7 @@ pub(super) struct SeriesTable {
     tags: Vec<TagColumn>,
     shape: Shape,
     /// The tags of the last line that brought a series.
-    spelled: spelled::Shape,
+    spelled: by_spelling::Shape,
     /// Where `keys` has the spelling of the line before, and how far that is behind the one before.
     last: (u32, u32),
     /// Reused for building keys, and for where their tag values are.

@@ -5,7 +5,7 @@
 
 use super::{
     encoding::{Encoding, Form, detect},
-    ends::Ends,
+    line_endings::Ends,
 };
 
 /// A byte that UTF-8 never has.

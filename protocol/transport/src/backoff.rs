@@ -1,14 +1,14 @@
-//! Exponential backoff with jitter.
+//! Exponential backoff, for everything that is tried again after a failure.
 //!
-//! Invariant: each delay lies in `[d/2, d]`, where `d` doubles from `min` to `max`. The jitter keeps peers that lost
-//! the same node from reconnecting at the same moment. This module does no I/O.
+//! Invariant: a delay `d` doubles from `min` to `max`, and with jitter it lies in `[d/2, d]`. The jitter keeps peers that
+//! lost the same node from reconnecting at the same moment. This module does no I/O.
 
 use std::time::Duration;
 
 use crate::env::Entropy;
 
 /// A delay that doubles with each failure.
-#[derive(Clone, Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Backoff {
     min: Duration,
     max: Duration,
@@ -23,11 +23,22 @@ impl Backoff {
         Self { min, max: max.max(min), next: min }
     }
 
-    /// Records a failure and returns the delay before the next attempt.
+    /// The delay that the next failure will cause, without jitter.
+    #[must_use]
+    pub const fn peek(&self) -> Duration {
+        self.next
+    }
+
+    /// Records a failure and returns the delay before the next attempt, without jitter.
+    pub fn step(&mut self) -> Duration {
+        let delay = self.next;
+        self.next = delay.saturating_mul(2).min(self.max);
+        delay
+    }
+
+    /// Records a failure and returns the delay before the next attempt, with jitter.
     pub fn failed(&mut self, entropy: &dyn Entropy) -> Duration {
-        let whole = self.next;
-        self.next = whole.saturating_mul(2).min(self.max);
-        let half = whole / 2;
+        let half = self.step() / 2;
         let nanos = u64::try_from(half.as_nanos()).unwrap_or(u64::MAX);
         half + Duration::from_nanos(entropy.next_u64() % nanos.saturating_add(1).max(1))
     }
@@ -35,6 +46,36 @@ impl Backoff {
     /// Resets the delay to its minimum.
     pub const fn reset(&mut self) {
         self.next = self.min;
+    }
+}
+
+/// A backoff that gives up. Only the delays count against its patience, because an attempt may rightly take long.
+#[derive(Clone, Copy, Debug)]
+pub struct Retries {
+    backoff: Backoff,
+    patience: Duration,
+    waited: Duration,
+}
+
+impl Retries {
+    /// Allows attempts until the delays add up to `patience`.
+    #[must_use]
+    pub const fn new(backoff: Backoff, patience: Duration) -> Self {
+        Self { backoff, patience, waited: Duration::ZERO }
+    }
+
+    /// Records a failure and returns the delay before the next attempt, or `None` if there is to be none. It calls
+    /// `announce` before the first retry.
+    pub fn failed(&mut self, entropy: &dyn Entropy, announce: impl FnOnce()) -> Option<Duration> {
+        if self.waited >= self.patience {
+            return None;
+        }
+        if self.waited.is_zero() {
+            announce();
+        }
+        let delay = self.backoff.failed(entropy);
+        self.waited += delay;
+        Some(delay)
     }
 }
 
@@ -64,5 +105,14 @@ mod tests {
             backoff.reset();
             assert!(backoff.failed(&entropy) <= min);
         }
+    }
+
+    #[test]
+    fn retries_are_announced_once_and_end_with_the_patience() {
+        let secs = Duration::from_secs;
+        let (mut retries, mut told) = (Retries::new(Backoff::new(secs(2), secs(8)), secs(10)), 0);
+        let delays: Vec<_> =
+            std::iter::from_fn(|| retries.failed(&Fixed(0), || told += 1)).collect();
+        assert_eq!((delays, told), ([1, 2, 4, 4].map(secs).to_vec(), 1));
     }
 }

@@ -9,7 +9,7 @@ mod transport;
 pub use certificates::CertificatesConfig;
 pub use transport::TransportConfig;
 
-/// Source code of the settings. A node copies its doc comments into the configuration file that it prints.
+// These are unused. They stay for programs that were written against a release.
 #[doc(hidden)]
 pub const TRANSPORT_SOURCE: &str = include_str!("config/transport.rs");
 #[doc(hidden)]

@@ -8,13 +8,13 @@
 //! [`Dialer::dial`] creates connections and [`crate::pool`] keeps them. Writes, hint delivery, Raft and queries use
 //! them.
 
+mod close;
 mod dial;
 mod error;
-mod farewell;
-mod mute;
 mod slow;
 mod stream;
 mod trust;
+mod unresponsive;
 
 use std::{
     fmt,
@@ -174,7 +174,7 @@ impl Connection {
             tasks.spawn(connection.guard(Arc::clone(lane).write(writer)));
             tasks.spawn(connection.guard(Arc::clone(lane).read(reader)));
         }
-        tasks.spawn(mute::watch(
+        tasks.spawn(unresponsive::watch(
             connection.quic.clone(),
             Arc::clone(&connection.state),
             connection.lanes.clone(),

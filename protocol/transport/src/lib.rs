@@ -2,9 +2,9 @@
 //!
 //! Reading order: [`connection`] is one connection, a [`lane`] multiplexes requests on one of its streams, and the
 //! [`pool`] keeps a connection to every node. Below them, [`mod@env`] provides the clock, randomness and sockets,
-//! [`backoff`] spaces out retries, [`certificates`] reloads a certificate directory, and [`config`] has the settings.
-//! Above them, [`image`] moves the file of a shard. Applications use `quorate-client`, which re-exports
-//! the modules that they need.
+//! [`backoff`] spaces out retries, [`rate_limit`] spaces out work, [`certificates`] reloads a certificate directory, and
+//! [`config`] has the settings. Above them, [`image`] moves the file of a shard. Applications use `quorate-client`,
+//! which re-exports the modules that they need.
 
 pub mod backoff;
 pub mod certificates;
@@ -15,4 +15,5 @@ pub mod image;
 pub mod lane;
 mod pauses;
 pub mod pool;
+pub mod rate_limit;
 pub mod usage;

@@ -9,8 +9,8 @@
 
 mod addresses;
 mod breaker;
-mod pass;
 mod peer;
+mod permit;
 mod reach;
 mod seeds;
 mod worker;
@@ -31,8 +31,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::connection::{Connection, Dialer};
 pub use breaker::Trust;
-pub use pass::Pass;
 pub use peer::{DownReason, PeerHandle, PeerState};
+pub use permit::Pass;
 use seeds::Seeds;
 use worker::Worker;
 

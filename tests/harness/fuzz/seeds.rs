@@ -91,13 +91,17 @@ pub(super) fn lines() -> Vec<Vec<u8>> {
 /// The file of settings, as it is and with every setting set, and a small one.
 pub(super) fn settings() -> Vec<Vec<u8>> {
     let file = include_str!("../../../node/node.toml");
-    let spelt: String = file
+    let setting = |row: &str| {
+        let (name, rest) = row.strip_prefix("| `")?.split_once("` | `")?;
+        Some(format!("{name} = {}\n", rest.split_once('`')?.0))
+    };
+    let spelt: String = include_str!("../../../docs/operating/settings.md")
         .lines()
-        .map(|line| line.strip_prefix('#').filter(|rest| !rest.starts_with(' ')).unwrap_or(line))
+        .filter_map(setting)
         // The command takes these out before a node's settings are read.
         .filter(|line| !line.starts_with("gateway"))
-        .flat_map(|line| [line, "\n"])
         .collect();
+    assert!(spelt.lines().count() > 100, "the page of all settings has another form");
     let small = "data = \"d\"\ndurability = \"interval(50ms)\"\n[drain]\nrate_limit = 5\n";
     vec![file.into(), spelt.into(), small.into()]
 }

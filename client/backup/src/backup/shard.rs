@@ -78,7 +78,7 @@ pub(super) async fn copy(
             // Waiting would not help, and the other shards must still be saved.
             Err(Error::Cluster(_)) if owners.are_too_few_sound().await => true,
             Err(error) => {
-                retries.wait(error).await?;
+                run.wait(&mut retries, error).await?;
                 continue;
             }
         };

@@ -11,18 +11,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::{
-    fs::{FlockOperation, flock},
-    io::Errno,
-};
+use quorate_segment::lock::{self, Sharing};
 
 use super::{HELD, LOCK, SNAPSHOTS, is_unsupported};
 use crate::error::Error;
 
 #[derive(Debug)]
 pub(super) enum Lock {
-    /// The file system has locked this file.
-    Flock(File),
+    /// The file system has locked a file.
+    System { _lock: lock::Lock },
     /// This process has created this file.
     Held(PathBuf),
     /// The file system has no locks.
@@ -33,7 +30,7 @@ impl Lock {
     /// Excludes other writers. It locks a file, because only those locks reach other hosts over NFS.
     pub(super) fn writer(root: &Path) -> Result<Self, Error> {
         let (file, held) = (open_or_create(&root.join(LOCK))?, root.join(HELD));
-        let how = FlockOperation::NonBlockingLockExclusive;
+        let how = Sharing::Exclusive;
         match Self::take(root, file, how, "a backup or a prune")? {
             Self::Unavailable => {
                 match File::options().write(true).create_new(true).mode(0o600).open(&held) {
@@ -51,37 +48,30 @@ impl Lock {
     }
 
     pub(super) fn reader(root: &Path) -> Result<Self, Error> {
-        Self::take(root, snapshots(root)?, FlockOperation::NonBlockingLockShared, "a prune")
+        Self::take(root, snapshots(root)?, Sharing::Shared, "a prune")
     }
 
     /// Excludes readers.
     pub(super) fn remover(root: &Path) -> Result<Self, Error> {
         let by = "a restore, a verification or a prune";
-        Self::take(root, snapshots(root)?, FlockOperation::NonBlockingLockExclusive, by)
+        Self::take(root, snapshots(root)?, Sharing::Exclusive, by)
     }
 
-    fn take(root: &Path, file: File, how: FlockOperation, by: &'static str) -> Result<Self, Error> {
-        match flock(&file, how) {
-            Ok(()) => Ok(Self::Flock(file)),
-            Err(Errno::WOULDBLOCK) => Err(Error::InUse { path: root.to_owned(), by }),
-            Err(error) if is_unsupported(&error.into()) => Ok(Self::Unavailable),
-            Err(error) => Err(Error::at(root)(error.into())),
+    fn take(root: &Path, file: File, how: Sharing, by: &'static str) -> Result<Self, Error> {
+        match lock::Lock::of(file, how) {
+            Ok(Some(lock)) => Ok(Self::System { _lock: lock }),
+            Ok(None) => Err(Error::InUse { path: root.to_owned(), by }),
+            Err(error) if is_unsupported(&error) => Ok(Self::Unavailable),
+            Err(error) => Err(Error::at(root)(error)),
         }
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        match self {
-            // Closing is not enough, because a child process that is being started has a copy of the file.
-            Self::Flock(file) => {
-                let _ = flock(&*file, FlockOperation::Unlock);
-            }
+        if let Self::Held(path) = self {
             // If the file stays, the next writer says how to remove it.
-            Self::Held(path) => {
-                let _ = fs::remove_file(path);
-            }
-            Self::Unavailable => {}
+            let _ = fs::remove_file(path);
         }
     }
 }

@@ -17,8 +17,8 @@ use super::{
     walk::{Kind, Metric, Step, Walk},
 };
 use crate::{
+    batching::{self, Batches, Intake},
     escape,
-    intake::{self, Batches, Intake},
     protobuf::Malformed,
     store::quoted,
 };
@@ -158,7 +158,7 @@ fn tags<'t>(
     let all = all.map(|(key, value)| (*key, &value[..])).filter(|(_, value)| !value.is_empty());
     let tags: Vec<_> = all.collect();
     let bytes: usize = tags.iter().map(|(key, value)| key.len() + value.len() + 2).sum();
-    intake.spend(intake::SERIES + bytes.min(MAX_KEY_LEN));
+    intake.spend(batching::SERIES + bytes.min(MAX_KEY_LEN));
     if bytes > MAX_KEY_LEN {
         return Err(Fault::TooLong);
     }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 
 use crate::{
     answer::{self, Answer},
-    intake::Intake,
+    batching::Intake,
     refusal::Refusal,
 };
 

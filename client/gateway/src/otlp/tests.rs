@@ -4,7 +4,7 @@ use prost::Message;
 use quorate_client::Point;
 
 use super::{mapping::Mapping, *};
-use crate::{intake::Batches, memory_budget::MemoryBudget, protobuf::Malformed};
+use crate::{batching::Batches, memory_budget::MemoryBudget, protobuf::Malformed};
 
 mod answers;
 mod encodings;

@@ -18,8 +18,8 @@ use super::{
     message::{Message, Sample, Samples},
 };
 use crate::{
+    batching::{self, Batches, Intake},
     escape,
-    intake::{self, Batches, Intake},
     known_series::{CachedBatch, SeriesIndex, SeriesSlot},
     protobuf::Malformed,
 };
@@ -88,7 +88,7 @@ impl<'a> Mapping<'a> {
                 return Ok(Some(series));
             }
             known.take_expected();
-            intake.spend(intake::SERIES + labels);
+            intake.spend(batching::SERIES + labels);
             intake.count(1);
         }
         Ok(None)
@@ -105,12 +105,12 @@ impl<'a> Mapping<'a> {
                 false => self.known.find(labels),
             }
         {
-            self.intake.spend(intake::SERIES + labels.len());
+            self.intake.spend(batching::SERIES + labels.len());
             (self.samples, self.unread, self.slot) = (samples, Some(labels), Some(slot));
             return Ok(());
         }
         let series = self.message.read_series(message, &mut self.labels)?;
-        self.intake.spend(intake::SERIES + self.labels.bytes());
+        self.intake.spend(batching::SERIES + self.labels.bytes());
         let (labels, rejected) = (&self.labels, &mut self.intake.rejected);
         if series.histograms > 0 {
             self.histograms += series.histograms;

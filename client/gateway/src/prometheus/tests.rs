@@ -5,8 +5,8 @@ use prost::Message as _;
 use quorate_client::Point;
 
 use super::{mapping::Mapping, message::Message, *};
-use crate::{allowance::UNUSED_FOR, known_series::KnownSeries};
-use crate::{intake::Batches, protobuf::Malformed};
+use crate::{batching::Batches, protobuf::Malformed};
+use crate::{known_series::KnownSeries, series_cache_memory::UNUSED_FOR};
 
 mod messages;
 

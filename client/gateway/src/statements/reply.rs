@@ -29,7 +29,7 @@ use super::reads_data;
 use crate::{
     audit::{Author, Entry},
     content::HELD_BYTES,
-    meter::metered,
+    query_metrics::metered,
     refusal::Refusal,
 };
 

@@ -35,7 +35,7 @@ pub(super) struct Collector {
     groups: BTreeMap<Key, Box<State>>,
     /// The group that is being given out.
     output: Option<(Group, Output)>,
-    room: Room,
+    room: Reservation,
 }
 
 /// What is added to a group.
@@ -46,7 +46,7 @@ pub(super) enum Input<'a> {
 }
 
 /// The memory of a collector.
-struct Room {
+struct Reservation {
     run: Arc<Run>,
     /// The size of the groups.
     bytes: usize,
@@ -67,7 +67,8 @@ struct State {
 
 impl Collector {
     pub(super) fn new(work: Work, run: &Arc<Run>, can_repeat: bool) -> Self {
-        let room = Room { run: Arc::clone(run), bytes: 0, held: run.budget.hold(), can_repeat };
+        let room =
+            Reservation { run: Arc::clone(run), bytes: 0, held: run.budget.hold(), can_repeat };
         Self { work: Arc::new(work), groups: BTreeMap::new(), output: None, room }
     }
 
@@ -162,7 +163,7 @@ impl Collector {
         let (descending, work) = (self.room.run.descending, Arc::clone(&self.work));
         let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
         let Some((key, state)) = next else { return Ok(None) };
-        let Room { bytes, held, .. } = &mut self.room;
+        let Reservation { bytes, held, .. } = &mut self.room;
         held.reserve(*bytes + state.finishing_bytes()).await?;
         *bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         let size = state.bytes;
@@ -173,7 +174,7 @@ impl Collector {
     }
 }
 
-impl Room {
+impl Reservation {
     /// Makes room for the groups and `more` bytes, unless a divisible input should rather be divided.
     async fn make(&mut self, more: usize, is_divisible: bool) -> Result<bool, Error> {
         let bytes = self.bytes + more;
@@ -185,7 +186,7 @@ impl Room {
             if bytes > budget.fair_bytes() {
                 return Ok(false);
             }
-            // A smaller slice is better than a wait, as long as it stays worth a read.
+            // A smaller portion is better than a wait, as long as it stays worth a read.
             if bytes > budget.most_bytes() / 32 {
                 return Ok(self.held.set(bytes).is_ok());
             }
@@ -223,7 +224,7 @@ impl State {
         &mut self,
         frame: Frame,
         keep: Option<usize>,
-        room: &mut Room,
+        room: &mut Reservation,
         is_divisible: bool,
     ) -> Result<bool, Error> {
         let (len, text) = (self.rows.len() + frame.len(), frame.text_bytes());
@@ -254,7 +255,7 @@ impl State {
         &mut self,
         reductions: &[Reduction],
         (input, beside): (&Input<'_>, &[&Column]),
-        room: &mut Room,
+        room: &mut Reservation,
         is_divisible: bool,
     ) -> Result<bool, Error> {
         for (number, (aggregator, it)) in self.aggregators.iter_mut().zip(reductions).enumerate() {

@@ -1,7 +1,7 @@
-//! Lines up the lanes of one group by time, and fills the nulls that this leaves.
+//! Lines up the pipelines of one group by time, and fills the nulls that this leaves.
 //!
-//! Invariant: a row is joined only when every lane has reached its time or has ended. Joined frames are small, however
-//! much the lanes hold.
+//! Invariant: a row is joined only when every pipeline has reached its time or has ended. Joined frames are small, however
+//! much the pipelines hold.
 
 use quorate_protocol::{point::Value, schema::FieldType};
 
@@ -9,7 +9,7 @@ use super::piece::Run;
 use crate::{
     column::{Column, Frame},
     operator::Fill,
-    plan::tree::Lane,
+    plan::tree::Pipeline,
 };
 
 pub(super) struct Join {
@@ -23,7 +23,7 @@ pub(super) struct Join {
     columns: Vec<(Option<FieldType>, Option<Value>)>,
 }
 
-/// The rows of a lane that wait for the other lanes.
+/// The rows of a pipeline that wait for the other pipelines.
 #[derive(Default)]
 struct Queue {
     rows: Frame,
@@ -37,17 +37,20 @@ struct Queue {
 
 impl Join {
     /// A join whose frames will be turned into `outputs` columns.
-    pub(super) fn new(lanes: &[Lane], fill: Fill, outputs: usize, run: &Run) -> Self {
-        let queues = lanes
+    pub(super) fn new(pipelines: &[Pipeline], fill: Fill, outputs: usize, run: &Run) -> Self {
+        let queues = pipelines
             .iter()
-            .map(|lane| Queue {
-                width: lane.kinds.len(),
-                is_call: lane.is_call,
+            .map(|pipeline| Queue {
+                width: pipeline.kinds.len(),
+                is_call: pipeline.is_call,
                 ..Queue::default()
             })
             .collect();
-        let columns: Vec<_> =
-            lanes.iter().flat_map(|lane| &lane.kinds).map(|kind| (*kind, None)).collect();
+        let columns: Vec<_> = pipelines
+            .iter()
+            .flat_map(|pipeline| &pipeline.kinds)
+            .map(|kind| (*kind, None))
+            .collect();
         let rows = run.rows_at_once(columns.len().max(outputs));
         Self { queues, rows, bytes: 0, fill, columns }
     }
@@ -61,7 +64,7 @@ impl Join {
         self.rows
     }
 
-    /// The most rows that one lane adds to the next joined frame. Lanes with different times each add rows of their own.
+    /// The most rows that one pipeline adds to the next joined frame. Pipelines with different times each add rows of their own.
     fn step(&self) -> usize {
         let ahead =
             self.queues.iter().map(|queue| queue.times().get(..self.rows).unwrap_or(queue.times()));
@@ -70,14 +73,14 @@ impl Join {
         if is_aligned { self.rows } else { (self.rows / self.queues.len()).max(1) }
     }
 
-    /// How many rows of a lane wait, or `None` if the lane has ended.
-    pub(super) fn waiting(&self, lane: usize) -> Option<usize> {
-        self.queues.get(lane).filter(|queue| !queue.has_ended).map(|queue| queue.times().len())
+    /// How many rows of a pipeline wait, or `None` if the pipeline has ended.
+    pub(super) fn waiting(&self, pipeline: usize) -> Option<usize> {
+        self.queues.get(pipeline).filter(|queue| !queue.has_ended).map(|queue| queue.times().len())
     }
 
-    /// Adds the next rows of a lane.
-    pub(super) fn push(&mut self, lane: usize, frame: Frame, is_last: bool) {
-        let Some(queue) = self.queues.get_mut(lane) else { return };
+    /// Adds the next rows of a pipeline.
+    pub(super) fn push(&mut self, pipeline: usize, frame: Frame, is_last: bool) {
+        let Some(queue) = self.queues.get_mut(pipeline) else { return };
         queue.has_ended = is_last;
         if frame.is_empty() {
             return;

@@ -2,7 +2,7 @@
 //!
 //! A scan first tries to read everything at once, which is all that a dashboard's query ever does. If that takes more
 //! than a fair share of memory, the scan stops, and lists from the index the groups that it has not finished. It passes on
-//! the groups before those, and reads the others in slices.
+//! the groups before those, and reads the others in portions.
 //!
 //! Invariant: no row of a group is passed on before all series of the group have been read up to its time.
 
@@ -20,8 +20,8 @@ use super::{
     collect::{Collector, Input},
     group::{self, Grouper, Key},
     piece::{Piece, Pieces, Run},
+    portions::{Listing, Overflow, Portion, Portions},
     shape,
-    slices::{Listing, Overflow, Slice, Slices},
 };
 use crate::{
     ast::Page,
@@ -41,7 +41,7 @@ pub(super) struct Scanning {
     grouper: Grouper,
     collector: Collector,
     /// What remains to be read; `None` before the first read.
-    slices: Option<Slices>,
+    portions: Option<Portions>,
     /// The memory of the listed groups.
     held: Held,
 }
@@ -57,13 +57,14 @@ impl Pieces for Scanning {
         Box::pin(async move {
             loop {
                 if let Some(mut piece) = self.collector.pop().await? {
-                    piece.ends_group &= !self.slices.as_ref().is_some_and(Slices::is_within_group);
+                    piece.ends_group &=
+                        !self.portions.as_ref().is_some_and(Portions::is_within_group);
                     return Ok(Some(piece));
                 }
                 // This future is made for every group, so it does not contain the large one of a read.
-                match self.slices.as_ref().map(Slices::current) {
+                match self.portions.as_ref().map(Portions::current) {
                     Some(None) => return Ok(None),
-                    slice => Box::pin(self.read_next(slice.flatten())).await?,
+                    portion => Box::pin(self.read_next(portion.flatten())).await?,
                 }
             }
         })
@@ -71,7 +72,7 @@ impl Pieces for Scanning {
 
     fn skip(&mut self, group: &[Bytes]) {
         self.collector.skip(group);
-        self.slices.iter_mut().for_each(|slices| slices.skip(&group::key_of(group)));
+        self.portions.iter_mut().for_each(|portions| portions.skip(&group::key_of(group)));
     }
 }
 
@@ -85,24 +86,24 @@ impl Scanning {
             scan,
             grouper,
             collector,
-            slices: None,
+            portions: None,
             held: run.budget.hold(),
         }
     }
 
-    /// Reads a slice, or begins the scan. If queries wait for each other's memory, this one drops its rows and reads again.
-    async fn read_next(&mut self, slice: Option<Slice>) -> Result<(), Error> {
+    /// Reads a portion, or begins the scan. If queries wait for each other's memory, this one drops its rows and reads again.
+    async fn read_next(&mut self, portion: Option<Portion>) -> Result<(), Error> {
         let mut attempts = 1..ATTEMPTS;
         loop {
-            let outcome = match &slice {
-                Some(slice) => self.read_slice(slice).await,
-                None => self.begin().await.map(|slices| self.slices = Some(slices)),
+            let outcome = match &portion {
+                Some(portion) => self.read_portion(portion).await,
+                None => self.begin().await.map(|portions| self.portions = Some(portions)),
             };
             if !outcome.as_ref().is_err_and(Error::is_crowded) || attempts.next().is_none() {
                 return outcome;
             }
             self.collector.clear();
-            if slice.is_none() {
+            if portion.is_none() {
                 self.held.set(0)?;
             }
             if !self.run.budget.give_way().await {
@@ -112,30 +113,30 @@ impl Scanning {
     }
 
     /// Reads everything if that is possible, and returns what remains.
-    async fn begin(&mut self) -> Result<Slices, Error> {
+    async fn begin(&mut self) -> Result<Portions, Error> {
         if self.scan.dimensions.is_empty() {
             let groups = [Key::default()].into_iter().skip(self.scan.series.offset).collect();
-            return Ok(self.slices_of(Listing { groups, ..Listing::default() }));
+            return Ok(self.portions_of(Listing { groups, ..Listing::default() }));
         }
         if self.scan.series != Page::default() {
             let listing = self.page().await?;
-            return Ok(self.slices_of(listing));
+            return Ok(self.portions_of(listing));
         }
         let Some((seen, series)) = self.read(self.scan.query.clone(), None).await? else {
-            return Ok(self.slices_of(Listing::default()));
+            return Ok(self.portions_of(Listing::default()));
         };
         let listing = self.unfinished(&series).await?;
-        let mut slices = self.slices_of(listing);
-        slices.overflowed(None, seen);
-        Ok(slices)
+        let mut portions = self.portions_of(listing);
+        portions.overflowed(None, seen);
+        Ok(portions)
     }
 
-    fn slices_of(&self, listing: Listing) -> Slices {
+    fn portions_of(&self, listing: Listing) -> Portions {
         let grid = match &self.scan.work {
             Work::Sort { .. } => Grid::new(1, 0),
             Work::Reduce { grid, .. } => grid.as_deref().cloned().unwrap_or(Grid::WHOLE),
         };
-        Slices::new(listing, self.scan.query.from..self.scan.query.to, grid, self.run.descending)
+        Portions::new(listing, self.scan.query.from..self.scan.query.to, grid, self.run.descending)
     }
 
     /// The groups of `SLIMIT` and `SOFFSET`. As in InfluxDB, those count in ascending order.
@@ -202,7 +203,7 @@ impl Scanning {
         Ok(())
     }
 
-    /// Gives up the rows of the last group that was collected, so that a slice reads them again.
+    /// Gives up the rows of the last group that was collected, so that a portion reads them again.
     async fn list_last_collected(&mut self, groups: &mut BTreeSet<Key>) -> Result<(), Error> {
         let Some(key) = self.collector.forget_last() else { return Ok(()) };
         self.run.budget.pause().await;
@@ -219,20 +220,20 @@ impl Scanning {
         Ok(())
     }
 
-    async fn read_slice(&mut self, slice: &Slice) -> Result<(), Error> {
+    async fn read_portion(&mut self, portion: &Portion) -> Result<(), Error> {
         let mut query =
-            Query { from: slice.times.start, to: slice.times.end, ..self.scan.query.clone() };
-        let tests = self.scan.dimensions.iter().zip(&slice.values).map(|(key, values)| {
+            Query { from: portion.times.start, to: portion.times.end, ..self.scan.query.clone() };
+        let tests = self.scan.dimensions.iter().zip(&portion.values).map(|(key, values)| {
             Condition::TagIn { key: key.clone().into(), values: values.clone() }
         });
         query.condition = query.condition.take().into_iter().chain(tests).reduce(Condition::and);
-        let overflow = self.read(query, Some(slice)).await?;
-        let Some(slices) = &mut self.slices else { return Ok(()) };
+        let overflow = self.read(query, Some(portion)).await?;
+        let Some(portions) = &mut self.portions else { return Ok(()) };
         if let Some((seen, _)) = overflow {
             self.collector.clear();
-            slices.overflowed(Some(slice), seen);
+            portions.overflowed(Some(portion), seen);
         } else {
-            slices.completed(slice, self.collector.bytes(), self.run.budget.fair_bytes());
+            portions.completed(portion, self.collector.bytes(), self.run.budget.fair_bytes());
         }
         Ok(())
     }
@@ -262,12 +263,12 @@ impl Scanning {
         self.run.reader(&*self.source).rows(query).map_ok(cut).try_flatten().boxed()
     }
 
-    /// Collects the answer to a query, for the groups of a slice or else for all. A divisible read stops when it
+    /// Collects the answer to a query, for the groups of a portion or else for all. A divisible read stops when it
     /// overflows, and then also returns the key of the series at which it stopped.
     async fn read(
         &mut self,
         query: Query,
-        slice: Option<&Slice>,
+        portion: Option<&Portion>,
     ) -> Result<Option<(Overflow, Bytes)>, Error> {
         let mut items = self.items(query);
         let Self { run, scan, grouper, collector, .. } = self;
@@ -279,13 +280,13 @@ impl Scanning {
                 (count, series) = (count + 1, item.key().clone());
                 run.budget.limits().check(Limit::Series, count)?;
                 key = grouper.of(&series);
-                // A series that is newer than the list can belong to a group that an earlier slice has passed.
-                is_wanted = slice.is_none_or(|it| *it.ends[0] <= *key && *key <= *it.ends[1])
+                // A series that is newer than the list can belong to a group that an earlier portion has passed.
+                is_wanted = portion.is_none_or(|it| *it.ends[0] <= *key && *key <= *it.ends[1])
                     && shape::selects(&scan.selector, &series, &run.budget).await?;
             }
             let Some((first, last)) = item.times().filter(|_| is_wanted) else { continue };
             (earliest, latest) = (earliest.min(first), latest.max(last));
-            let is_divisible = slice.is_none_or(|slice| slice.is_divisible(earliest, latest));
+            let is_divisible = portion.is_none_or(|portion| portion.is_divisible(earliest, latest));
             let fits = match item {
                 Item::Rows(_, rows) => {
                     let frame = shape::stored(&scan.shape, &series, rows, &run.budget).await?;

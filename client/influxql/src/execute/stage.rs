@@ -1,6 +1,6 @@
-//! Runs one `SELECT`: feeds its lanes from its branches group by group, and turns the joined rows into its columns.
+//! Runs one `SELECT`: feeds its pipelines from its branches group by group, and turns the joined rows into its columns.
 //!
-//! Invariant: the branch that is furthest behind is read next, so the lanes hold little while they wait for each other.
+//! Invariant: the branch that is furthest behind is read next, so the pipelines hold little while they wait for each other.
 
 use std::sync::Arc;
 
@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
 use super::{
-    filler::Position,
-    gather::Gathering,
+    empty_windows::Position,
     join::Join,
-    lane::Memory,
     piece::{Group, Peeked, Piece, Pieces, Run},
+    pipeline::Memory,
+    regroup::Regrouping,
     scan::Scanning,
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
     error::Error,
     limits::Held,
     operator::Expression,
-    plan::tree::{Lane, Node, Part, Stage},
+    plan::tree::{Node, Part, Pipeline, Stage},
 };
 
 /// A buffer that doubles takes this many times its size while it is copied.
@@ -30,7 +30,7 @@ const DOUBLING: usize = 3;
 pub(super) struct Staging {
     run: Arc<Run>,
     branches: Vec<Peeked>,
-    lanes: Vec<(Lane, Memory)>,
+    pipelines: Vec<(Pipeline, Memory)>,
     join: Join,
     held: Held,
     columns: Arc<[Expression]>,
@@ -67,19 +67,20 @@ impl Pieces for Staging {
 impl Staging {
     /// `width` is the number of columns that the reader will make of each row.
     pub(super) fn new(
-        Stage { branches, lanes, fill, columns, rows, series }: Stage,
+        Stage { branches, pipelines, fill, columns, rows, series }: Stage,
         width: usize,
         run: &Arc<Run>,
     ) -> Self {
         let branches = branches.into_iter().map(|branch| match branch {
             Node::Scan(scan) => Peeked::new(Scanning::new(scan, run)),
-            Node::Gather(gather) => Peeked::new(Gathering::new(gather, run)),
+            Node::Regroup(regroup) => Peeked::new(Regrouping::new(regroup, run)),
         });
         let (branches, join) =
-            (branches.collect(), Join::new(&lanes, fill, columns.len().max(width), run));
-        let lanes = lanes.into_iter().map(|lane| (lane, Memory::default())).collect();
+            (branches.collect(), Join::new(&pipelines, fill, columns.len().max(width), run));
+        let pipelines =
+            pipelines.into_iter().map(|pipeline| (pipeline, Memory::default())).collect();
         let (run, held) = (Arc::clone(run), run.budget.hold());
-        Self { run, branches, lanes, join, held, columns, rows, series, current: None }
+        Self { run, branches, pipelines, join, held, columns, rows, series, current: None }
     }
 
     /// Moves one step on when nothing can be joined. Returns false at the end.
@@ -99,9 +100,9 @@ impl Staging {
             }
             return Ok(true);
         }
-        let lanes = self.lanes.iter().enumerate();
-        let waiting = lanes.filter_map(|(number, (lane, memory))| {
-            Some((self.join.waiting(number)?, !memory.has_more(), lane.branch))
+        let pipelines = self.pipelines.iter().enumerate();
+        let waiting = pipelines.filter_map(|(number, (pipeline, memory))| {
+            Some((self.join.waiting(number)?, !memory.has_more(), pipeline.branch))
         });
         match waiting.min() {
             Some((_, needs_input, branch)) => self.feed(branch, &group, needs_input).await?,
@@ -117,14 +118,14 @@ impl Staging {
             return false;
         };
         self.join.reset();
-        self.lanes.iter_mut().for_each(|(_, memory)| memory.reset());
+        self.pipelines.iter_mut().for_each(|(_, memory)| memory.reset());
         let is_wanted = !paged(&mut self.series, 1).is_empty();
         self.current =
             Some((group, if is_wanted { self.rows } else { Page { limit: Some(0), offset: 0 } }));
         true
     }
 
-    /// Runs the lanes of a branch. If they need input, they get its next piece, or learn that the group has no more.
+    /// Runs the pipelines of a branch. If they need input, they get its next piece, or learn that the group has no more.
     async fn feed(&mut self, branch: usize, group: &Group, needs_input: bool) -> Result<(), Error> {
         let input = self.branches.get_mut(branch).filter(|_| needs_input);
         let head = input.and_then(|it| it.head.take_if(|head| head.group == *group));
@@ -133,11 +134,11 @@ impl Staging {
         let position = Position { descending: self.run.descending, is_last, wanted };
         let (mut frames, _held) = head.map(|piece| (piece.frames, piece.held)).unzip();
         let mut remembered = 0;
-        for (number, (lane, memory)) in self.lanes.iter_mut().enumerate() {
+        for (number, (pipeline, memory)) in self.pipelines.iter_mut().enumerate() {
             let resumes = memory.has_more() && self.join.waiting(number) < Some(wanted);
-            if lane.branch == branch && (needs_input || resumes) {
-                let frame = part(frames.as_deref_mut().unwrap_or_default(), lane.part);
-                let frame = memory.push(&lane.steps, frame, position, &self.run.budget)?;
+            if pipeline.branch == branch && (needs_input || resumes) {
+                let frame = part(frames.as_deref_mut().unwrap_or_default(), pipeline.part);
+                let frame = memory.push(&pipeline.steps, frame, position, &self.run.budget)?;
                 self.join.push(number, frame, memory.has_ended());
             }
             remembered += memory.bytes();

@@ -1,4 +1,4 @@
-//! How many reads a statement takes, and that neither slices nor an old map change its answer.
+//! How many reads a statement takes, and that neither portions nor an old map change its answer.
 
 use std::sync::{Mutex, atomic::AtomicUsize};
 
@@ -120,8 +120,8 @@ async fn little_memory_takes_more_reads_for_the_same_answer() {
             let text = format!("{text}{order}");
             let (whole, few) = ask(&source, Limits::default(), &text).await.unwrap();
             let little = Limits { memory_bytes: 56 << 10, ..Limits::default() };
-            let (sliced, more) = ask(&source, little, &text).await.expect(&text);
-            assert!(sliced == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
+            let (divided, more) = ask(&source, little, &text).await.expect(&text);
+            assert!(divided == whole && (!whole.is_empty() || order.contains("LIMIT")), "{text}");
             assert!(
                 few <= 2 && (more > few || order.contains("LIMIT")) && more < 120,
                 "{text}: {few}, {more}"

@@ -1,11 +1,11 @@
 //! The memory of one query, and the pool that grants it.
 //!
 //! Invariants: an account has a grant from one pool, and never holds more than that. A running query keeps its highest
-//! grant, so what it needed for one slice is there for the next. Every other account gives back at once what it frees.
+//! grant, so what it needed for one portion is there for the next. Every other account gives back at once what it frees.
 
 use std::sync::Arc;
 
-use quorate_memory::{Purpose, has_room};
+use quorate_memory::{Purpose, can_allocate};
 use tokio::time::Instant;
 
 use super::pool::{Class, Pool, Pools};
@@ -90,7 +90,7 @@ impl Account {
             return Err(Error::Limit { limit: Limit::Memory, most });
         }
         let is_large = bytes > self.peak.max(self.pools.allowance());
-        let is_short = is_large && !has_room(Purpose::Query, bytes - self.peak);
+        let is_short = is_large && !can_allocate(Purpose::Query, bytes - self.peak);
         if is_short || (bytes > self.grant && !self.cover(bytes)) {
             (self.lacked, self.is_short) = (self.lacked.max(bytes), self.is_short || is_short);
             return Err(self.pools.limits.exceeded(Limit::TotalMemory));

@@ -103,7 +103,7 @@ impl Budget {
     }
 
     /// The size that a buffer should keep to if its work can be divided. It shrinks when memory is scarce, so that
-    /// many large queries at once take more slices instead of waiting.
+    /// many large queries at once take more portions instead of waiting.
     #[must_use]
     pub fn fair_bytes(&self) -> usize {
         let (pools, account) = (&self.0.pools, self.account());

@@ -14,20 +14,20 @@ use std::{
 use quorate_protocol::{aggregate::Partial, point::Value, schema::FieldType, select::Grid};
 
 use self::{
+    frequency::Tally,
     integral::Integral,
     ranked::{Median, Percentile},
     selector::{Best, Order, Several},
     summary::{Deviation, Spread, Total},
-    tally::Tally,
 };
 use super::{Overflow, is_number};
 use crate::column::{Column, Frame, capacity_bytes, growth};
 
+mod frequency;
 mod integral;
 mod ranked;
 mod selector;
 mod summary;
-mod tally;
 
 /// A function that reduces the values of a window.
 #[derive(Clone, Copy, Debug, PartialEq)]

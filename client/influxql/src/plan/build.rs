@@ -1,4 +1,4 @@
-//! Builds the tree of a plan for one measurement: its branches, and a lane for each call.
+//! Builds the tree of a plan for one measurement: its branches, and a pipeline for each call.
 //!
 //! Invariant: calls that need the same rows share one branch, and therefore one read of the cluster.
 
@@ -21,7 +21,7 @@ use super::{
     resolve::Plan,
     scope::Role,
     time::{ALWAYS, intersect},
-    tree::{Filling, Lane, Node, Part, Reduction, Stage, Step, Work},
+    tree::{Filling, Node, Part, Pipeline, Reduction, Stage, Step, Work},
 };
 use crate::{
     ast::{self, Page},
@@ -78,10 +78,10 @@ impl Plan {
     pub(super) fn stage(&self, mut demand: Demand<'_>) -> Result<Stage, Error> {
         demand.times = intersect(&demand.times, &self.times);
         demand.allowance.hold_names(demand.dimensions.iter().chain(&self.tags))?;
-        demand.allowance.hold(self.outputs.calls.len() * 4 * size_of::<Lane>())?;
+        demand.allowance.hold(self.outputs.calls.len() * 4 * size_of::<Pipeline>())?;
         demand.dimensions = self.dimensions(&demand.dimensions);
         demand.conditions.extend(self.conditions.iter().cloned());
-        let (mut branches, lanes) =
+        let (mut branches, pipelines) =
             if self.outputs.calls.is_empty() { self.raw(demand)? } else { self.computed(&demand)? };
         let mut series = self.series;
         if branches.iter().all(|branch| matches!(branch, Node::Scan(_))) {
@@ -94,7 +94,7 @@ impl Plan {
         }
         let fill = self.filler().filter(|fill| *fill != Fill::Linear).unwrap_or(Fill::Null);
         let columns = Arc::clone(&self.outputs.expressions);
-        Ok(Stage { branches, lanes, fill, columns, rows: self.rows, series })
+        Ok(Stage { branches, pipelines, fill, columns, rows: self.rows, series })
     }
 
     /// The dimensions of the statement, given those of the statement around it.
@@ -103,35 +103,35 @@ impl Plan {
         outer.iter().chain(self.tags.iter().filter(|tag| !known.contains(tag))).cloned().collect()
     }
 
-    fn raw(&self, demand: Demand<'_>) -> Result<(Vec<Node>, Vec<Lane>), Error> {
+    fn raw(&self, demand: Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
         let keep = self.rows.limit.map(|limit| limit.saturating_add(self.rows.offset));
         let (variables, work) = (&self.outputs.variables.list[..], Work::Sort { keep });
         let node = Input { demand, arguments: &[], variables, work }.node(self)?;
         let kinds = self.outputs.inputs().map(Role::kind).collect();
-        let lane =
-            Lane { branch: 0, part: Part::Frame(0), steps: Vec::new(), kinds, is_call: false };
-        Ok((vec![node], vec![lane]))
+        let pipeline =
+            Pipeline { branch: 0, part: Part::Frame(0), steps: Vec::new(), kinds, is_call: false };
+        Ok((vec![node], vec![pipeline]))
     }
 
-    fn computed(&self, demand: &Demand<'_>) -> Result<(Vec<Node>, Vec<Lane>), Error> {
-        let (mut needs, mut branches, mut lanes) = (Vec::new(), Vec::new(), Vec::new());
+    fn computed(&self, demand: &Demand<'_>) -> Result<(Vec<Node>, Vec<Pipeline>), Error> {
+        let (mut needs, mut branches, mut pipelines) = (Vec::new(), Vec::new(), Vec::new());
         for need in self.outputs.calls.iter().map(Need::of) {
             if !needs.contains(&need) {
-                branches.push(self.calls(need, demand, needs.len(), &mut lanes)?);
+                branches.push(self.calls(need, demand, needs.len(), &mut pipelines)?);
                 needs.push(need);
             }
         }
-        lanes.sort_by_key(|(call, _)| *call);
-        Ok((branches, lanes.into_iter().map(|(_, lane)| lane).collect()))
+        pipelines.sort_by_key(|(call, _)| *call);
+        Ok((branches, pipelines.into_iter().map(|(_, pipeline)| pipeline).collect()))
     }
 
-    /// Builds the branch for the calls with one need, and adds their lanes, each with the number of its call.
+    /// Builds the branch for the calls with one need, and adds their pipelines, each with the number of its call.
     fn calls(
         &self,
         need: Need,
         demand: &Demand<'_>,
         branch: usize,
-        lanes: &mut Vec<(usize, Lane)>,
+        pipelines: &mut Vec<(usize, Pipeline)>,
     ) -> Result<Node, Error> {
         let extent = self.scope.extent.clone().unwrap_or(0..0);
         let cost = self.windows.map(|it| it.cost(&span(&demand.times, &extent), need.lookback));
@@ -156,7 +156,7 @@ impl Plan {
             steps.extend(call.transforms.iter().copied().map(Step::Transform));
             let roles = [call.role()].into_iter().chain(variables.iter().map(|it| it.role));
             let kinds = roles.map(Role::kind).collect();
-            lanes.push((number, Lane { branch, part, steps, kinds, is_call: true }));
+            pipelines.push((number, Pipeline { branch, part, steps, kinds, is_call: true }));
         }
         let arguments = &arguments.list[..];
         let beside = arguments.len()..arguments.len() + variables.len();

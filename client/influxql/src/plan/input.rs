@@ -31,7 +31,7 @@ use super::{
     outputs::Variables,
     resolve::Plan,
     scope::{Origin, Role, Scope, Variable, find},
-    tree::{Feed, Gather, Node, Reduction, Scan, Shape, Slot, Work},
+    tree::{Feed, Node, Reduction, Regroup, Scan, Shape, Slot, Work},
 };
 use crate::{
     ast::{Cast, Expr, Page},
@@ -42,7 +42,7 @@ use crate::{
 /// In a condition, this name stands for the measurement.
 const NAME: &str = "_name";
 
-/// The bytes of a request that fields and conditions may take. The rest is left for the windows and for a slice's groups.
+/// The bytes of a request that fields and conditions may take. The rest is left for the windows and for a portion's groups.
 const REQUEST_BYTES: usize = 36 << 10;
 
 /// What a branch needs from its sources. Its columns are the arguments, followed by the variables.
@@ -86,7 +86,7 @@ impl Input<'_> {
             Feed::Scan(push_down(scan, Work::Sort { keep }, measurement, plan.descending))
         });
         let feeds = scans.chain(subqueries).collect();
-        Ok(Node::Gather(Gather { feeds, dimensions, keeps_groups, work: self.work }))
+        Ok(Node::Regroup(Regroup { feeds, dimensions, keeps_groups, work: self.work }))
     }
 
     /// What it costs to plan one source.

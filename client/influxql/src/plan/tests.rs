@@ -86,7 +86,7 @@ fn scans(stage: Stage) -> Vec<Scan> {
     };
     let of_node = |node| match node {
         Node::Scan(scan) => vec![*scan],
-        Node::Gather(gather) => gather.feeds.into_iter().flat_map(of_feed).collect(),
+        Node::Regroup(gather) => gather.feeds.into_iter().flat_map(of_feed).collect(),
     };
     stage.branches.into_iter().flat_map(of_node).collect()
 }

@@ -12,7 +12,7 @@ use super::refuse;
 use crate::{
     ast::{Expr, Operator},
     error::Error,
-    syntax::brief,
+    syntax::shorten,
 };
 
 /// All times.
@@ -137,7 +137,7 @@ impl Clock {
             _ => refuse!("{expr} is not a time; write now() - 1h or '2024-03-31T12:00:00Z'"),
         };
         value.ok_or_else(|| {
-            Error::Statement(brief(format_args!(
+            Error::Statement(shorten(format_args!(
                 "the time {expr} is undefined, or outside the years 1678 to 2261"
             )))
         })

@@ -18,13 +18,13 @@ use crate::{
     source::Source,
 };
 
-/// One `SELECT`. It runs the output of its branches through its lanes, joins the lanes by time, and computes its columns.
+/// One `SELECT`. It runs the output of its branches through its pipelines, joins the pipelines by time, and computes its columns.
 #[derive(Debug)]
 pub(crate) struct Stage {
     /// Calls that need different rows, or the same rows in another way, have different branches.
     pub(crate) branches: Vec<Node>,
-    /// One lane for each call, or a single one for raw rows.
-    pub(crate) lanes: Vec<Lane>,
+    /// One pipeline for each call, or a single one for raw rows.
+    pub(crate) pipelines: Vec<Pipeline>,
     /// What replaces the nulls that remain after the join.
     pub(crate) fill: Fill,
     pub(crate) columns: Arc<[Expression]>,
@@ -35,17 +35,17 @@ pub(crate) struct Stage {
 
 /// The way of one call's values from its branch to the join.
 #[derive(Debug)]
-pub(crate) struct Lane {
+pub(crate) struct Pipeline {
     pub(crate) branch: usize,
     pub(crate) part: Part,
     pub(crate) steps: Vec<Step>,
-    /// The types of the columns that the lane delivers, as far as they are known.
+    /// The types of the columns that the pipeline delivers, as far as they are known.
     pub(crate) kinds: Vec<Option<FieldType>>,
     /// Whether the first column is the result of a call.
     pub(crate) is_call: bool,
 }
 
-/// What a lane takes from its branch.
+/// What a pipeline takes from its branch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Part {
     /// A whole frame: the rows, or the result of one reduction.
@@ -77,7 +77,7 @@ pub(crate) struct Filling {
 #[derive(Debug)]
 pub(crate) enum Node {
     Scan(Box<Scan>),
-    Gather(Gather),
+    Regroup(Regroup),
 }
 
 /// A read of one measurement.
@@ -107,7 +107,7 @@ impl Scan {
 
 /// The rows of subqueries or of several sources, in new groups. Without feeds, it has no rows.
 #[derive(Debug)]
-pub(crate) struct Gather {
+pub(crate) struct Regroup {
     pub(crate) feeds: Vec<Feed>,
     /// How many dimensions the new groups have.
     pub(crate) dimensions: usize,
@@ -116,7 +116,7 @@ pub(crate) struct Gather {
     pub(crate) work: Work,
 }
 
-/// One source of a [`Gather`].
+/// One source of a [`Regroup`].
 #[derive(Debug)]
 pub(crate) enum Feed {
     Scan(Box<Scan>),

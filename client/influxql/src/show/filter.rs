@@ -17,7 +17,7 @@ use crate::{
     limits::Budget,
     plan::{self, is_time},
     source::Source,
-    syntax::{Size, brief},
+    syntax::{Size, shorten},
 };
 
 const MEASUREMENT: &str = "_name";
@@ -143,7 +143,7 @@ fn on_index(expr: &Expr) -> Result<Expr, Error> {
 }
 
 fn invalid(expr: &Expr) -> Error {
-    Error::Statement(brief(format_args!(
+    Error::Statement(shorten(format_args!(
         "invalid tag comparison operator in {expr}; SHOW compares a tag with = or != to a 'text', \
          or with =~ or !~ to a /regex/"
     )))

@@ -13,13 +13,13 @@ pub(super) use self::expression::{Level, OPERATORS};
 use super::{
     ast::{Action, DeleteKind, Expr, Input, Select, Statement, Subject, Unsupported},
     bound::Bound,
-    brief,
-    forms::{FORMS, Form, Rest},
     lexer::Lexer,
     meter::{Meter, Stop},
     pattern::Pattern,
+    shorten,
     size::{Size, block},
     token::{Keyword, Kind, Position, Symbol, Token},
+    unsupported::{FORMS, Form, Rest},
 };
 use crate::{error::Error, limits::Held};
 
@@ -311,7 +311,7 @@ impl<'a, 'h> Parser<'a, 'h> {
         if self.secret {
             return self.wrong("invalid statement behind a password");
         }
-        ParseError(brief(format_args!("{}", message.into())))
+        ParseError(shorten(format_args!("{}", message.into())))
     }
 }
 

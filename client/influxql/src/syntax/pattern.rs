@@ -5,7 +5,7 @@
 //! Invariant: all expressions of a query pay from one account, because a few bytes of text can compile to megabytes.
 
 mod automaton;
-mod go;
+mod go_syntax;
 mod list;
 
 use std::{
@@ -82,7 +82,7 @@ impl Pattern {
     /// # Errors
     /// A sentence that says why the expression is invalid. Some faults are found only by compiling.
     pub fn translate(text: &str) -> Result<String, String> {
-        go::translate(text).map(|translation| translation.text)
+        go_syntax::translate(text).map(|translation| translation.text)
     }
 
     pub(super) fn within(text: &str, meter: &mut Meter<'_>) -> Result<Self, String> {
@@ -114,8 +114,8 @@ impl Pattern {
         meter.return_to(before);
         // A class such as `\W` becomes seven times as long, in a buffer that doubles as it grows.
         meter.take(16 * text.len()).ok_or(Fault::TooLarge)?;
-        let go::Translation { text: translated, wide_classes } =
-            go::translate(text).map_err(Fault::Invalid)?;
+        let go_syntax::Translation { text: translated, wide_classes } =
+            go_syntax::translate(text).map_err(Fault::Invalid)?;
         let automaton = Automaton::new(&translated, wide_classes, meter)?;
         let is_safe = translated.len() < SAFE_BYTES && automaton.states() < SAFE_STATES;
         let is_accepted = is_safe

@@ -10,7 +10,7 @@ use std::{
     sync::Arc,
 };
 
-use quorate_segment::disk::{Disk, Open};
+use quorate_segment::disk::{self, Disk, Open};
 use serde::{Deserialize, Serialize};
 
 use crate::{
@@ -108,16 +108,7 @@ impl Store {
 
     /// Replaces the file, durably.
     pub(crate) fn save(&self, state: &LoadState) -> io::Result<()> {
-        let mut new = self.path.clone().into_os_string();
-        new.push(".new");
-        let new = PathBuf::from(new);
-        let file = self.disk.open(&new, Open::Create)?;
-        file.set_length(0)?;
-        file.write_at(0, &state.encode()?)?;
-        file.sync_data()?;
-        self.disk.rename(&new, &self.path)?;
-        let directory = self.path.parent().filter(|parent| !parent.as_os_str().is_empty());
-        self.disk.sync_directory(directory.unwrap_or_else(|| Path::new(".")))
+        disk::replace(&*self.disk, &self.path, &state.encode()?)
     }
 }
 

@@ -10,13 +10,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use rustix::fs::{FlockOperation, flock};
+use quorate_segment::lock::{self, Sharing};
 
 /// An exclusive lock, held until this value is dropped.
 #[derive(Debug)]
 pub(crate) struct Lock {
     path: PathBuf,
-    _file: File,
+    _lock: lock::Lock,
 }
 
 impl Lock {
@@ -27,14 +27,10 @@ impl Lock {
         let path = PathBuf::from(name);
         loop {
             let file = File::options().write(true).create(true).truncate(false).open(&path)?;
-            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
-                Ok(()) => {}
-                Err(rustix::io::Errno::WOULDBLOCK) => return Ok(None),
-                Err(error) => return Err(error.into()),
-            }
+            let Some(lock) = lock::Lock::of(file, Sharing::Exclusive)? else { return Ok(None) };
             // The previous holder may have removed the file since it was opened here. Then the loop tries again.
-            if has_name(&file, &path)? {
-                return Ok(Some(Self { path, _file: file }));
+            if has_name(lock.file(), &path)? {
+                return Ok(Some(Self { path, _lock: lock }));
             }
         }
     }

@@ -3,38 +3,34 @@
 //! Invariant: a terminal gets a bar, and a log gets a line now and then. Shards that wait for the same node do not each
 //! get a line.
 
-use std::{
-    num::NonZeroU64,
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{num::NonZeroU64, sync::Arc, time::Duration};
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use quorate_backup::{Event, Phase, Progress, Transfer};
 
-use crate::{table::bytes, tell};
+use crate::{
+    progress::{Throttle, animate},
+    table::bytes,
+    tell,
+};
 
-/// How often the bar is redrawn without progress, so that a stall does not look like a dead process.
-const TICK: Duration = Duration::from_millis(200);
 /// The shortest time between two lines of the same kind.
 const QUIET: Duration = Duration::from_secs(10);
 
 pub(crate) struct Meter {
     bar: ProgressBar,
-    /// When the next line about progress may be written.
-    next_progress: Mutex<Instant>,
-    /// When the next line about a retry may be written.
-    next_retry: Mutex<Instant>,
+    progress_lines: Throttle,
+    retry_lines: Throttle,
 }
 
 impl Meter {
     /// The bar appears with the first progress, so that questions can be asked before it.
     pub(crate) fn new() -> Arc<Self> {
-        let style = ProgressStyle::with_template("{wide_bar} {msg} {elapsed} left {eta}");
-        let bar = ProgressBar::no_length()
-            .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()));
-        let now = Instant::now();
-        Arc::new(Self { bar, next_progress: Mutex::new(now + QUIET), next_retry: Mutex::new(now) })
+        Arc::new(Self {
+            bar: ProgressBar::no_length(),
+            progress_lines: Throttle::new(QUIET, QUIET),
+            retry_lines: Throttle::new(Duration::ZERO, QUIET),
+        })
     }
 
     /// A transfer at this rate that reports to this meter.
@@ -42,7 +38,7 @@ impl Meter {
         let meter = Arc::clone(self);
         let on_event = move |event: Event<'_>| match event {
             Event::Progress(progress) => meter.show(progress),
-            Event::Retrying(error) if is_due(&meter.next_retry) => {
+            Event::Retrying(error) if meter.retry_lines.allows() => {
                 meter.bar.suspend(|| tell(&format!("warning: {error}; trying again")));
             }
             _ => {}
@@ -52,14 +48,14 @@ impl Meter {
 
     pub(crate) fn show(&self, progress: Progress) {
         if self.bar.is_hidden() {
-            if is_due(&self.next_progress) {
+            if self.progress_lines.allows() {
                 tell(&self.describe(progress));
             }
             return;
         }
         if self.bar.length().is_none() {
             self.bar.reset_elapsed();
-            self.bar.enable_steady_tick(TICK);
+            animate(&self.bar, "{wide_bar} {msg} {elapsed} left {eta}");
         }
         self.bar.set_length(progress.total);
         self.bar.set_position(progress.done);
@@ -81,14 +77,4 @@ impl Meter {
             _ => format!("{done} of {total} shards, {}, {rate}/s", bytes(progress.bytes)),
         }
     }
-}
-
-/// Whether a line may be written now. If so, the next one has to wait.
-fn is_due(next: &Mutex<Instant>) -> bool {
-    let (mut next, now) = (next.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
-    let is_due = *next <= now;
-    if is_due {
-        *next = now + QUIET;
-    }
-    is_due
 }

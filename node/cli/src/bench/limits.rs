@@ -10,7 +10,7 @@ use std::{
 };
 
 use clap::Args;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use quorate_client::Env;
 use serde_json::{Map, Value, json};
 
@@ -97,9 +97,7 @@ fn measure(args: &Limits, env: &Env, dir: &Path) -> Result<Figures, Fail> {
     let steps =
         FileState::ALL.len() * append::SIZES.len() + quic::SIZES.len() * quic::IN_FLIGHT.len();
     let bar = ProgressBar::new(steps as u64 + 1);
-    if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg}") {
-        bar.set_style(style);
-    }
+    bar.set_style(crate::progress::style("{bar:30} {pos}/{len} {msg}"));
     let mut files = Vec::new();
     for state in FileState::ALL {
         for (name, size) in append::SIZES {

@@ -4,19 +4,19 @@
 //! keys of the JSON object never change their meaning. Child processes always end, and temporary directories are
 //! always removed.
 
+mod cluster;
 mod drive;
 mod fault;
-mod feed;
 mod figures;
 mod limit;
-mod scene;
+mod submit;
 mod verify;
 mod watch;
 
-use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use clap::{Args, ValueEnum};
-use indicatif::{HumanCount, ProgressBar, ProgressDrawTarget, ProgressState, ProgressStyle};
+use indicatif::{ProgressBar, ProgressDrawTarget};
 use quorate_client::{Env, WriteOptions};
 use quorate_protocol::consistency::Level;
 
@@ -24,11 +24,11 @@ use super::super::{
     connect::Connect, fail::Fail, output::Output, time::parse_positive, write::parse_rate,
 };
 use crate::fleet::{Shape, Table, Values};
+use cluster::{Scene, Spread};
 use drive::BenchPlan;
 use fault::Fault;
-use feed::Input;
 use figures::Figures;
-use scene::{Scene, Spread};
+use submit::Input;
 use watch::Watch;
 
 /// Maximum number of rows that are generated in advance. Later rows walk back and forth over the same values.
@@ -223,14 +223,9 @@ impl Write {
 pub(super) async fn run(args: &Write, env: &Env) -> Result<(), Fail> {
     let shape = args.shape()?;
     let bar = ProgressBar::new(args.rows);
-    let style = "{msg} {wide_bar} {human_pos}/{human_len} rows {rate}/s left {eta}";
-    if let Ok(style) = ProgressStyle::with_template(style) {
-        let rate = |state: &ProgressState, text: &mut dyn fmt::Write| {
-            // Writing to the bar's string cannot fail.
-            let _ = write!(text, "{}", HumanCount(state.per_sec() as u64));
-        };
-        bar.set_style(style.with_key("rate", rate));
-    }
+    bar.set_style(crate::progress::style(
+        "{msg} {wide_bar} {human_pos}/{human_len} rows {rate}/s left {eta}",
+    ));
     if args.connect.json {
         bar.set_draw_target(ProgressDrawTarget::hidden());
     }
@@ -283,7 +278,7 @@ async fn measure(
     bar.set_message("making points");
     let made = MADE_ROWS.min(args.rows).div_ceil(args.hosts);
     let table = Arc::new(Table::new(shape, usize::try_from(made).map_err(Fail::failed)?));
-    let feeds = feed::feeds(&plan, &table, &scene.client, &scene.database)?;
+    let feeds = submit::feeds(&plan, &table, &scene.client, &scene.database)?;
     fault::before(args.fault, scene).await?;
     bar.set_message("writing");
     let watch = Watch::start(scene);

@@ -1,7 +1,7 @@
-//! A generated fleet of hosts that report their CPUs: ten tags, ten integer fields, every ten seconds.
+//! The demo's load: the hosts of [`crate::fleet`], in batches of whole ticks. In one tick, every host reports once.
 //!
-//! Invariant: a host's values depend only on the seed, the host and the number of steps. So they can be computed
-//! again, host by host, to check what the replicas have.
+//! Invariant: a host's values depend only on the seed, the host and the tick. So they can be computed again, host by host,
+//! to check what the replicas have.
 
 use std::ops::Range;
 
@@ -11,31 +11,12 @@ use quorate_protocol::{
     schema::FieldType,
 };
 
-/// The measurement.
-pub(super) const MEASUREMENT: &str = "cpu";
+use crate::fleet::{FIELDS, INTERVAL, MEASUREMENT, Rows, Shape, Walk, tags};
+
 /// Hosts, which is rows per tick.
 pub(super) const HOSTS: usize = 1000;
 /// Ticks in a batch.
 pub(super) const TICKS: usize = 5;
-/// Fields of every row, sorted.
-pub(super) const FIELDS: [&str; 10] = [
-    "usage_guest",
-    "usage_guest_nice",
-    "usage_idle",
-    "usage_iowait",
-    "usage_irq",
-    "usage_nice",
-    "usage_softirq",
-    "usage_steal",
-    "usage_system",
-    "usage_user",
-];
-/// Between two reports of a host, in ns.
-pub(super) const INTERVAL: i64 = 10_000_000_000;
-
-const REGIONS: [&str; 4] = ["eu-central-1", "eu-west-1", "us-east-1", "ap-south-1"];
-const SYSTEMS: [&str; 3] = ["Debian12", "Ubuntu24.04", "Alpine3.20"];
-const TEAMS: [&str; 5] = ["search", "payments", "media", "identity", "platform"];
 
 /// Which fleet it is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,15 +24,6 @@ pub(super) struct Fleet {
     pub(super) seed: u64,
     /// Time of the first tick, ns since the Unix epoch.
     pub(super) start: i64,
-}
-
-/// One step of splitmix64.
-fn next(state: &mut u64) -> u64 {
-    *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let mut mixed = *state;
-    mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    mixed ^ (mixed >> 31)
 }
 
 impl Fleet {
@@ -66,63 +38,25 @@ impl Fleet {
         if since % INTERVAL == 0 { usize::try_from(since / INTERVAL).ok() } else { None }
     }
 
-    /// The tags of a host.
-    pub(super) fn tags(host: usize) -> [(&'static str, String); 10] {
-        let region = REGIONS[host % REGIONS.len()];
-        [
-            ("hostname", format!("host_{host}")),
-            ("region", region.to_owned()),
-            ("datacenter", format!("{region}{}", ["a", "b", "c"][host / 4 % 3])),
-            ("rack", (host / 12 % 100).to_string()),
-            ("os", SYSTEMS[host / 7 % SYSTEMS.len()].to_owned()),
-            ("arch", if host.is_multiple_of(3) { "arm64" } else { "x64" }.to_owned()),
-            ("team", TEAMS[host / 5 % TEAMS.len()].to_owned()),
-            ("service", (host / 20 % 20).to_string()),
-            ("service_version", (host % 2).to_string()),
-            ("service_environment", ["production", "staging", "test"][host / 11 % 3].to_owned()),
-        ]
+    fn shape(&self) -> Shape {
+        Shape { hosts: HOSTS, seed: self.seed, start: self.start, ..Shape::default() }
     }
 
     /// The series keys of all hosts, by host.
-    pub(super) fn keys() -> Result<Vec<Vec<u8>>, PointError> {
-        (0..HOSTS).map(|host| series_key(MEASUREMENT.as_bytes(), &Self::tags(host))).collect()
+    pub(super) fn keys(&self) -> Result<Vec<Vec<u8>>, PointError> {
+        (0..HOSTS).map(|host| series_key(MEASUREMENT.as_bytes(), &tags(self.seed, host))).collect()
     }
 
     /// A host's values, from the first tick on.
     pub(super) fn walk(&self, host: usize) -> Walk {
-        let mut state = self.seed ^ (host as u64).wrapping_mul(0xd6e8_feb8_6659_fd93);
-        let mut values = [0; FIELDS.len()];
-        for value in &mut values {
-            *value = (next(&mut state) % 101) as i64;
-        }
-        Walk { state, values }
-    }
-}
-
-/// A random walk of ten values between 0 and 100.
-#[derive(Clone, Debug)]
-pub(super) struct Walk {
-    state: u64,
-    values: [i64; FIELDS.len()],
-}
-
-impl Walk {
-    /// The values of the next tick.
-    pub(super) fn step(&mut self) -> &[i64; FIELDS.len()] {
-        let mut bits = next(&mut self.state);
-        for value in &mut self.values {
-            let step = (bits % 3) as i64 - 1;
-            bits /= 3;
-            *value = (*value + step).clamp(0, 100);
-        }
-        &self.values
+        Walk::new(&self.shape(), host)
     }
 }
 
 /// All hosts, tick by tick.
 pub(super) struct Generator {
-    fleet: Fleet,
-    walks: Vec<Walk>,
+    pub(super) fleet: Fleet,
+    rows: Rows,
     tick: usize,
 }
 
@@ -134,13 +68,13 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    pub(super) fn new() -> Result<Self, PointError> {
+    pub(super) fn new(fleet: Fleet) -> Result<Self, PointError> {
         let mut batch = Batch::new();
         let measurement = batch.measurement(MEASUREMENT)?;
-        let series = (0..HOSTS).map(|host| measurement.series(&Fleet::tags(host)));
+        let series = (0..HOSTS).map(|host| measurement.series(&tags(fleet.seed, host)));
         let series = series.collect::<Result<_, _>>()?;
         let columns =
-            FIELDS.iter().map(|name| measurement.column(name.as_bytes(), FieldType::Integer));
+            FIELDS.iter().map(|name| measurement.column(name.as_bytes(), FieldType::Float));
         let columns = columns.collect::<Result<_, _>>()?;
         Ok(Self { series, columns, batch })
     }
@@ -148,17 +82,13 @@ impl Slot {
 
 impl Generator {
     pub(super) fn new(fleet: Fleet) -> Self {
-        Self { fleet, walks: (0..HOSTS).map(|host| fleet.walk(host)).collect(), tick: 0 }
+        Self { fleet, rows: Rows::new(fleet.shape()), tick: 0 }
     }
 
     /// A generator that continues after this many ticks.
     pub(super) fn resume(fleet: Fleet, ticks: usize) -> Self {
         let mut generator = Self { tick: ticks, ..Self::new(fleet) };
-        for walk in &mut generator.walks {
-            for _ in 0..ticks {
-                walk.step();
-            }
-        }
+        generator.rows.by_ref().take(ticks * HOSTS).for_each(drop);
         generator
     }
 
@@ -176,13 +106,10 @@ impl Generator {
         slot.batch.clear_rows();
         let measurement = slot.batch.measurement(MEASUREMENT)?;
         let ticks = self.tick..self.tick + count;
-        for tick in ticks.clone() {
-            let time = self.fleet.time(tick);
-            for (walk, series) in self.walks.iter_mut().zip(&slot.series) {
-                let row = measurement.row(*series, time)?;
-                for (value, column) in walk.step().iter().zip(&slot.columns) {
-                    measurement.set_integer(row, *column, *value)?;
-                }
+        for report in self.rows.by_ref().take(count * HOSTS) {
+            let row = measurement.row(slot.series[report.host], report.time)?;
+            for (value, column) in report.values.into_iter().zip(&slot.columns) {
+                measurement.set_float(row, *column, value)?;
             }
         }
         self.tick = ticks.end;
@@ -203,9 +130,9 @@ mod tests {
     #[test]
     fn what_was_written_can_be_computed_again() {
         let mut generator = Generator::new(FLEET);
-        let mut slot = Slot::new().unwrap();
+        let mut slot = Slot::new(FLEET).unwrap();
         let mut walks: Vec<Walk> = (0..HOSTS).map(|host| FLEET.walk(host)).collect();
-        let keys = Fleet::keys().unwrap();
+        let keys = FLEET.keys().unwrap();
         for batch in 0..3 {
             if batch == 2 {
                 generator = Generator::resume(FLEET, 2 * TICKS);
@@ -221,9 +148,9 @@ mod tests {
                 assert_eq!(FLEET.tick(time), Some(tick));
                 assert_eq!(measurement.series_key(series), keys[host]);
                 let expected = walks[host].step();
-                for (column, value) in measurement.columns().iter().zip(expected) {
-                    assert_eq!(column.get(row), Some(ValueRef::Integer(*value)));
-                    assert!((0..=100).contains(value));
+                for (column, value) in measurement.columns().iter().zip(&expected) {
+                    assert_eq!(column.get(row), Some(ValueRef::Float(*value)));
+                    assert!((0.0..=100.0).contains(value));
                 }
             }
         }
@@ -231,13 +158,12 @@ mod tests {
 
     #[test]
     fn hosts_are_different_series_and_walks_move() {
-        let keys: BTreeSet<Vec<u8>> = Fleet::keys().unwrap().into_iter().collect();
+        let keys: BTreeSet<Vec<u8>> = FLEET.keys().unwrap().into_iter().collect();
         assert_eq!(keys.len(), HOSTS);
         let mut walk = FLEET.walk(3);
-        let seen: BTreeSet<Vec<i64>> = (0..100).map(|_| walk.step().to_vec()).collect();
+        let seen: BTreeSet<_> = (0..100).map(|_| walk.step().map(f64::to_bits)).collect();
         assert!(seen.len() > 90);
         assert_ne!(FLEET.walk(1).step(), FLEET.walk(2).step());
-        assert!(FIELDS.is_sorted());
     }
 
     #[test]

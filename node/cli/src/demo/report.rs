@@ -7,7 +7,7 @@ use quorate_protocol::message::QueueStatus;
 use serde_json::{Value, json};
 
 use super::{
-    story::{Drama, Replica},
+    scenario::{Drama, Replica},
     writers::{Acks, percentile_ms},
 };
 use crate::{table::grouped, write::round};

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar};
 use std::io::IsTerminal;
 
 use super::writers::Progress;
@@ -31,9 +31,7 @@ impl Screen {
         let all = MultiProgress::new();
         let line = |name: &'static str| {
             let bar = all.add(ProgressBar::new_spinner().with_prefix(name));
-            if let Ok(style) = ProgressStyle::with_template("  {prefix:<12} {wide_msg}") {
-                bar.set_style(style);
-            }
+            bar.set_style(crate::progress::style("  {prefix:<12} {wide_msg}"));
             bar
         };
         let now = Instant::now();

@@ -32,8 +32,7 @@ const TICK: Duration = Duration::from_secs(1);
 /// How long a killed node stays down.
 const OUTAGE: Duration = Duration::from_secs(20);
 /// The query with which the page opens.
-const QUERY: &str =
-    "#db=demo&m=cpu&field=usage_user&by=region&tag.team=payments&range=1h&refresh=5s";
+const QUERY: &str = "#db=demo&m=cpu&field=usage_user&by=region&tag.team=NYC&range=1h&refresh=5s";
 
 /// Serves the page until `stop` resolves.
 pub(super) async fn run(
@@ -80,7 +79,7 @@ fn invite(cluster: &Cluster, page: &str, json: bool) -> Result<(), Fail> {
 }
 
 async fn write_fleet(client: &Client, mut generator: Generator, env: &Env) -> Result<(), Fail> {
-    let mut slot = Slot::new().map_err(Fail::failed)?;
+    let mut slot = Slot::new(generator.fleet).map_err(Fail::failed)?;
     loop {
         match generator.due(now(env)) {
             0 => sleep(TICK).await,

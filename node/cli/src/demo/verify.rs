@@ -12,10 +12,13 @@ use quorate_protocol::{
 };
 
 use super::{
-    fleet::{FIELDS, Fleet, Walk},
+    fleet::Fleet,
     ledger::{Fate, Ledger, LivePoint, acked},
 };
-use crate::piece::Series;
+use crate::{
+    fleet::{FIELDS, Walk},
+    piece::Series,
+};
 
 /// What the comparison of one replica found.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -120,23 +123,17 @@ impl<'a> Verifier<'a> {
     }
 }
 
-/// The fleet's fields, if these are exactly theirs: sorted by name, all integers, no gaps.
-fn fleet_columns(columns: &[Column]) -> Option<[&[i64]; FIELDS.len()]> {
-    if columns.len() != FIELDS.len() {
-        return None;
-    }
-    let mut out: [&[i64]; FIELDS.len()] = [&[]; FIELDS.len()];
-    for ((column, name), slot) in columns.iter().zip(FIELDS).zip(&mut out) {
+/// The values of the fleet's fields, if these are exactly its fields, all of them floats without gaps.
+fn fleet_columns(columns: &[Column]) -> Option<[&[f64]; FIELDS.len()]> {
+    let mut out: [&[f64]; FIELDS.len()] = [&[]; FIELDS.len()];
+    for (name, slot) in FIELDS.into_iter().zip(&mut out) {
+        let column = columns.iter().find(|column| column.name == name.as_bytes())?;
         match &column.values {
-            Values::Integer(values)
-                if column.name == name.as_bytes() && column.present.is_all() =>
-            {
-                *slot = values;
-            }
+            Values::Float(values) if column.present.is_all() => *slot = values,
             _ => return None,
         }
     }
-    Some(out)
+    (columns.len() == FIELDS.len()).then_some(out)
 }
 
 fn host_row(
@@ -144,7 +141,7 @@ fn host_row(
     ledger: &Ledger,
     next: &mut usize,
     walk: &mut Walk,
-    columns: Option<[&[i64]; FIELDS.len()]>,
+    columns: Option<[&[f64]; FIELDS.len()]>,
     row: usize,
     time: i64,
 ) {
@@ -161,7 +158,9 @@ fn host_row(
     *next = tick + 1;
     let expected = walk.step();
     let same = columns.is_some_and(|columns| {
-        columns.iter().zip(expected).all(|(column, value)| column.get(row) == Some(value))
+        columns.iter().zip(expected).all(|(column, value)| {
+            column.get(row).map(|read| read.to_bits()) == Some(value.to_bits())
+        })
     });
     judge(found, same, fleet.fate(tick), FIELDS.len());
 }
@@ -199,8 +198,8 @@ fn judge(found: &mut Found, same: bool, fate: Option<Fate>, values: usize) {
 }
 
 /// The fleet's series with their hosts.
-pub(super) fn hosts() -> Result<HashMap<Vec<u8>, usize>, PointError> {
-    let keys = Fleet::keys()?;
+pub(super) fn hosts(fleet: Fleet) -> Result<HashMap<Vec<u8>, usize>, PointError> {
+    let keys = fleet.keys()?;
     Ok(keys.into_iter().enumerate().map(|(host, key)| (key, host)).collect())
 }
 

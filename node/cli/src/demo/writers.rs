@@ -179,7 +179,7 @@ pub(super) async fn live(desk: Desk, env: Env) -> Result<(LiveLedger, Acks), Fai
 pub(super) async fn fleet(desk: Desk, fleet: Fleet) -> Result<(FleetLedger, Acks), Fail> {
     let (mut ledger, mut acks) = (FleetLedger::new(fleet), Acks::default());
     let mut generator = Generator::new(fleet);
-    let slots: Result<Vec<Slot>, _> = (0..IN_FLIGHT).map(|_| Slot::new()).collect();
+    let slots: Result<Vec<Slot>, _> = (0..IN_FLIGHT).map(|_| Slot::new(fleet)).collect();
     let mut slots = slots.map_err(Fail::failed)?;
     let mut writes: JoinSet<(Slot, Range<usize>, Attempt)> = JoinSet::new();
     let mut ticker = interval(PACE);

@@ -10,12 +10,13 @@
 use std::{
     env,
     fs::{self, DirBuilder, File},
-    io::{self, Read, Write},
+    io::{self, Read},
     net::SocketAddr,
     os::unix::fs::{DirBuilderExt, FileExt, MetadataExt},
     path::{Path, PathBuf},
 };
 
+use quorate_node::disk::{self, SystemDisk};
 use rustix::{
     fs::{FlockOperation, fcntl_lock},
     io::Errno,
@@ -120,11 +121,8 @@ impl DevDir {
     pub(super) fn save_nodes(&self, nodes: &[SocketAddr]) -> Result<(), Fail> {
         let path = self.path.join(NODES_FILE);
         let save = || {
-            let temporary = path.with_extension("new");
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec(&SavedNodes { nodes: nodes.to_vec() })?)?;
-            file.sync_all()?;
-            fs::rename(temporary, &path)
+            let text = serde_json::to_vec(&SavedNodes { nodes: nodes.to_vec() })?;
+            disk::replace(&SystemDisk, &path, &text)
         };
         save().map_err(|error| Fail::failed(format!("cannot write {}: {error}", path.display())))
     }

@@ -15,7 +15,7 @@ use serde_json::json;
 use tokio::task::JoinSet;
 
 use super::holders::stopped;
-use crate::{connect::Connect, fail::Fail, findings::Findings, table::grouped};
+use crate::{connect::Connect, fail::Fail, table::grouped, verify_report::Findings};
 
 /// Timeout for the check of one node.
 const TIMEOUT: Duration = Duration::from_secs(3600);

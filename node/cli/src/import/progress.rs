@@ -3,18 +3,15 @@
 //! Invariant: the bar appears only on a terminal, and disappears when the [`Progress`] is dropped. Elsewhere, a line
 //! says how far the import has come, twice a minute.
 
-use std::{
-    sync::Mutex,
-    time::{Duration, Instant},
-};
+use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressDrawTarget};
 use quorate_import::{Event, ImportOptions, Phase};
 
 use crate::{
+    progress::{Throttle, animate, short},
     table::grouped,
     tell,
-    write::{animate, short},
 };
 
 const LINE_EVERY: Duration = Duration::from_secs(30);
@@ -33,10 +30,10 @@ impl Progress {
 
     /// Makes an import with these options report to this bar.
     pub(super) fn follow(&self, options: ImportOptions) -> ImportOptions {
-        let (bar, last_line) = (self.0.clone(), Mutex::new(Instant::now()));
+        let (bar, lines) = (self.0.clone(), Throttle::new(LINE_EVERY, LINE_EVERY));
         options.on_event(move |event| match event {
             Event::Began(phase, steps) => begin(&bar, phase, steps),
-            Event::Advanced(steps) => advance(&bar, steps, &last_line),
+            Event::Advanced(steps) => advance(&bar, steps, &lines),
             Event::Warning(text) => bar.suspend(|| tell(&format!("warning: {text}"))),
             Event::Retrying(error) => bar.suspend(|| tell(&format!("{error}; trying again"))),
             _ => {}
@@ -63,7 +60,7 @@ fn begin(bar: &ProgressBar, phase: Phase, steps: u64) {
     animate(bar, "{prefix} {wide_bar} {percent}% {msg}{elapsed} left {eta}");
 }
 
-fn advance(bar: &ProgressBar, steps: u64, last_line: &Mutex<Instant>) {
+fn advance(bar: &ProgressBar, steps: u64, lines: &Throttle) {
     bar.inc(steps);
     let (done, all) = (bar.position(), bar.length().unwrap_or_default());
     if !bar.is_hidden() {
@@ -71,10 +68,7 @@ fn advance(bar: &ProgressBar, steps: u64, last_line: &Mutex<Instant>) {
             let rate = done as f64 / bar.elapsed().as_secs_f64().max(0.001);
             bar.set_message(format!("{} values {}/s ", short(done as f64), short(rate)));
         }
-    } else if let Ok(mut last_line) = last_line.lock()
-        && last_line.elapsed() >= LINE_EVERY
-    {
-        *last_line = Instant::now();
+    } else if lines.allows() {
         tell(&format!("{}: {} of {}", bar.prefix(), grouped(done), grouped(all)));
     }
 }

@@ -10,21 +10,21 @@ use std::{
     time::Duration,
 };
 
+use documented::{Documented, DocumentedFields};
 use quorate_client::{Client, ClientConfig};
 use quorate_gateway::{Gateway, GatewayConfig, GatewayError};
 use serde::{Deserialize, Serialize};
 
 use crate::{fail::Fail, files};
 
-/// The source of this file. `--print-config` takes its text from the comments of [`Hosted`].
-pub(super) const SOURCE: &str = include_str!("hosted.rs");
-
 /// How long copies that are still on their way may take when the node stops. `quorate.service` gives it 30 s
 /// for everything.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The gateway's part of a node's configuration file.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(
+    Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, Documented, DocumentedFields,
+)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Hosted {
     /// The address of a gateway in this node's process: HTTP for Telegraf, Prometheus and others, see 'quorate gateway

@@ -1,23 +1,15 @@
-//! `quorate node --print-config` and `quorate gateway --print-config`: every setting with its meaning and value, as a
-//! file for `--config`.
+//! `quorate node --print-config` and `quorate gateway --print-config`: settings with their meanings and values, as a file
+//! for `--config`.
 //!
-//! Invariant: names and values come from the configuration itself, and the text from the comments of its types.
-//! A test compares both with each other and with `node/node.toml`.
+//! Invariant: the file is read back as the same configuration. So a rare setting is printed if it differs from its default.
 
 use std::fmt::Write as _;
 
-use quorate_gateway::{GATEWAY_SOURCE, GatewayConfig, LIMITS_SOURCE};
-use quorate_node::tools::{SETTINGS, TABLES};
+use quorate_gateway::GatewayConfig;
 use toml::{Table, Value};
 
-use super::{
-    hosted::{self, Hosted},
-    settings::Settings,
-};
-use crate::{
-    fail::Fail,
-    memory::{self, Memory},
-};
+use super::{reference::sections, settings::Settings};
+use crate::{fail::Fail, memory::Memory};
 
 const HEAD: &str = "\
 # Settings of a Quorate node, for 'quorate node --config FILE'.
@@ -29,10 +21,7 @@ const HEAD: &str = "\
 # A duration may have its unit in the name or in the value: meta.heartbeat_ms = 250 is the same as
 # meta.heartbeat = \"250ms\".
 #
-# A default that is derived from 'memory' is shown for the present value of that setting. It is
-# smaller for a node that shares its memory with a gateway.
-#
-# On SIGHUP a running node reads this file again. Changes of the drain settings take effect at
+# On SIGHUP a running node reads this file again. Changes of hint_delivery take effect at
 # once, all others after a restart.
 ";
 
@@ -69,18 +58,23 @@ const COMMON: [&str; 23] = [
     "handoff.max_bytes",
     "handoff.max_total_bytes",
     "handoff.max_age_seconds",
-    "drain.rate_limit",
+    "hint_delivery.rate_limit",
     "shard.max_series_per_database",
     "certificates.warn_before",
 ];
 
-/// The heading above all others.
+/// The heading of the other settings.
 const RARE: &str = "
 
 # ---------------------------------------------------------------------------------------------
-# Rarely changed. The defaults suit clusters of any size.
+# Rarely changed. The defaults suit clusters of any size. A default that is derived from 'memory'
+# is shown for the present value of that setting, and is smaller beside a gateway.
 # ---------------------------------------------------------------------------------------------
 ";
+
+/// The end of a file without the other settings.
+const MORE: &str =
+    "\n# The other settings are rarely changed. '--print-config --all' shows them.\n";
 
 /// Columns of a line of text.
 const WIDTH: usize = 96;
@@ -100,47 +94,80 @@ const EXAMPLES: [(&str, &str); 10] = [
 ];
 
 /// The file for a gateway that runs by itself.
-pub(crate) fn print_gateway(config: &GatewayConfig, memory: Memory) -> Result<String, Fail> {
+pub(crate) fn print_gateway(
+    config: &GatewayConfig,
+    memory: Memory,
+    all: bool,
+) -> Result<String, Fail> {
     let table = |config: &GatewayConfig| Table::try_from(config).map_err(Fail::failed);
-    let (values, defaults) = (table(config)?, table(&memory.for_gateway(false))?);
-    let mut out = GATEWAY_HEAD.to_owned();
-    let set = Table::try_from(memory.setting).map_err(Fail::failed)?;
-    for (name, docs) in fields(memory::SOURCE, "MemorySetting") {
-        setting(&mut out, name, &docs, set.get(name), None);
-    }
-    for (name, docs) in sections().iter().flat_map(|(_, all)| all) {
-        if let Some(name) = name.strip_prefix("gateway_settings.") {
-            setting(&mut out, name, docs, at(&values, name), at(&defaults, name));
-        }
-    }
-    Ok(out)
+    let (mut values, defaults) = (table(config)?, table(&memory.for_gateway(false))?);
+    values.extend(Table::try_from(memory.setting).map_err(Fail::failed)?);
+    let name_of: NameOf =
+        |full| full.strip_prefix("gateway_settings.").or((full == "memory").then_some(full));
+    Ok(File { values, defaults, name_of }.print(GATEWAY_HEAD, all))
 }
 
-/// The file for a node: what differs from the defaults is set, the rest is said.
-pub(super) fn print(settings: &Settings) -> Result<String, Fail> {
+/// The file for a node.
+pub(super) fn print(settings: &Settings, all: bool) -> Result<String, Fail> {
     let table = |settings: &Settings| settings.table().map_err(Fail::failed);
     let derived = Settings::derived(settings.memory, settings.hosted.gateway.is_some());
     let (values, mut defaults) = (table(settings)?, table(&derived)?);
     defaults.remove("memory");
-    let mut out = HEAD.to_owned();
-    let sections = sections();
-    let show = |out: &mut String, name: &str, docs: &str| {
-        setting(out, name, docs, at(&values, name), at(&defaults, name));
-    };
-    for common in COMMON {
-        let found = sections.iter().flat_map(|(_, all)| all).find(|(name, _)| name == common);
-        found.iter().for_each(|(name, docs)| show(&mut out, name, docs));
-    }
-    out.push_str(RARE);
-    for (about, all) in &sections {
-        if !about.is_empty() {
-            out.push_str("\n\n");
-            text(&mut out, about);
+    Ok(File { values, defaults, name_of: |full| Some(full) }.print(HEAD, all))
+}
+
+/// Gives the name that a setting of a node's file has in another file, or `None` if that file lacks it.
+type NameOf = fn(&str) -> Option<&str>;
+
+struct File {
+    values: Table,
+    defaults: Table,
+    name_of: NameOf,
+}
+
+impl File {
+    /// Prints the common settings, and then the others: all of them, or those that are set.
+    fn print(&self, head: &str, all: bool) -> String {
+        let (mut out, sections) = (head.to_owned(), sections());
+        for common in COMMON {
+            let settings = sections.iter().flat_map(|section| &section.settings);
+            out.extend(
+                settings.filter(|(name, _)| name == common).map(|it| self.setting(it, true)),
+            );
         }
-        let rare = all.iter().filter(|(name, _)| !COMMON.contains(&name.as_str()));
-        rare.for_each(|(name, docs)| show(&mut out, name, docs));
+        if all {
+            out.push_str(RARE);
+        }
+        for section in &sections {
+            let rare = section.settings.iter().filter(|(name, _)| !COMMON.contains(&name.as_str()));
+            let rare: String = rare.map(|setting| self.setting(setting, all)).collect();
+            if let Some(table) =
+                (self.name_of)(section.table).filter(|table| all && !table.is_empty())
+            {
+                out.push_str("\n\n");
+                text(&mut out, &format!("{table}: {}", section.about));
+            }
+            out.push_str(&rare);
+        }
+        out + if all { "" } else { MORE }
     }
-    Ok(out)
+
+    /// A setting with its meaning. One that has its default is a comment, or is left out.
+    fn setting(&self, (full, meaning): &(String, String), shows_default: bool) -> String {
+        let mut out = String::new();
+        let Some(name) = (self.name_of)(full) else { return out };
+        let value = at(&self.values, name);
+        let is_set = value != at(&self.defaults, name);
+        if is_set || shows_default {
+            out.push('\n');
+            text(&mut out, meaning);
+            let example =
+                || EXAMPLES.iter().find(|(of, _)| of == full).map_or("", |(_, value)| value);
+            let value = value.map_or_else(|| example().to_owned(), literal);
+            let _ = writeln!(out, "{}{name} = {value}", if is_set { "" } else { "#" });
+        }
+        out
+    }
 }
 
 /// The value of a setting or a table, by its name with dots.
@@ -149,52 +176,6 @@ fn at<'t>(all: &'t Table, name: &str) -> Option<&'t Value> {
         Some((table, inner)) => at(all.get(table)?.as_table()?, inner),
         None => all.get(name),
     }
-}
-
-/// All settings by their full names with their meanings, room by room, and what each room is about.
-fn sections() -> Vec<(String, Vec<(String, String)>)> {
-    let is_table = |name: &str| tables().any(|(table, ..)| table == name);
-    let top = top().into_iter().filter(|(name, _)| !is_table(name));
-    let mut sections =
-        vec![(String::new(), top.map(|(name, docs)| (name.to_owned(), docs)).collect())];
-    sections.extend(tables().map(|(table, kind, source)| {
-        let about = docs_before(source, &format!("pub struct {kind} {{"));
-        let full = |(name, docs): (&str, String)| (format!("{table}.{name}"), docs);
-        let all = fields(source, kind).into_iter().map(full).filter(|(name, _)| !is_table(name));
-        (format!("{table}: {}", about.trim()), all.collect())
-    }));
-    sections
-}
-
-/// What stands before the tables, tables included: the node's, and what the command adds.
-fn top() -> Vec<(&'static str, String)> {
-    let (kind, source) = SETTINGS;
-    let memory = fields(memory::SOURCE, "MemorySetting");
-    [fields(source, kind), memory, fields(hosted::SOURCE, "Hosted")].concat()
-}
-
-/// The tables: name, type, and the source that it stands in.
-fn tables() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    TABLES.into_iter().chain([
-        (Hosted::NAMES[1], "GatewayConfig", GATEWAY_SOURCE),
-        ("gateway_settings.query", "Limits", LIMITS_SOURCE),
-    ])
-}
-
-fn setting(
-    out: &mut String,
-    name: &str,
-    docs: &str,
-    value: Option<&Value>,
-    default: Option<&Value>,
-) {
-    out.push('\n');
-    text(out, docs);
-    let set = if value == default { "#" } else { "" };
-    let is_it = |of: &str| of == name || of.strip_prefix("gateway_settings.") == Some(name);
-    let example = || EXAMPLES.iter().find(|(of, _)| is_it(of)).map_or("", |(_, value)| value);
-    let value = value.map_or_else(|| example().to_owned(), literal);
-    let _ = writeln!(out, "{set}{name} = {value}");
 }
 
 /// A value as TOML has it. Settings are numbers, words, switches and lists.
@@ -226,7 +207,7 @@ fn literal(value: &Value) -> String {
 /// Words as comments.
 fn text(out: &mut String, docs: &str) {
     let mut column = usize::MAX / 2;
-    for word in docs.split_whitespace() {
+    for word in docs.replace('`', "").split_whitespace() {
         if column + word.len() >= WIDTH {
             out.push_str(if column > WIDTH * 2 { "#" } else { "\n#" });
             column = 1;
@@ -238,43 +219,6 @@ fn text(out: &mut String, docs: &str) {
     if !docs.is_empty() {
         out.push('\n');
     }
-}
-
-/// The public fields of a type, with what stands before them.
-fn fields<'a>(source: &'a str, kind: &str) -> Vec<(&'a str, String)> {
-    let begin = format!(" struct {kind} {{\n");
-    let Some((_, body)) = source.split_once(&begin) else { return Vec::new() };
-    let body = body.split("\n}\n").next().unwrap_or_default();
-    let (mut fields, mut docs) = (Vec::new(), String::new());
-    for line in body.lines().map(str::trim) {
-        if let Some(text) = line.strip_prefix("///") {
-            docs.push_str(text);
-        } else if let Some(field) =
-            line.strip_prefix("pub ").or_else(|| line.strip_prefix("pub(crate) "))
-        {
-            let name = field.split(':').next().unwrap_or_default();
-            fields.push((name, plain(&std::mem::take(&mut docs))));
-        }
-    }
-    fields
-}
-
-/// What stands before a line, attributes left out.
-fn docs_before(source: &str, line: &str) -> String {
-    let before = source.split(line).next().unwrap_or_default();
-    let mut lines: Vec<&str> = before
-        .lines()
-        .rev()
-        .skip_while(|line| line.starts_with("#["))
-        .map_while(|line| line.strip_prefix("///"))
-        .collect();
-    lines.reverse();
-    plain(&lines.concat())
-}
-
-/// Text without the marks that documentation has.
-fn plain(docs: &str) -> String {
-    docs.replace(['`', '['], "").replace(']', "").replace("crate::", "").replace("Self::", "")
 }
 
 #[cfg(test)]

@@ -38,10 +38,20 @@ impl Settings {
     /// All settings by name, as in the file.
     pub(super) fn table(&self) -> Result<Table, toml::ser::Error> {
         let mut all = Table::try_from(&self.node)?;
+        rename(&mut all, RELEASED_NAME, HINT_DELIVERY);
         all.extend(Table::try_from(&self.hosted)?);
         all.extend(Table::try_from(self.memory.setting)?);
         Ok(all)
     }
+}
+
+/// The table for the delivery of hints, and the name that it has in the library and in older files.
+pub(super) const HINT_DELIVERY: &str = "hint_delivery";
+pub(super) const RELEASED_NAME: &str = "drain";
+
+fn rename(table: &mut Table, from: &str, to: &str) {
+    let value = table.remove(from);
+    table.extend(value.map(|value| (to.to_owned(), value)));
 }
 
 /// The suffixes that give a setting its unit, and the length of each unit in ns.
@@ -76,7 +86,9 @@ pub(crate) fn open<T>(
 
 /// Reads a node's file. `memory` and `has_gateway` say what the flags have set.
 pub(crate) fn read(text: &str, memory: Memory, has_gateway: bool) -> Result<Settings, Problem> {
-    let plain = with_units(text, &Settings::derived(memory, true).table().unwrap_or_default())?;
+    let mut known = Settings::derived(memory, true).table().unwrap_or_default();
+    known.extend(known.get(HINT_DELIVERY).cloned().map(|table| (RELEASED_NAME.to_owned(), table)));
+    let plain = with_units(text, &known)?;
     let mut node = DeTable::parse(&plain).map_err(|error| problem(&plain, &error))?;
     let memory = memory.or(take::<MemorySetting>(&plain, split_off(&mut node, &["memory"]))?);
     let hosted = split_off(&mut node, &Hosted::NAMES);
@@ -114,6 +126,7 @@ fn apply<T: Serialize + DeserializeOwned>(
     // Only the table as it is written knows the lines of errors.
     take::<T>(text, table.clone())?;
     let mut written: Table = take(text, table)?;
+    rename(&mut written, HINT_DELIVERY, RELEASED_NAME);
     if !query.is_empty()
         && let Value::Table(all) = written.entry("query").or_insert(Table::new().into())
     {
@@ -198,6 +211,17 @@ mod tests {
 
     fn read(text: &str) -> Result<Settings, Problem> {
         super::read(text, Memory::default(), false)
+    }
+
+    #[test]
+    fn the_delivery_of_hints_keeps_its_released_name() {
+        let read =
+            |text: &str| super::read(text, Memory::default(), false).map(|all| all.node.drain);
+        for table in ["drain", "hint_delivery"] {
+            let config = read(&format!("[{table}]\nrate_limit = 5\ntimeout = \"2s\"")).unwrap();
+            assert_eq!((config.rate_limit, config.timeout_ms), (5, 2_000));
+        }
+        assert!(read("drain.rate_limit = 5\nhint_delivery.rate_limit = 6").is_err());
     }
 
     #[test]

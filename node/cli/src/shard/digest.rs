@@ -16,7 +16,7 @@ use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
 use tokio::{task::JoinSet, time::sleep};
 
-use super::wanted::{Wanted, name_of, wanted};
+use super::selection::{Wanted, name_of, wanted};
 use crate::{
     connect::Connect,
     fail::Fail,

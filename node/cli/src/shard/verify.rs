@@ -21,8 +21,8 @@ use tokio::task::JoinSet;
 use crate::{
     connect::Connect,
     fail::Fail,
-    findings::Findings,
     table::{bytes, grouped},
+    verify_report::Findings,
 };
 use quorate_node::{
     disk::SystemDisk,

@@ -9,16 +9,18 @@ use std::{
         Arc, OnceLock,
         atomic::{AtomicUsize, Ordering},
     },
-    time::Duration,
 };
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use quorate_loader::{Event, LoadOptions, RejectedLine};
 
-use crate::{table::grouped, tell, time::format_duration};
+use crate::{
+    progress::{animate, short},
+    table::grouped,
+    tell,
+    time::format_duration,
+};
 
-/// How often the bar is redrawn without progress, so that a stall does not look like a dead process.
-const TICK: Duration = Duration::from_millis(200);
 /// Maximum number of rejected lines that are shown if there is no rejects file.
 const MAX_SHOWN: usize = 10;
 
@@ -122,35 +124,4 @@ fn new_bar(size: Option<u64>) -> ProgressBar {
     };
     animate(&bar, style);
     bar
-}
-
-/// Gives a bar this template, and redraws it regularly.
-pub(crate) fn animate(bar: &ProgressBar, template: &str) {
-    if let Ok(style) = ProgressStyle::with_template(template) {
-        bar.set_style(style);
-    }
-    if !bar.is_hidden() {
-        bar.enable_steady_tick(TICK);
-    }
-}
-
-/// A number in at most six characters.
-pub(crate) fn short(number: f64) -> String {
-    match number {
-        n if n < 1e4 => format!("{n:.0}"),
-        n if n < 1e6 => format!("{:.1}k", n / 1e3),
-        n if n < 1e9 => format!("{:.1}M", n / 1e6),
-        n => format!("{:.1}G", n / 1e9),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn numbers_are_short() {
-        let short = [0.0, 9_999.0, 12_345.0, 1.5e6, 2.25e9].map(short);
-        assert_eq!(short, ["0", "9999", "12.3k", "1.5M", "2.2G"]);
-    }
 }

@@ -1,4 +1,4 @@
-//! Hints that a drain has set aside for a busy shard: too old, they end like any others.
+//! Hints that a delivery has set aside for a busy shard: too old, they end like any others.
 
 use super::*;
 
@@ -24,7 +24,7 @@ async fn what_is_set_aside_grows_too_old_and_what_is_under_way_does_not() {
     assert_eq!(marked, [0, 1, 2, 3]);
     let kept = handoff.quarantined(TARGET).unwrap();
     assert_eq!((kept.len(), kept[0].sequence), (1, Sequence(6)));
-    // The drain does not know yet, and asks for all of them again.
+    // The delivery does not know yet, and asks for all of them again.
     let mut count = 0;
     handoff.look_aside(TARGET, |left, is_left| {
         count = left;

@@ -70,7 +70,7 @@ async fn a_look_shows_what_is_pending_in_order_and_takes_nothing_out() {
             assert_eq!((hint.any_ack, hint.damaged, hint.reason), (sequence == 41, false, None));
         }
     }
-    // The drain goes on as if nobody had looked.
+    // The delivery goes on as if nobody had looked.
     assert_eq!(handoff.peek(TARGET, 3, usize::MAX).await.unwrap()[0].sequence, Sequence(23));
     assert_eq!(take_all(&handoff).await, (33..=60).collect::<Vec<_>>());
     assert!(handoff.look(NodeId(9), false).is_none());

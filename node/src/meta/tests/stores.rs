@@ -11,8 +11,8 @@ impl StoreBuilder<command::Types, log::Log, machine::Machine, TempDir> for Store
         let dir = TempDir::new().unwrap();
         let store = Store::open(dir.path(), &MetaConfig::default(), self.0).unwrap();
         let log = log::Log::new(store.clone(), 1 << 20);
-        let feed = Arc::new(feed::Feed::new(1 << 20));
-        Ok((dir, log, machine::Machine::open(store, feed, Arc::default()).unwrap()))
+        let map_history = Arc::new(map_history::MapHistory::new(1 << 20));
+        Ok((dir, log, machine::Machine::open(store, map_history, Arc::default()).unwrap()))
     }
 }
 
@@ -32,8 +32,9 @@ fn every_command_is_a_step_of_its_own_whatever_is_applied_together() {
     use openraft::{EntryPayload, storage::RaftStateMachine};
     let dir = TempDir::new().unwrap();
     let store = Store::open(dir.path(), &MetaConfig::default(), Executor::Inline).unwrap();
-    let feed = Arc::new(feed::Feed::new(1 << 20));
-    let mut machine = machine::Machine::open(store, Arc::clone(&feed), Arc::default()).unwrap();
+    let map_history = Arc::new(map_history::MapHistory::new(1 << 20));
+    let mut machine =
+        machine::Machine::open(store, Arc::clone(&map_history), Arc::default()).unwrap();
     let entry = |index, payload| command::Entry {
         log_id: command::LogId::new(openraft::CommittedLeaderId::new(1, 1), index),
         payload,
@@ -46,7 +47,7 @@ fn every_command_is_a_step_of_its_own_whatever_is_applied_together() {
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(machine.apply(entries)).unwrap();
     let indexes = |after| -> Vec<u64> {
-        let news = feed.since(MetaIndex(after));
+        let news = map_history.since(MetaIndex(after));
         news.updates.iter().map(|(index, _)| index.0).collect()
     };
     assert_eq!(indexes(0), [5], "the whole map");

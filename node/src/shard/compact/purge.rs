@@ -1,7 +1,7 @@
 //! A purge frees the space and the series of deleted values, in hot and in finished shards.
 //!
 //! It first looks for covered values: in the outline, then among the series keys, and then in the blocks of the series
-//! that a deletion applies to ([`sieve`]). If there are any, it copies the shard into a new file ([`draft`]): first the
+//! that a deletion applies to ([`find_deleted`]). If there are any, it copies the shard into a new file ([`draft`]): first the
 //! [`runs`], while folds continue, and then the [`tables`] of series, while folds wait. All deletions that are pending at
 //! that time share the copy.
 //!
@@ -10,15 +10,15 @@
 //! written, and a shard that was closed is closed again. Series keep their ids, so blocks without covered values are copied
 //! as they are.
 
+mod find_deleted;
 mod runs;
-mod sieve;
 mod tables;
 
 use std::{sync::MutexGuard, time::Duration};
 
 use quorate_protocol::{deletion::Deletion, point::key::escape_measurement};
 
-use self::{runs::RunCopier, sieve::Sieve};
+use self::{find_deleted::Sieve, runs::RunCopier};
 use super::{cursor::CursorError, draft};
 use crate::shard::{
     Inner,

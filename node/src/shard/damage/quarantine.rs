@@ -2,13 +2,12 @@
 //!
 //! Invariant: a copy is durable before the store forgets the original.
 
-use std::{
-    fs::{self, File},
-    io::Write,
-    path::Path,
-};
+use std::{fs, path::Path};
 
-use crate::shard::{error::ShardError, format::directory};
+use crate::{
+    disk::{self, SystemDisk},
+    shard::{error::ShardError, format::directory},
+};
 
 /// The name of the subdirectory in the shard's directory.
 const NAME: &str = "quarantine";
@@ -25,15 +24,10 @@ pub(crate) fn keep(shard: &Path, name: &str, bytes: &[u8], why: &str) -> Result<
     directory::sync(shard)?;
     write(&dir, &format!("{name}.why"), format!("{why}\n").as_bytes())?;
     write(&dir, name, bytes)?;
-    directory::sync(&dir)?;
     Ok(true)
 }
 
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> Result<(), ShardError> {
-    let draft = dir.join(format!("{name}.new"));
-    let mut file = File::create(&draft).map_err(directory::io_error("create", &draft))?;
-    file.write_all(bytes)
-        .and_then(|()| file.sync_all())
-        .map_err(directory::io_error("write", &draft))?;
-    fs::rename(&draft, dir.join(name)).map_err(directory::io_error("rename", &draft))
+    let path = dir.join(name);
+    disk::replace(&SystemDisk, &path, bytes).map_err(directory::io_error("write", &path))
 }

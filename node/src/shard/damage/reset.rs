@@ -102,7 +102,7 @@ impl Inner {
         self.lost.send_modify(|count| *count += 1);
     }
 
-    /// Records that a damaged block was found in a shard, and requests its removal ([`super::excise`]).
+    /// Records that a damaged block was found in a shard, and requests its removal ([`super::remove_blocks`]).
     pub(crate) fn note_damaged_blocks(&self, shard: ShardId) {
         self.losses.note(Owner::Here, Some(shard), None);
         if let Some(slot) = self.slot(shard) {

@@ -5,7 +5,6 @@
 //! proportion to the number of rows in the header, which is limited. This module uses no LMDB, clock or file.
 
 mod bits;
-mod clock;
 mod columns;
 mod dense;
 mod encode;
@@ -13,16 +12,17 @@ mod group;
 mod integers;
 mod statistics;
 mod strings;
+mod timestamps;
 mod versions;
 mod view;
 
 use quorate_protocol::batch::DecodeError;
 
 pub(crate) use self::{
-    clock::LastTimes,
     encode::{Scratch, encode},
     group::{RowGroup, Span},
     statistics::{Statistics, Sum},
+    timestamps::LastTimes,
     versions::{MAX_SHARED_VERSIONS, VersionTable},
     view::{ColumnHead, View},
 };

@@ -5,7 +5,7 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write},
+    io,
     os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     time::Duration,
@@ -13,7 +13,10 @@ use std::{
 
 use quorate_protocol::id::ShardId;
 
-use crate::shard::{config::Config, error::ShardError};
+use crate::{
+    disk::{self, SystemDisk},
+    shard::{config::Config, error::ShardError},
+};
 
 /// The newest format this release reads and writes.
 pub const FORMAT: u32 = 1;
@@ -118,14 +121,9 @@ pub(crate) fn is_filled(path: &Path) -> bool {
 /// Creates a directory with its marker, durably.
 pub(crate) fn create(root: &Path, path: &Path) -> Result<(), ShardError> {
     fs::create_dir_all(path).map_err(io_error("create", path))?;
-    let (draft, marker) = (path.join(MARKER_DRAFT), path.join(MARKER));
-    let mut file = File::create(&draft).map_err(io_error("create", &draft))?;
-    file.write_all(MAGIC)
-        .and_then(|()| file.write_all(&FORMAT.to_le_bytes()))
-        .and_then(|()| file.sync_all())
-        .map_err(io_error("write", &draft))?;
-    fs::rename(&draft, &marker).map_err(io_error("rename", &draft))?;
-    sync(path)?;
+    let (marker, bytes) = (path.join(MARKER), [&MAGIC[..], &FORMAT.to_le_bytes()].concat());
+    disk::replace(&SystemDisk, &marker, &bytes)
+        .map_err(io_error("write", &disk::draft_of(&marker)))?;
     sync(root)
 }
 

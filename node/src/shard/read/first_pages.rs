@@ -20,10 +20,10 @@ use quorate_protocol::{
 
 use super::{
     access::Access,
+    admission::Class,
     list::Listing,
     memory::Lease,
     paged::{Paged, Stepped},
-    seat::Class,
     select::Selecting,
     turn::Turn,
 };

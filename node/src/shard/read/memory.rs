@@ -14,10 +14,10 @@ use std::sync::{
     atomic::{AtomicUsize, Ordering::Relaxed},
 };
 
-use quorate_memory::{Purpose, has_room};
+use quorate_memory::{Purpose, can_allocate};
 use quorate_protocol::select::{ANSWER_BYTES, Condition};
 
-use super::{seat::Seats, selections::Selections};
+use super::{admission::Seats, selections::Selections};
 use crate::shard::{Config, Inner, ShardStore, write::fresh::Budget};
 
 /// The memory of a store that is used without a node.
@@ -131,7 +131,7 @@ impl Lease {
         } else if bytes > self.bytes {
             let more = bytes - self.bytes;
             let fits = |used: usize| used.checked_add(more).filter(|used| used <= limit);
-            if !has_room(Purpose::Query, more as u64)
+            if !can_allocate(Purpose::Query, more as u64)
                 || used.fetch_update(Relaxed, Relaxed, fits).is_err()
             {
                 return false;

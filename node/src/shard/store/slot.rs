@@ -16,7 +16,7 @@ use quorate_protocol::id::ShardId;
 use crate::shard::{
     deletions::Unpurged,
     error::ShardError,
-    verify::proof::Proof,
+    verify::remaining_copy::Proof,
     write::{
         cardinality::FreshHashes,
         fresh::{Budget, Fresh},
@@ -66,7 +66,7 @@ pub(crate) struct Slot {
     lacking: AtomicBool,
     /// The shard's files could not be opened since the start; see [`super::recovery`].
     unread: AtomicBool,
-    /// The shard's copy was deleted, and it has no new file; see [`super::forget`].
+    /// The shard's copy was deleted, and it has no new file; see [`super::delete_copy`].
     forgotten: AtomicBool,
     /// Whether a compaction is running.
     merging: Mutex<bool>,

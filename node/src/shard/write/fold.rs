@@ -12,13 +12,13 @@ use std::sync::{
 use quorate_protocol::{batch::EncodedBatch, id::Sequence};
 
 use super::{
+    fragments::Fragments,
     fresh::Entry,
     identify::Identifier,
     join::Part,
     memory::CELL_BYTES,
     publish::{begin, make_live},
     series_cache::SeriesCache,
-    slices::Slices,
     sort_by_series::{self, Gathered},
 };
 use crate::{
@@ -71,7 +71,7 @@ fn write(
     let Some(last) = last else {
         drop(identifier);
         let Some(entry) = entries.first() else { return Ok(state.applied) };
-        return write_slices(work, entry, &mut series, grant.bytes()).map(|()| entry.sequence);
+        return write_fragments(work, entry, &mut series, grant.bytes()).map(|()| entry.sequence);
     };
     grant.shrink(identifier.spent());
     let unknown = identifier.into_unknown();
@@ -81,7 +81,7 @@ fn write(
 
 /// Writes a batch that needs more than `bytes` of memory as several runs. Only the last one marks it as applied. After
 /// a crash the batch is folded again from its start, which changes no answer.
-fn write_slices(
+fn write_fragments(
     work: Work<'_>,
     entry: &Entry,
     series: &mut SeriesCache,
@@ -90,8 +90,9 @@ fn write_slices(
     let (header, stripped) = (entry.batch.header(), OnceLock::new());
     let deletions = work.store.deletions_for_run(work.slot, header.max_time).map(|it| it.set);
     let outlines = sort_by_series::outlines(&entry.batch, (deletions.as_deref(), &stripped));
-    let mut slices = match outlines.and_then(|all| Ok(Slices::new(all, header.part.version)?)) {
-        Ok(slices) => slices,
+    let mut fragments = match outlines.and_then(|all| Ok(Fragments::new(all, header.part.version)?))
+    {
+        Ok(fragments) => fragments,
         Err(error) => {
             quarantine(work.store, work.shard, work.slot, entry, &error.to_string())?;
             return make_live(work, Default::default(), series, 1, Some(entry.sequence));
@@ -100,8 +101,8 @@ fn write_slices(
     loop {
         work.check_cancelled()?;
         let (mut gathered, identifier) = (Gathered::default(), Identifier::new(series, bytes));
-        gathered.add(header.part.version, slices.take(&identifier));
-        let (unknown, is_last) = (identifier.into_unknown(), slices.is_empty());
+        gathered.add(header.part.version, fragments.take(&identifier));
+        let (unknown, is_last) = (identifier.into_unknown(), fragments.is_empty());
         make_live(work, (gathered, unknown), series, 1, is_last.then_some(entry.sequence))?;
         if is_last {
             return Ok(());

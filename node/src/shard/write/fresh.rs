@@ -72,7 +72,7 @@ impl Budget {
         let fits = |used: u64| {
             let then = used.saturating_add(bytes);
             let has_room =
-                || then <= self.limit / 2 || quorate_memory::has_room(Purpose::Write, bytes);
+                || then <= self.limit / 2 || quorate_memory::can_allocate(Purpose::Write, bytes);
             (used == 0 || then <= limit && has_room()).then_some(then)
         };
         if self.used.fetch_update(Ordering::Relaxed, Ordering::Relaxed, fits).is_err() {

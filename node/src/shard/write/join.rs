@@ -46,7 +46,7 @@ pub(crate) type Spans = Vec<(SeriesId, Range<u32>)>;
 /// One measurement of a batch, with its values still encoded.
 pub(crate) struct Part {
     outline: Outline<Names>,
-    /// The position of the first row in the columns. They have further rows if this is a slice of a measurement.
+    /// The position of the first row in the columns. They have further rows if this is a fragment of a measurement.
     first: usize,
     version: Version,
     /// The earliest and the latest time.

@@ -1,7 +1,7 @@
 //! One value of a row that is added by handles.
 //!
 //! Invariant: `check` is asked before `put`, and what it allowed can be put. Used by [`super::cells`]
-//! for rows and by [`super::slice`] for columns.
+//! for rows and by [`super::whole_column`] for columns.
 
 use bytes::Bytes;
 

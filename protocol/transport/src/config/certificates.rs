@@ -8,6 +8,7 @@ use super::duration;
 
 /// Settings of a process's own certificates. Nodes and clients have the same ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "documented", derive(documented::Documented, documented::DocumentedFields))]
 #[serde(deny_unknown_fields, default)]
 pub struct CertificatesConfig {
     /// How often the process checks the files, by their times and lengths. Default 30 s; at least 100 ms. A

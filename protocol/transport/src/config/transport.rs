@@ -20,6 +20,7 @@ const MIN_STRANGER_WINDOW: u32 = 4 << 10;
 
 /// Settings of connections. The two sides may have different ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "documented", derive(documented::Documented, documented::DocumentedFields))]
 #[serde(deny_unknown_fields, default)]
 pub struct TransportConfig {
     /// How long a dial may take, from name resolution to `Welcome`. Default 2 s. Keep it shorter than

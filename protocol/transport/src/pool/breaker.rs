@@ -10,7 +10,7 @@
 //!   passed. Each further failure of the node then costs only one write.
 //! - An outcome counts only in the state in which its write was admitted.
 //!
-//! Each peer has one breaker behind a lock. [`super::worker`] drives it, and [`super::pass`] reports outcomes to it.
+//! Each peer has one breaker behind a lock. [`super::worker`] drives it, and [`super::permit`] reports outcomes to it.
 
 /// How many writes the circuit breaker of a node admits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -20,7 +20,7 @@ use super::{
     Member,
     addresses::Addresses,
     breaker::{Breaker, Outcome, Ticket, Trust},
-    pass::Pass,
+    permit::Pass,
 };
 use crate::connection::{ConnectError, Connection, Lost};
 

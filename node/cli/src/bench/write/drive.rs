@@ -20,7 +20,7 @@ use tokio::{
     time::{Instant, sleep_until},
 };
 
-use super::feed::{Feed, Input};
+use super::submit::{Feed, Input};
 use crate::{fail::Fail, tell};
 
 /// Of the time line.

@@ -13,8 +13,8 @@ use tokio::{
 
 use super::{
     DELIVERY_TIMEOUT,
+    cluster::{Hints, Scene},
     drive::{Driven, Driving},
-    scene::{Hints, Scene},
     watch::Watch,
 };
 use crate::fail::Fail;

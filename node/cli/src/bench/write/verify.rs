@@ -15,8 +15,8 @@ use quorate_protocol::{
 use tokio::time::Instant;
 
 use super::{
+    cluster::Scene,
     drive::{BenchPlan, Driven},
-    scene::Scene,
 };
 use crate::{
     fail::Fail,

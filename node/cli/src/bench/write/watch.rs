@@ -14,7 +14,7 @@ use quorate_protocol::id::NodeId;
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use super::{drive::STEP, scene::Scene};
+use super::{cluster::Scene, drive::STEP};
 use crate::bench::process::{cpu_seconds, disk_bytes, rss_anon_mb};
 
 /// Time between two samples.

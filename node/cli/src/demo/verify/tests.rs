@@ -50,9 +50,9 @@ fn column(name: &str, values: Vec<Option<Value>>) -> Column {
 
 /// A host's rows at these ticks.
 fn host(host: usize, ticks: &[usize]) -> Series {
-    static KEYS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| Fleet::keys().unwrap());
+    static KEYS: LazyLock<Vec<Vec<u8>>> = LazyLock::new(|| FLEET.keys().unwrap());
     let mut walk = FLEET.walk(host);
-    let rows: Vec<[i64; 10]> = (0..TICKS).map(|_| *walk.step()).collect();
+    let rows: Vec<[f64; 10]> = (0..TICKS).map(|_| walk.step()).collect();
     let field = |at: usize| {
         let values = ticks.iter().map(|tick| Some(Value::from(rows[*tick][at])));
         column(FIELDS[at], values.collect())
@@ -86,7 +86,7 @@ fn check(change: impl Fn(&mut Vec<Series>)) -> Found {
     }
     replica.push(live());
     change(&mut replica);
-    let (ledger, hosts) = (ledger(), hosts().unwrap());
+    let (ledger, hosts) = (ledger(), hosts(FLEET).unwrap());
     let mut verifier = Verifier::new(&ledger, &hosts);
     replica.iter().for_each(|piece| verifier.feed(piece));
     verifier.finish()
@@ -121,8 +121,8 @@ fn missing_rows_pieces_and_series_are_found() {
 #[test]
 fn one_wrong_value_is_found() {
     let value = check(|replica| {
-        let Values::Integer(values) = &mut replica[7].columns[4].values else { panic!("integers") };
-        values[1] += 1;
+        let Values::Float(values) = &mut replica[7].columns[4].values else { panic!("floats") };
+        values[1] += 1.0;
     });
     assert_eq!((value.verified, value.wrong), (5001, 1));
     let absent = check(|replica| drop(replica[7].columns.pop()));

@@ -17,34 +17,27 @@ fn defaults() -> Settings {
     Settings::derived(Memory::default(), false)
 }
 
-fn keys(table: &Table) -> BTreeSet<&str> {
-    table.keys().map(String::as_str).collect()
+/// The full names of the settings in a table.
+fn names(table: &Table) -> BTreeSet<String> {
+    let names = |(name, value): (&String, &Value)| match value.as_table() {
+        Some(table) => names(table).iter().map(|inner| format!("{name}.{inner}")).collect(),
+        None => vec![name.clone()],
+    };
+    table.iter().flat_map(names).collect()
 }
 
 #[test]
 fn every_setting_has_a_meaning_and_nothing_else_is_printed() {
-    let all = defaults().table().unwrap();
+    let mut expected = names(&defaults().table().unwrap());
     // Those that are none by default are not in the table.
-    let absent = |table: &str| -> BTreeSet<&str> {
-        let of = |(name, _): &(&'static str, _)| name.rsplit_once('.').unwrap_or(("", name));
-        let examples = EXAMPLES.iter().map(of);
-        examples.filter(|(of, _)| *of == table).map(|(_, name)| name).collect()
-    };
-    let same = |table: &str, fields: Vec<(&str, String)>, values: &Table| {
-        for (name, docs) in &fields {
-            assert!(docs.len() > 10, "{table}.{name} says nothing");
-        }
-        let names: BTreeSet<&str> = fields.iter().map(|(name, _)| *name).collect();
-        let (absent, present) = (absent(table), keys(values));
-        assert!(absent.is_disjoint(&present), "{table}: {absent:?}");
-        assert_eq!(names, absent.union(&present).copied().collect(), "{table}");
-    };
-    same("", top(), &all);
-    for (table, kind, source) in tables() {
-        same(table, fields(source, kind), at(&all, table).unwrap().as_table().unwrap());
+    for (name, _) in EXAMPLES {
+        assert!(expected.insert(name.to_owned()), "{name} has a default");
     }
-    let found = all.values().filter(|value| value.is_table()).count();
-    assert_eq!(found, tables().filter(|(name, ..)| !name.contains('.')).count());
+    for (name, meaning) in sections().into_iter().flat_map(|section| section.settings) {
+        assert!(meaning.len() > 10, "{name} says nothing");
+        assert!(expected.remove(&name), "{name} is no setting");
+    }
+    assert_eq!(expected, BTreeSet::new());
 }
 
 /// The file with everything set that it says.
@@ -66,7 +59,7 @@ fn same(one: &Settings, other: &Settings) -> bool {
 #[test]
 fn what_is_printed_is_what_is_read() {
     let default = defaults();
-    let printed = print(&default).unwrap();
+    let printed = print(&default, true).unwrap();
     for name in COMMON {
         let found = printed.matches(&format!("\n#{name} = ")).count();
         assert_eq!(found, 1, "{name}");
@@ -87,7 +80,13 @@ fn what_is_printed_is_what_is_read() {
     other.node.drain.rate_limit += 1;
     other.hosted.gateway_settings.open = true;
     other.hosted.gateway_settings.allowed_hosts = vec!["a".to_owned(), "b.example".to_owned()];
-    let printed = print(&other).unwrap();
+    let short = print(&other, false).unwrap();
+    assert!(same(&read(&short).unwrap(), &other), "{short}");
+    assert!(
+        !short.contains("limits.peer_queries") && short.contains("\n#durability = "),
+        "{short}"
+    );
+    let printed = print(&other, true).unwrap();
     assert!(same(&read(&printed).unwrap(), &other), "{printed}");
     assert!(printed.contains("\nlimits.queries = 7\n"), "{printed}");
     assert!(printed.contains("\n#limits.peer_queries = 32\n"));
@@ -96,7 +95,8 @@ fn what_is_printed_is_what_is_read() {
 #[test]
 fn the_file_of_a_gateway_is_read_back() {
     let mut config = GatewayConfig { timeout_ms: 5, ..Memory::default().for_gateway(false) };
-    let printed = print_gateway(&config, Memory::default()).unwrap();
+    assert_eq!(read_gateway(&print_gateway(&config, Memory::default(), false).unwrap()), config);
+    let printed = print_gateway(&config, Memory::default(), true).unwrap();
     assert!(printed.contains("\ntimeout_ms = 5\n"), "{printed}");
     assert_eq!(read_gateway(&printed), config);
     config.database = Some("metrics".to_owned());
@@ -107,16 +107,63 @@ fn the_file_of_a_gateway_is_read_back() {
     assert_eq!(spelt, config);
 }
 
-#[test]
-fn the_file_in_the_repository_is_what_is_printed() {
-    let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../node.toml");
-    let printed = print(&defaults()).unwrap();
-    if std::env::var_os("QUORATE_UPDATE").is_some() {
-        std::fs::write(&file, &printed).unwrap();
+/// Its links are written from the root of the repository, where the check of links looks for them.
+const PAGE_HEAD: &str = "\
+# All settings
+
+This page lists every setting of a node's configuration file. [Settings and tuning](docs/operating/tuning.md) says how to use the file, and
+which settings are worth changing. A gateway that runs by itself takes `memory` and the `gateway_settings`, without that prefix.
+
+Defaults that are derived from [`memory`](docs/operating/memory.md) are shown for 1,280 MiB and a node without a gateway.
+`quorate node --print-config --all` shows them for your machine.
+
+<!-- This page is generated from the comments of the settings. See CONTRIBUTING.md. -->
+";
+
+/// The manual's page of all settings.
+fn page() -> String {
+    let (mut page, defaults) =
+        (PAGE_HEAD.replace("docs/operating/", ""), defaults().table().unwrap());
+    for section in sections() {
+        page += &match section.table {
+            "" => "
+## General
+"
+            .to_owned(),
+            table => format!(
+                "
+## `{table}`
+
+{}
+",
+                section.about
+            ),
+        };
+        page += "
+| setting | default | meaning |
+|---|---|---|
+";
+        for (name, meaning) in section.settings {
+            let default = at(&defaults, &name).map(|value| format!("`{}`", literal(value)));
+            let (default, meaning) = (default.unwrap_or_default(), meaning.replace('|', r"\|"));
+            page += &format!(
+                "| `{name}` | {default} | {meaning} |
+"
+            );
+        }
     }
-    let there = std::fs::read_to_string(&file).unwrap_or_default();
-    assert!(
-        there == printed,
-        "node/node.toml is out of date: 'quorate node --print-config' makes it"
-    );
+    page
+}
+
+#[test]
+fn the_generated_files_are_up_to_date() {
+    let sample = print(&defaults(), false).unwrap();
+    for (name, text) in [("node/node.toml", sample), ("docs/operating/settings.md", page())] {
+        let file = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(name);
+        if std::env::var_os("QUORATE_UPDATE").is_some() {
+            std::fs::write(&file, &text).unwrap();
+        }
+        let there = std::fs::read_to_string(&file).unwrap_or_default();
+        assert!(there == text, "{name} is out of date: run this test with QUORATE_UPDATE=1");
+    }
 }

@@ -8,7 +8,7 @@ use super::{
     delta::{commands, history},
     *,
 };
-use crate::{meta::feed::Feed, service::grants::visible};
+use crate::{meta::map_history::MapHistory, service::grants::visible};
 
 /// What somebody shall have of a map.
 fn cut(map: &ClusterMap, who: &Identity) -> ClusterMap {
@@ -52,12 +52,12 @@ proptest! {
             Identity::node("c", "x").unwrap(),
         ];
         let mut have = who.each_ref().map(|_| Arc::new(ClusterMap::default()));
-        let feed = Feed::new(limit);
+        let map_history = MapHistory::new(limit);
         let maps = history(commands);
         for (two, look) in maps.windows(2).zip(looks.into_iter().chain([true]).cycle()) {
-            feed.publish(&two[1], vec![MapDelta::between(&two[0], &two[1])]);
+            map_history.publish(&two[1], vec![MapDelta::between(&two[0], &two[1])]);
             for (have, who) in have.iter_mut().zip(&who).filter(|_| look) {
-                let news = visible(feed.since(have.index), who);
+                let news = visible(map_history.since(have.index), who);
                 prop_assert!(news.updates.iter().all(|(_, update)| is_released(update)));
                 let news = news.joined();
                 if let Some(newer) = apply_updates(have, &news).unwrap() {

@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, io};
 
-use super::sieve::{Caught, Sieve, block_keys, note_alive, parse, read_block};
+use super::find_deleted::{Caught, Sieve, block_keys, note_alive, parse, read_block};
 use crate::shard::{
     build::{
         assemble::{Assembler, EncodedGroup, Limits},

@@ -6,7 +6,7 @@
 use quorate_protocol::batch::codec::{packed, put_bytes, put_varint};
 
 use super::{
-    Density, FORMAT, RowGroup, VersionTable, clock, columns, statistics::Statistics, versions,
+    Density, FORMAT, RowGroup, VersionTable, columns, statistics::Statistics, timestamps, versions,
 };
 
 /// Buffers that are reused from block to block.
@@ -37,7 +37,7 @@ pub(crate) fn encode(
 
     let mut sections = std::mem::take(&mut scratch.sections);
     sections.clear();
-    clock::encode(&mut sections, &group.times, &group.spans, density, &mut scratch.integers);
+    timestamps::encode(&mut sections, &group.times, &group.spans, density, &mut scratch.integers);
     let times_len = sections.len();
     let shared = versions::encode_rows(&mut sections, &group.versions, table, density, scratch);
     out.push(u8::from(shared));

@@ -16,8 +16,8 @@ use quorate_protocol::{
 };
 
 use super::{
-    BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, bits, clock, columns,
-    statistics::Statistics, versions,
+    BlockError, LastTimes, MAX_CELLS, MAX_ROWS, RowGroup, Span, VersionTable, bits, columns,
+    statistics::Statistics, timestamps, versions,
 };
 
 /// The description of a column in the header of a block.
@@ -131,7 +131,7 @@ impl<'a> View<'a> {
 
     /// The time of each row, and whether a series has several rows with the same time.
     pub(crate) fn times(&self) -> Result<(Vec<i64>, bool), BlockError> {
-        self.check_range(clock::decode(self.times, &self.spans, self.rows)?)
+        self.check_range(timestamps::decode(self.times, &self.spans, self.rows)?)
     }
 
     fn check_range(

@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-use super::{Repairs, Task, ask_for_repair, staying::Unsound};
+use super::{Repairs, Task, ask_for_repair, verify_remaining::Unsound};
 use crate::{context::reach, members::duplicates::answers_late};
 
 /// How often the other owners of a shard are asked, and the pause in between.

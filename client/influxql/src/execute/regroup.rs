@@ -18,10 +18,10 @@ use super::{
 };
 use crate::{
     error::Error,
-    plan::tree::{Feed, Gather, Shape, Work},
+    plan::tree::{Feed, Regroup, Shape, Work},
 };
 
-pub(super) struct Gathering {
+pub(super) struct Regrouping {
     run: Arc<Run>,
     /// Each feed, and how many rows of its head have been taken.
     feeds: Vec<(Peeked, usize)>,
@@ -30,7 +30,7 @@ pub(super) struct Gathering {
     collector: Collector,
 }
 
-impl Pieces for Gathering {
+impl Pieces for Regrouping {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>, Error>> {
         Box::pin(async move {
             loop {
@@ -56,9 +56,9 @@ impl Pieces for Gathering {
     }
 }
 
-impl Gathering {
+impl Regrouping {
     pub(super) fn new(
-        Gather { feeds, dimensions, keeps_groups, work }: Gather,
+        Regroup { feeds, dimensions, keeps_groups, work }: Regroup,
         run: &Arc<Run>,
     ) -> Self {
         let feeds = feeds.into_iter().map(|feed| match feed {

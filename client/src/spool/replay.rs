@@ -37,7 +37,7 @@ const MAX_BYTES: usize = 8 << 20;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The task of a spool.
-pub(crate) struct Drain {
+pub(crate) struct Replay {
     sender: Arc<Sender>,
     cursor: Cursor,
     ready: VecDeque<StoredEntry>,
@@ -55,7 +55,7 @@ pub(crate) struct Drain {
     _drained: DropGuard,
 }
 
-impl Drain {
+impl Replay {
     pub(crate) fn new(
         target: Arc<Target>,
         options: WriteOptions,

@@ -18,9 +18,9 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{
     Repairs,
-    agree::{AgreeError, ask, digests},
     fetch::Source,
     narrow::{Grid, Region},
+    reconcile::{AgreeError, ask, digests},
 };
 use crate::shard::{ScanError, ScanFilter, ScanItem, SeriesRows};
 
@@ -43,8 +43,10 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
             let mut is_taken = false;
             for owner in place.owners.iter().filter(|it| !snapshot.map.is_lacking(shard, **it)) {
                 // An owner of an earlier version never takes rows in this way, so it is not asked again.
-                is_taken |=
-                    matches!(offer(repairs, shard, *owner).await, Ok(()) | Err(AgreeError::Old));
+                is_taken |= matches!(
+                    push_missing(repairs, shard, *owner).await,
+                    Ok(()) | Err(AgreeError::Old)
+                );
             }
             left.extend((!is_taken).then_some(shard));
         }
@@ -59,7 +61,7 @@ pub(crate) async fn before_leaving(repairs: &Arc<Repairs>) {
 }
 
 /// Makes the copy of `owner` include this node's.
-pub(super) async fn offer(
+pub(super) async fn push_missing(
     repairs: &Arc<Repairs>,
     shard: ShardId,
     owner: NodeId,

@@ -1,16 +1,16 @@
 //! The queue of batches for one shard, which decides when each batch is sent. It has no clock and no tasks.
 //!
 //! Invariants: batches are sent in the order of their first points. The number of batches in flight is bounded, apart
-//! from those that another write has cut short. A lane
+//! from those that another write has cut short. A shard queue
 //! with points and no batch in flight always sends, so no point waits for an event that may never come.
-//! [`super::Writer`] drives the lanes.
+//! [`super::Writer`] drives the shard queues.
 
 use std::collections::VecDeque;
 
 /// A batch that has not been sent yet.
 #[derive(Debug)]
 struct Filling<B> {
-    /// Identifies the batch within its lane.
+    /// Identifies the batch within its shard queue.
     number: u64,
     batch: B,
     rows: usize,
@@ -20,7 +20,7 @@ struct Filling<B> {
 
 /// The batches of one shard.
 #[derive(Debug)]
-pub(super) struct Lane<B> {
+pub(super) struct ShardQueue<B> {
     full: VecDeque<Filling<B>>,
     filling: Option<Filling<B>>,
     in_flight: usize,
@@ -29,13 +29,13 @@ pub(super) struct Lane<B> {
     last: u64,
 }
 
-impl<B> Default for Lane<B> {
+impl<B> Default for ShardQueue<B> {
     fn default() -> Self {
         Self { full: VecDeque::new(), filling: None, in_flight: 0, extra: 0, last: 0 }
     }
 }
 
-impl<B> Lane<B> {
+impl<B> ShardQueue<B> {
     /// Returns the batch that takes the next row, and its number if the batch is new.
     pub(super) fn fill(&mut self, new: impl FnOnce() -> B) -> (&mut B, Option<u64>) {
         let begun = self.filling.is_none().then(|| {
@@ -116,7 +116,7 @@ impl<B> Lane<B> {
         self.filling.as_ref().is_some_and(named)
     }
 
-    /// Whether the lane has no waiting batch and no batch in flight.
+    /// Whether the shard queue has no waiting batch and no batch in flight.
     pub(super) fn is_empty(&self) -> bool {
         self.in_flight == 0 && self.filling.is_none() && self.full.is_empty()
     }
@@ -126,75 +126,75 @@ impl<B> Lane<B> {
 mod tests {
     use super::*;
 
-    fn push(lane: &mut Lane<Vec<u32>>, row: u32, max_rows: usize) -> Option<u64> {
-        let (batch, begun) = lane.fill(Vec::new);
+    fn push(shard_queue: &mut ShardQueue<Vec<u32>>, row: u32, max_rows: usize) -> Option<u64> {
+        let (batch, begun) = shard_queue.fill(Vec::new);
         batch.push(row);
-        lane.filled(max_rows);
+        shard_queue.filled(max_rows);
         begun
     }
 
     #[test]
-    fn an_idle_lane_sends_at_once_and_a_busy_one_gathers() {
-        let mut lane = Lane::default();
-        assert_eq!(push(&mut lane, 1, 10), Some(1));
-        assert_eq!(lane.send(2), Some((1, vec![1])));
-        assert_eq!(push(&mut lane, 2, 10), Some(2));
-        assert_eq!(push(&mut lane, 3, 10), None);
-        assert_eq!(lane.send(2), None, "it may still wait for others");
-        lane.due(Some(1));
-        assert_eq!(lane.send(2), None, "another one was meant");
-        lane.due(Some(2));
-        assert_eq!(lane.send(2), Some((2, vec![2, 3])));
-        push(&mut lane, 4, 10);
-        lane.due(None);
-        assert_eq!(lane.send(2), None, "two are under way");
-        lane.sent();
-        assert_eq!(lane.send(2), Some((3, vec![4])));
-        lane.sent();
-        lane.sent();
-        assert!(lane.is_empty());
+    fn an_idle_shard_queue_sends_at_once_and_a_busy_one_gathers() {
+        let mut shard_queue = ShardQueue::default();
+        assert_eq!(push(&mut shard_queue, 1, 10), Some(1));
+        assert_eq!(shard_queue.send(2), Some((1, vec![1])));
+        assert_eq!(push(&mut shard_queue, 2, 10), Some(2));
+        assert_eq!(push(&mut shard_queue, 3, 10), None);
+        assert_eq!(shard_queue.send(2), None, "it may still wait for others");
+        shard_queue.due(Some(1));
+        assert_eq!(shard_queue.send(2), None, "another one was meant");
+        shard_queue.due(Some(2));
+        assert_eq!(shard_queue.send(2), Some((2, vec![2, 3])));
+        push(&mut shard_queue, 4, 10);
+        shard_queue.due(None);
+        assert_eq!(shard_queue.send(2), None, "two are under way");
+        shard_queue.sent();
+        assert_eq!(shard_queue.send(2), Some((3, vec![4])));
+        shard_queue.sent();
+        shard_queue.sent();
+        assert!(shard_queue.is_empty());
     }
 
     #[test]
     fn a_frozen_batch_goes_as_it_is() {
-        let mut lane = Lane::default();
+        let mut shard_queue = ShardQueue::default();
         for row in 0..3 {
-            push(&mut lane, row, 2);
+            push(&mut shard_queue, row, 2);
         }
-        lane.freeze();
-        push(&mut lane, 3, 2);
-        assert_eq!(lane.send(3), Some((1, vec![0, 1])));
-        assert_eq!(lane.send(3), Some((2, vec![2])));
-        assert_eq!(lane.send(3), None, "it may still wait for others");
+        shard_queue.freeze();
+        push(&mut shard_queue, 3, 2);
+        assert_eq!(shard_queue.send(3), Some((1, vec![0, 1])));
+        assert_eq!(shard_queue.send(3), Some((2, vec![2])));
+        assert_eq!(shard_queue.send(3), None, "it may still wait for others");
     }
 
     #[test]
     fn a_batch_that_is_cut_short_takes_no_slot_from_the_others() {
-        let mut lane = Lane::default();
-        push(&mut lane, 1, 10);
-        assert_eq!(lane.send(1), Some((1, vec![1])));
-        push(&mut lane, 2, 10);
-        lane.cut();
-        push(&mut lane, 3, 1);
-        assert_eq!(lane.send(1), Some((2, vec![2])));
-        lane.sent();
-        assert_eq!(lane.send(1), None, "the limit holds again");
-        lane.sent();
-        assert_eq!(lane.send(1), Some((3, vec![3])));
+        let mut shard_queue = ShardQueue::default();
+        push(&mut shard_queue, 1, 10);
+        assert_eq!(shard_queue.send(1), Some((1, vec![1])));
+        push(&mut shard_queue, 2, 10);
+        shard_queue.cut();
+        push(&mut shard_queue, 3, 1);
+        assert_eq!(shard_queue.send(1), Some((2, vec![2])));
+        shard_queue.sent();
+        assert_eq!(shard_queue.send(1), None, "the limit holds again");
+        shard_queue.sent();
+        assert_eq!(shard_queue.send(1), Some((3, vec![3])));
     }
 
     #[test]
     fn full_batches_go_in_order_and_the_rest_when_nothing_is_under_way() {
-        let mut lane = Lane::default();
+        let mut shard_queue = ShardQueue::default();
         for row in 0..5 {
-            push(&mut lane, row, 2);
+            push(&mut shard_queue, row, 2);
         }
-        assert_eq!(lane.send(1), Some((1, vec![0, 1])));
-        assert_eq!(lane.send(1), None);
-        lane.sent();
-        assert_eq!(lane.send(1), Some((2, vec![2, 3])));
-        lane.sent();
-        assert_eq!(lane.send(1), Some((3, vec![4])), "no timer is needed");
-        assert!(!lane.is_empty());
+        assert_eq!(shard_queue.send(1), Some((1, vec![0, 1])));
+        assert_eq!(shard_queue.send(1), None);
+        shard_queue.sent();
+        assert_eq!(shard_queue.send(1), Some((2, vec![2, 3])));
+        shard_queue.sent();
+        assert_eq!(shard_queue.send(1), Some((3, vec![4])), "no timer is needed");
+        assert!(!shard_queue.is_empty());
     }
 }

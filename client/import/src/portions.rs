@@ -1,10 +1,10 @@
-//! Counts the values that InfluxDB has, and divides them into slices of time.
+//! Counts the values that InfluxDB has, and divides them into portions.
 //!
-//! InfluxDB counts and sums each field of each series by the hour. Consecutive hours of a shard group form a slice until it
+//! InfluxDB counts and sums each field of each series by the hour. Consecutive hours of a shard group form a portion until it
 //! is full. So empty years cost nothing, and a dense week is copied in many steps.
 //!
-//! Invariants: the slices of a table do not overlap, and cover every value that was counted. The same data gives the same
-//! slices. A slice lies within one shard group of InfluxDB, where each field has one type.
+//! Invariants: the portions of a table do not overlap, and cover every value that was counted. The same data gives the same
+//! portions. A portion lies within one shard group of InfluxDB, where each field has one type.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -20,18 +20,18 @@ use crate::{
     plan::{Field, Table, fix_tag},
     reader::{Column, Scope},
     span::Span,
-    work::Sides,
+    tasks::Sides,
 };
 
 const HOUR: i64 = 3_600_000_000_000;
 /// The times whose hours fit into 64 bits. For the minutes before and after them, `GROUP BY time` loses or misplaces values.
 const WHOLE_HOURS: Span = Span { first: i64::MIN / HOUR * HOUR, last: i64::MAX / HOUR * HOUR - 1 };
-/// The values at which a slice is full. InfluxDB sends that many in a few seconds, which an interruption then loses.
+/// The values at which a portion is full. InfluxDB sends that many in a few seconds, which an interruption then loses.
 const FULL: u64 = 5_000_000;
 
 /// The values of one table in a range of time. It is the unit that is copied, recorded and compared.
 #[derive(Clone, Debug)]
-pub(crate) struct Slice {
+pub(crate) struct Portion {
     pub(crate) table: Arc<Table>,
     pub(crate) scope: Scope,
     pub(crate) span: Span,
@@ -54,7 +54,7 @@ struct Call<'a> {
     is_count: bool,
 }
 
-impl Slice {
+impl Portion {
     fn add(&mut self, other: &Self) {
         self.span.last = self.span.last.max(other.span.last);
         self.values = self.values.saturating_add(other.values);
@@ -80,13 +80,13 @@ fn series_of(table: &Table, row: &Row) -> u64 {
     series(&series_key(table.target.measurement.as_bytes(), &tags).unwrap_or_default())
 }
 
-/// The slices of a table within a span, in order of time.
+/// The portions of a table within a span, in order of time.
 pub(crate) async fn count(
     sides: &Sides,
     (table, scope): (&Arc<Table>, &Scope),
     span: Option<Span>,
-) -> Result<Vec<Slice>, Error> {
-    let mut slices = Vec::new();
+) -> Result<Vec<Portion>, Error> {
+    let mut portions = Vec::new();
     let parts = [
         (i64::MIN, WHOLE_HOURS.first - 1),
         (WHOLE_HOURS.first, WHOLE_HOURS.last),
@@ -95,30 +95,30 @@ pub(crate) async fn count(
     for (first, last) in parts {
         if let Some(part) = span.and_then(|span| span.clip(first, last)) {
             let counted = sides.retry(|| count_once(sides, (table, scope), part)).await;
-            slices.extend(counted.map_err(|error| table.explain(error))?);
+            portions.extend(counted.map_err(|error| table.explain(error))?);
         }
     }
-    Ok(slices)
+    Ok(portions)
 }
 
-/// The values of all slices together.
-pub(crate) fn values(slices: &[Slice]) -> u64 {
-    slices.iter().map(|slice| slice.values).sum()
+/// The values of all portions together.
+pub(crate) fn values(portions: &[Portion]) -> u64 {
+    portions.iter().map(|portion| portion.values).sum()
 }
 
-/// Counts the values of each series and field within a span of a slice.
+/// Counts the values of each series and field within a span of a portion.
 pub(crate) async fn tally(
     sides: &Sides,
-    slice: &Slice,
+    portion: &Portion,
     span: Option<Span>,
 ) -> Result<Tally, Error> {
     let Some(span) = span else { return Ok(Tally::new()) };
-    let tally = sides.retry(|| tally_once(sides, slice, span)).await;
-    tally.map_err(|error| slice.table.explain(error))
+    let tally = sides.retry(|| tally_once(sides, portion, span)).await;
+    tally.map_err(|error| portion.table.explain(error))
 }
 
-async fn tally_once(sides: &Sides, slice: &Slice, span: Span) -> Result<Tally, Error> {
-    let Slice { table, scope, .. } = slice;
+async fn tally_once(sides: &Sides, portion: &Portion, span: Span) -> Result<Tally, Error> {
+    let Portion { table, scope, .. } = portion;
     let calls = Vec::from_iter(table.fields.iter().flat_map(calls).filter(|call| call.is_count));
     let (columns, mut tally) = (columns(&calls), Tally::new());
     let mut read = scope.read(&columns, span, "*");
@@ -140,10 +140,10 @@ async fn count_once(
     sides: &Sides,
     (table, scope): (&Arc<Table>, &Scope),
     span: Span,
-) -> Result<Vec<Slice>, Error> {
+) -> Result<Vec<Portion>, Error> {
     let calls: Vec<Call<'_>> = table.fields.iter().flat_map(calls).collect();
     let groups = if is_edge(span) { "*" } else { "time(1h), * fill(none)" };
-    let (columns, mut hours, mut series) = (columns(&calls), BTreeMap::<Span, Slice>::new(), 0);
+    let (columns, mut hours, mut series) = (columns(&calls), BTreeMap::<Span, Portion>::new(), 0);
     let mut read = scope.read(&columns, span, groups);
     while let Some(mut part) = read.next(sides).await? {
         let calls = &calls[part.columns.clone()];
@@ -155,9 +155,9 @@ async fn count_once(
             hours.entry(hour.span).and_modify(|others| others.add(&hour)).or_insert(hour);
         }
     }
-    let mut slices = Vec::new();
-    hours.into_values().for_each(|hour| append(&mut slices, hour));
-    Ok(slices)
+    let mut portions = Vec::new();
+    hours.into_values().for_each(|hour| append(&mut portions, hour));
+    Ok(portions)
 }
 
 fn columns(calls: &[Call<'_>]) -> Vec<Column> {
@@ -186,14 +186,14 @@ fn calls(field: &Field) -> Vec<Call<'_>> {
     counts.chain(number.map(|kind| call("sum", kind))).collect()
 }
 
-/// The slice for one row of the counts, which has one hour of one series.
+/// The portion for one row of the counts, which has one hour of one series.
 fn hour(
     (table, scope): (&Arc<Table>, &Scope),
     within: Span,
     calls: &[Call<'_>],
     series: u64,
     row: &Row,
-) -> Result<Slice, Error> {
+) -> Result<Portion, Error> {
     let (time, cells) = row.timed()?;
     let span = if is_edge(within) {
         Some(within)
@@ -218,15 +218,22 @@ fn hour(
         let seed = xxh3_64_with_seed(call.text.as_bytes(), series) ^ time.cast_unsigned();
         fingerprint = fingerprint.wrapping_add(xxh3_64_with_seed(&bits.to_le_bytes(), seed));
     }
-    Ok(Slice { table: Arc::clone(table), scope: scope.clone(), span, values, fingerprint, census })
+    Ok(Portion {
+        table: Arc::clone(table),
+        scope: scope.clone(),
+        span,
+        values,
+        fingerprint,
+        census,
+    })
 }
 
-/// Adds an hour to the last slice, or begins a new slice with it.
-fn append(slices: &mut Vec<Slice>, hour: Slice) {
-    let group = |slice: &Slice| group_bounds(slice.span.first, slice.table.group_duration);
-    match slices.last_mut() {
+/// Adds an hour to the last portion, or begins a new portion with it.
+fn append(portions: &mut Vec<Portion>, hour: Portion) {
+    let group = |portion: &Portion| group_bounds(portion.span.first, portion.table.group_duration);
+    match portions.last_mut() {
         Some(last) if last.values < FULL && group(last) == group(&hour) => last.add(&hour),
-        _ => slices.push(hour),
+        _ => portions.push(hour),
     }
 }
 
@@ -238,8 +245,8 @@ mod tests {
         reader::{Reader, Shards},
     };
 
-    /// The slices for rows of a time, a count and a sum, in groups of a day.
-    fn slices(series: u64, rows: &[(i64, u64, f64)]) -> Vec<Slice> {
+    /// The portions for rows of a time, a count and a sum, in groups of a day.
+    fn portions(series: u64, rows: &[(i64, u64, f64)]) -> Vec<Portion> {
         let place = Place { database: "d".into(), policy: "p".into(), measurement: "m".into() };
         let table = Arc::new(Table {
             index: 0,
@@ -254,33 +261,33 @@ mod tests {
         let (scope, kind) = (Scope::of(1, &[]), FieldType::Float);
         let call =
             |text: &str, is_count| Call { text: text.to_owned(), field: "f", kind, is_count };
-        let (calls, mut slices) = ([call("count(f)", true), call("sum(f)", false)], Vec::new());
+        let (calls, mut portions) = ([call("count(f)", true), call("sum(f)", false)], Vec::new());
         for &(time, count, sum) in rows {
             let (time, count) = (Token::Integer(time.into()), Token::Integer(count.into()));
             let row = Row { cells: vec![time, count, Token::Float(sum)], ..Row::default() };
-            append(&mut slices, hour((&table, &scope), Span::ALL, &calls, series, &row).unwrap());
+            append(&mut portions, hour((&table, &scope), Span::ALL, &calls, series, &row).unwrap());
         }
-        slices
+        portions
     }
 
     #[test]
-    fn a_slice_ends_when_it_is_full_or_its_group_ends() {
+    fn a_portion_ends_when_it_is_full_or_its_group_ends() {
         let hours = [(0, FULL - 1), (2, 1), (3, 1), (23, 1), (24, 1)];
-        let found = slices(0, &hours.map(|(hour, count)| (hour * HOUR, count, 0.0)));
+        let found = portions(0, &hours.map(|(hour, count)| (hour * HOUR, count, 0.0)));
         let found = found.iter().map(|it| (it.span.first / HOUR, it.span.last / HOUR, it.values));
         assert_eq!(found.collect::<Vec<_>>(), [(0, 2, FULL), (3, 23, 2), (24, 24, 1)]);
     }
 
     #[test]
     fn a_late_or_changed_value_changes_the_fingerprint() {
-        let of = |count, sum| slices(0, &[(0, count, sum), (HOUR, 1, 1.0)])[0].fingerprint;
+        let of = |count, sum| portions(0, &[(0, count, sum), (HOUR, 1, 1.0)])[0].fingerprint;
         assert_eq!(of(2, 3.0), of(2, 3.0));
         assert!(of(2, 3.0) != of(3, 3.0) && of(2, 3.0) != of(2, 3.5));
     }
 
     #[test]
     fn equal_counts_and_sums_of_another_series_are_a_change() {
-        let [a, b] = [1, 2].map(|series| slices(series, &[(0, 2, 3.0)]).remove(0));
+        let [a, b] = [1, 2].map(|series| portions(series, &[(0, 2, 3.0)]).remove(0));
         assert!(a.values == b.values && a.fingerprint != b.fingerprint && a.census != b.census);
     }
 }

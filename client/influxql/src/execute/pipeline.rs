@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use quorate_protocol::select::Grid;
 
-use super::filler::{Filler, Position};
+use super::empty_windows::{Filler, Position};
 use crate::{
     column::Frame,
     error::Error,
@@ -15,7 +15,7 @@ use crate::{
     plan::tree::{Reduction, Step},
 };
 
-/// What the steps of a lane remember of the current group.
+/// What the steps of a pipeline remember of the current group.
 #[derive(Default)]
 pub(super) struct Memory {
     steps: Vec<Remembered>,
@@ -69,12 +69,12 @@ impl Memory {
         self.has_all = false;
     }
 
-    /// Whether the lane has more rows to give without further input.
+    /// Whether the pipeline has more rows to give without further input.
     pub(super) fn has_more(&self) -> bool {
         self.steps.iter().any(|step| step.filler.has_more())
     }
 
-    /// Whether the lane has given all rows of the group.
+    /// Whether the pipeline has given all rows of the group.
     pub(super) fn has_ended(&self) -> bool {
         self.has_all && !self.has_more()
     }

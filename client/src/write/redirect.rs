@@ -31,7 +31,7 @@ mod tests {
     use crate::{
         core::versions::Reported,
         history::Notes,
-        write::{covered::Coverage, gate::Gate},
+        write::{covered::Coverage, hint_gate::Gate},
     };
 
     fn map(epoch: u32, owners: &[u64]) -> ClusterMap {

@@ -3,7 +3,7 @@
 //!
 //! Invariant: every problem counts, also those that a report only counts without describing them.
 
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::ProgressBar;
 use serde_json::Value;
 
 use super::{
@@ -26,9 +26,7 @@ impl Findings {
     /// Starts a report with a progress bar of `steps` steps. It becomes JSON lines, or a table with this header.
     pub(crate) fn new(json: bool, steps: usize, header: &[&str]) -> Self {
         let bar = ProgressBar::new(steps as u64);
-        if let Ok(style) = ProgressStyle::with_template("{bar:30} {pos}/{len} {msg} left {eta}") {
-            bar.set_style(style);
-        }
+        bar.set_style(crate::progress::style("{bar:30} {pos}/{len} {msg} left {eta}"));
         Self {
             json,
             out: Output::new(),

@@ -116,7 +116,7 @@ impl Refused {
 }
 
 /// Checks the peer and welcomes it.
-pub(crate) async fn greet(
+pub(crate) async fn handshake(
     quic: &quinn::Connection,
     shared: &Shared,
     addr: SocketAddr,

@@ -4,7 +4,10 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, backoff::Backoff};
+use quorate_client::{
+    Client,
+    backoff::{Backoff, Retries},
+};
 use tokio::{sync::Semaphore, task::JoinSet, time::sleep};
 
 use crate::{
@@ -38,29 +41,21 @@ impl Sides {
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let mut backoff = Backoff::new(FIRST_PAUSE, LONGEST_PAUSE);
-        // Only the pauses count, because an attempt may work for a long time before it fails.
-        let (mut for_outages, mut for_refusals) = (Duration::ZERO, Duration::ZERO);
+        let retries = |patience| Retries::new(Backoff::new(FIRST_PAUSE, LONGEST_PAUSE), patience);
+        let (mut outages, mut refusals) = (retries(OUTAGE), retries(REFUSAL));
         loop {
             let error = match attempt().await {
                 Ok(done) => return Ok(done),
                 Err(error) => error,
             };
-            let (waited, patience) = match &error {
-                Error::Connection(_) => (&mut for_outages, OUTAGE),
-                Error::Client(error) if error.retryable() => (&mut for_outages, OUTAGE),
-                Error::Statement(_) => (&mut for_refusals, REFUSAL),
+            let retries = match &error {
+                Error::Connection(_) => &mut outages,
+                Error::Client(error) if error.retryable() => &mut outages,
+                Error::Statement(_) => &mut refusals,
                 _ => return Err(error),
             };
-            if *waited >= patience {
-                return Err(error);
-            }
-            if waited.is_zero() {
-                self.options.emit(Event::Retrying(&error));
-            }
-            let pause = backoff.failed(&*self.options.env.entropy);
-            *waited += pause;
-            sleep(pause).await;
+            let announce = || self.options.emit(Event::Retrying(&error));
+            sleep(retries.failed(&*self.options.env.entropy, announce).ok_or(error)?).await;
         }
     }
 }

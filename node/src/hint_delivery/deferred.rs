@@ -10,6 +10,7 @@ use std::{
 };
 
 use quorate_protocol::id::{Sequence, ShardId};
+use quorate_transport::backoff::Backoff;
 use tokio::time::Instant;
 
 /// The shortest and the longest wait for a shard. The target may ask for a longer one.
@@ -22,8 +23,7 @@ struct Waiting {
     until: Instant,
     /// Whether some of the shard's hints are in flight.
     trying: bool,
-    /// Refusals in a row.
-    refusals: u32,
+    backoff: Backoff,
     sequences: VecDeque<Sequence>,
 }
 
@@ -37,7 +37,7 @@ pub(super) struct Refused {
     pub(super) busy: bool,
 }
 
-/// What a drain has set aside.
+/// What a delivery has set aside.
 #[derive(Debug, Default)]
 pub(super) struct Aside {
     shards: BTreeMap<ShardId, Waiting>,
@@ -70,16 +70,14 @@ impl Aside {
         let waiting = self.shards.entry(shard).or_insert_with(|| Waiting {
             until: now,
             trying: true,
-            refusals: 0,
+            backoff: Backoff::new(WAIT.0, WAIT.1),
             sequences: VecDeque::new(),
         });
         // Refusals of hints that were in flight at the first refusal do not count again.
         if waiting.trying {
             waiting.trying = false;
-            let (least, most) = WAIT;
-            let wait = least.saturating_mul(1 << waiting.refusals.min(10)).min(most);
-            // The pace of the whole drain already spares a busy node.
-            waiting.refusals += u32::from(!refused.busy);
+            // The pace of the whole delivery already spares a busy node.
+            let wait = if refused.busy { waiting.backoff.peek() } else { waiting.backoff.step() };
             waiting.until = now + wait.max(refused.retry_after);
         }
         for sequence in refused.sequences {

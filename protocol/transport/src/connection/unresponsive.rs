@@ -14,7 +14,7 @@ use quorate_protocol::code::Close;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-use super::{ConnectionState, Lost, farewell};
+use super::{ConnectionState, Lost, close};
 use crate::lane::{Call, Lane};
 
 /// `mute_after` is divided into this many ticks.
@@ -41,7 +41,7 @@ pub(super) async fn watch<const N: usize>(
             return;
         }
     }
-    farewell::confirmed(&quic, mute_after).await;
+    close::confirmed(&quic, mute_after).await;
 }
 
 /// Waits until the peer has owed an answer and sent nothing for [`TICKS`] ticks.

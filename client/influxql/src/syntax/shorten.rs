@@ -8,7 +8,7 @@ use std::fmt::{self, Write};
 const KEPT: usize = 400;
 
 /// Formats a message, and leaves out the middle of a long one.
-pub(crate) fn brief(message: fmt::Arguments<'_>) -> String {
+pub(crate) fn shorten(message: fmt::Arguments<'_>) -> String {
     let mut ends = Ends::default();
     // `Ends` takes everything.
     let _ = ends.write_fmt(message);

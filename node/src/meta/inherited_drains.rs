@@ -1,7 +1,7 @@
 //! Remembers the drains of nodes that have got a new id, until the new id has that wish too.
 //!
 //! A replacement drops the wishes of the old id, and the state machine cannot change that, because old logs are replayed.
-//! So every node notes the drain beside the map, in the same transaction, and [`crate::service::moves::inherit`] proposes
+//! So every node notes the drain beside the map, in the same transaction, and [`crate::service::moves::inherit_drains`] proposes
 //! it again.
 //!
 //! Invariants: only a node of the same name inherits a drain. A node that an operator has put in the place of another one

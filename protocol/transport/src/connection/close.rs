@@ -5,7 +5,7 @@
 //! time in that wait.
 //!
 //! Invariant: the wait ends when the peer answers, or else at about the time when QUIC forgets the connection.
-//! [`super::mute`] calls this at the end of each connection.
+//! [`super::unresponsive`] calls this at the end of each connection.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! Divides a read that is too large for memory into slices: several groups, or some windows of one group.
+//! Divides a read that is too large for memory into portions: several groups, or some windows of one group.
 //!
-//! The sizes of groups are not known beforehand. A slice that overflows is given up and tried again smaller, and after a
-//! slice with room to spare the next one is larger. The reads that are given up are thus a bounded share of all.
+//! The sizes of groups are not known beforehand. A portion that overflows is given up and tried again smaller, and after a
+//! portion with room to spare the next one is larger. The reads that are given up are thus a bounded share of all.
 //!
-//! Invariants: the completed slices cover every group and time once, in the order of the answer. No window is divided.
-//! The groups of a slice have the same values up to some dimension, and are all that have certain values in that one. So
-//! a short condition selects exactly these groups, and all slices together cost the nodes what one read would.
+//! Invariants: the completed portions cover every group and time once, in the order of the answer. No window is divided.
+//! The groups of a portion have the same values up to some dimension, and are all that have certain values in that one. So
+//! a short condition selects exactly these groups, and all portions together cost the nodes what one read would.
 
 use std::{collections::BTreeSet, ops::Range};
 
@@ -14,13 +14,13 @@ use quorate_protocol::select::Grid;
 
 use super::group::{Key, parts, shared, value_of};
 
-/// By how much a slice shrinks or grows at most in one step.
+/// By how much a portion shrinks or grows at most in one step.
 const FACTOR: usize = 4;
 
-/// The most groups in a slice.
+/// The most groups in a portion.
 const GROUPS: usize = 1 << 16;
 
-/// The most bytes that the values of a slice's groups take in a request, and what each value takes beside its text.
+/// The most bytes that the values of a portion's groups take in a request, and what each value takes beside its text.
 const REQUEST_BYTES: usize = 16 << 10;
 const VALUE_OVERHEAD: usize = 8;
 
@@ -33,7 +33,7 @@ pub(super) struct Overflow {
 }
 
 /// The next part to read.
-pub(super) struct Slice {
+pub(super) struct Portion {
     /// The number of its groups, and the least and the greatest of them.
     count: usize,
     pub(super) ends: [Key; 2],
@@ -44,8 +44,8 @@ pub(super) struct Slice {
     cuts: Option<Grid>,
 }
 
-impl Slice {
-    /// Whether a smaller slice would leave out some of the rows that were read so far, which lie between these times.
+impl Portion {
+    /// Whether a smaller portion would leave out some of the rows that were read so far, which lie between these times.
     pub(super) fn is_divisible(&self, earliest: i64, latest: i64) -> bool {
         self.count > 1 || self.cuts.as_ref().is_some_and(|grid| grid.bounds(earliest).1 <= latest)
     }
@@ -59,7 +59,7 @@ pub(super) struct Listing {
     pub(super) after: Option<Key>,
 }
 
-pub(super) struct Slices {
+pub(super) struct Portions {
     /// The groups that remain.
     listing: Listing,
     /// How many of them are read together at most.
@@ -68,21 +68,21 @@ pub(super) struct Slices {
     /// Where time may be cut.
     grid: Grid,
     descending: bool,
-    /// Set while the first group is read in slices of time.
+    /// Set while the first group is read in portions of time.
     cut: Option<Cut>,
 }
 
 struct Cut {
     /// The times that remain.
     rest: Range<i64>,
-    /// The next slice ends with the window that holds the time `width` after `anchor`.
+    /// The next portion ends with the window that holds the time `width` after `anchor`.
     anchor: i64,
     width: u64,
-    /// Whether that slice has overflowed already, and cannot be made shorter.
+    /// Whether that portion has overflowed already, and cannot be made shorter.
     is_shortest: bool,
 }
 
-impl Slices {
+impl Portions {
     pub(super) const fn new(
         listing: Listing,
         times: Range<i64>,
@@ -92,10 +92,10 @@ impl Slices {
         Self { listing, together: GROUPS, times, grid, descending, cut: None }
     }
 
-    /// The slice to read now, or `None` at the end.
-    pub(super) fn current(&self) -> Option<Slice> {
+    /// The portion to read now, or `None` at the end.
+    pub(super) fn current(&self) -> Option<Portion> {
         let first = self.groups().next()?;
-        // A value that an earlier slice has begun is finished first, and one that does not fit whole is left for later.
+        // A value that an earlier portion has begun is finished first, and one that does not fit whole is left for later.
         let begun = self.listing.before.as_ref().map_or(0, |before| shared(before, first));
         let fitting = self.groups().take(self.together).take_while(|it| shared(first, it) >= begun);
         let next = self.groups().nth(fitting.count()).or(self.listing.after.as_ref());
@@ -120,17 +120,18 @@ impl Slices {
             self.grid.every() > 0 && !self.cut.as_ref().is_some_and(|cut| cut.is_shortest);
         let (ends, times) =
             ([first.min(last), first.max(last)].map(Key::clone), self.current_times());
-        Some(Slice { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
+        Some(Portion { count, ends, values, times, cuts: can_cut.then(|| self.grid.clone()) })
     }
 
-    /// Whether the first group is being read in slices of time.
+    /// Whether the first group is being read in portions of time.
     pub(super) const fn is_within_group(&self) -> bool {
         self.cut.is_some()
     }
 
-    /// Makes the next slice smaller than the one that has overflowed, or than a read of all groups.
-    pub(super) fn overflowed(&mut self, slice: Option<&Slice>, seen: Overflow) {
-        let count = slice.map_or(self.listing.groups.len().max(seen.groups), |slice| slice.count);
+    /// Makes the next portion smaller than the one that has overflowed, or than a read of all groups.
+    pub(super) fn overflowed(&mut self, portion: Option<&Portion>, seen: Overflow) {
+        let count =
+            portion.map_or(self.listing.groups.len().max(seen.groups), |portion| portion.count);
         let tried = self.current_times();
         self.together = (count / FACTOR).min(seen.groups / 2).clamp(1, GROUPS);
         if count == 1 {
@@ -143,11 +144,11 @@ impl Slices {
         }
     }
 
-    /// Moves past the current slice, which took `bytes` where `fair` were allowed.
-    pub(super) fn completed(&mut self, slice: &Slice, bytes: usize, fair: usize) {
+    /// Moves past the current portion, which took `bytes` where `fair` were allowed.
+    pub(super) fn completed(&mut self, portion: &Portion, bytes: usize, fair: usize) {
         let factor =
             (fair / 2).checked_div(bytes).map_or(FACTOR * FACTOR, |it| it.clamp(1, FACTOR));
-        let (count, read) = (slice.count, &slice.times);
+        let (count, read) = (portion.count, &portion.times);
         let Some(Cut { rest, anchor, .. }) = self.cut.take() else {
             (0..count).for_each(|_| self.pass_group());
             self.together = (count * factor).clamp(self.together, GROUPS);

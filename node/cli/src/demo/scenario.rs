@@ -26,14 +26,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     connect,
-    fleet::{Fleet, INTERVAL},
+    fleet::Fleet,
     ledger::Ledger,
     report::Facts,
     screen::Screen,
     verify::{Found, Verifier, hosts},
     writers::{self, DATABASE, Desk, Progress},
 };
-use crate::{children::Cluster, fail::Fail, fields::FieldNames, piece, table::grouped};
+use crate::{
+    children::Cluster, fail::Fail, fields::FieldNames, fleet::INTERVAL, piece, table::grouped,
+};
 
 /// The points to acknowledge before the leader is killed, while it is dead, and in total. The numbers are for the
 /// default length, and shrink with a shorter demo.
@@ -270,7 +272,7 @@ impl Story<'_> {
 
     /// Compares all replicas with the ledger concurrently.
     async fn compare(&self, admin: &Client, ledger: &Arc<Ledger>) -> Result<Vec<Replica>, Fail> {
-        let hosts = Arc::new(hosts().map_err(Fail::failed)?);
+        let hosts = Arc::new(hosts(ledger.fleet.fleet).map_err(Fail::failed)?);
         let mut tasks = JoinSet::new();
         for member in &self.cluster.members {
             let (client, ledger, hosts) = (admin.clone(), Arc::clone(ledger), Arc::clone(&hosts));

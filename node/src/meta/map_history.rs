@@ -3,7 +3,7 @@
 //! Invariants: the steps are consecutive and end at the map. Each is encoded once, however many watchers there are.
 //! Their total size is bounded, and a watcher that is behind the oldest step gets the whole map, which is encoded once
 //! for each index. Nothing waits for a watcher, and no watcher gets the parts that only nodes may see.
-//! [`super::machine`] fills the feed, and [`super::Meta`] reads it. [`crate::service::grants`] filters it for clients
+//! [`super::machine`] fills the map history, and [`super::Meta`] reads it. [`crate::service::grants`] filters it for clients
 //! with grants.
 
 use std::{
@@ -50,7 +50,7 @@ impl News {
 }
 
 /// The newest map and the steps to it.
-pub(super) struct Feed {
+pub(super) struct MapHistory {
     map: watch::Sender<Arc<ClusterMap>>,
     recent: Mutex<Recent>,
     /// Bytes of encoded steps that are kept.
@@ -78,7 +78,7 @@ const fn removes_fields(change: &MapChange) -> bool {
     matches!(change, MapChange::FieldsGone { .. })
 }
 
-impl Feed {
+impl MapHistory {
     pub(super) fn new(limit: usize) -> Self {
         Self {
             map: watch::Sender::new(Arc::default()),
@@ -195,77 +195,78 @@ mod tests {
         })
     }
 
-    fn feed(limit: usize, indexes: &[u64]) -> Feed {
-        let feed = Feed::new(limit);
+    fn map_history(limit: usize, indexes: &[u64]) -> MapHistory {
+        let map_history = MapHistory::new(limit);
         for index in indexes {
             let next = map(*index);
-            let step = MapDelta::between(&feed.map(), &next);
-            feed.publish(&next, vec![step]);
+            let step = MapDelta::between(&map_history.map(), &next);
+            map_history.publish(&next, vec![step]);
         }
-        feed
+        map_history
     }
 
-    fn follow(feed: &Feed, after: u64) -> (usize, MetaIndex) {
-        let news = feed.since(MetaIndex(after));
+    fn follow(map_history: &MapHistory, after: u64) -> (usize, MetaIndex) {
+        let news = map_history.since(MetaIndex(after));
         let mut have = map(after);
         for (index, update) in &news.updates {
             have = apply_updates(&have, update).unwrap().unwrap();
             assert_eq!(have.index, *index);
         }
         if !news.updates.is_empty() {
-            assert_eq!(have, feed.map());
+            assert_eq!(have, map_history.map());
         }
         (news.updates.len(), have.index)
     }
 
     #[test]
     fn a_watcher_gets_the_steps_it_lacks_and_a_stranger_the_whole_map() {
-        let feed = feed(1 << 20, &[1, 2, 5, 9]);
-        assert_eq!(follow(&feed, 9), (0, MetaIndex(9)));
-        assert_eq!(follow(&feed, 5), (1, MetaIndex(9)));
-        assert_eq!(follow(&feed, 1), (3, MetaIndex(9)));
-        assert_eq!(follow(&feed, 0), (1, MetaIndex(9)));
+        let map_history = map_history(1 << 20, &[1, 2, 5, 9]);
+        assert_eq!(follow(&map_history, 9), (0, MetaIndex(9)));
+        assert_eq!(follow(&map_history, 5), (1, MetaIndex(9)));
+        assert_eq!(follow(&map_history, 1), (3, MetaIndex(9)));
+        assert_eq!(follow(&map_history, 0), (1, MetaIndex(9)));
         // No map ever had this index here.
-        assert_eq!(follow(&feed, 4), (1, MetaIndex(9)));
-        assert_eq!(follow(&feed, 30), (0, MetaIndex(30)), "the watcher is ahead");
+        assert_eq!(follow(&map_history, 4), (1, MetaIndex(9)));
+        assert_eq!(follow(&map_history, 30), (0, MetaIndex(30)), "the watcher is ahead");
     }
 
     #[test]
     fn only_watchers_that_know_how_get_the_removal_of_a_field_as_a_step() {
-        let (feed, next) = (feed(1 << 20, &[1]), map(2));
+        let (map_history, next) = (map_history(1 << 20, &[1]), map(2));
         let gone = MapChange::FieldsGone {
             database: 1.into(),
             measurement: "m".into(),
             fields: Vec::new(),
         };
-        feed.publish(
+        map_history.publish(
             &next,
             vec![MapDelta { changes: vec![gone], ..MapDelta::between(&map(1), &next) }],
         );
-        let update =
-            |minor| postcard::from_bytes(&feed.since_for(MetaIndex(1), minor).joined()).unwrap();
+        let update = |minor| {
+            postcard::from_bytes(&map_history.since_for(MetaIndex(1), minor).joined()).unwrap()
+        };
         assert!(matches!([update(3), update(4)], [MapUpdate::Whole(_), MapUpdate::Delta(_)]));
     }
 
     #[test]
     fn steps_take_a_bounded_number_of_bytes() {
-        let step = feed(1 << 20, &[1, 2]).lock().steps[1].encoded.len();
-        let feed = feed(3 * step, &[1, 2, 3, 4, 5, 6, 7]);
-        assert_eq!(follow(&feed, 4), (3, MetaIndex(7)));
-        assert_eq!(follow(&feed, 3), (1, MetaIndex(7)), "the whole map");
-        assert_eq!(feed.lock().bytes, 3 * step);
+        let step = map_history(1 << 20, &[1, 2]).lock().steps[1].encoded.len();
+        let map_history = map_history(3 * step, &[1, 2, 3, 4, 5, 6, 7]);
+        assert_eq!(follow(&map_history, 4), (3, MetaIndex(7)));
+        assert_eq!(follow(&map_history, 3), (1, MetaIndex(7)), "the whole map");
+        assert_eq!(map_history.lock().bytes, 3 * step);
     }
 
     #[test]
     fn no_steps_lead_to_a_map_that_came_as_a_whole() {
-        let feed = feed(1 << 20, &[1, 2, 3]);
-        feed.replace(&map(8));
-        assert_eq!(follow(&feed, 3), (1, MetaIndex(8)));
+        let map_history = map_history(1 << 20, &[1, 2, 3]);
+        map_history.replace(&map(8));
+        assert_eq!(follow(&map_history, 3), (1, MetaIndex(8)));
         let next = map(9);
-        feed.publish(&next, vec![MapDelta::between(&map(8), &next)]);
-        assert_eq!(follow(&feed, 8), (1, MetaIndex(9)));
-        assert_eq!(follow(&feed, 3), (1, MetaIndex(9)));
-        let whole = feed.since(MetaIndex(3)).updates.remove(0).1;
+        map_history.publish(&next, vec![MapDelta::between(&map(8), &next)]);
+        assert_eq!(follow(&map_history, 8), (1, MetaIndex(9)));
+        assert_eq!(follow(&map_history, 3), (1, MetaIndex(9)));
+        let whole = map_history.since(MetaIndex(3)).updates.remove(0).1;
         assert!(matches!(postcard::from_bytes(&whole).unwrap(), MapUpdate::Whole(_)));
     }
 }

@@ -1,6 +1,6 @@
-//! Cuts a batch that is too large for one fold into slices of rows.
+//! Cuts a batch that is too large for one fold into fragments of rows.
 //!
-//! Invariants: every row is in exactly one slice, and every slice has a row. Beside one slice, this needs the times and
+//! Invariants: every row is in exactly one fragment, and every fragment has a row. Beside one fragment, this needs the times and
 //! tags of the batch, and one of its columns at a time.
 
 use quorate_protocol::{
@@ -13,8 +13,8 @@ use super::{
     join::{Part, ROW_BYTES, SERIES_BYTES, column_bytes},
 };
 
-/// The rows of a batch that are in no slice yet.
-pub(super) struct Slices<'a> {
+/// The rows of a batch that are in no fragment yet.
+pub(super) struct Fragments<'a> {
     version: Version,
     /// The measurements that remain, with the current one last.
     outlines: Vec<Outline<SeriesTags<'a>>>,
@@ -23,8 +23,8 @@ pub(super) struct Slices<'a> {
     row: usize,
 }
 
-impl<'a> Slices<'a> {
-    /// Checks all series, so that no slice of an invalid batch is stored.
+impl<'a> Fragments<'a> {
+    /// Checks all series, so that no fragment of an invalid batch is stored.
     pub(super) fn new(
         outlines: Vec<Outline<EncodedSeries<'a>>>,
         version: Version,
@@ -68,8 +68,8 @@ impl<'a> Slices<'a> {
                 self.outlines.pop();
                 (self.series, self.row) = (0, 0);
             }
-            let slice = Outline { series: names.into(), counts, times, columns };
-            parts.push(Part::new(slice, self.version, first));
+            let fragment = Outline { series: names.into(), counts, times, columns };
+            parts.push(Part::new(fragment, self.version, first));
         }
         parts
     }

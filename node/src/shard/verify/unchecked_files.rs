@@ -13,7 +13,7 @@ use crate::shard::{
 };
 
 impl ShardStore {
-    /// The shards that need [`Self::certify`]. Those with known damage wait for their repair.
+    /// The shards that need [`Self::unchecked_files`]. Those with known damage wait for their repair.
     pub(crate) fn unverified(&self, migrate: bool) -> Vec<ShardId> {
         let is_unverified = |slot: &&Arc<Slot>| {
             let stored = slot.stored();

@@ -1,0 +1,70 @@
+//! Lists all settings of a node's file with their meanings, for `--print-config` and for the manual.
+//!
+//! Invariant: names and meanings come from the types of the settings. A test compares them with what is really read.
+
+use documented::{Documented, DocumentedFields};
+use quorate_gateway::{GatewayConfig, Limits};
+use quorate_node::config::{
+    DrainConfig, FeedConfig, HandoffConfig, HttpConfig, JournalConfig, LeavingConfig, LimitsConfig,
+    MetaConfig, NodeConfig, ShardConfig,
+};
+use quorate_transport::config::{CertificatesConfig, TransportConfig};
+
+use super::{
+    hosted::Hosted,
+    settings::{HINT_DELIVERY, RELEASED_NAME},
+};
+use crate::memory::MemorySetting;
+
+/// The settings of one table of the file.
+pub(super) struct Section {
+    /// The name of the table. It is empty for the settings outside all tables.
+    pub(super) table: &'static str,
+    pub(super) about: String,
+    /// The full name and the meaning of each setting.
+    pub(super) settings: Vec<(String, String)>,
+}
+
+impl Section {
+    fn of<T: Documented + DocumentedFields>(table: &'static str) -> Self {
+        let dot = if table.is_empty() { "" } else { "." };
+        let fields = T::FIELD_NAMES.iter().zip(T::FIELD_DOCS);
+        let settings = fields.map(|(name, docs)| (format!("{table}{dot}{name}"), unlinked(docs)));
+        Self { table, about: unlinked(T::DOCS), settings: settings.collect() }
+    }
+}
+
+/// All settings, table by table.
+pub(super) fn sections() -> Vec<Section> {
+    let mut top = Section::of::<NodeConfig>("");
+    top.settings.extend(Section::of::<MemorySetting>("").settings);
+    top.settings.extend(Section::of::<Hosted>("").settings);
+    let mut sections = vec![
+        top,
+        Section::of::<TransportConfig>("transport"),
+        Section::of::<CertificatesConfig>("certificates"),
+        Section::of::<LimitsConfig>("limits"),
+        Section::of::<JournalConfig>("journal"),
+        Section::of::<ShardConfig>("shard"),
+        Section::of::<FeedConfig>("feed"),
+        Section::of::<HandoffConfig>("handoff"),
+        Section::of::<DrainConfig>(HINT_DELIVERY),
+        Section::of::<MetaConfig>("meta"),
+        Section::of::<LeavingConfig>("leaving"),
+        Section::of::<HttpConfig>("http_limits"),
+        Section::of::<GatewayConfig>("gateway_settings"),
+        Section::of::<Limits>("gateway_settings.query"),
+    ];
+    let tables: Vec<&str> =
+        sections.iter().map(|section| section.table).chain([RELEASED_NAME]).collect();
+    for section in &mut sections {
+        section.settings.retain(|(name, _)| !tables.contains(&name.as_str()));
+    }
+    sections
+}
+
+/// A comment in one line, without the links of rustdoc.
+fn unlinked(docs: &str) -> String {
+    let text = docs.split_whitespace().collect::<Vec<_>>().join(" ");
+    text.replace("[`", "`").replace("`]", "`").replace("crate::", "").replace("Self::", "")
+}
