@@ -57,7 +57,7 @@
 //! A subscription takes [`SubscribeOptions::buffer_bytes`], plus about 100 bytes per `remembered` batch. If the owners
 //! differ, it also takes 40 bytes per `pending` name, for each shard and owner.
 //!
-//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one stream per node, and `direct` reacts
+//! Reading order: `shards` makes all decisions and does no I/O, `stream` runs one stream per node, and `assign` reacts
 //! to changes of the map and the connections. None of them ever waits for the consumer.
 
 mod assign;

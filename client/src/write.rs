@@ -27,7 +27,7 @@
 //! [`Client::write_lines`]: crate::Client::write_lines
 
 // Reading order: `call` runs one write. `route` splits its batch into parts, and `part` and `copy` send a part to its
-// owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `drops`
+// owners. `converged` follows the copies afterwards, and `resend` sends the failed rows again. `covered` and `dropped_fields`
 // handle the rows that meet a deletion.
 
 mod backpressure;

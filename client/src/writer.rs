@@ -4,8 +4,8 @@
 //! memory. If one task pushes two points with the same series and time, the later point wins. Nothing is awaited under
 //! the lock.
 //!
-//! Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard queues.
-//! `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
+//! Reading order: `key` groups points, `shard_queue` decides when a batch is sent, and `state` keeps the order between shard
+//! queues. `open` holds batches back, `send` writes them, and `spooled` does so with a [spool](crate::spool). `close` ends a
 //! writer.
 
 #[cfg(feature = "recorder")]

@@ -6,7 +6,7 @@
 //! whose shard is busy, never delays those after it. The limit applies to every second, and waiting for it ends
 //! at once when the node stops.
 //!
-//! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message. `aside.rs` has
+//! Reading order: `send.rs` sends one message. `retarget.rs` handles hints that need no message. `deferred.rs` has
 //! the hints of busy shards. `pace.rs` controls the rate. `hand_on.rs` is for a holder that leaves. `strays.rs`
 //! saves hints whose group has ended before them.
 

@@ -45,7 +45,7 @@ pub(crate) struct Departure {
     cx: Arc<Context>,
     data: Arc<DataDir>,
     membership: Arc<Membership>,
-    drains: Arc<Deliveries>,
+    deliveries: Arc<Deliveries>,
     repairs: Arc<Repairs>,
     /// Set when the node has left and has nothing more to hand on.
     pub(crate) left: watch::Sender<bool>,
@@ -58,11 +58,11 @@ impl Departure {
         cx: Arc<Context>,
         data: Arc<DataDir>,
         membership: Arc<Membership>,
-        drains: Arc<Deliveries>,
+        deliveries: Arc<Deliveries>,
         repairs: Arc<Repairs>,
     ) -> Self {
         let (left, awaited) = (watch::Sender::new(false), AtomicBool::new(false));
-        Self { cx, data, membership, drains, repairs, left, awaited }
+        Self { cx, data, membership, deliveries, repairs, left, awaited }
     }
 }
 
@@ -98,7 +98,7 @@ pub(crate) async fn run(departure: Arc<Departure>) {
         return new_id::go_on(&departure.membership, node).await;
     }
     loop {
-        let handed = departure.drains.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
+        let handed = departure.deliveries.hand_on(HandOn { deadline_ms: config.hand_on_ms }).await;
         if handed.pending == 0 && marks::hand_on(&departure.repairs).await {
             break;
         }

@@ -3,7 +3,7 @@
 //! The nodes form one Raft group of openraft, whose names appear nowhere outside this module. This file has the handle
 //! that a node uses.
 //!
-//! - The log holds a `command` in each entry, and `state` says what a command does to the map. `gate` holds back the
+//! - The log holds a `command` in each entry, and `state` says what a command does to the map. `version_gate` holds back the
 //!   commands that some member does not know yet, and `map_history` sends the changes of the map to its watchers.
 //! - `store`, `rows`, `log` and `machine` keep the log and the map on disk. `inspect` checks the file before it is
 //!   opened, and `stall` waits for a full disk.
@@ -12,8 +12,8 @@
 //!   changes they allow.
 //! - `election` replaces a silent leader, `handover` replaces one that stops, and `lease` ends a lead that no majority
 //!   confirms. `forced_recovery` founds a new group after the majority is lost.
-//! - `restoring` refuses changes of a database that is being restored, `inherited` remembers the drain of a node that has
-//!   got a new id, and `remedy` says what to do about a member that is gone.
+//! - `restoring` refuses changes of a database that is being restored, `inherited_drains` remembers the drain of a node that has
+//!   got a new id, and `removal_advice` says what to do about a member that is gone.
 //! - `position` says when the map is current, and `start` starts and stops the node's part in the group.
 //!
 //! Invariants: a map that a node has published is committed and never taken back. A cluster is bootstrapped once, by

@@ -5,8 +5,8 @@
 //!
 //! [`check`] validates content. [`store`] appends batches, [`repair_rows`] ingests the rows of a repair, and [`image`]
 //! installs a whole file. [`latest_times`] and [`fence`] order writes against changes of the map. [`hint_admission`] limits
-//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`highest_version`] remembers the
-//! versions that later writes must exceed.
+//! delivered hints, [`pace`] slows files down beside writes, [`digest`] reads for comparisons, and [`highest_version`]
+//! remembers the versions that later writes must exceed.
 
 pub(crate) mod check;
 pub(crate) mod digest;

@@ -76,7 +76,7 @@ pub(crate) struct Core {
     pub(crate) intake: Arc<Intake>,
     pub(crate) replicas: Arc<Replicas>,
     pub(crate) membership: Arc<Membership>,
-    pub(crate) drains: Arc<Deliveries>,
+    pub(crate) deliveries: Arc<Deliveries>,
     pub(crate) repairs: Arc<Repairs>,
     pub(crate) anti_entropy: Arc<AntiEntropy>,
     pub(crate) departure: Arc<Departure>,
@@ -325,10 +325,9 @@ async fn dispatch(
             answer!(HintFate, |body| async move { Ok((work.hint_fate(body), Bytes::new())) })
         }
         HandOn::OP => {
-            answer!(
-                HandOn,
-                |body| async move { Ok((work.drains.hand_on(body).await, Bytes::new())) }
-            )
+            answer!(HandOn, |body| async move {
+                Ok((work.deliveries.hand_on(body).await, Bytes::new()))
+            })
         }
         MetaGet::OP => answer!(MetaGet, |body| async move { Ok(work.meta_get(peer, body).await) }),
         MetaSync::OP => answer!(MetaSync, |body| async move { work.meta_sync(peer, body).await }),

@@ -333,7 +333,7 @@ impl Node {
     /// Applies the settings that can change while the node runs, which are those of `[drain]`. Returns the names of the
     /// other settings that differ, which need a restart.
     pub fn reload(&self, config: &NodeConfig) -> Vec<String> {
-        self.core.drains.reconfigure(&config.drain);
+        self.core.deliveries.reconfigure(&config.drain);
         self.core.cx.config.differences(config)
     }
 

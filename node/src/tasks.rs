@@ -114,7 +114,7 @@ pub(crate) async fn housekeeping(replicas: Arc<Replicas>) {
     }
 }
 
-/// Expires old hints. It has its own timer, so that no drain can delay it.
+/// Expires old hints. It has its own timer, so that no delivery can delay it.
 pub(crate) async fn expire_hints(cx: Arc<Context>, handoff: Arc<Handoff>, marks: Arc<Marks>) {
     let mut timer = interval(cx.config.expiry());
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -1,7 +1,7 @@
 //! Who may do what.
 //!
 //! A sender shows the secret of a token, and the token says in which databases it may write and read, and whether it
-//! may create any. `credentials` finds the secret in a request, `known` follows which tokens there are, and `browser`
+//! may create any. `credentials` finds the secret in a request, `token_cache` follows which tokens there are, and `browser`
 //! recognises the requests of web pages.
 //!
 //! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the

@@ -89,8 +89,8 @@ pub struct GatewayConfig {
     /// read their labels again. Each of the two also takes what the other leaves. Default: derived from `memory`. A
     /// series takes about 900 bytes in each copy; 0 keeps none. Series that nobody has sent for 30 s are freed.
     pub known_series_bytes: u32,
-    /// Copies of the series of Prometheus, which share those bytes. One request at a time uses each, while its samples are encoded.
-    /// Default 0: one for every two processor cores, at least one and at most four.
+    /// Copies of the series of Prometheus, which share those bytes. One request at a time uses each, while its samples are
+    /// encoded. Default 0: one for every two processor cores, at least one and at most four.
     pub known_series_copies: u16,
     /// How long a request of Prometheus waits for a copy while others use them, in milliseconds. Default 50.
     /// After that it reads all of its labels, which takes three times the processor time.

@@ -24,9 +24,9 @@
 //! picks the endpoint, `access` checks the caller, `body` reads the body, and `memory_budget` bounds the memory. Endpoints
 //! get a `request` and the gateway's `shared` state. They are `lines`, `prometheus`, `otlp`, `statements`, `remote_read`,
 //! `page`, `overview`, `usage` and `health`. `destination` finds the database and the policy, `protobuf` reads protobuf,
-//! and `escape` turns labels into tags. `intake` cuts a request into batches, `pipeline` keeps several batches in flight,
-//! and `store` writes each batch to the cluster. `content` streams large answers, `meter` counts queries, `senders` counts
-//! points, `audit` logs changes, and `refusal` has all error answers.
+//! and `escape` turns labels into tags. `batching` cuts a request into batches, `pipeline` keeps several batches in flight,
+//! and `store` writes each batch to the cluster. `content` streams large answers, `query_metrics` counts queries, `senders`
+//! counts points, `audit` logs changes, and `refusal` has all error answers.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.

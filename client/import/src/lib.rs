@@ -26,7 +26,7 @@
 
 // Reading order: `import` runs the phases. `influx` speaks to InfluxDB, and `catalog` reads its schema. `plan` decides
 // what the cluster gets, and `create` creates that. `portions`, `copy` and `compare` do the work of the other phases, and
-// `state` remembers the portions that were copied. `probe` asks the cluster what it would refuse. `reader` divides every
+// `state` remembers the portions that were copied. `dry_run` asks the cluster what it would refuse. `reader` divides every
 // `SELECT` into statements that are small enough for InfluxDB.
 mod catalog;
 mod compare;

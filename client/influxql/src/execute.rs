@@ -1,7 +1,7 @@
 //! Runs a `SELECT` over a [`Source`].
 //!
 //! Each node of the plan's tree becomes a stream of `piece`s. `scan` reads a measurement, in `portions` if it is large.
-//! `regroup` regroups the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
+//! `regroup` collects the rows of subqueries. Both `shape` their rows and `collect` them by group. `stage` runs them
 //! through `pipeline`s, `join`s those, and computes the columns.
 //!
 //! Invariants: work is done only when the next chunk is asked for. Every buffer that can grow large is counted in the

@@ -3,8 +3,8 @@
 //! Invariant: nothing here depends on a cluster or a clock, so a text always gives the same tree or the same error.
 //!
 //! `lexer` splits the text into the tokens of `token`, with the values of `bound`. `parser` builds the statements of
-//! `ast` from them, with `forms` for their first words and `pattern` for regular expressions. `print` turns statements
-//! into text again, and `brief` shortens the messages that quote them.
+//! `ast` from them, with `unsupported` for their first words and `pattern` for regular expressions. `print` turns statements
+//! into text again, and `shorten` shortens the messages that quote them.
 //!
 //! Parsing pays a `meter` as it goes. `chains` then turns long chains of tests into sets, and `size` measures the result.
 

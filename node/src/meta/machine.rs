@@ -42,7 +42,7 @@ pub(super) struct View {
     level: u16,
     /// Ids that lost nodes may have assigned; see [`super::forced_recovery`].
     gaps: Arc<[Gap]>,
-    /// Deliveries that have passed to new ids; see [`super::inherited_drains`]. Snapshots do not have them.
+    /// Drains that have passed to new ids; see [`super::inherited_drains`]. Snapshots do not have them.
     inherited: Vec<Inherited>,
 }
 

@@ -126,8 +126,8 @@ async fn agree_with(source: &Source<'_>, task: Task, region: Region) -> Result<(
     if early > 0 { Err(AgreeError::Early(early)) } else { Ok(()) }
 }
 
-/// Fetches a region until this copy has the `had` values that the other owner had, or as many as it has now. Returns the number of rows that are
-/// ahead of this node's clock.
+/// Fetches a region until this copy has the `had` values that the other owner had, or as many as it has now. Returns the
+/// number of rows that are ahead of this node's clock.
 async fn fetch(source: &Source<'_>, region: Region, had: u64) -> Result<u64, AgreeError> {
     // Another version of a value may have won meanwhile.
     let request = || digests(source, region, (0, 1), Version(u64::MAX));

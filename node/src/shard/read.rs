@@ -11,8 +11,8 @@
 //! - A [`scan`] returns the scanner's rows for a [`filter`]. [`digest`] and [`repair_scan`] build on scans, and
 //!   [`fold_first`].
 //! - [`select`] and [`aggregate`] feed the scanner's rows to an evaluator.
-//! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record. [`first_key`] tells
-//!   where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
+//! - [`list`] reads only [`fresh_keys`], stored keys and the tag index, and [`time_range`] only the state record.
+//!   [`first_key`] tells where a read of a shard would begin, mostly from memory. [`usage`] reads keys and the headers of blocks.
 
 pub(super) mod access;
 pub(super) mod admission;

@@ -234,7 +234,7 @@ fn assemble(
     let (cx, data) = (Arc::clone(&replicas.cx), Arc::clone(&replicas.data));
     let transfers = Transfers::new(cx.config.shard.image_pieces());
     let intake = Arc::new(Intake::new(&cx.config));
-    let drains = Arc::new(Deliveries::new(
+    let deliveries = Arc::new(Deliveries::new(
         Arc::clone(&replicas),
         Arc::clone(&handoff),
         Arc::clone(&membership),
@@ -256,7 +256,7 @@ fn assemble(
         Arc::clone(&cx),
         Arc::clone(&data),
         Arc::clone(&membership),
-        Arc::clone(&drains),
+        Arc::clone(&deliveries),
         Arc::clone(&repairs),
     );
     Core {
@@ -268,7 +268,7 @@ fn assemble(
         intake,
         replicas,
         membership,
-        drains,
+        deliveries,
         repairs,
         anti_entropy: Arc::new(anti_entropy),
         departure: Arc::new(departure),

@@ -33,7 +33,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     let synced = Arc::clone(replicas);
     cx.spawn(async move { synced.journal.keep_synced().await });
     cx.spawn(notices::watch(Arc::clone(core)));
-    cx.spawn(hint_delivery::run(Arc::clone(&core.drains)));
+    cx.spawn(hint_delivery::run(Arc::clone(&core.deliveries)));
     cx.spawn(leaving::run(Arc::clone(&core.departure)));
     cx.spawn(duplicates::watch(Arc::clone(membership)));
     cx.spawn(succession::watch(Arc::clone(membership)));
