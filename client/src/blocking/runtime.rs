@@ -12,7 +12,10 @@ use std::{
 };
 
 use quorate_protocol::code::Code;
-use tokio::runtime::{Builder, Handle};
+use tokio::{
+    runtime::{Builder, Handle},
+    task::unconstrained,
+};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::Error;
@@ -64,7 +67,11 @@ impl Runtime {
         // Tokio may panic if this thread blocks, so a temporary thread waits instead. Most pushes and most steps of an
         // iterator are ready at once, and need no such thread.
         let mut future = pin!(future);
-        let first = self.enter(|| future.as_mut().poll(&mut Context::from_waker(Waker::noop())));
+        // This poll must not use the cooperative budget of the caller's task. Once that is spent, Tokio postpones wake-ups
+        // until the task yields, which it never does while it waits here.
+        let first = self.enter(|| {
+            pin!(unconstrained(future.as_mut())).poll(&mut Context::from_waker(Waker::noop()))
+        });
         if let Poll::Ready(output) = first {
             return output;
         }
