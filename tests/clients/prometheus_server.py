@@ -39,13 +39,19 @@ VALUES = 3
 
 
 class Metrics(http.server.BaseHTTPRequestHandler):
-    """What Prometheus reads."""
+    """What Prometheus reads. The time of the samples stands still after a few scrapes, so that their number is known."""
+
+    times: list[int] = []
 
     def do_GET(self) -> None:
+        if len(self.times) < VALUES:
+            self.times.append(time.time_ns() // 1_000_000)
+        stamp = b" %d" % self.times[-1]
+        lines = [line + stamp if line and not line.startswith(b"#") else line for line in METRICS.splitlines()]
         self.send_response(200)
         self.send_header("Content-Type", "text/plain; version=0.0.4")
         self.end_headers()
-        self.wfile.write(METRICS)
+        self.wfile.write(b"\n".join(lines) + b"\n")
 
     def log_message(self, *_: object) -> None:
         """Says nothing."""
@@ -96,6 +102,19 @@ def wait_for_samples(port: int) -> list[dict]:
     sys.exit("Prometheus does not read the metrics")
 
 
+def wait_until_sent(port: int, seconds: float) -> None:
+    """Waits until Prometheus has sent a later sample. When it stops, it drops what it has not yet read from its log."""
+    end = time.monotonic() + PATIENCE_S
+    while time.monotonic() < end:
+        with urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=5) as answer:
+            lines = answer.read().decode().splitlines()
+        name = "prometheus_remote_storage_queue_highest_sent_timestamp_seconds"
+        if any(line.startswith(name) and float(line.split()[-1]) > seconds for line in lines):
+            return
+        time.sleep(0.2)
+    sys.exit("Prometheus does not send its samples")
+
+
 def main() -> None:
     """Lets Prometheus write for a few seconds, and tells each value that it has."""
     gateway = Gateway.from_env()
@@ -105,6 +124,7 @@ def main() -> None:
     credentials = f"authorization: {{ credentials: {gateway.token} }}" if gateway.token else ""
     with prometheus(SETTINGS.format(port=server.server_port, url=url, credentials=credentials)) as port:
         series = wait_for_samples(port)
+        wait_until_sent(port, max(one["values"][-1][0] for one in series))
     tell("ratio", {"path": "C:%5C", "__escaped__": "path"}, {"value_bits": 0x7FF0_0000_0000_0000})
     for one in series:
         tags = {name: value for name, value in one["metric"].items() if name != "__name__"}
