@@ -39,7 +39,7 @@ use world::World;
 
 /// That of the command: the nodes are this program.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: quorate::Allocator = quorate::Allocator;
 
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 

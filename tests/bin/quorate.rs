@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 /// The allocator of the real command, because tests measure the memory of this one.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: quorate::Allocator = quorate::Allocator;
 
 fn main() -> ExitCode {
     quorate::main()

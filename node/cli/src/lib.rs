@@ -65,6 +65,8 @@ use quorate_client::Env;
 use tracing_subscriber::EnvFilter;
 
 use fail::Fail;
+#[doc(hidden)]
+pub use memory::allocator::Allocator;
 
 const EXAMPLES: &str = "\
 Start a node on this machine; it prints what to try next:
@@ -148,6 +150,7 @@ enum Command {
 
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
+    memory::allocator::prepare();
     let matches = help::grouped(Cli::command()).try_get_matches();
     let cli = match matches.and_then(|matches| Cli::from_arg_matches(&matches)) {
         Ok(cli) => cli,
@@ -223,6 +226,7 @@ fn block_on(command: impl Future<Output = Result<(), Fail>>) -> Result<(), Fail>
 #[inline(never)]
 fn run_boxed(command: Pin<Box<dyn Future<Output = Result<(), Fail>> + '_>>) -> Result<(), Fail> {
     let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.thread_keep_alive(memory::allocator::THREAD_KEEP_ALIVE);
     let runtime = builder.enable_all().on_thread_park(memory::allocator::before_sleep).build();
     let runtime =
         runtime.map_err(|error| Fail::failed(format!("cannot start threads: {error}")))?;

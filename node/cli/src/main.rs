@@ -2,9 +2,8 @@
 
 use std::process::ExitCode;
 
-/// With this allocator, single points are written 9 to 15 % faster than with the system's, and large batches as fast.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: quorate::Allocator = quorate::Allocator;
 
 fn main() -> ExitCode {
     quorate::main()
