@@ -1,6 +1,6 @@
 //! Builds notices: problems of this node that an operator should see.
 //!
-//! Invariant: each room builds the notices about its own subject from memory, and each notice says what to do.
+//! Invariant: each module builds the notices about its own subject from memory, and each notice says what to do.
 
 use quorate_protocol::message::Notice;
 

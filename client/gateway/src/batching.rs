@@ -33,8 +33,8 @@ impl Default for BatchLimits {
 
 impl BatchLimits {
     /// The limits for a batch that must fit into this room.
-    pub(crate) fn within(room: &MemoryBudget) -> Self {
-        let (most, bytes) = (Self::default(), (room.total() / 4).max(1 << 20));
+    pub(crate) fn within(memory_budget: &MemoryBudget) -> Self {
+        let (most, bytes) = (Self::default(), (memory_budget.total() / 4).max(1 << 20));
         Self { points: most.points.min(bytes / LONE_POINT), cost: most.cost.min(bytes) }
     }
 }
@@ -70,11 +70,11 @@ impl Intake {
     }
 
     pub(crate) const fn is_full(&self) -> bool {
-        self.room() == 0
+        self.headroom() == 0
     }
 
     /// How many points may still be read for this batch.
-    pub(crate) const fn room(&self) -> usize {
+    pub(crate) const fn headroom(&self) -> usize {
         if self.cost < self.limits.cost {
             self.limits.points.saturating_sub(self.points)
         } else {

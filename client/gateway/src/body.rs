@@ -38,8 +38,8 @@ pub(crate) struct Body {
 
 impl Body {
     /// Nothing.
-    pub(crate) fn empty(room: &MemoryBudget) -> Self {
-        Self { bytes: Bytes::new(), share: room.share() }
+    pub(crate) fn empty(memory_budget: &MemoryBudget) -> Self {
+        Self { bytes: Bytes::new(), share: memory_budget.share() }
     }
 }
 
@@ -54,8 +54,8 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    pub(crate) fn new(room: &MemoryBudget, expected: usize, limit: usize) -> Self {
-        Self { bytes: Vec::new(), share: room.share(), expected, limit }
+    pub(crate) fn new(memory_budget: &MemoryBudget, expected: usize, limit: usize) -> Self {
+        Self { bytes: Vec::new(), share: memory_budget.share(), expected, limit }
     }
 
     pub(crate) fn bytes(&self) -> &[u8] {
@@ -84,25 +84,25 @@ impl Buffer {
 pub(crate) async fn read(
     headers: &HeaderMap,
     incoming: Incoming,
-    room: &MemoryBudget,
+    memory_budget: &MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
     let encoding = encoding(headers).ok().flatten();
     let deadline = Instant::now() + config.body_timeout();
-    let packed = collect(headers, incoming, room, config, deadline).await?;
+    let packed = collect(headers, incoming, memory_budget, config, deadline).await?;
     let Some(encoding) = encoding else { return Ok(packed) };
-    let (room, limit) = (room.clone(), config.max_unpacked_bytes as usize);
-    work(packed.bytes.len(), move || unpack(packed, encoding, &room, limit)).await
+    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    work(packed.bytes.len(), move || unpack(packed, encoding, &memory_budget, limit)).await
 }
 
 /// Unpacks a body in the block format of snappy.
 pub(crate) async fn unpack_snappy(
     packed: Body,
-    room: &MemoryBudget,
+    memory_budget: &MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<Body, Refusal> {
-    let (room, limit) = (room.clone(), config.max_unpacked_bytes as usize);
-    work(packed.bytes.len(), move || unpack_block(&packed.bytes, &room, limit)).await
+    let (memory_budget, limit) = (memory_budget.clone(), config.max_unpacked_bytes as usize);
+    work(packed.bytes.len(), move || unpack_block(&packed.bytes, &memory_budget, limit)).await
 }
 
 /// Runs work that grows with the length of a body. For a long body it runs on a thread that may be busy for long.
@@ -136,18 +136,18 @@ pub(crate) async fn discard(headers: &HeaderMap, mut incoming: Incoming, config:
 async fn collect(
     headers: &HeaderMap,
     mut incoming: Incoming,
-    room: &MemoryBudget,
+    memory_budget: &MemoryBudget,
     config: &GatewayConfig,
     deadline: Instant,
 ) -> Result<Body, Refusal> {
     let limit = config.max_body_bytes as usize;
     let expected = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
-    let mut read = Buffer::new(room, expected, limit);
+    let mut read = Buffer::new(memory_budget, expected, limit);
     // What can never fit is too large, not busy.
-    let most = room.most();
+    let most = memory_budget.most();
     let check = |length| match length {
         _ if length > limit => Err(too_large(limit, "max_body_bytes")),
-        _ if length > most => Err(room.too_small()),
+        _ if length > most => Err(memory_budget.too_small()),
         _ => Ok(()),
     };
     let mut refused = check(expected).err();
@@ -171,7 +171,7 @@ async fn collect(
         }
         if refused.is_some() {
             discarded += data.len();
-            read = Buffer::new(room, 0, 0);
+            read = Buffer::new(memory_budget, 0, 0);
         }
     }
     refused.map_or(Ok(read.finish()), Err)
@@ -211,7 +211,7 @@ pub(crate) fn check_encoding(headers: &HeaderMap) -> Result<(), Refusal> {
 fn unpack(
     packed: Body,
     encoding: Encoding,
-    room: &MemoryBudget,
+    memory_budget: &MemoryBudget,
     limit: usize,
 ) -> Result<Body, Refusal> {
     let source = &packed.bytes[..];
@@ -224,7 +224,8 @@ fn unpack(
     };
     // Gzip ends with the length of its last member.
     let told = source.last_chunk().filter(|_| encoding == Encoding::Gzip);
-    let mut bytes = Buffer::new(room, told.map_or(0, |it| u32::from_le_bytes(*it) as usize), limit);
+    let mut bytes =
+        Buffer::new(memory_budget, told.map_or(0, |it| u32::from_le_bytes(*it) as usize), limit);
     let mut piece = vec![0; PIECE];
     loop {
         let length = match decoder.read(&mut piece) {
@@ -240,9 +241,13 @@ fn unpack(
     Ok(bytes.finish())
 }
 
-fn unpack_block(packed: &[u8], room: &MemoryBudget, limit: usize) -> Result<Body, Refusal> {
+fn unpack_block(
+    packed: &[u8],
+    memory_budget: &MemoryBudget,
+    limit: usize,
+) -> Result<Body, Refusal> {
     let damaged = |error| Refusal::invalid(format!("the body is no block of snappy: {error}"));
-    let mut body = Body::empty(room);
+    let mut body = Body::empty(memory_budget);
     if packed.is_empty() {
         return Ok(body);
     }
@@ -299,15 +304,18 @@ mod tests {
     fn a_block_of_snappy_is_unpacked_within_its_limits() {
         let plain = b"up{job=\"a\"} ".repeat(1_000);
         let packed = snap::raw::Encoder::new().compress_vec(&plain).unwrap();
-        let room = MemoryBudget::new(plain.len() as u32);
-        let body = unpack_block(&packed, &room, plain.len()).unwrap();
+        let memory_budget = MemoryBudget::new(plain.len() as u32);
+        let body = unpack_block(&packed, &memory_budget, plain.len()).unwrap();
         assert_eq!(body.bytes, plain);
         // Its room is taken until it is gone.
-        let other = room.for_request();
+        let other = memory_budget.for_request();
         assert_eq!(unpack_block(&packed, &other, plain.len()).unwrap_err().status.as_u16(), 503);
         drop(body);
-        assert_eq!(unpack_block(&packed, &room, plain.len() - 1).unwrap_err().status.as_u16(), 413);
-        assert!(unpack_block(b"", &room, 10).unwrap().bytes.is_empty());
+        assert_eq!(
+            unpack_block(&packed, &memory_budget, plain.len() - 1).unwrap_err().status.as_u16(),
+            413
+        );
+        assert!(unpack_block(b"", &memory_budget, 10).unwrap().bytes.is_empty());
     }
 
     #[test]
@@ -328,8 +336,11 @@ mod tests {
     fn a_false_length_gets_no_room() {
         // 64 MiB, says the head, and one byte follows.
         let false_length = b"\x80\x80\x80\x20\x00";
-        let room = MemoryBudget::new(0);
-        assert_eq!(unpack_block(false_length, &room, 64 << 20).unwrap_err().status.as_u16(), 400);
+        let memory_budget = MemoryBudget::new(0);
+        assert_eq!(
+            unpack_block(false_length, &memory_budget, 64 << 20).unwrap_err().status.as_u16(),
+            400
+        );
         let cut = snap::raw::Encoder::new().compress_vec(b"no repetition").unwrap();
         let refusal =
             unpack_block(&cut[..cut.len() - 1], &MemoryBudget::new(100), 100).unwrap_err();

@@ -111,8 +111,8 @@ impl Connection<'_> {
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
-        let Shared { connections, room, config, .. } = &**self.shared;
-        let (mut buffers, mut parameters) = (connections.buffers(room)?, None);
+        let Shared { connections, memory_budget, config, .. } = &**self.shared;
+        let (mut buffers, mut parameters) = (connections.buffers(memory_budget)?, None);
         loop {
             match self.run_hyper(stream, pace, &buffers, parameters.take()).await {
                 End::Idle => return Ok(true),
@@ -120,10 +120,10 @@ impl Connection<'_> {
                 End::Refused(refusal) => return Err(refusal),
                 End::LongHead => {}
             }
-            let reading = head::read(stream.clone(), room.for_query(), config);
+            let reading = head::read(stream.clone(), memory_budget.for_query(), config);
             let Some(head) = self.stop.run_until_cancelled(reading).await else { return Ok(false) };
             let LongHead { short, query, rest } = head?;
-            buffers.widen(short.len(), room)?;
+            buffers.widen(short.len(), memory_budget)?;
             stream.unread(rest);
             stream.unread(short);
             parameters = Some(query);

@@ -148,21 +148,29 @@ async fn serve(
             return Err(refusal);
         }
     };
-    let room = if endpoint.reads() { shared.room.for_query() } else { shared.room.for_request() };
-    let mut body = body::read(&headers, incoming, &room, &shared.config).await?;
+    let memory_budget = if endpoint.reads() {
+        shared.memory_budget.for_query()
+    } else {
+        shared.memory_budget.for_request()
+    };
+    let mut body = body::read(&headers, incoming, &memory_budget, &shared.config).await?;
     let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     if endpoint == Endpoint::Query {
-        let (form, kind, room) =
-            (replace(&mut body, Body::empty(&room)), kind.to_owned(), room.clone());
+        let (form, kind, memory_budget) = (
+            replace(&mut body, Body::empty(&memory_budget)),
+            kind.to_owned(),
+            memory_budget.clone(),
+        );
         let adding = body::work(form.bytes.len(), move || {
-            let added = add_form(&mut parameters, &kind, &form.bytes, &room);
+            let added = add_form(&mut parameters, &kind, &form.bytes, &memory_budget);
             drop(form);
             added.map(|()| parameters)
         });
         parameters = adding.await?;
     }
     let deadline = deadline(begun, Instant::now(), shared.config.timeout());
-    let request = Request { headers, method, parameters, body, room, caller, peer, pace, deadline };
+    let request =
+        Request { headers, method, parameters, body, memory_budget, caller, peer, pace, deadline };
     match endpoint {
         Endpoint::Lines(dialect) => lines::write(shared, request, dialect).await,
         Endpoint::Query => statements::answer(shared, request).await,
@@ -193,7 +201,7 @@ fn add_form(
     parameters: &mut Parameters,
     kind: &str,
     form: &[u8],
-    room: &MemoryBudget,
+    memory_budget: &MemoryBudget,
 ) -> Result<(), Refusal> {
     let media = kind.split(';').next().unwrap_or_default().trim();
     let is_multipart = media.eq_ignore_ascii_case(MULTIPART);
@@ -207,10 +215,11 @@ fn add_form(
     if is_multipart {
         let message =
             "the body is no complete multipart form with the boundary of its Content-Type";
-        let added = parameters.add_counted(&form, room, |to, form| to.add_multipart(kind, form))?;
+        let added = parameters
+            .add_counted(&form, memory_budget, |to, form| to.add_multipart(kind, form))?;
         return added.ok_or_else(|| Refusal::invalid(message));
     }
-    parameters.add_counted(&form, room, Parameters::add)
+    parameters.add_counted(&form, memory_budget, Parameters::add)
 }
 
 fn scrape(shared: &Shared, caller: &Caller) -> Result<Answer, Refusal> {
@@ -273,14 +282,14 @@ mod tests {
 
     #[test]
     fn a_form_is_read_up_to_a_bound() {
-        let (mut parameters, room) = (Parameters::default(), MemoryBudget::new(8 << 20));
+        let (mut parameters, memory_budget) = (Parameters::default(), MemoryBudget::new(8 << 20));
         let form = |length: usize| format!("q={}", "x".repeat(length - 2)).into_bytes();
-        let refused =
-            add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &room).unwrap_err();
+        let refused = add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES + 1), &memory_budget)
+            .unwrap_err();
         assert_eq!(refused.status, StatusCode::PAYLOAD_TOO_LARGE);
         assert_eq!(parameters.get("q"), None);
-        add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES), &room).unwrap();
+        add_form(&mut parameters, FORM, &form(MAX_ENCODED_BYTES), &memory_budget).unwrap();
         assert!(parameters.get("q").is_some());
-        assert!(room.most() < 2 << 20, "the text is counted");
+        assert!(memory_budget.most() < 2 << 20, "the text is counted");
     }
 }

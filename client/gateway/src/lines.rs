@@ -57,7 +57,7 @@ pub(crate) async fn write(
     })
     .await?;
     let options = Options { precision: precision.unwrap_or_default(), default_time };
-    let BatchLimits { points, cost } = BatchLimits::within(&request.room);
+    let BatchLimits { points, cost } = BatchLimits::within(&request.memory_budget);
     // A value of four bytes of text takes up to 16.
     let portion = Portion { lines: points, bytes: cost / 4, fields: FIELDS, only_utf8: !is_utf8 };
     let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
@@ -70,7 +70,8 @@ pub(crate) async fn write(
     let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
     let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
     let deadline = shared.with_time_left(deadline);
-    pipeline::write((shared, &request.room, &request.caller), &to, &mut lines, deadline).await?;
+    pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut lines, deadline)
+        .await?;
     lines.answer()
 }
 
@@ -329,14 +330,15 @@ mod tests {
             ("\u{feff}a v=1 1\n", "a v=1 1\n", false),
             ("a v=1 1\n", "a v=1 1\n", false),
         ] {
-            let (sent, room) = (Bytes::from(sent.as_bytes().to_vec()), MemoryBudget::new(100));
-            let mut body = Body::empty(&room);
+            let (sent, memory_budget) =
+                (Bytes::from(sent.as_bytes().to_vec()), MemoryBudget::new(100));
+            let mut body = Body::empty(&memory_budget);
             body.share.grow(sent.len()).unwrap();
             body.bytes = sent.clone();
             let body = cleaned(body).unwrap();
             assert_eq!(body.bytes, text);
             assert_eq!(sent.is_unique(), is_other, "{text:?}");
-            assert!(room.most() <= 100 - text.len(), "its room was given back");
+            assert!(memory_budget.most() <= 100 - text.len(), "its room was given back");
         }
     }
 }

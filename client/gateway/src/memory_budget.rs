@@ -37,7 +37,7 @@ struct Used {
 /// Bytes that a request holds until this is dropped.
 #[derive(Debug)]
 pub(crate) struct Share {
-    room: MemoryBudget,
+    memory_budget: MemoryBudget,
     bytes: usize,
 }
 
@@ -75,15 +75,15 @@ impl MemoryBudget {
     /// A share that belongs to no request, unless more than `ceiling` bytes would then be in use.
     pub(crate) fn take_within(&self, bytes: usize, ceiling: usize) -> Option<Share> {
         add(&self.used.by_all, bytes, ceiling).then(|| {
-            let room = self.for_request();
-            room.own.store(bytes, Relaxed);
-            Share { room, bytes }
+            let memory_budget = self.for_request();
+            memory_budget.own.store(bytes, Relaxed);
+            Share { memory_budget, bytes }
         })
     }
 
     /// An empty share.
     pub(crate) fn share(&self) -> Share {
-        Share { room: self.clone(), bytes: 0 }
+        Share { memory_budget: self.clone(), bytes: 0 }
     }
 
     /// A share for something that the gateway builds, such as a batch. The sender has no say in its size, so it never makes
@@ -123,26 +123,26 @@ fn add(count: &AtomicUsize, bytes: usize, ceiling: usize) -> bool {
 impl Share {
     /// Takes more bytes, before they are kept.
     pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), Refusal> {
-        let room = &self.room;
-        if bytes > room.most() {
-            return Err(room.too_small());
+        let memory_budget = &self.memory_budget;
+        if bytes > memory_budget.most() {
+            return Err(memory_budget.too_small());
         }
-        let Used { by_all, by_queries } = &*room.used;
-        let is_short = room.own.load(Relaxed) + bytes <= SHORT_QUERY;
+        let Used { by_all, by_queries } = &*memory_budget.used;
+        let is_short = memory_budget.own.load(Relaxed) + bytes <= SHORT_QUERY;
         // Some requests always get through, because the process may stay short of memory whatever they do.
-        let is_much = !is_short && by_all.load(Relaxed) + bytes > room.total / 8;
-        if is_much && !can_allocate(room.purpose, bytes as u64) {
+        let is_much = !is_short && by_all.load(Relaxed) + bytes > memory_budget.total / 8;
+        if is_much && !can_allocate(memory_budget.purpose, bytes as u64) {
             return Err(Refusal::busy("the process is short of memory"));
         }
-        if !add(by_all, bytes, room.total) {
+        if !add(by_all, bytes, memory_budget.total) {
             return Err(Refusal::busy("too many bytes of requests at once (buffer_bytes)"));
         }
-        let ceiling = if is_short { room.total } else { room.limit() };
-        if room.purpose == Purpose::Query && !add(by_queries, bytes, ceiling) {
+        let ceiling = if is_short { memory_budget.total } else { memory_budget.limit() };
+        if memory_budget.purpose == Purpose::Query && !add(by_queries, bytes, ceiling) {
             by_all.fetch_sub(bytes, Relaxed);
             return Err(Refusal::busy("too many long queries at once (buffer_bytes)"));
         }
-        room.own.fetch_add(bytes, Relaxed);
+        memory_budget.own.fetch_add(bytes, Relaxed);
         self.bytes += bytes;
         Ok(())
     }
@@ -150,11 +150,11 @@ impl Share {
     /// Gives back what it has beyond so many bytes.
     pub(crate) fn shrink_to(&mut self, bytes: usize) {
         let freed = self.bytes.saturating_sub(bytes);
-        self.room.used.by_all.fetch_sub(freed, Relaxed);
-        if self.room.purpose == Purpose::Query {
-            self.room.used.by_queries.fetch_sub(freed, Relaxed);
+        self.memory_budget.used.by_all.fetch_sub(freed, Relaxed);
+        if self.memory_budget.purpose == Purpose::Query {
+            self.memory_budget.used.by_queries.fetch_sub(freed, Relaxed);
         }
-        self.room.own.fetch_sub(freed, Relaxed);
+        self.memory_budget.own.fetch_sub(freed, Relaxed);
         self.bytes -= freed;
     }
 
@@ -172,7 +172,7 @@ impl Share {
         needed: usize,
         wanted: usize,
     ) -> Result<(), Refusal> {
-        let most = self.bytes + self.room.most();
+        let most = self.bytes + self.memory_budget.most();
         let capacity = wanted.min(most).max(needed);
         // The old allocation lives until it has been copied. That alone makes no request too large.
         self.set((capacity + vector.capacity()).min(most).max(capacity))?;
@@ -215,11 +215,11 @@ mod tests {
 
     #[test]
     fn long_queries_leave_room_for_short_ones_and_for_writes() {
-        let room = MemoryBudget::new(1 << 20);
-        let [mut long, mut other] = [(); 2].map(|()| room.for_query().share());
+        let memory_budget = MemoryBudget::new(1 << 20);
+        let [mut long, mut other] = [(); 2].map(|()| memory_budget.for_query().share());
         assert_eq!([status(long.grow(513 << 10)), status(long.grow(512 << 10))], [413, 200]);
         assert_eq!([status(other.grow(17 << 10)), status(other.grow(16 << 10))], [503, 200]);
-        assert_eq!(status(room.for_request().share().grow(496 << 10)), 200);
+        assert_eq!(status(memory_budget.for_request().share().grow(496 << 10)), 200);
         drop(long);
         assert_eq!(status(other.grow(400 << 10)), 200);
     }

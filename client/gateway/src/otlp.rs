@@ -46,14 +46,16 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
     request.caller.may_write(&to.database)?;
     let (author, mut body) = (request.author(), request.body);
     if encoding == Encoding::Json {
-        let room = request.room.clone();
-        body = body::work(body.bytes.len(), move || json::pack(&body.bytes, &room)).await?;
+        let memory_budget = request.memory_budget.clone();
+        body =
+            body::work(body.bytes.len(), move || json::pack(&body.bytes, &memory_budget)).await?;
     }
     let deadline = shared.with_time_left(request.deadline);
     let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
     let mut mapping = Mapping::new(&body.bytes, map.database_named(&to.database));
-    pipeline::write((shared, &request.room, &request.caller), &to, &mut mapping, deadline).await?;
+    pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut mapping, deadline)
+        .await?;
     Ok(mapping.intake)
 }
 

@@ -33,8 +33,8 @@ impl Parameters {
 
     /// Takes in those of a form. What the URL says counts.
     pub(crate) fn add(&mut self, encoded: &str) {
-        let room = MOST.saturating_sub(self.pairs.len());
-        let pairs = encoded.split('&').filter(|pair| !pair.is_empty()).take(room);
+        let memory_budget = MOST.saturating_sub(self.pairs.len());
+        let pairs = encoded.split('&').filter(|pair| !pair.is_empty()).take(memory_budget);
         self.pairs.extend(pairs.map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
             Arc::new((decode(name), decode(value)))
@@ -60,10 +60,10 @@ impl Parameters {
     pub(crate) fn add_counted<T>(
         &mut self,
         encoded: &str,
-        room: &MemoryBudget,
+        memory_budget: &MemoryBudget,
         add: impl FnOnce(&mut Self, &str) -> T,
     ) -> Result<T, Refusal> {
-        let (mut share, before) = (room.share(), self.pairs.len());
+        let (mut share, before) = (memory_budget.share(), self.pairs.len());
         share.grow(decoded_length(encoded))?;
         let added = add(self, encoded);
         share.set(self.pairs[before..].iter().map(|it| it.0.capacity() + it.1.capacity()).sum())?;

@@ -34,15 +34,15 @@ const ROW_BYTES: usize = 128;
 /// Writes all batches of a request. Points that are refused permanently are not an error. `deadline` applies to the
 /// first batches; after the first answer, each further batch has its own `timeout_ms`.
 pub(crate) async fn write(
-    (shared, room, caller): (&Shared, &MemoryBudget, &Caller),
+    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
     request: &mut impl Batches,
     deadline: Instant,
 ) -> Result<(), Refusal> {
-    request.intake().limits = BatchLimits::within(room);
+    request.intake().limits = BatchLimits::within(memory_budget);
     let mut pipeline = Pipeline {
         shared,
-        room,
+        memory_budget,
         to,
         in_flight: FuturesOrdered::new(),
         window: FIRST_WINDOW,
@@ -70,7 +70,7 @@ type BatchResult = (Written, Result<(), Refusal>, Duration);
 /// The batches of a request that are in flight.
 struct Pipeline<'a> {
     shared: &'a Shared,
-    room: &'a MemoryBudget,
+    memory_budget: &'a MemoryBudget,
     to: &'a Destination,
     in_flight: FuturesOrdered<BoxFuture<'a, BatchResult>>,
     /// Maximum number of batches in flight.
@@ -121,7 +121,7 @@ impl Pipeline<'_> {
         let bytes = all.saturating_sub(loan.as_ref().map_or(0, Loan::bytes));
         // An encoded part waits for the client's budget before that counts it.
         let encoded = (bytes + ROW_BYTES * batch.rows()).min(all) / 2;
-        let share = self.room.take_for_work(bytes + encoded + kept_bytes)?;
+        let share = self.memory_budget.take_for_work(bytes + encoded + kept_bytes)?;
         let deadline = self.first_deadline.unwrap_or(begun + self.shared.config.timeout());
         self.in_flight.push_back(Box::pin(async move {
             let mut written = Written::default();
@@ -149,7 +149,7 @@ impl Pipeline<'_> {
             self.settle(ended, intake);
         }
         yield_now().await;
-        while (self.in_flight.len() >= self.window || !self.room.has_spare())
+        while (self.in_flight.len() >= self.window || !self.memory_budget.has_spare())
             && let Some(ended) = self.in_flight.next().await
         {
             self.settle(ended, intake);
@@ -192,7 +192,7 @@ pub(crate) async fn send(
     deadline: Instant,
     first_sent: &mut Option<Version>,
 ) -> Option<UnderWay> {
-    request.intake().limits = BatchLimits::within(&shared.room);
+    request.intake().limits = BatchLimits::within(&shared.memory_budget);
     let mut sent = Vec::new();
     while sent.len() < MAX_UNANSWERED
         && let Some(batch) = request.next_batch().ok()?

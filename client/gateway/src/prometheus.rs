@@ -58,8 +58,9 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     let version = version(&request.headers)?;
     let to = destination::of_metrics(&shared.config, &request.parameters)?;
     request.caller.may_write(&to.database)?;
-    let (room, caller, author) = (&request.room, &request.caller, request.author());
-    let mut body = body::unpack_snappy(request.body, room, &shared.config).await?;
+    let (memory_budget, caller, author) =
+        (&request.memory_budget, &request.caller, request.author());
+    let mut body = body::unpack_snappy(request.body, memory_budget, &shared.config).await?;
     let to = shared.store.find(to, &author, deadline).await?;
     let bytes = body.bytes.clone();
     body.share.grow(Message::memory(version, &bytes))?;
@@ -67,14 +68,16 @@ pub(crate) async fn write(shared: &Shared, request: Request) -> Result<Answer, R
     // Version 2 cannot use the cache of series, because its labels are indexes into a table of each request.
     if version == Version::V1
         && let Some(answer) =
-            write_known((shared, room, caller), &to, &bytes, deadline, &mut first_sent).await?
+            write_known((shared, memory_budget, caller), &to, &bytes, deadline, &mut first_sent)
+                .await?
     {
         return Ok(answer);
     }
     let mut mapping = Mapping::new(Message::read(version, &bytes), CachedBatch::default());
     mapping.intake.version = first_sent;
     let deadline = shared.with_time_left(deadline);
-    let written = pipeline::write((shared, room, caller), &to, &mut mapping, deadline).await;
+    let written =
+        pipeline::write((shared, memory_budget, caller), &to, &mut mapping, deadline).await;
     Ok(answer(&mapping, version, written))
 }
 
@@ -88,7 +91,7 @@ pub(crate) fn refused(headers: &HeaderMap, refusal: &Refusal) -> Answer {
 /// the cache, because the cache is busy for too long or some rows have failed. Storing the other rows again changes
 /// nothing, if they keep the version in `first_sent`.
 async fn write_known(
-    (shared, room, caller): (&Shared, &MemoryBudget, &Caller),
+    (shared, memory_budget, caller): (&Shared, &MemoryBudget, &Caller),
     to: &Destination,
     bytes: &[u8],
     deadline: Instant,
@@ -99,7 +102,8 @@ async fn write_known(
     let known = &shared.known_series;
     let Some(turn) = known.turn(bytes.len(), wait).await else { return Ok(None) };
     // New series and encoded rows take about as much as their text, and a batch ends at its cost.
-    let share = room.take_for_work(bytes.len().min(BatchLimits::within(room).cost))?;
+    let share =
+        memory_budget.take_for_work(bytes.len().min(BatchLimits::within(memory_budget).cost))?;
     let mut mapping = Mapping::new(Message::read(Version::V1, bytes), known.take());
     let Some(sent) = pipeline::send(shared, to, &mut mapping, deadline, first_sent).await else {
         return Ok(None);
@@ -111,7 +115,8 @@ async fn write_known(
     }
     // Only a very long request has anything left.
     let deadline = Instant::now() + shared.config.timeout();
-    let written = pipeline::write((shared, room, caller), to, &mut mapping, deadline).await;
+    let written =
+        pipeline::write((shared, memory_budget, caller), to, &mut mapping, deadline).await;
     Ok(Some(answer(&mapping, Version::V1, written)))
 }
 

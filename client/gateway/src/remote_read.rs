@@ -128,7 +128,7 @@ async fn receive(shared: &Shared, request: Request) -> Result<Asked, Refusal> {
     let agent = request.headers.get(USER_AGENT).map_or(&[][..], HeaderValue::as_bytes);
     let reader =
         if agent.starts_with(b"Prometheus/2.") { Reader::Prometheus2 } else { Reader::Current };
-    let body = body::unpack_snappy(request.body, &request.room, &shared.config).await?;
+    let body = body::unpack_snappy(request.body, &request.memory_budget, &shared.config).await?;
     let (body, begun, gone) = (Arc::new(body), Instant::now(), CancellationToken::new());
     let _cancels = gone.clone().drop_guard();
     loop {

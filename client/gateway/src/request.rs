@@ -19,7 +19,7 @@ pub(crate) struct Request {
     /// The parameters of the URL, and of the body if it is a form.
     pub(crate) parameters: Parameters,
     pub(crate) body: Body,
-    pub(crate) room: MemoryBudget,
+    pub(crate) memory_budget: MemoryBudget,
     pub(crate) caller: Caller,
     pub(crate) peer: SocketAddr,
     pub(crate) pace: Pace,

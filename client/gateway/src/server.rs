@@ -102,7 +102,7 @@ impl Gateway {
             spare_batches: SpareBatches::new(lines),
             known_series: KnownSeries::new(prometheus, config.known_series_copies),
             connections: Connections::new(&config),
-            room: MemoryBudget::new(config.buffer_bytes),
+            memory_budget: MemoryBudget::new(config.buffer_bytes),
             senders: Default::default(),
             usages: Default::default(),
             started: (SystemTime::now(), Instant::now()),
@@ -225,11 +225,11 @@ async fn accept_all(listener: TcpListener, service: Service, connections: TaskTr
         loop {
             let Some((stream, peer)) = accept(&listener).await else { continue };
             let service = service.clone();
-            let Shared { connections: memory, room, .. } = &*service.shared;
+            let Shared { connections: memory, memory_budget, .. } = &*service.shared;
             let slot = Arc::clone(&slots).try_acquire_owned();
             let slot =
                 slot.map_err(|_| Refusal::busy("too many connections at once (max_connections)"));
-            let slot = match slot.and_then(|slot| Ok((slot, memory.open(room)?))) {
+            let slot = match slot.and_then(|slot| Ok((slot, memory.open(memory_budget)?))) {
                 Ok(slot) => slot,
                 Err(refusal) => {
                     if let Ok(turn) = Arc::clone(&dismissals).try_acquire_owned() {
@@ -287,7 +287,9 @@ impl Service {
         let connection = Connection { shared: &self.shared, peer, stop: &self.stop };
         // The boxes keep a task from taking the memory of all its states.
         let Some(tls) = &self.tls else { return Box::pin(connection.serve(stream)).await };
-        let Ok(share) = self.shared.connections.handshake(&self.shared.room) else { return };
+        let Ok(share) = self.shared.connections.handshake(&self.shared.memory_budget) else {
+            return;
+        };
         let accepting = Box::pin(tls.accept(stream, peer, self.shared.config.head_timeout()));
         // No request can arrive before the handshake is over, so a stop may interrupt the handshake.
         let Some(Some(stream)) = self.stop.run_until_cancelled(accepting).await else { return };

@@ -19,7 +19,7 @@ pub(crate) struct Shared {
     pub(crate) store: Store,
     pub(crate) access: Access,
     pub(crate) connections: Connections,
-    pub(crate) room: MemoryBudget,
+    pub(crate) memory_budget: MemoryBudget,
     pub(crate) engine: Engine,
     pub(crate) known_series: KnownSeries,
     pub(crate) spare_batches: SpareBatches,

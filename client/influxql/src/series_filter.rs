@@ -356,11 +356,11 @@ impl KeyBatch {
 
     /// A condition that all of the series meet, and few others.
     fn condition(&self) -> Condition {
-        let mut room = REQUEST_BYTES;
+        let mut headroom = REQUEST_BYTES;
         let tests = self.tags.iter().filter_map(|(tag, (series, values))| {
             // Only a batch of one very long key has tests that do not fit.
             let bytes = values.iter().map(|value| value.len() + OVERHEAD).sum::<usize>();
-            room = room.checked_sub(tag.len() + 2 * OVERHEAD + bytes)?;
+            headroom = headroom.checked_sub(tag.len() + 2 * OVERHEAD + bytes)?;
             let absent = (*series < self.keys.names.len()).then(Bytes::new);
             let values = values.iter().map(|value| Bytes::from(unescape_tag(value))).chain(absent);
             Some(Condition::TagIn { key: unescape_tag(tag).into(), values: values.collect() })

@@ -27,6 +27,9 @@ use crate::{
     state::Checkpointer,
 };
 
+/// How much of its rate a limited load sends at once. It is short, so that the load sends evenly.
+const BURST: Duration = Duration::from_millis(100);
+
 /// Limits the batches that have begun but are not counted yet, as a multiple of the batches in flight.
 const AHEAD: u64 = 4;
 
@@ -86,10 +89,7 @@ impl Sender {
         let write = options.write.clone();
         let mut batch_size = BatchSize::new(options.batch);
         if let Some(rate) = options.rate {
-            // A batch has at most the points of a tenth of a second, so that the load sends evenly.
-            let lines =
-                usize::try_from(rate / 10).unwrap_or(usize::MAX).min(batch_size.get()).max(1);
-            batch_size = batch_size.limited(lines);
+            batch_size = batch_size.limited(lines_at(rate, batch_size.get()));
         }
         Self {
             client: None,
@@ -98,7 +98,7 @@ impl Sender {
             in_flight,
             retry: RetryPolicy::new(options),
             rate: options.rate,
-            limiter: RateLimiter::new(Duration::from_millis(100)),
+            limiter: RateLimiter::new(BURST),
             trace: options.trace,
             observer: options.observer.clone(),
             parsing,
@@ -284,6 +284,12 @@ impl Sender {
     }
 }
 
+/// The most lines in a batch at this rate: those of one burst, but no more than `wanted`.
+fn lines_at(rate: u64, wanted: usize) -> usize {
+    let lines = u128::from(rate) * BURST.as_millis() / 1_000;
+    usize::try_from(lines).unwrap_or(usize::MAX).min(wanted).max(1)
+}
+
 /// The trace of a batch's last attempt, if that attempt failed or took at least `slow`.
 fn trace(number: u64, sent: &Sent, slow: Duration) -> Option<Event<'_>> {
     let history = match &sent.error {
@@ -293,4 +299,15 @@ fn trace(number: u64, sent: &Sent, slow: Duration) -> Option<Event<'_>> {
     let failed = sent.error.is_some();
     let is_slow = history.took().is_none_or(|took| took >= slow);
     (failed || is_slow).then_some(Event::Trace { batch: number + 1, failed, history })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_are_small_where_the_rate_is() {
+        let lines = |rate| lines_at(rate, 5000);
+        assert_eq!([1, 9, 1000, 49_999, 1 << 40].map(lines), [1, 1, 100, 4999, 5000]);
+    }
 }

@@ -420,17 +420,17 @@ fn pair(source: &Database, new: &Database) -> Option<Restore> {
 
 /// Splits a list into parts of about [`COMMAND_BYTES`].
 fn split<T: Serialize>(items: Vec<T>) -> Vec<Vec<T>> {
-    let (mut lists, mut room): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
+    let (mut lists, mut headroom): (Vec<Vec<T>>, usize) = (Vec::new(), 0);
     for item in items {
         let bytes = postcard::to_allocvec(&item).map_or(0, |encoded| encoded.len());
-        match lists.last_mut().filter(|_| bytes <= room) {
+        match lists.last_mut().filter(|_| bytes <= headroom) {
             Some(list) => list.push(item),
             None => {
                 lists.push(vec![item]);
-                room = COMMAND_BYTES;
+                headroom = COMMAND_BYTES;
             }
         }
-        room = room.saturating_sub(bytes);
+        headroom = headroom.saturating_sub(bytes);
     }
     lists
 }

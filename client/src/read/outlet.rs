@@ -110,7 +110,7 @@ impl<T> Items<T> {
 pub(super) struct Outlet<J: Join> {
     join: J,
     sender: mpsc::Sender<Message<J::Item>>,
-    room: Arc<Semaphore>,
+    headroom: Arc<Semaphore>,
     most_bytes: usize,
     batch: Vec<(Bytes, J::Item)>,
     batch_bytes: usize,
@@ -131,7 +131,7 @@ impl<J: Join> Outlet<J> {
         let outlet = Self {
             join,
             sender,
-            room: Arc::new(Semaphore::new(most_bytes)),
+            headroom: Arc::new(Semaphore::new(most_bytes)),
             most_bytes,
             batch: Vec::new(),
             batch_bytes: 0,
@@ -215,7 +215,8 @@ impl<J: Join> Outlet<J> {
         }
         let share = u32::try_from(take(&mut self.batch_bytes).min(self.most_bytes));
         // The semaphore is never closed.
-        let share = Arc::clone(&self.room).acquire_many_owned(share.unwrap_or(u32::MAX)).await.ok();
+        let share =
+            Arc::clone(&self.headroom).acquire_many_owned(share.unwrap_or(u32::MAX)).await.ok();
         if self.sender.send(Ok(Some((take(&mut self.batch), share)))).await.is_err() {
             self.close();
         }

@@ -239,7 +239,7 @@ mod tests {
         pages: VecDeque<Vec<&'static str>>,
         here: VecDeque<&'static str>,
         last: Option<Bytes>,
-        room: Arc<Semaphore>,
+        headroom: Arc<Semaphore>,
         early: Option<OwnedSemaphorePermit>,
         /// The shards that were read ahead, in that order.
         asked: Arc<Mutex<Vec<usize>>>,
@@ -254,7 +254,7 @@ mod tests {
             if self.pages.is_empty() || self.early.is_some() {
                 return true;
             }
-            self.early = Arc::clone(&self.room).try_acquire_owned().ok();
+            self.early = Arc::clone(&self.headroom).try_acquire_owned().ok();
             if self.early.is_some() {
                 self.asked.lock().unwrap_or_else(PoisonError::into_inner).push(self.shard);
             }
@@ -310,13 +310,13 @@ mod tests {
         ahead: usize,
         limit: usize,
     ) -> (Vec<String>, bool, Vec<usize>) {
-        let (room, asked) = (Arc::new(Semaphore::new(ahead)), Arc::default());
+        let (headroom, asked) = (Arc::new(Semaphore::new(ahead)), Arc::default());
         let fake = |shard: usize, pages: &[&[&'static str]]| FakeReader {
             shard,
             pages: pages.iter().map(|page| page.to_vec()).collect(),
             here: VecDeque::new(),
             last: None,
-            room: Arc::clone(&room),
+            headroom: Arc::clone(&headroom),
             early: None,
             asked: Arc::clone(&asked),
         };

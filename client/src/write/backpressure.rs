@@ -12,7 +12,7 @@ use crate::{history::Step, write::budget::Share};
 
 impl Call<'_> {
     /// A share of the budget, or none if there is no room in time.
-    pub(super) async fn room(&self, bytes: usize) -> Option<Share> {
+    pub(super) async fn reserve(&self, bytes: usize) -> Option<Share> {
         let budget = &self.core.budget;
         let bytes = u32::try_from(bytes.min(self.core.config.budget_bytes)).unwrap_or(u32::MAX);
         if let Some(share) = Share::at_once(budget, bytes) {
@@ -25,9 +25,9 @@ impl Call<'_> {
         let share = match self.full {
             Full::Refuse => None,
             Full::Wait => {
-                let mut room = pin!(Share::by(budget, bytes, self.goal.deadline));
+                let mut headroom = pin!(Share::by(budget, bytes, self.goal.deadline));
                 loop {
-                    match timeout(backlog.pause(), &mut room).await {
+                    match timeout(backlog.pause(), &mut headroom).await {
                         Ok(share) => break share,
                         Err(_) => backlog.make_room(),
                     }

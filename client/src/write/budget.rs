@@ -38,8 +38,8 @@ impl Share {
 
     /// Reserves bytes as soon as they are free. Returns `None` at the deadline.
     pub(crate) async fn by(budget: &Arc<Semaphore>, bytes: u32, deadline: Instant) -> Option<Self> {
-        let room = Arc::clone(budget).acquire_many_owned(bytes);
-        let permit = timeout_at(deadline, room).await.ok()?.ok()?;
+        let headroom = Arc::clone(budget).acquire_many_owned(bytes);
+        let permit = timeout_at(deadline, headroom).await.ok()?.ok()?;
         Some(Self::new(permit, bytes))
     }
 }

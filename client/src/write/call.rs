@@ -445,7 +445,7 @@ impl<'a> Call<'a> {
                     }
                 };
                 let tasks = 1 + shard.owners.len();
-                let Some(share) = self.room(bytes.len() + tasks * TASK_BYTES).await else {
+                let Some(share) = self.reserve(bytes.len() + tasks * TASK_BYTES).await else {
                     let detail = "the client's budget is full; wait or raise budget_bytes";
                     self.fail(row_ids(&selection), Code::Busy, detail.to_owned());
                     continue;

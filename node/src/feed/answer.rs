@@ -112,7 +112,7 @@ impl Feeds {
             shards.push(FollowedShard { wanted, joined, cursor, missed: 0, added });
         }
         drop(snapshot);
-        let room = Arc::new(Semaphore::new(self.send_bytes() as usize));
+        let headroom = Arc::new(Semaphore::new(self.send_bytes() as usize));
         let mut over: HashSet<ShardId> = HashSet::new();
         loop {
             changes.mark_unchanged();
@@ -138,7 +138,7 @@ impl Feeds {
             while !changes.has_changed().unwrap_or(true) {
                 for (shard, dirty) in shards.iter_mut().zip(&wake.dirty) {
                     if dirty.swap(false, Ordering::AcqRel) {
-                        let more = self.send_shard(shard, &room, follower).await?;
+                        let more = self.send_shard(shard, &headroom, follower).await?;
                         dirty.fetch_or(more, Ordering::AcqRel);
                     }
                 }
@@ -161,7 +161,7 @@ impl Feeds {
     async fn send_shard(
         &self,
         shard: &mut FollowedShard,
-        room: &Arc<Semaphore>,
+        headroom: &Arc<Semaphore>,
         follower: &mut impl Follower,
     ) -> Result<bool, Disconnected> {
         for _ in 0..BATCHES_IN_A_ROW {
@@ -192,7 +192,7 @@ impl Feeds {
             let missed = std::mem::take(&mut shard.missed);
             let told = Followed { missed, ..named(sequence, &batch) };
             let body = match whole {
-                true => share(room, self.send_bytes(), batch.bytes().clone()).await?,
+                true => share(headroom, self.send_bytes(), batch.bytes().clone()).await?,
                 false => Bytes::new(),
             };
             metrics::counter!(SENT_BATCHES).increment(1);
@@ -209,10 +209,10 @@ impl Feeds {
 }
 
 /// Wraps a batch so that it holds its share of `send_bytes` until its last reference is dropped.
-async fn share(room: &Arc<Semaphore>, all: u32, batch: Bytes) -> Result<Bytes, Disconnected> {
+async fn share(headroom: &Arc<Semaphore>, all: u32, batch: Bytes) -> Result<Bytes, Disconnected> {
     // A batch that is larger than the limit waits until it is alone.
     let wanted = u32::try_from(batch.len()).unwrap_or(u32::MAX).min(all);
-    let share = Arc::clone(room).acquire_many_owned(wanted).await.map_err(|_| Disconnected)?;
+    let share = Arc::clone(headroom).acquire_many_owned(wanted).await.map_err(|_| Disconnected)?;
     Ok(Bytes::from_owner(Sending { batch, _share: share }))
 }
 

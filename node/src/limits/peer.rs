@@ -110,12 +110,12 @@ impl Shares {
         }
         // The number of connections bounds this sweep.
         shares.retain(|_, share| share.strong_count() > 0);
-        let room = |own, (all, total): &(Arc<Semaphore>, u32)| Quota::new(own, all, *total);
+        let headroom = |own, (all, total): &(Arc<Semaphore>, u32)| Quota::new(own, all, *total);
         let share = Arc::new(Share {
-            open: room(self.limits.peer_requests, &self.open),
-            requests: room(self.limits.peer_request_bytes, &self.requests),
-            answers: room(self.limits.peer_answer_bytes, &self.answers),
-            queries: room(self.limits.peer_queries, &self.queries),
+            open: headroom(self.limits.peer_requests, &self.open),
+            requests: headroom(self.limits.peer_request_bytes, &self.requests),
+            answers: headroom(self.limits.peer_answer_bytes, &self.answers),
+            queries: headroom(self.limits.peer_queries, &self.queries),
             streams: Rate::per_second(self.limits.peer_streams_per_s),
             asked: Rate::per_second(self.limits.peer_requests_per_s),
         });
@@ -126,7 +126,7 @@ impl Shares {
     /// The bytes in use for requests and for answers, and the number of queries.
     pub(super) fn taken(&self) -> [u64; 3] {
         [&self.requests, &self.answers, &self.queries]
-            .map(|(room, total)| u64::from(*total) - room.available_permits() as u64)
+            .map(|(headroom, total)| u64::from(*total) - headroom.available_permits() as u64)
     }
 }
 

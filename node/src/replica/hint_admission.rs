@@ -102,17 +102,19 @@ impl Intake {
     pub(crate) fn receive(&self, bytes: u32) -> Option<Received> {
         self.hints_until.store(self.at(MORE), Ordering::Relaxed);
         let limit = &self.received;
-        let room = Arc::clone(&limit.left).try_acquire_many_owned(bytes.min(limit.most)).ok()?;
+        let headroom =
+            Arc::clone(&limit.left).try_acquire_many_owned(bytes.min(limit.most)).ok()?;
         metrics::gauge!(BYTES).increment(bytes);
-        Some(Received { bytes, _room: room })
+        Some(Received { bytes, _room: headroom })
     }
 
     /// Waits for room in the journal's queue, in the order of arrival.
     pub(crate) async fn store(&self, bytes: u32) -> Option<Stored> {
         let limit = &self.stored;
         // The semaphore is never closed.
-        let room = Arc::clone(&limit.left).acquire_many_owned(bytes.min(limit.most)).await.ok()?;
-        Some(Stored { room, since: Instant::now() })
+        let headroom =
+            Arc::clone(&limit.left).acquire_many_owned(bytes.min(limit.most)).await.ok()?;
+        Some(Stored { headroom, since: Instant::now() })
     }
 
     /// The pause after a message that took `used` to store. There is none unless clients are writing.
@@ -129,7 +131,7 @@ impl Intake {
         if !rest.is_zero() {
             tokio::spawn(async move {
                 sleep(rest).await;
-                drop(stored.room);
+                drop(stored.headroom);
             });
         }
     }
@@ -137,7 +139,7 @@ impl Intake {
 
 /// A share of `hint_store_bytes`, which is returned when it is dropped, or by [`Intake::done`].
 pub(crate) struct Stored {
-    room: OwnedSemaphorePermit,
+    headroom: OwnedSemaphorePermit,
     since: Instant,
 }
 

@@ -119,28 +119,28 @@ impl Open {
     }
 
     pub(super) async fn send(&self, frame: Frame) -> Result<(), Gone> {
-        let held = self.room(&frame).await;
+        let held = self.reserve(&frame).await;
         self.answers.send(Answer { frame, _held: held }).await.map_err(|_| Gone)
     }
 
     /// Waits for room for an answer. Room appears when earlier answers are read, or their peers are closed for not
     /// reading them.
-    async fn room(&self, frame: &Frame) -> Option<Held> {
+    async fn reserve(&self, frame: &Frame) -> Option<Held> {
         let bytes = frame.payload.len();
         if !self.counted || bytes == 0 {
             return None;
         }
-        let room = &self.session.share.answers;
-        if let Some(held) = room.try_take(bytes) {
+        let headroom = &self.session.share.answers;
+        if let Some(held) = headroom.try_take(bytes) {
             return Some(held);
         }
         limits::busy("answer_bytes");
-        room.take(bytes).await
+        headroom.take(bytes).await
     }
 
     /// Releases the request's shares and sends its last frame.
     pub(super) async fn finish(&self, frame: Frame) {
-        let held = self.room(&frame).await;
+        let held = self.reserve(&frame).await;
         // The request keeps its shares until its answer has a slot. Otherwise any number of answers could wait for a
         // peer that reads none.
         let place = self.answers.reserve().await;

@@ -146,7 +146,7 @@ impl Stream {
             if let Some(total) =
                 reader.begun().filter(|_| held.is_none() && self.session.is_counted())
             {
-                held = Some(self.room(total, pace.within).await?);
+                held = Some(self.reserve(total, pace.within).await?);
                 progress = pace.begin();
             }
             if let Some(frame) = reader.decode().map_err(StreamError::from)? {
@@ -171,13 +171,13 @@ impl Stream {
     }
 
     /// Waits for room for a frame, which other requests release when they are answered.
-    async fn room(&self, bytes: usize, limit: std::time::Duration) -> Result<Held, Broken> {
-        let room = &self.session.share.requests;
-        if let Some(held) = room.try_take(bytes) {
+    async fn reserve(&self, bytes: usize, limit: std::time::Duration) -> Result<Held, Broken> {
+        let headroom = &self.session.share.requests;
+        if let Some(held) = headroom.try_take(bytes) {
             return Ok(held);
         }
         limits::busy("request_bytes");
-        let taken = tokio::time::timeout(limit, room.take(bytes)).await;
+        let taken = tokio::time::timeout(limit, headroom.take(bytes)).await;
         taken.ok().flatten().ok_or(Broken::Overloaded(limit))
     }
 

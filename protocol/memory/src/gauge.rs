@@ -77,17 +77,17 @@ mod tests {
         let release = || MEMORY.set((MEMORY.get().0, 0));
         let gauge = Gauge::new(Limit { bytes: 80 << 20, machine: None, release });
         let measure = || Some((MEMORY.get().0 + MEMORY.get().1) << 20);
-        let room = |mib: u64| {
+        let headroom = |mib: u64| {
             [Purpose::Query, Purpose::Write].map(|it| gauge.can_allocate(it, mib << 20, measure))
         };
         MEMORY.set((10, 40));
-        assert_eq!((room(1), MEMORY.get()), ([true, true], (10, 40)));
+        assert_eq!((headroom(1), MEMORY.get()), ([true, true], (10, 40)));
         MEMORY.set((10, 65));
-        assert_eq!((room(1), MEMORY.get()), ([true, true], (10, 0)));
-        assert_eq!(room(55), [false, true]);
+        assert_eq!((headroom(1), MEMORY.get()), ([true, true], (10, 0)));
+        assert_eq!(headroom(55), [false, true]);
         MEMORY.set((70, 0));
-        assert_eq!(room(1), [false, false]);
+        assert_eq!(headroom(1), [false, false]);
         MEMORY.set((59, 0));
-        assert_eq!(room(1), [true, true]);
+        assert_eq!(headroom(1), [true, true]);
     }
 }

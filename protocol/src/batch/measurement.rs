@@ -384,8 +384,8 @@ impl MeasurementBuilder {
 
     pub(super) fn approximate_bytes(&self) -> usize {
         // Rows that were cleared leave their room behind.
-        let room = |column: &FieldColumn| 64 + 8 * column.store.capacity();
-        let values: usize = self.columns.iter().map(room).sum();
+        let headroom = |column: &FieldColumn| 64 + 8 * column.store.capacity();
+        let values: usize = self.columns.iter().map(headroom).sum();
         let bound: usize = self.bound.iter().map(Bound::approximate_bytes).sum();
         let rows = 16 * self.rows.capacity();
         let encoded = self.encoded.as_ref().map_or(0, EncodedTags::approximate_bytes);

@@ -40,10 +40,10 @@ pub(super) fn max_bytes(config: &GatewayConfig) -> usize {
 /// Reads a head whose first byte is the next one of `stream`.
 pub(crate) async fn read(
     mut stream: impl AsyncRead + Unpin,
-    room: MemoryBudget,
+    memory_budget: MemoryBudget,
     config: &GatewayConfig,
 ) -> Result<LongHead, Refusal> {
-    let (mut buffer, mut piece) = (Buffer::new(&room, 0, usize::MAX), vec![0; STEP]);
+    let (mut buffer, mut piece) = (Buffer::new(&memory_budget, 0, usize::MAX), vec![0; STEP]);
     let (mut scan, most) = (Scan::default(), max_bytes(config));
     let end = loop {
         match stream.read(&mut piece).await {
@@ -71,7 +71,7 @@ pub(crate) async fn read(
         let query = query.ok_or_else(|| Refusal::invalid("the URL has an invalid character"))?;
         let query = query.split_once('#').map_or(query, |(query, _)| query);
         let mut parameters = Parameters::default();
-        parameters.add_counted(query, &room, Parameters::add)?;
+        parameters.add_counted(query, &memory_budget, Parameters::add)?;
         Ok(LongHead {
             short: [&bytes[..cut.start], &bytes[cut.end..end]].concat().into(),
             query: parameters,

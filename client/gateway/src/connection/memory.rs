@@ -30,7 +30,7 @@ const TLS_BUFFER_BYTES: usize = 64 << 10;
 /// The memory of a gateway's connections.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    room: MemoryBudget,
+    memory_budget: MemoryBudget,
     has_tls: bool,
     wide: usize,
 }
@@ -48,7 +48,9 @@ pub(crate) struct Buffers {
 impl Connections {
     pub(crate) fn new(config: &GatewayConfig) -> Self {
         Self {
-            room: MemoryBudget::new(u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX)),
+            memory_budget: MemoryBudget::new(
+                u32::try_from(config.connection_bytes()).unwrap_or(u32::MAX),
+            ),
             has_tls: config.tls_cert.is_some(),
             wide: WIDE.min(head::max_bytes(config)),
         }
@@ -67,7 +69,9 @@ impl Connections {
     /// Large buffers while memory is plentiful, and otherwise small ones.
     pub(super) fn buffers(&self, requests: &MemoryBudget) -> Result<Buffers, Refusal> {
         let fixed = REQUEST_BYTES + usize::from(self.has_tls) * TLS_BUFFER_BYTES;
-        let wide = self.room.take_within(fixed + COPIES * self.wide, self.room.total() / 2);
+        let wide = self
+            .memory_budget
+            .take_within(fixed + COPIES * self.wide, self.memory_budget.total() / 2);
         let (head_bytes, is_wide, share) = match wide {
             Some(share) => (self.wide, true, share),
             None => (STEP, false, self.take(fixed + COPIES * STEP, requests)?),
@@ -76,7 +80,7 @@ impl Connections {
     }
 
     fn take(&self, bytes: usize, requests: &MemoryBudget) -> Result<Share, Refusal> {
-        let own = self.room.take_within(bytes, self.room.total());
+        let own = self.memory_budget.take_within(bytes, self.memory_budget.total());
         own.or_else(|| requests.take_within(bytes, requests.total()))
             .ok_or_else(|| Refusal::busy("too many requests at once (max_connections)"))
     }

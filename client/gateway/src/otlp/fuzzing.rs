@@ -15,6 +15,6 @@ pub fn otlp_protobuf(body: &[u8], each: &mut dyn FnMut(&Batch)) -> Option<usize>
 
 /// Turns a request in JSON into protobuf, within so many bytes of memory.
 #[must_use]
-pub fn otlp_json(body: &[u8], room: u32) -> Option<Bytes> {
-    json::pack(body, &MemoryBudget::new(room)).ok().map(|body| body.bytes)
+pub fn otlp_json(body: &[u8], memory_budget: u32) -> Option<Bytes> {
+    json::pack(body, &MemoryBudget::new(memory_budget)).ok().map(|body| body.bytes)
 }

@@ -22,11 +22,11 @@ const GROWTH: usize = 5;
 const LENGTH: usize = 5;
 
 /// Turns a body into the same request in protobuf.
-pub(super) fn pack(json: &[u8], room: &MemoryBudget) -> Result<Body, Refusal> {
-    let (body, most) = (Body::empty(room), room.most());
+pub(super) fn pack(json: &[u8], memory_budget: &MemoryBudget) -> Result<Body, Refusal> {
+    let (body, most) = (Body::empty(memory_budget), memory_budget.most());
     let measures = json.len().saturating_mul(GROWTH) > most;
     let mut packer =
-        Packer { body, bytes: Vec::new(), room, most, measures, skipped: 0, full: None };
+        Packer { body, bytes: Vec::new(), memory_budget, most, measures, skipped: 0, full: None };
     let mut source = serde_json::Deserializer::from_slice(json);
     let read = source.deserialize_map(Message { fields: &REQUEST, to: &mut packer });
     if let Some(refusal) = packer.full {
@@ -47,7 +47,7 @@ pub(super) fn pack(json: &[u8], room: &MemoryBudget) -> Result<Body, Refusal> {
 struct Packer<'r> {
     body: Body,
     bytes: Vec<u8>,
-    room: &'r MemoryBudget,
+    memory_budget: &'r MemoryBudget,
     /// The most bytes that the protobuf could have in an idle gateway.
     most: usize,
     /// Whether it could have more. Then it is measured to its end even if the gateway is busy, or a gateway that is never
@@ -65,7 +65,7 @@ impl Packer<'_> {
         let (needed, held) =
             (self.skipped + self.bytes.len() + follow + LENGTH, self.body.share.bytes());
         if needed > self.most {
-            self.full = Some(self.room.too_small());
+            self.full = Some(self.memory_budget.too_small());
             return Err(E::custom("no room"));
         }
         if needed > held && self.full.is_none() {

@@ -132,7 +132,7 @@ impl<'a> Mapping<'a> {
     fn add_samples(&mut self) -> Result<(), Malformed> {
         let Self { raw_labels, labels, samples, slot, known, intake, .. } = self;
         let (mut seen, mut refused, mut reason) = (0, 0, None);
-        let mut samples = samples.by_ref().take(intake.room()).peekable();
+        let mut samples = samples.by_ref().take(intake.headroom()).peekable();
         if samples.peek().is_some() {
             let found = slot.map_or_else(|| find(&mut intake.batch, labels), Ok);
             if let (None, Ok(found), Some(raw_labels)) = (&slot, &found, raw_labels) {

@@ -35,7 +35,7 @@ pub(super) struct Collector {
     groups: BTreeMap<Key, Box<State>>,
     /// The group that is being given out.
     output: Option<(Group, Output)>,
-    room: Reservation,
+    headroom: Reservation,
 }
 
 /// What is added to a group.
@@ -67,9 +67,9 @@ struct State {
 
 impl Collector {
     pub(super) fn new(work: Work, run: &Arc<Run>, can_repeat: bool) -> Self {
-        let room =
+        let headroom =
             Reservation { run: Arc::clone(run), bytes: 0, held: run.budget.hold(), can_repeat };
-        Self { work: Arc::new(work), groups: BTreeMap::new(), output: None, room }
+        Self { work: Arc::new(work), groups: BTreeMap::new(), output: None, headroom }
     }
 
     pub(super) fn groups(&self) -> usize {
@@ -78,27 +78,27 @@ impl Collector {
 
     /// The most memory that the rows so far have needed.
     pub(super) const fn bytes(&self) -> usize {
-        self.room.held.bytes()
+        self.headroom.held.bytes()
     }
 
     pub(super) fn clear(&mut self) {
-        (self.groups, self.output, self.room.bytes) = Default::default();
-        self.room.held = self.room.run.budget.hold();
+        (self.groups, self.output, self.headroom.bytes) = Default::default();
+        self.headroom.held = self.headroom.run.budget.hold();
     }
 
     /// The group that comes last in the answer.
     pub(super) fn last(&self) -> Option<&Key> {
         let mut keys = self.groups.keys();
-        if self.room.run.descending { keys.next() } else { keys.next_back() }
+        if self.headroom.run.descending { keys.next() } else { keys.next_back() }
     }
 
     /// Forgets the rows of the group that comes last in the answer, and returns its key.
     pub(super) fn forget_last(&mut self) -> Option<Key> {
-        let descending = self.room.run.descending;
+        let descending = self.headroom.run.descending;
         let (key, state) =
             if descending { self.groups.pop_first() } else { self.groups.pop_last() }?;
-        self.room.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
-        self.room.held.force(self.room.bytes);
+        self.headroom.bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
+        self.headroom.held.force(self.headroom.bytes);
         Some(key)
     }
 
@@ -113,16 +113,16 @@ impl Collector {
         if matches!(&input, Input::Rows(frame) if frame.is_empty()) {
             return Ok(true);
         }
-        let (room, work) = (&mut self.room, &*self.work);
+        let (headroom, work) = (&mut self.headroom, &*self.work);
         // Copying a known key in vain costs less than searching twice for a new one.
         let state = self.groups.entry(key.into()).or_insert_with(|| {
             let state = State::new(work);
-            room.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
+            headroom.bytes += GROUP_BYTES + group::bytes_of(key) + state.bytes;
             Box::new(state)
         });
         let fits = match (work, input) {
             (Work::Sort { keep }, Input::Rows(frame)) => {
-                state.append(frame, *keep, room, is_divisible).await?
+                state.append(frame, *keep, headroom, is_divisible).await?
             }
             (Work::Sort { .. }, Input::Partials(..)) => true,
             (Work::Reduce { reductions, beside, .. }, input) => {
@@ -131,10 +131,10 @@ impl Collector {
                     Input::Partials(..) => &[],
                 };
                 let beside = Vec::from_iter(beside);
-                state.reduce(reductions, (&input, &beside), room, is_divisible).await?
+                state.reduce(reductions, (&input, &beside), headroom, is_divisible).await?
             }
         };
-        Ok(fits && room.make(0, is_divisible).await?)
+        Ok(fits && headroom.make(0, is_divisible).await?)
     }
 
     /// Takes out the next rows of the group that comes first in the answer.
@@ -143,27 +143,27 @@ impl Collector {
             self.output = self.finish_first().await?;
         }
         let Some((group, output)) = &mut self.output else { return Ok(None) };
-        let (group, frames) = (Arc::clone(group), output.next(&self.room.run));
+        let (group, frames) = (Arc::clone(group), output.next(&self.headroom.run));
         let ends_group = output.has_ended();
         if ends_group {
             self.skip(&group);
         }
-        let piece = Piece::new(group, frames, &self.room.run.budget).await?;
+        let piece = Piece::new(group, frames, &self.headroom.run.budget).await?;
         Ok(Some(Piece { ends_group, ..piece }))
     }
 
     /// Gives out no more rows of the present group if it begins with these values.
     pub(super) fn skip(&mut self, group: &[Bytes]) {
         if self.output.take_if(|(present, _)| present.starts_with(group)).is_some() {
-            self.room.held.force(self.room.bytes);
+            self.headroom.held.force(self.headroom.bytes);
         }
     }
 
     async fn finish_first(&mut self) -> Result<Option<(Group, Output)>, Error> {
-        let (descending, work) = (self.room.run.descending, Arc::clone(&self.work));
+        let (descending, work) = (self.headroom.run.descending, Arc::clone(&self.work));
         let next = if descending { self.groups.pop_last() } else { self.groups.pop_first() };
         let Some((key, state)) = next else { return Ok(None) };
-        let Reservation { bytes, held, .. } = &mut self.room;
+        let Reservation { bytes, held, .. } = &mut self.headroom;
         held.reserve(*bytes + state.finishing_bytes()).await?;
         *bytes -= GROUP_BYTES + group::bytes_of(&key) + state.bytes;
         let size = state.bytes;
@@ -224,28 +224,28 @@ impl State {
         &mut self,
         frame: Frame,
         keep: Option<usize>,
-        room: &mut Reservation,
+        headroom: &mut Reservation,
         is_divisible: bool,
     ) -> Result<bool, Error> {
         let (len, text) = (self.rows.len() + frame.len(), frame.text_bytes());
         let keep = keep.filter(|keep| len / 2 > keep.saturating_add(SPARE_ROWS));
         let copy = keep.map_or(0, |_| self.bytes + frame.bytes());
         let growth = frame.slot_bytes() + self.rows.growth(frame.len()).max(len * SORT_BYTES);
-        if !room.make(text + growth + copy, is_divisible).await? {
+        if !headroom.make(text + growth + copy, is_divisible).await? {
             return Ok(false);
         }
         let before = self.rows.slot_bytes();
         self.rows.append(frame);
-        room.resize(&mut self.bytes, before, self.rows.slot_bytes() + text);
+        headroom.resize(&mut self.bytes, before, self.rows.slot_bytes() + text);
         if let Some(keep) = keep {
             let (mut rows, descending, before) =
-                (take(&mut self.rows), room.run.descending, self.bytes);
+                (take(&mut self.rows), headroom.run.descending, self.bytes);
             let first = move |_: &Budget| {
                 rows.keep_first(keep, descending);
                 rows
             };
-            self.rows = room.held.compute(before, first).await?;
-            room.resize(&mut self.bytes, before, self.rows.bytes());
+            self.rows = headroom.held.compute(before, first).await?;
+            headroom.resize(&mut self.bytes, before, self.rows.bytes());
         }
         Ok(true)
     }
@@ -255,7 +255,7 @@ impl State {
         &mut self,
         reductions: &[Reduction],
         (input, beside): (&Input<'_>, &[&Column]),
-        room: &mut Reservation,
+        headroom: &mut Reservation,
         is_divisible: bool,
     ) -> Result<bool, Error> {
         for (number, (aggregator, it)) in self.aggregators.iter_mut().zip(reductions).enumerate() {
@@ -263,7 +263,7 @@ impl State {
             match input {
                 Input::Rows(frame) => {
                     let Some(column) = frame.columns.get(it.column) else { continue };
-                    if !room.make(aggregator.growth(&frame.times), is_divisible).await? {
+                    if !headroom.make(aggregator.growth(&frame.times), is_divisible).await? {
                         return Ok(false);
                     }
                     aggregator.push(&frame.times, column, beside);
@@ -272,16 +272,18 @@ impl State {
                     let Some(Slot::Field(id, _)) = slots.get(it.column) else { continue };
                     let Ok(at) = fields.binary_search_by_key(id, |it| it.field) else { continue };
                     let windows = &fields[at].windows;
-                    if !room.make(aggregator.growth_by_windows(windows.len()), is_divisible).await?
+                    if !headroom
+                        .make(aggregator.growth_by_windows(windows.len()), is_divisible)
+                        .await?
                     {
                         return Ok(false);
                     }
                     windows.iter().for_each(|(start, it)| aggregator.push_partial(*start, it));
                 }
             }
-            room.resize(&mut self.bytes, before, aggregator.bytes());
+            headroom.resize(&mut self.bytes, before, aggregator.bytes());
             if number % 4 == 3 {
-                room.run.budget.pause().await;
+                headroom.run.budget.pause().await;
             }
         }
         Ok(true)

@@ -118,19 +118,19 @@ pub(super) struct Division<'p> {
 }
 
 impl<'p> Division<'p> {
-    /// `room` is the size of the pushed condition in a request, and `role` is as for [`pushed`].
+    /// `headroom` is the size of the pushed condition in a request, and `role` is as for [`pushed`].
     pub(super) fn new(
         parts: &'p [Arc<Part>],
-        mut room: usize,
+        mut headroom: usize,
         role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
     ) -> Self {
         let is_no_tag = |expr: &Expr| matches!(expr, Expr::Name { name, cast } if !matches!(role(name, *cast), Some(Role::Tag | Role::Unknown)));
         let (mut conditions, mut tests, mut rest) = (Vec::new(), Vec::new(), Vec::new());
         for part in parts {
-            if let Some(left) = room_after(&part.expr, room, role)
+            if let Some(left) = room_after(&part.expr, headroom, role)
                 && let Some(condition) = pushed(&part.expr, role)
             {
-                room = left;
+                headroom = left;
                 conditions.push(condition);
             } else if part.expr.find(&is_no_tag).is_none()
                 && let Some(test) = part.on_tags()
@@ -148,27 +148,27 @@ impl<'p> Division<'p> {
 /// The room that an expression leaves in a request, or `None` if it does not fit or nodes would refuse a pattern of it.
 fn room_after(
     expr: &Expr,
-    room: usize,
+    headroom: usize,
     role: &impl Fn(&str, Option<Cast>) -> Option<Role>,
 ) -> Option<usize> {
     /// What a name, a constant or an operator takes beside its text.
     const TERM: usize = 6;
     /// A pattern counts as this much longer. Nodes compile each one for each request, so they get only a few.
     const PATTERN: usize = 2 << 10;
-    let room = room.checked_sub(TERM)?;
+    let headroom = headroom.checked_sub(TERM)?;
     match expr {
-        Expr::Name { name: text, .. } | Expr::Text(text) => room.checked_sub(text.len()),
+        Expr::Name { name: text, .. } | Expr::Text(text) => headroom.checked_sub(text.len()),
         Expr::Binary { left, right, .. } if matches!(**right, Expr::Regex(_)) => {
             let (Expr::Name { name, cast }, Expr::Regex(pattern)) = (&**left, &**right) else {
-                return Some(room);
+                return Some(headroom);
             };
             let bytes = match (role(name, *cast)?, pattern.list()) {
                 (Role::Field(_), _) | (_, None) => PATTERN + pattern.for_nodes()?.len(),
                 (_, Some(list)) => list.text_bytes() + 2 * list.len(),
             };
-            room.checked_sub(name.len() + bytes + TERM)
+            headroom.checked_sub(name.len() + bytes + TERM)
         }
-        _ => expr.children().try_fold(room, |room, part| room_after(part, room, role)),
+        _ => expr.children().try_fold(headroom, |headroom, part| room_after(part, headroom, role)),
     }
 }
 

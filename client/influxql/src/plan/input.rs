@@ -173,10 +173,10 @@ impl Input<'_> {
                 (Role::Field(kind), Some(stored)) if stored.kind != kind => None,
                 (role, _) => Some(role),
             };
-        let (parts, room) = (&self.demand.conditions, REQUEST_BYTES * 2 / 3);
+        let (parts, headroom) = (&self.demand.conditions, REQUEST_BYTES * 2 / 3);
         let bytes: usize = parts.iter().map(|part| part.pushed_bytes).sum();
-        self.demand.allowance.hold(bytes.min(GROWTH * room) + size_of_val(&parts[..]))?;
-        Ok(Division::new(parts, room, &role))
+        self.demand.allowance.hold(bytes.min(GROWTH * headroom) + size_of_val(&parts[..]))?;
+        Ok(Division::new(parts, headroom, &role))
     }
 
     /// The feed of a subquery, unless that has none of the columns.

@@ -138,7 +138,7 @@ impl Budget {
     }
 
     /// Takes a permit to read a page ahead, if one is free.
-    pub(super) fn room(&self) -> Option<OwnedSemaphorePermit> {
+    pub(super) fn try_reserve(&self) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.ahead).try_acquire_owned().ok()
     }
 

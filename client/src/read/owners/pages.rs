@@ -170,8 +170,8 @@ impl<R: Paged> Pages<R> {
     /// Starts to fetch the next page before the current one is used up. Returns false if the budget has no room now.
     pub(super) fn ask_ahead(&mut self) -> bool {
         if matches!(self.state, State::Idle { is_full: true }) {
-            let Some(room) = self.budget.room() else { return false };
-            self.state = State::Ahead { fetch: self.fetch(), _room: room };
+            let Some(headroom) = self.budget.try_reserve() else { return false };
+            self.state = State::Ahead { fetch: self.fetch(), _room: headroom };
         }
         true
     }

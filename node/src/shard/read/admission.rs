@@ -220,8 +220,8 @@ impl Seat {
         self.idle = Duration::ZERO;
         if overdraft > self.need.1 {
             // The slack keeps a read that grows from beginning again and again.
-            let room = self.store.reads().total.saturating_sub(self.need.0);
-            self.need.1 = (2 * overdraft).min(room).max(overdraft);
+            let headroom = self.store.reads().total.saturating_sub(self.need.0);
+            self.need.1 = (2 * overdraft).min(headroom).max(overdraft);
         }
         Ok(result)
     }

@@ -69,9 +69,10 @@ impl ShardStore {
         request: &Arc<FirstPages>,
     ) -> (Vec<Option<FirstPage>>, Lease) {
         let left = Vec::from_iter(shards.iter().map(|id| self.access(*id).ok())).into_iter();
-        let room = shards.len().saturating_mul(request.page_bytes);
-        let mut reading = Reading { left, pages: Vec::new(), bytes: 0, room, lease: self.lease() };
-        while reading.left.len() > 0 && reading.bytes < reading.room {
+        let headroom = shards.len().saturating_mul(request.page_bytes);
+        let mut reading =
+            Reading { left, pages: Vec::new(), bytes: 0, headroom, lease: self.lease() };
+        while reading.left.len() > 0 && reading.bytes < reading.headroom {
             let page_bytes = Selecting::page_bytes(request.page_bytes);
             let mut seat = self.seat(Class::Quick, page_bytes, request.answer_bytes);
             if seat.take().await.is_err()
@@ -95,14 +96,14 @@ struct Reading {
     pages: Vec<Option<FirstPage>>,
     bytes: usize,
     /// The most bytes of all pages. A page ends with the entry that fills it, and that entry alone may be many times as large.
-    room: usize,
+    headroom: usize,
     lease: Lease,
 }
 
 impl Reading {
     /// Reads shards until the turn is over. This call blocks.
     fn advance(mut self, request: &FirstPages, turn: &Turn) -> Self {
-        while self.bytes < self.room
+        while self.bytes < self.headroom
             && let Some(access) = self.left.next()
         {
             // Each shard gets the time of a whole turn.
@@ -113,7 +114,7 @@ impl Reading {
             let leased = 3 * self.bytes.saturating_sub(FREE_BYTES);
             if !self.lease.cover(leased) {
                 self.lease.hold(leased);
-                self.room = 0;
+                self.headroom = 0;
             }
             if turn.is_over_now() {
                 request.turns.fetch_add(1, Relaxed);

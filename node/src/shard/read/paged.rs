@@ -31,7 +31,7 @@ pub(super) struct Ready<T> {
     /// The stored bytes that the step may still read.
     allowance: usize,
     /// The bytes of results that the step may still make.
-    room: usize,
+    headroom: usize,
     pub(super) turn: Turn,
 }
 
@@ -39,7 +39,8 @@ impl<T> Ready<T> {
     /// Adds a result of about this many bytes.
     pub(super) fn push(&mut self, bytes: usize, item: Result<T, ScanError>) {
         self.spend(bytes / EXPANSION);
-        self.room = self.room.saturating_sub(bytes + size_of::<(usize, Result<T, ScanError>)>());
+        self.headroom =
+            self.headroom.saturating_sub(bytes + size_of::<(usize, Result<T, ScanError>)>());
         self.items.push_back((bytes, item));
     }
 
@@ -50,7 +51,7 @@ impl<T> Ready<T> {
 
     /// Whether the step should end.
     pub(super) fn is_full(&self) -> bool {
-        self.allowance == 0 || self.room == 0 || self.turn.is_over()
+        self.allowance == 0 || self.headroom == 0 || self.turn.is_over()
     }
 }
 
@@ -74,7 +75,8 @@ impl<S: Stepped> Paged<S> {
     pub(super) fn new(access: Access, read: S, page_bytes: usize) -> Self {
         let step_bytes = access.store.config.scan_bytes.max(1);
         let page_bytes = page_bytes.clamp(1, step_bytes.min(access.store.reads().step_bytes));
-        let ready = Ready { items: VecDeque::new(), allowance: 0, room: 0, turn: Turn::default() };
+        let ready =
+            Ready { items: VecDeque::new(), allowance: 0, headroom: 0, turn: Turn::default() };
         Self { access, read, ready, page_bytes, step_bytes, has_ended: false, _unseated: None }
     }
 
@@ -105,7 +107,7 @@ impl<S: Stepped> Paged<S> {
     fn step(&mut self) {
         self.ready.allowance = self.step_bytes;
         let most = self.access.store.reads().step_bytes;
-        self.ready.room = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
+        self.ready.headroom = self.page_bytes.saturating_mul(EXPANSION).clamp(4 << 10, most);
         self.access.turn.count_step();
         // Steps grow, because a read with a small page may have to go far before it finds a row.
         let most = self.access.store.config.scan_bytes.max(1);

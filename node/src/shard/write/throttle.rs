@@ -91,16 +91,16 @@ impl Throttle {
     async fn admit(&self, budget: &Arc<Budget>, bytes: u64, slow: u64) -> Admission {
         if self.first.available_permits() > 0
             && budget.used().saturating_add(bytes) <= slow
-            && let Some(room) = budget.admit(bytes, 100)
+            && let Some(headroom) = budget.admit(bytes, 100)
         {
-            return room;
+            return headroom;
         }
         // The semaphore is never closed.
         let _first = self.first.acquire().await;
         let mut waits = false;
         loop {
             let pause = match self.try_admit(budget, bytes, slow) {
-                Ok(room) => return room,
+                Ok(headroom) => return headroom,
                 Err(pause) => pause,
             };
             if !std::mem::replace(&mut waits, true) {
@@ -128,10 +128,10 @@ impl Throttle {
         if !early.is_zero() {
             return Err(early.min(MAX_SLEEP));
         }
-        let room = budget.admit(bytes, 100).ok_or(MAX_SLEEP)?;
+        let headroom = budget.admit(bytes, 100).ok_or(MAX_SLEEP)?;
         // Unused rate is not saved up for later bursts.
         (schedule.last, schedule.bytes) = (due.max(now), bytes);
-        Ok(room)
+        Ok(headroom)
     }
 }
 
@@ -172,10 +172,10 @@ impl ShardStore {
             polled
         });
         match timeout(wait, admission).await {
-            Ok(room) => {
+            Ok(headroom) => {
                 // The shard may have stopped taking writes during the wait.
                 self.takes_writes(shard, bytes)?;
-                Ok(room)
+                Ok(headroom)
             }
             // After the timeout, the write may still take free memory out of turn.
             Err(_) => self.admit(shard, bytes),
@@ -254,9 +254,9 @@ mod tests {
             let (budget, order) = (Arc::clone(&budget), Arc::clone(&order));
             writers.spawn(async move {
                 // The first write is the largest, and the smaller ones must not overtake it.
-                let room = budget.throttle().admit(&budget, 300 / (number + 1), 750).await;
+                let headroom = budget.throttle().admit(&budget, 300 / (number + 1), 750).await;
                 order.lock().unwrap().push(number);
-                std::mem::forget(room);
+                std::mem::forget(headroom);
             });
             tokio::task::yield_now().await;
         }

@@ -35,3 +35,22 @@ pub fn replace(disk: &dyn Disk, path: &Path, bytes: &[u8]) -> io::Result<()> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     disk.sync_directory(directory.unwrap_or(Path::new(".")))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Keep, MemoryDisk};
+
+    #[test]
+    fn the_new_content_survives_a_power_cut_whatever_draft_was_left() {
+        let (disk, path) = (MemoryDisk::new(), Path::new("/data/identity.json"));
+        disk.replace(path, b"old".to_vec());
+        disk.replace(&draft_of(path), b"a longer draft that a crash has left".to_vec());
+        replace(&disk, path, b"new").unwrap();
+        let after = disk.crash(Keep::Synced);
+        assert_eq!(
+            (after.content(path), after.paths()),
+            (Some(b"new".to_vec()), vec![path.into()])
+        );
+    }
+}

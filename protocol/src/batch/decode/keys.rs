@@ -35,16 +35,16 @@ struct Remembered {
 #[derive(Debug, Default)]
 pub struct DecodedKeys {
     /// Bytes that may still be added.
-    room: usize,
+    headroom: usize,
     /// By the checksum of the section. Nothing is taken out or replaced.
     sections: HashMap<u32, Remembered>,
 }
 
 impl DecodedKeys {
-    /// Remembers about `room` bytes at most: what comes first.
+    /// Remembers about `headroom` bytes at most: what comes first.
     #[must_use]
-    pub fn new(room: usize) -> Self {
-        Self { room, sections: HashMap::new() }
+    pub fn new(headroom: usize) -> Self {
+        Self { headroom, sections: HashMap::new() }
     }
 
     /// Reads the keys of a measurement, where `reader` reads `block`.
@@ -54,7 +54,7 @@ impl DecodedKeys {
         (name, series): (&'a [u8], usize),
         budget: &mut Budget,
     ) -> Result<SeriesList, DecodeError> {
-        let is_used = self.room > 0 || !self.sections.is_empty();
+        let is_used = self.headroom > 0 || !self.sections.is_empty();
         let section = is_used.then(|| Section::find(block, reader, series)).flatten();
         if let Some(section) = &section
             && let Some(known) = self.sections.get(&section.sum)
@@ -70,8 +70,8 @@ impl DecodedKeys {
         if let Some(section) = section.filter(|it| !self.sections.contains_key(&it.sum)) {
             let key_bytes = list.keys.iter().map(|(key, _)| key.len()).sum();
             let bytes = section.bytes.len() + key_bytes + size_of_val(&list.keys[..]);
-            if let Some(room) = self.room.checked_sub(bytes) {
-                (self.room, list.number) = (room, Some(self.sections.len()));
+            if let Some(headroom) = self.headroom.checked_sub(bytes) {
+                (self.headroom, list.number) = (headroom, Some(self.sections.len()));
                 let known =
                     Remembered { section: section.bytes.into(), list: list.clone(), key_bytes };
                 self.sections.insert(section.sum, known);
@@ -103,8 +103,8 @@ mod tests {
 
     #[test]
     fn parts_decode_to_the_same_whatever_is_remembered() {
-        for (room, remembered) in [(0, 0), (1_500, 1), (1 << 20, 3)] {
-            let mut keys = DecodedKeys::new(room);
+        for (headroom, remembered) in [(0, 0), (1_500, 1), (1 << 20, 3)] {
+            let mut keys = DecodedKeys::new(headroom);
             for time in 1..4 {
                 for part in [part("a", 0, time), part("b", 0, time), part("a", 1, time)] {
                     let (with, without) = (part.decode_with(&mut keys), part.decode());

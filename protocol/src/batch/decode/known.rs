@@ -100,15 +100,15 @@ struct Entries {
 /// Remembers the series of parts that were checked, within a number of bytes.
 #[derive(Debug)]
 pub struct KnownSeries {
-    room: usize,
+    headroom: usize,
     entries: Mutex<Entries>,
 }
 
 impl KnownSeries {
-    /// Remembers nothing yet, and never more than `room` bytes; with 0 nothing at all.
+    /// Remembers nothing yet, and never more than `headroom` bytes; with 0 nothing at all.
     #[must_use]
-    pub fn new(room: usize) -> Self {
-        Self { room, entries: Mutex::default() }
+    pub fn new(headroom: usize) -> Self {
+        Self { headroom, entries: Mutex::default() }
     }
 
     fn entries(&self) -> MutexGuard<'_, Entries> {
@@ -126,7 +126,7 @@ impl KnownSeries {
     pub(super) fn add(&self, section: &Section<'_>, place: ShardSlot, key_bytes: usize) {
         let size = section.bytes.len() + ENTRY_BYTES;
         // One sender must not take all of the room with one part.
-        if size > self.room / 4 {
+        if size > self.headroom / 4 {
             return;
         }
         let (sum, entry) = ((section.sum, place), Entry { bytes: section.bytes.into(), key_bytes });
@@ -139,7 +139,7 @@ impl KnownSeries {
         // Which one goes is as good as drawn: in turn, sections that come round one time too late would
         // never be found.
         let mut draw = section.sum as usize;
-        while entries.bytes > self.room && !entries.sums.is_empty() {
+        while entries.bytes > self.headroom && !entries.sums.is_empty() {
             let at = draw % entries.sums.len();
             let victim = entries.sums.swap_remove(at);
             if let Some(gone) = entries.by_sum.remove(&victim) {

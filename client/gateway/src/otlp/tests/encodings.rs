@@ -90,10 +90,10 @@ fn room_is_taken_for_what_json_becomes() {
     let text = "{\"resourceMetrics\":[{}]}";
     // The status in a room of which another request holds some.
     let refused = |text: &str, total, held| {
-        let room = MemoryBudget::new(total);
-        let mut other = room.for_request().share();
+        let memory_budget = MemoryBudget::new(total);
+        let mut other = memory_budget.for_request().share();
         other.grow(held).unwrap();
-        json::pack(text.as_bytes(), &room).unwrap_err().status.as_u16()
+        json::pack(text.as_bytes(), &memory_budget).unwrap_err().status.as_u16()
     };
     assert_eq!(refused(text, 1_000, 999), 503);
     // Two bytes of a list become nine.

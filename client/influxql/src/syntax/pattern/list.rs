@@ -37,15 +37,15 @@ enum Gap {
 impl List {
     /// The most bytes that [`Self::read`] takes.
     pub(super) fn most_bytes(pattern: &str) -> usize {
-        2 * room(pattern) + values(pattern) * size_of::<Range<u32>>()
+        2 * headroom(pattern) + values(pattern) * size_of::<Range<u32>>()
     }
 
     /// Reads an expression, if it is a list.
     pub(super) fn read(pattern: &str) -> Option<Self> {
-        let room = u32::try_from(room(pattern)).ok()? as usize;
+        let headroom = u32::try_from(headroom(pattern)).ok()? as usize;
         let (bytes, values) =
             (Vec::with_capacity(pattern.len()), Vec::with_capacity(values(pattern)));
-        let mut reader = Reader { rest: pattern.as_bytes(), bytes, values, room };
+        let mut reader = Reader { rest: pattern.as_bytes(), bytes, values, headroom };
         let (start, end) = reader.alternatives(Gap::Line, 0)?;
         let gap = |edge: Edge| if edge.is_anchored { edge.gap } else { Gap::Anything };
         reader.rest.is_empty().then(|| Self::new(reader.bytes, reader.values, gap(start), gap(end)))
@@ -135,7 +135,7 @@ const fn wide(range: &Range<u32>) -> Range<usize> {
 }
 
 /// The bytes that the values may take. A text beside a group is repeated for each value in it.
-const fn room(pattern: &str) -> usize {
+const fn headroom(pattern: &str) -> usize {
     3 * pattern.len() + 1_024
 }
 
@@ -165,7 +165,7 @@ struct Reader<'a> {
     rest: &'a [u8],
     bytes: Vec<u8>,
     values: Vec<Range<u32>>,
-    room: usize,
+    headroom: usize,
 }
 
 impl Reader<'_> {
@@ -198,7 +198,7 @@ impl Reader<'_> {
             for value in &mut self.values[first..] {
                 let from = self.bytes.len();
                 let to = from + prefix.len() + value.len() + suffix.len();
-                if to + self.rest.len() > self.room {
+                if to + self.rest.len() > self.headroom {
                     return None;
                 }
                 [&prefix, &*value, &suffix]
