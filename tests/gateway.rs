@@ -6,7 +6,10 @@
 mod access;
 mod bounds;
 mod cases;
+mod continuous;
+mod continuous_faults;
 mod contract;
+mod definitions;
 mod distance;
 pub(crate) mod encoded;
 mod evidence;
@@ -23,3 +26,5 @@ mod remote_read;
 mod senders;
 mod stored_text;
 mod strangers;
+mod subscriptions;
+mod users;

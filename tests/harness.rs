@@ -20,6 +20,7 @@ pub mod moves;
 pub mod net;
 pub mod observe;
 pub mod process;
+pub mod ql;
 pub mod raw;
 pub mod seams;
 pub mod shard;

@@ -102,6 +102,7 @@ mod metadata {
     mod large_groups;
     mod map_watchers;
     mod policies;
+    mod policy_fields;
     mod truncated_groups;
     mod without_majority;
 }

@@ -21,6 +21,7 @@
 // Invariant: a call that names a node is answered by that node, and its errors name the node.
 
 mod databases;
+mod definitions;
 mod deletions;
 mod export;
 mod grants;
@@ -59,6 +60,7 @@ use tokio::time::Instant;
 
 pub use self::{
     databases::PolicyOptions,
+    definitions::Definitions,
     deletions::DeleteQuery,
     hints::HintStream,
     image::{ImageDownload, ImageUpload},

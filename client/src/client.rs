@@ -244,6 +244,13 @@ impl Client {
         self.writers.open(database.into(), None, config)
     }
 
+    /// A version that is higher than that of every write which this client has begun, for [`WriteOptions::version`]. A program
+    /// that takes it before it reads cannot overwrite a result that was computed later, however long it is paused.
+    #[must_use]
+    pub fn new_version(&self) -> quorate_protocol::id::Version {
+        self.core.versions.begin().send()
+    }
+
     /// Like [`Self::writer`], but the writer creates its database with these settings when its first points reach a
     /// cluster that lacks it. That needs the role `admin`. An existing database stays as it is, and a database that is
     /// dropped later is not created again. [`Spool::create_database`] does the same for a spooled writer.

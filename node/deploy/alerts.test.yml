@@ -106,3 +106,14 @@ tests:
           - { labels: '{alertname="QuorateDiskFillingUp", instance="n1"}', value: 1 }
           - { labels: '{alertname="QuorateClockWrong", instance="n2"}', value: 1 }
           - { labels: '{alertname="QuorateCertificateExpiring", instance="n2"}', value: 1 }
+
+  - name: a continuous query that keeps failing
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="g1"}', values: 1+0x8 }
+      - { series: 'quorate_gateway_continuous_query_failing{instance="g1", name="a"}', values: 1+0x8 }
+      - { series: 'quorate_gateway_continuous_query_failing{instance="g2", name="b"}', values: 1 1 0+0x6 }
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 6m
+        exp_samples: [{ labels: '{alertname="QuorateContinuousQueryBehind", instance="g1"}', value: 1 }]

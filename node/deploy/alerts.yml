@@ -110,6 +110,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} fails {{ $value | humanizePercentage }} of its requests."
           description: Senders that do not retry are losing points. Run `quorate status`.
+      - alert: QuorateContinuousQueryBehind
+        expr: quorate_gateway_continuous_query_failing == 1 or quorate_gateway_continuous_query_lag_seconds > 600
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "The continuous query {{ $labels.name }} of {{ $labels.database }} fails or is behind."
+          description: Run `quorate cq ls` for its error. Its missed runs are made up for while their source lasts.
       - alert: QuoratePointsRefused
         # The counter appears with the first refused point, which `increase` alone would miss.
         expr: |

@@ -87,6 +87,7 @@ pub use error::{MetaError, StoreError};
 pub(crate) use forced_recovery::{Gap, former_map};
 pub(crate) use inspect::{Intact, Stored, inspect};
 pub use map_history::News;
+pub(crate) use map_history::{SCHEMAS_MINOR, encode_whole};
 pub use network::{Peer, RaftOp, RaftTransport, TransportError, TransportFuture};
 pub(crate) use removal_advice::if_gone_for_good;
 pub(crate) use restoring::unfinished_restore;
@@ -232,11 +233,14 @@ impl Meta {
         }
         let command = Command { at_ns, change };
         self.check_size(&command)?;
-        let of_tokens = matches!(
+        let is_typed_in = matches!(
             command.change,
-            Change::CreateToken { .. } | Change::GrantToken { .. } | Change::RevokeToken { .. }
+            Change::CreateToken { .. }
+                | Change::GrantToken { .. }
+                | Change::RevokeToken { .. }
+                | Change::Define { .. }
         );
-        if of_tokens && command.change.minor() > self.level() && self.leads().is_some() {
+        if is_typed_in && command.change.minor() > self.level() && self.leads().is_some() {
             // In the log, even a refused change would keep nodes of earlier versions out.
             let mut map = ClusterMap::clone(&self.map());
             let index = map.index;

@@ -20,6 +20,7 @@ pub(crate) mod pace;
 pub(crate) mod repair_rows;
 mod series_limit;
 pub(crate) mod store;
+mod unlisted_fields;
 
 use std::sync::{
     Arc,

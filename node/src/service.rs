@@ -5,6 +5,7 @@
 
 mod change;
 mod current;
+pub(crate) mod definitions;
 mod delete;
 mod follow;
 pub(crate) mod grants;
@@ -14,6 +15,7 @@ pub(crate) mod image;
 pub(crate) mod moves;
 pub(crate) mod query;
 mod repair;
+pub(crate) mod schemas;
 mod status;
 mod survey;
 mod tokens;
@@ -32,15 +34,16 @@ use quorate_protocol::{
     hello::{Hello, Introduction},
     id::{ClusterId, Epoch, NodeId},
     message::{
-        Aggregate, Arrivals, BeginUpload, ClockRead, Compare, Contact, Delete, Deliver,
-        DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate, Hints,
-        HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List, ListDeletions,
-        ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList, Marks, Measure, MetaExport,
-        MetaGet, MetaLog, MetaSync, MetaWatch, OrderedWrite, Ping, Pong, Propose, Pull, RaftAppend,
-        RaftAppended, RaftInstalled, RaftSnapshot, RaftStand, RaftStanding, RaftVote, RaftVoted,
-        RaftVoters, RaftVoting, ReadClock, ReadImage, ReadLoad, ReadVersion, Recheck, Rechecked,
-        Recover, RecoverStep, Repair, Request, Scan, Select, ShardList, Shards, Span, Status,
-        Survey, Surveyed, Tokens, Verify, VersionRead, Write, WriteImage,
+        Aggregate, Arrivals, BeginUpload, CheckPassword, ClockRead, Compare, Contact, Delete,
+        Deliver, DescribeImage, Digest, Failure, Fence, Follow, Gather, Grants, HandOn, HintFate,
+        Hints, HintsDo, HintsVerified, HintsVerify, Ingest, InstallImage, Join, List,
+        ListDefinitions, ListDeletions, ListDrops, ListMoves, LoadRead, MakeWish, Mark, MarkList,
+        Marks, Measure, MetaExport, MetaGet, MetaLog, MetaSync, MetaWatch, OrderedWrite, Ping,
+        Pong, Propose, Pull, RaftAppend, RaftAppended, RaftInstalled, RaftSnapshot, RaftStand,
+        RaftStanding, RaftVote, RaftVoted, RaftVoters, RaftVoting, ReadClock, ReadImage, ReadLoad,
+        ReadVersion, Recheck, Rechecked, Recover, RecoverStep, Repair, Request, Scan, Select,
+        ShardList, Shards, Span, Status, Survey, Surveyed, Tokens, Verify, VersionRead, Write,
+        WriteImage,
     },
 };
 use quorate_transport::env::BoxFuture;
@@ -83,6 +86,8 @@ pub(crate) struct Core {
     pub(crate) transfers: image::Transfers,
     pub(crate) growth: health::growth::Growth,
     pub(crate) measuring: query::usage::Turns,
+    /// Held while a password is hashed, so that logins take one core at most.
+    pub(crate) hashing: Arc<tokio::sync::Mutex<()>>,
     /// The last field, so that the lock of the directory is released after the stores are dropped.
     pub(crate) data: Arc<DataDir>,
 }
@@ -168,6 +173,9 @@ impl Service for NodeService {
                 return reply.fail(core.cx.failure(Code::ShuttingDown, detail)).await;
             }
             if let Some(refused) = core.refused_by_grants(&peer, &request).await {
+                return reply.fail(refused).await;
+            }
+            if let Some(refused) = core.refused_by_types(&peer, &request) {
                 return reply.fail(refused).await;
             }
             if core.membership.duplicates.is_taken()
@@ -367,6 +375,10 @@ async fn dispatch(
         }),
         Grants::OP => answer!(Grants, |body| async move { work.grant_list(peer, body).await }),
         Tokens::OP => answer!(Tokens, |body| async move { work.token_list(peer, body).await }),
+        ListDefinitions::OP => answer!(ListDefinitions, |body| work.definition_list(peer, body)),
+        CheckPassword::OP => {
+            answer!(CheckPassword, |body| work.check_password(peer, body, payload))
+        }
         Join::OP => {
             let name = peer.identity.name().to_owned();
             // Only a member may forward the join of another node.
@@ -429,7 +441,7 @@ async fn dispatch(
         Span::OP => {
             answer!(Span, |body| async move { Ok((work.replicas.span(body).await?, Bytes::new())) })
         }
-        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body)),
+        MetaExport::OP => answer!(MetaExport, |body| work.meta_export(body, peer.minor)),
         DescribeImage::OP => answer!(DescribeImage, |body| {
             work.repairs.on_behalf_of(peer.node, body.shard, work.describe_image(body))
         }),

@@ -9,10 +9,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     code::Code,
+    definition::{Definition, Edit, Progress},
     deletion::DeletionRequest,
     grant::{Access, GrantScope},
     id::{ClusterId, DatabaseId, Epoch, GroupId, MetaIndex, NodeId, PolicyId, ShardId, Version},
-    map::{NewMove, Wish},
+    map::{ClusterMap, Field, NewMove, Wish},
     restore::RestoreStep,
     schema::FieldType,
     token::TokenHash,
@@ -101,7 +102,7 @@ pub enum Change {
     },
     /// Makes a database with one policy, the default one. Asking again for the same is no error.
     CreateDatabase {
-        /// Name: 1 to 64 of `A-Z a-z 0-9 . _ -`.
+        /// Its name; see [`crate::name`].
         name: String,
         /// Its first policy.
         policy: PolicySpec,
@@ -378,9 +379,81 @@ pub enum Change {
         /// Whether it has room.
         has_room: bool,
     },
+    /// Gives each policy of a database its own list of fields, if it has none. Nodes propose this before a database gets its
+    /// second policy, and for databases that had several before minor 4.
+    SeparateSchemas {
+        /// The database.
+        database: DatabaseId,
+    },
+    /// Registers the types of new fields in a policy that has its own list. Fields that it has already keep their types.
+    RegisterPolicyFields {
+        /// The database.
+        database: DatabaseId,
+        /// The policy.
+        policy: PolicyId,
+        /// The fields.
+        fields: Vec<NewField>,
+    },
+    /// A member reports a step of an [inventory](crate::map::FieldInventory). The last report ends it.
+    ReportInventory {
+        /// The member.
+        node: NodeId,
+        /// The policy.
+        policy: PolicyId,
+        /// The epochs of its search, or `None` if it has only settled its writes and hints.
+        searched: Option<u64>,
+    },
+    /// Gives a policy of a database that is being restored its own list, and adds fields with their stored ids.
+    RestoreSchema {
+        /// The new database.
+        database: DatabaseId,
+        /// Its policy.
+        policy: PolicyId,
+        /// Each field with the unescaped name of its measurement.
+        fields: Vec<(Bytes, Field)>,
+    },
+    /// Lets databases and policies have [all names](crate::name). Nodes propose this before the first one that needs it.
+    AllowAllNames,
+    /// Changes a user, a continuous query or a subscription.
+    Define {
+        /// The change.
+        edit: Edit,
+    },
+    /// Adds the definitions of a backup to the databases that are being restored. Users are created only in a cluster that
+    /// [is new](crate::restore::is_new); one that exists with the same password gets its rights back.
+    RestoreDefinitions {
+        /// The definitions, with the ids of the new databases and policies.
+        definitions: Vec<Definition>,
+    },
+    /// Takes or keeps the turn to run continuous queries and subscriptions, and records their progress. It is refused with
+    /// `AlreadyExists` while another gateway has the turn. This command leaves the index of the map as it is.
+    Run {
+        /// A random number that the gateway draws at its start.
+        runner: u128,
+        /// What people call the gateway.
+        name: String,
+        /// How long the turn lasts from the time of the command, in ns. With 0, the gateway gives it up.
+        for_ns: u64,
+        /// The records that have changed.
+        progress: Vec<Progress>,
+    },
 }
 
 impl Change {
+    /// The change that registers fields for a policy: in its own list if this map has that, and else in its database's.
+    #[must_use]
+    pub fn register_fields(
+        map: &ClusterMap,
+        database: DatabaseId,
+        policy: PolicyId,
+        fields: Vec<NewField>,
+    ) -> Self {
+        match map.complete_schema(policy) {
+            Some(_) => Self::RegisterPolicyFields { database, policy, fields },
+            None => Self::RegisterFields { database, fields },
+        }
+    }
+
     /// The minor version of the protocol that this change came with. Members of an earlier one cannot
     /// apply it, so that it is not proposed before all have said that they speak this one.
     #[must_use]
@@ -422,6 +495,14 @@ impl Change {
             | Self::EndGroup { .. }
             | Self::Delete { .. }
             | Self::Restore { .. } => 3,
+            Self::SeparateSchemas { .. }
+            | Self::RegisterPolicyFields { .. }
+            | Self::ReportInventory { .. }
+            | Self::RestoreSchema { .. }
+            | Self::AllowAllNames
+            | Self::Define { .. }
+            | Self::RestoreDefinitions { .. }
+            | Self::Run { .. } => 4,
         }
     }
 

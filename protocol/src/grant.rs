@@ -111,7 +111,8 @@ impl ClientGrants {
 }
 
 /// What a list in ascending order of ids has for a database.
-pub(crate) fn granted(grants: &[DatabaseGrant], database: DatabaseId) -> Access {
+#[must_use]
+pub fn granted(grants: &[DatabaseGrant], database: DatabaseId) -> Access {
     let at = grants.binary_search_by_key(&database, |grant| grant.database);
     let found = at.ok().and_then(|at| grants.get(at));
     found.map_or(Access::NONE, |grant| grant.access)

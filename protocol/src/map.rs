@@ -6,10 +6,12 @@
 //! Maps share their parts and copy only those that change. So keeping an older map, or finding the difference,
 //! costs little however large the map is.
 
+mod compare;
 mod deletions;
 mod delta;
 mod differences;
 mod moves;
+mod schemas;
 mod whole;
 mod wishes;
 
@@ -19,6 +21,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    definition::{Definition, Runs},
     deletion::Deletions,
     grant::{ClientGrants, OTHERS},
     id::{ClusterId, DatabaseId, Epoch, FieldId, GroupId, MetaIndex, NodeId, PolicyId, ShardId},
@@ -27,9 +30,11 @@ use crate::{
     token::Token,
 };
 
+pub(crate) use delta::put;
 pub use delta::{MapChange, MapDelta, MapUpdate, UpdateError, apply_updates};
 pub use differences::GroupDifferences;
 pub use moves::{Move, MoveReason, MoveStep, NewMove};
+pub use schemas::{FieldInventory, PolicySchema, Schema, add_fields};
 pub use whole::{NotWhole, may_lack};
 pub use wishes::{Draining, GroupCopies, Wish, Wishes};
 
@@ -68,6 +73,20 @@ pub struct ClusterMap {
     /// What moves are to reach. Known to nodes alone.
     #[serde(skip)]
     pub wishes: Arc<Wishes>,
+    /// The fields of the policies that have their own, ascending by policy. They travel beside the map, to clients from
+    /// minor 4 on.
+    #[serde(skip)]
+    pub schemas: Vec<Arc<PolicySchema>>,
+    /// Users, continuous queries and subscriptions, ascending by key. Known to nodes alone: clients ask for them.
+    #[serde(skip)]
+    pub definitions: Vec<Arc<Definition>>,
+    /// Which gateway runs those, and how far it is. Known to nodes alone. It is the only part that changes without a new
+    /// index, so that no client is woken for it.
+    #[serde(skip)]
+    pub runs: Arc<Runs>,
+    /// Whether databases and policies may have [all names](crate::name). Known to nodes alone.
+    #[serde(skip)]
+    pub allows_all_names: bool,
 }
 
 /// The next id of each kind; 1 at first, since 0 means "none".
@@ -140,7 +159,7 @@ pub struct Database {
     pub default_policy: PolicyId,
     /// Its policies.
     pub policies: Vec<Arc<Policy>>,
-    /// Its fields' types, sorted by measurement name.
+    /// The first id and type of each field name, sorted by measurement name. See [`ClusterMap::schema`].
     pub measurements: Vec<Arc<Measurement>>,
 }
 
@@ -422,8 +441,7 @@ impl Database {
     /// The measurement with this unescaped name.
     #[must_use]
     pub fn measurement(&self, name: &[u8]) -> Option<&Measurement> {
-        let at = self.measurements.binary_search_by(|m| m.name.as_ref().cmp(name)).ok()?;
-        self.measurements.get(at).map(AsRef::as_ref)
+        self.schema().measurement(name)
     }
 
     /// The field with these unescaped names.
@@ -434,12 +452,7 @@ impl Database {
 
     /// Removes fields from the measurement with this unescaped name, and the measurement if it has no others.
     pub fn remove_fields(&mut self, measurement: &[u8], fields: &[FieldId]) {
-        self.measurements.retain_mut(|known| {
-            if known.name == measurement {
-                Arc::make_mut(known).fields.retain(|field| !fields.contains(&field.id));
-            }
-            !known.fields.is_empty()
-        });
+        schemas::remove_fields(&mut self.measurements, measurement, fields);
     }
 }
 

@@ -16,6 +16,7 @@ use crate::{
 mod arrivals;
 mod contact;
 mod current;
+mod definitions;
 mod delete;
 mod fence;
 mod follow;
@@ -41,6 +42,7 @@ pub use self::{
     arrivals::{Arrival, ArrivalList, Arrivals, Comparisons, ShardProof},
     contact::{Contact, Contacted, Extent, Place},
     current::{MetaLog, MetaLogEnd, MetaSync, MetaSynced},
+    definitions::{CheckPassword, DefinitionList, ListDefinitions, PasswordChecked},
     delete::{
         Delete, Deleted, DeletionList, DropList, ListDeletions, ListDrops, ReadVersion, VersionRead,
     },
@@ -165,6 +167,8 @@ ops! {
     0x002a ReadVersion => VersionRead: Control, Unused, Once, Nodes, None;
     0x002b ListDrops => DropList: Control, Unused, Once, Writers, None;
     0x002c MetaExport => MetaExported: Repair, Unused, Once, Admins, None;
+    0x002d ListDefinitions => DefinitionList: Control, Unused, Once, Users, None;
+    0x002e CheckPassword => PasswordChecked: Control, Counted, Once, Users, None;
     0x0030 Scan => Rows: Read, Unused, Queried, Readers, Shard;
     0x0031 Aggregate => Aggregated: Read, Unused, Queried, Readers, Shard;
     0x0032 Digest => Digested: Repair, Unused, Queried, Readers, Shard;

@@ -13,15 +13,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     change::PolicySpec,
+    definition::Definition,
     deletion::Deletion,
     grant::ClientGrants,
     id::{ClusterId, DatabaseId, Epoch, FieldId, MetaIndex, NodeId, PolicyId, ShardId},
-    map::{ClusterMap, Database, Field, Shard},
+    map::{ClusterMap, Database, Field, PolicySchema, Shard},
+    name::shell_word,
     token::Token,
 };
 
-/// Separates the name from the origin in a working name. The names that users choose have no `@`.
-const RESTORING: &str = "@restoring-";
+/// Separates the name from the origin in a working name. The names that users choose do not contain it.
+pub const RESTORING: &str = "@restoring-";
 
 /// What a cluster knows of its databases and of who may use them, at one index. Backups store this type.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +44,13 @@ pub struct Metadata {
     pub grants: Vec<Arc<ClientGrants>>,
     /// The tokens, ascending by name.
     pub tokens: Vec<Arc<Token>>,
+    /// The complete lists of the policies that have their own fields, ascending by policy. They came with minor 4, and are
+    /// encoded beside this type.
+    #[serde(skip)]
+    pub schemas: Vec<Arc<PolicySchema>>,
+    /// The users, continuous queries and subscriptions, ascending by key. They are encoded as the schemas are.
+    #[serde(skip)]
+    pub definitions: Vec<Arc<Definition>>,
 }
 
 impl Metadata {
@@ -59,6 +68,8 @@ impl Metadata {
             deletions: deletions.flat_map(|set| set.iter()).cloned().collect(),
             grants: map.grants.clone(),
             tokens: map.tokens.clone(),
+            schemas: map.schemas.iter().filter(|it| it.inventory.is_none()).cloned().collect(),
+            definitions: map.definitions.iter().map(|it| map.runs.resumable(it)).collect(),
         }
     }
 }
@@ -93,7 +104,7 @@ impl<'a> Unfinished<'a> {
             "database {} is being restored; if that was interrupted, run the same 'quorate restore' again, or give it \
              up with 'quorate db drop {}'",
             self.name,
-            self.working_name()
+            shell_word(&self.working_name())
         )
     }
 }

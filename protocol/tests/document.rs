@@ -50,7 +50,7 @@ messages! {
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
-    Measure Measured
+    Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     RaftAppend RaftAppended RaftVote RaftVoted RaftSnapshot RaftInstalled RaftStand RaftStanding
     RaftVoters RaftVoting Status NodeStatus Hints HintList HintsDo HintsDone Marks MarkList
     HintsVerify HintsVerified Survey Surveyed Recover Recovery Contact Contacted Failure
@@ -137,6 +137,7 @@ fn the_tables_of_fields_are_what_the_types_say() {
     for (columns, known) in [
         (["structure", "fields"], types.structures()),
         (["variant", "fields"], types.variants("Change")),
+        (["edit", "fields"], types.variants("Edit")),
         (["change", "fields"], types.variants("MapChange")),
     ] {
         wrong.extend(faults(&rows(reference, &columns), &known, true));

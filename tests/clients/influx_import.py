@@ -70,17 +70,46 @@ def values_and_policies_are_exact(server: Influxd) -> None:
 
 
 def problems_come_first_and_have_a_way_out(server: Influxd) -> None:
-    """A field with three types, and a database, policy, measurement and tag value that Quorate does not allow."""
-    server.run('CREATE DATABASE "my db" WITH NAME "my policy"')
-    server.write("my db", b'm f=1.5 0\nm f="off" %d\nm f=2i %d\nn,Time=a\\\nb v=1 0' % (WEEK, 2 * WEEK))
-    server.run('SELECT v INTO "#n" FROM n', "my db")
-    problems = imported(server.url, "my db", code=1)["problems"]
-    assert len(problems) == 5 and b"my" not in quorate("db", "ls").stdout, problems
+    """A field with three types, and a database, measurement and tag value that Quorate does not allow."""
+    server.run('CREATE DATABASE "my@restoring-db" WITH NAME "my policy"')
+    server.write("my@restoring-db", b'm f=1.5 0\nm f="off" %d\nm f=2i %d\nn,Time=a\\\nb v=1 0' % (WEEK, 2 * WEEK))
+    server.run('SELECT v INTO "#n" FROM n', "my@restoring-db")
+    problems = imported(server.url, "my@restoring-db", code=1)["problems"]
+    assert len(problems) == 4 and b"my" not in quorate("db", "ls").stdout, problems
     others = b'm f_string="off" %d\n_n v=1 0\nn,Time=a\\_b v=1 0\n' % WEEK
-    imported(server.url, "my db", "--fix-names", "--mixed-types", "float")
-    assert_has("my_db", others + b"m f=1.5 0\nm f=2 %d" % (2 * WEEK), "my_policy")
-    imported(server.url, "my db", "--as", "split", "--fix-names", "--mixed-types", "split")
-    assert_has("split", others + b"m f_float=1.5 0\nm f=2i %d" % (2 * WEEK), "my_policy")
+    imported(server.url, "my@restoring-db", "--fix-names", "--mixed-types", "float")
+    assert_has("my_restoring-db", others + b"m f=1.5 0\nm f=2 %d" % (2 * WEEK), "my policy")
+    imported(server.url, "my@restoring-db", "--as", "split", "--fix-names", "--mixed-types", "split")
+    assert_has("split", others + b"m f_float=1.5 0\nm f=2i %d" % (2 * WEEK), "my policy")
+
+
+def queries_and_users_come_along(server: Influxd) -> None:
+    """Also shows that a field may have another type in another policy, and that no result of InfluxDB is computed again."""
+    hour = 3_600 * 10**9
+    start = time.time_ns() // hour * hour - 5 * hour
+    server.run("CREATE DATABASE house; CREATE RETENTION POLICY year ON house DURATION 52w REPLICATION 1")
+    server.write("house", b"m,n=tag n=1i %d\nm n=2i %d\nm n=3i %d" % (start, start + hour, start + 2 * hour))
+    server.write("house", b"m n=0.5 %d" % start, "year")
+    server.run("CREATE CONTINUOUS QUERY c ON house BEGIN SELECT mean(n) AS n INTO year.m FROM m GROUP BY time(1h) END")
+    server.run("CREATE USER meter WITH PASSWORD 'x'; GRANT WRITE ON house TO meter")
+    server.run("CREATE SUBSCRIPTION s ON house.year DESTINATIONS ALL 'udp://127.0.0.1:9'")
+
+    def wait_for_results(*values: bytes) -> bytes:
+        said = quorate("import", "influx", server.url, "--database", "house", "--as", "home").stderr
+        deadline, expected = time.monotonic() + 60, [b"m n=%s %d" % (it, start + at * hour) for at, it in enumerate(values)]
+        while (found := quorate("export", "home", "--rp", "year").stdout.splitlines()) != expected:
+            assert time.monotonic() < deadline, (found, said)
+            time.sleep(0.5)
+        return said
+
+    said = wait_for_results(b"0.5", b"2", b"3")
+    for words in (b"SET PASSWORD FOR meter", b"CREATE SUBSCRIPTION s ON home.year", b"both a tag and a field"):
+        assert words in said, said
+    assert b"home,WRITE" in quorate("ql", "SHOW GRANTS FOR meter", "--format", "csv").stdout
+    # InfluxDB goes on until the senders switch.
+    server.write("house", b"m n=1.5 %d" % (start + hour), "year")
+    server.write("house", b"m n=7i %d\nm n=4i %d" % (start + hour + 1, start + 3 * hour))
+    wait_for_results(b"0.5", b"1.5", b"3", b"4")
 
 
 def it_continues_and_catches_up(server: Influxd) -> None:
@@ -235,6 +264,7 @@ def main() -> None:
         os.environ.update(XDG_STATE_HOME=directory, INFLUX_USERNAME=ADMIN, INFLUX_PASSWORD=PASSWORD)
         values_and_policies_are_exact(server)
         problems_come_first_and_have_a_way_out(server)
+        queries_and_users_come_along(server)
         it_continues_and_catches_up(server)
         a_lacking_value_is_a_failure(server)
         a_dry_run_finds_what_the_import_refuses(server)

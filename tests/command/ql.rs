@@ -91,8 +91,12 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         let mut terminal = script.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         typed(&mut terminal, "", &["db> "]).await;
         typed(&mut terminal, "SELECT sum(v) FROM cpu\r", &["14.5", "db> "]).await;
-        typed(&mut terminal, "CREATE USER u WITH PASSWORD 'secret'\r", &["not supported", "db> "])
-            .await;
+        typed(
+            &mut terminal,
+            "CREATE USER u WITH PASSWORD 'secret'\r",
+            &["create admin user first", "db> "],
+        )
+        .await;
         typed(&mut terminal, "use nowhere\r", &["not found", "db> "]).await;
         // The up arrow, twice.
         typed(&mut terminal, "\u{1b}[A\u{1b}[A\r", &["14.5", "db> "]).await;
@@ -104,7 +108,8 @@ fn statements_run_from_arguments_from_standard_input_and_at_a_prompt() {
         }
         typed(&mut terminal, "DELETE FROM cpu WHERE host = 'b'\r", &["to confirm: "]).await;
         typed(&mut terminal, "yes\r", &["db> "]).await;
-        typed(&mut terminal, "SELECT sum(v) FROM cpu\r", &["11.5", "db> "]).await;
+        typed(&mut terminal, "insert cpu,host=c v=100 5\r", &["\n", "db> "]).await;
+        typed(&mut terminal, "SEL\t sum(v) FROM cp\t\r", &["111.5", "db> "]).await;
         typed(&mut terminal, "exit\r", &[]).await;
         assert!(terminal.wait().await.unwrap().success());
         let history = fs::read_to_string(cluster.root().join("quorate/history")).unwrap();

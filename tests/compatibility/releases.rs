@@ -168,6 +168,9 @@ fn every_released_subcommand_and_flag_is_still_there() {
             match words.last().copied().filter(is_parameter) {
                 None => present = listed(&words).await,
                 Some(parameter) if present.contains(parameter) => {}
+                // An argument may have become optional.
+                Some(parameter)
+                    if present.contains(&parameter.replace('<', "[").replace('>', "]")) => {}
                 Some(_) => gone.push(line),
             }
         }

@@ -120,6 +120,7 @@ fn every_change_through_a_gateway_has_one_line_with_the_token() {
         }
         let expected = [
             ("create database new for a write", "done"),
+            ("CREATE USER u WITH PASSWORD [REDACTED]", "done"),
             (r#"in database metrics: DELETE FROM \"a\u{1b}[2J\u{202e}\""#, "done"),
             ("DROP DATABASE new", "done"),
             ("ALTER RETENTION POLICY none ON metrics DEFAULT", "failed"),

@@ -148,6 +148,11 @@ impl GatewayProcess {
         timeout(TIME_LIMIT, child.wait()).await.unwrap().unwrap();
     }
 
+    /// Stops it with SIGSTOP, or lets it go on.
+    pub fn pause(&self, is_paused: bool) {
+        kill_process(self.pid(), if is_paused { Signal::STOP } else { Signal::CONT }).unwrap();
+    }
+
     /// Asks it to stop, and waits until it has ended well.
     pub async fn terminate(&mut self) {
         kill_process(self.pid(), Signal::TERM).unwrap();

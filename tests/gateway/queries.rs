@@ -206,7 +206,8 @@ fn at_an_open_gateway_links_and_foreign_pages_neither_read_nor_destroy() {
             "ALTER RETENTION POLICY autogen ON metrics DURATION 1d",
         ];
         for text in changes {
-            let answer = get(addr, text, "").await;
+            let link = query("GET", text, "").header("Sec-Fetch-Site", "none");
+            let answer = ask(addr, &link).await.unwrap();
             assert_eq!((answer.status, answer.header("allow")), (405, Some("POST")), "{text}");
             let answer = ask(addr, &query("POST", text, "&read_only=true")).await.unwrap();
             assert!(answer.status == 403 && answer.error().contains("read_only"), "{text}");
@@ -224,6 +225,9 @@ fn at_an_open_gateway_links_and_foreign_pages_neither_read_nor_destroy() {
         assert_eq!(from(OTHER, released).await, (200, true));
         assert_eq!(from("http://localhost", query("POST", changes[0], "")).await.0, 200);
         assert!(get(addr, "SELECT count(v) FROM n", "").await.text().contains(",3]]"));
+        // InfluxDB's clients for Python and Node send every statement by GET.
+        assert!(get(addr, "DROP MEASUREMENT n", "").await.text().contains("deprecated use of"));
+        assert!(!get(addr, "SELECT count(v) FROM n", "").await.text().contains("values"));
         cluster.finish().await;
     });
 }

@@ -96,6 +96,9 @@ async fn export(run: &Run, only: Option<&str>) -> Result<Metadata, Error> {
         let id = metadata.databases.first().ok_or_else(|| Error::NoDatabase(name.to_owned()))?.id;
         metadata.deletions.retain(|deletion| deletion.request.database == id);
     }
+    let kept = Metadata { databases: metadata.databases.clone(), ..Metadata::default() };
+    metadata.schemas.retain(|schema| has(&kept, schema.database));
+    metadata.definitions.retain(|it| it.database().is_none_or(|id| has(&kept, id)));
     Ok(metadata)
 }
 

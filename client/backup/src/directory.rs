@@ -139,10 +139,9 @@ impl Directory {
         let read = |path: &Path| fs::read(path).map_err(Error::reading(path));
         let [complete, incomplete] = self.manifest_paths(number);
         if complete.exists() || !incomplete.exists() {
-            return unseal(&read(&complete)?, &complete);
+            return Manifest::unseal(&read(&complete)?, &complete, true);
         }
-        let (manifest, lost) = unseal(&read(&incomplete)?, &incomplete)?;
-        Ok(Manifest { lost, ..manifest })
+        Manifest::unseal(&read(&incomplete)?, &incomplete, false)
     }
 
     pub(crate) fn index(&self, name: FileName) -> Result<Index, Error> {

@@ -23,6 +23,8 @@ use crate::error::Error;
 
 const MAGIC: &[u8; 8] = b"QBACKUP\n";
 const FORMAT: u32 = 1;
+/// The format of a manifest with schemas or definitions. Earlier versions must refuse it, because they would lose those.
+const EXTENDED: u32 = 2;
 /// The problem of a file whose bytes have changed.
 pub(crate) const MISMATCH: &str = "does not match its checksum";
 
@@ -50,6 +52,29 @@ pub(crate) struct Manifest {
 impl Manifest {
     pub(crate) fn is_lost(&self, shard: ShardId) -> bool {
         self.lost.binary_search(&shard).is_ok()
+    }
+
+    /// Its file, in the earliest format that holds everything.
+    pub(crate) fn seal(&self) -> std::io::Result<Vec<u8>> {
+        let Metadata { schemas, definitions, .. } = &self.metadata;
+        if !schemas.is_empty() || !definitions.is_empty() {
+            return seal_as(EXTENDED, &(self, &self.lost, schemas, definitions));
+        }
+        if self.lost.is_empty() { seal(self) } else { seal(&(self, &self.lost)) }
+    }
+
+    /// Reads the file of a complete or an incomplete snapshot.
+    pub(crate) fn unseal(file: &[u8], path: &Path, is_complete: bool) -> Result<Self, Error> {
+        if let (EXTENDED, record) = open(file, path)? {
+            let (manifest, lost, schemas, definitions): (Self, _, _, _) = decode(record, path)?;
+            let metadata = Metadata { schemas, definitions, ..manifest.metadata };
+            return Ok(Self { metadata, lost, ..manifest });
+        }
+        if is_complete {
+            return unseal(file, path);
+        }
+        let (manifest, lost) = unseal(file, path)?;
+        Ok(Self { lost, ..manifest })
     }
 }
 
@@ -202,7 +227,11 @@ impl fmt::Display for FileName {
 
 /// The file of a manifest or an index.
 pub(crate) fn seal(record: &impl Serialize) -> std::io::Result<Vec<u8>> {
-    let head = [&MAGIC[..], &FORMAT.to_le_bytes()].concat();
+    seal_as(FORMAT, record)
+}
+
+fn seal_as(format: u32, record: &impl Serialize) -> std::io::Result<Vec<u8>> {
+    let head = [&MAGIC[..], &format.to_le_bytes()].concat();
     let mut file = postcard::to_extend(record, head).map_err(std::io::Error::other)?;
     file.extend(xxh3_128(&file).to_le_bytes());
     Ok(file)
@@ -210,14 +239,23 @@ pub(crate) fn seal(record: &impl Serialize) -> std::io::Result<Vec<u8>> {
 
 /// Reads what [`seal`] has written. The checksum comes first, so that a damaged format number is not taken for a later one.
 pub(crate) fn unseal<T: DeserializeOwned>(file: &[u8], path: &Path) -> Result<T, Error> {
+    match open(file, path)? {
+        (FORMAT, record) => decode(record, path),
+        _ => Err(Error::Newer(path.to_owned())),
+    }
+}
+
+/// The format and the record of an intact file.
+fn open<'f>(file: &'f [u8], path: &Path) -> Result<(u32, &'f [u8]), Error> {
     let is_intact = |(body, sum): &(&[u8], &[u8; 16])| xxh3_128(body).to_le_bytes() == **sum;
     let body = file.split_last_chunk().filter(is_intact).map(|(body, _)| body);
     let (format, record) = body
         .and_then(|body| body.strip_prefix(MAGIC)?.split_first_chunk())
         .ok_or_else(|| Error::damaged(path, MISMATCH))?;
-    if u32::from_le_bytes(*format) != FORMAT {
-        return Err(Error::Newer(path.to_owned()));
-    }
+    Ok((u32::from_le_bytes(*format), record))
+}
+
+fn decode<T: DeserializeOwned>(record: &[u8], path: &Path) -> Result<T, Error> {
     postcard::from_bytes(record)
         .map_err(|error| Error::damaged(path, format!("is malformed: {error}")))
 }

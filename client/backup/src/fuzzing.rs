@@ -23,8 +23,9 @@ fn record<T: DeserializeOwned>(body: &[u8]) -> Option<T> {
 /// Reads the manifest of a complete or an incomplete snapshot.
 #[must_use]
 pub fn manifest(body: &[u8]) -> Option<Snapshot> {
-    let incomplete = record(body).map(|(manifest, lost)| Manifest { lost, ..manifest });
-    let manifest = incomplete.or_else(|| record(body))?;
+    let file = [body, &xxh3_128(body).to_le_bytes()].concat();
+    let read = |is_complete| Manifest::unseal(&file, Path::new("file"), is_complete).ok();
+    let manifest = read(false).or_else(|| read(true))?;
     drop(format::shards(&manifest.metadata, |_, _, _| true));
     Some(Snapshot::of(1, &manifest))
 }

@@ -140,11 +140,13 @@ impl Restore {
         expiring
     }
 
-    /// Whether the snapshot has tokens or grants that are not created, because the cluster has had a database.
+    /// Whether the snapshot has tokens, users or grants that are not created, because the cluster has had a database.
     #[must_use]
     pub fn omits_grants(&self) -> bool {
-        let Metadata { grants, tokens, .. } = &self.chosen.metadata;
-        let has_access = !grants.is_empty() || !tokens.is_empty();
+        let Metadata { grants, tokens, definitions, .. } = &self.chosen.metadata;
+        let has_access = !grants.is_empty()
+            || !tokens.is_empty()
+            || definitions.iter().any(|it| it.as_user().is_some());
         has_access && !self.is_new_cluster
     }
 
@@ -163,6 +165,10 @@ impl Restore {
         self.load_all(&shards).await?;
         replicas::wait(run, &restores, shards.len()).await?;
         let compared = replicas::compare_all(run, &shards).await?;
+        run.retry(|| {
+            admin.restore_definitions(&restores, &self.chosen.metadata, self.access().is_some())
+        })
+        .await?;
         run.retry(|| admin.finish_restores(&restores, self.access())).await?;
         Ok(Restored {
             databases: self.sources().map(|source| self.name_of(source).to_owned()).collect(),

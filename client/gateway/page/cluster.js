@@ -22,8 +22,11 @@ import { brief, count, localTime, size } from "./format.js";
  * @typedef {{shard: number, from: ?string, to: ?string, reason: string, step: ?string, bytes: number,
  *   copied_bytes: number, waits_for: ?string}} Move
  * @typedef {{count: number, bytes: number, seconds: number, moves: Move[]}} Plan
+ * @typedef {{database: string, name: string, lag_s: number, error: ?string, backfill_percent: ?number,
+ *   runner: ?string}} Continuous
+ * @typedef {{id: number, query: string, database: string, seconds: number}} Running
  * @typedef {{cluster: string, leader: ?number, nodes: Member[], shards: Shard[], policies: Policy[], queues: Queue[],
- *   moves: ?Plan, advice: ?string,
+ *   moves: ?Plan, advice: ?string, continuous_queries: Continuous[], running_queries?: Running[],
  *   hints: {pending: number, delivered: number}, problems: {severity: Tone, text: string}[]}} Status
  * @typedef {"good" | "warning" | "error"} Tone
  */
@@ -80,6 +83,7 @@ function show(status) {
   const nodes = ["Node", "State", "Role", "Address", "Zone", "Version", ">Lag", ...sizes, "Certificate ends"];
   section("nodes", nodes, status.nodes.map(nodeRow), "There are no nodes.");
   showMoves(status);
+  showQueries(status);
   const policies = ["Database", "Policy", "Sound replicas", ">Shards", ">Behind", ">Without quorum"];
   section(
     "policies",
@@ -114,6 +118,31 @@ function showMoves({ moves: plan, advice }) {
   const time = count(Math.ceil(Math.max(plan.seconds, 1) / 60), "minute");
   const summary = `${count(plan.count, "move")} with ${size(plan.bytes)} to copy, in about ${time}.`;
   byId("moves").append(element("p", {}, summary));
+}
+
+/**
+ * Shows the continuous queries if there are any, and to an admin the queries that this gateway is running.
+ * @param {Status} status
+ */
+function showQueries({ continuous_queries: continuous, running_queries: running }) {
+  byId("continuous").hidden = !continuous.length;
+  const scheduled = continuous.map(({ database, name, lag_s: lag, error, backfill_percent: percent, runner }) => [
+    database,
+    element("b", {}, name),
+    error ? badge("error", "failing") : runner ? badge("good", "running") : badge("warning", "no gateway"),
+    `${lag} s`,
+    percent !== null && `${percent}%`,
+    error,
+  ]);
+  section("continuous-queries", ["Database", "Name", "State", ">Lag", ">Backfill", "Last error"], scheduled, "");
+  byId("running").hidden = !running;
+  const rows = (running ?? []).map(({ id, database, seconds, query }) => [
+    String(id),
+    database,
+    `${seconds.toFixed(1)} s`,
+    query,
+  ]);
+  section("running-queries", ["Id", "Database", ">Time", "Query"], rows, "This gateway is running no query.");
 }
 
 /** @param {Move} move */

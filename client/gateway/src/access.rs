@@ -1,7 +1,8 @@
 //! Who may do what.
 //!
 //! A sender shows the secret of a token, and the token says in which databases it may write and read, and whether it
-//! may create any. `credentials` finds the secret in a request, `token_cache` follows which tokens there are, and `browser`
+//! may create any. A user shows a password instead, and has the same kind of rights. `credentials` finds the secret in a
+//! request, `token_cache` follows which tokens and users there are, `passwords` checks those of users, and `browser`
 //! recognises the requests of web pages.
 //!
 //! Invariants: nothing is sent to the cluster for a sender who may not do it; the cluster itself goes by the
@@ -14,6 +15,7 @@
 mod browser;
 mod credentials;
 pub(crate) mod fuzzing;
+mod passwords;
 mod token_cache;
 
 use std::{
@@ -22,13 +24,14 @@ use std::{
     time::Duration,
 };
 
-use hyper::{HeaderMap, Method, header::HOST, http::uri::Authority};
+use hyper::{HeaderMap, Method, StatusCode, header::HOST, http::uri::Authority};
 use quorate_client::{Access as Rights, Client, ClusterMap, Token};
+use quorate_protocol::id::MetaIndex;
 use tokio::{sync::watch, time::timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 pub(crate) use self::browser::is_browser;
-use self::token_cache::Known;
+use self::{passwords::Passwords, token_cache::Known};
 use crate::{config::GatewayConfig, parameters::Parameters, refusal::Refusal};
 
 /// How long a gateway that starts waits for the tokens: requests that come before them are told to come back.
@@ -55,7 +58,22 @@ pub(crate) struct Access {
     /// None before the cluster has told any.
     known: watch::Receiver<Option<Known>>,
     map: watch::Receiver<Arc<ClusterMap>>,
+    passwords: Option<Passwords>,
     _following: Option<AbortOnDropHandle<()>>,
+}
+
+/// Tells when the gateway knows of a change of the users.
+pub(crate) struct UserNews(watch::Receiver<Option<Known>>);
+
+impl UserNews {
+    /// Waits briefly until the users are those of the map with this index. An open gateway follows none, and returns at once.
+    pub(crate) async fn reach(&mut self, index: MetaIndex) {
+        let _ = timeout(
+            FIRST,
+            self.0.wait_for(|known| known.as_ref().is_some_and(|it| it.index >= index)),
+        )
+        .await;
+    }
 }
 
 /// Who sent a request, as far as its credentials say.
@@ -66,9 +84,10 @@ pub(crate) enum Caller {
     /// A foreign web page without a token. It may write, and may list and create databases and policies, except for a
     /// policy that would take the place of the default one.
     ForeignPage,
-    /// Whoever has this token.
+    /// Whoever has this token, or the password of the user with these rights.
     Holder {
         token: Arc<Token>,
+        is_user: bool,
         /// The databases as they are now, because tokens know no names.
         map: watch::Receiver<Arc<ClusterMap>>,
     },
@@ -88,6 +107,7 @@ impl Access {
             allowed_hosts,
             known,
             map: client.watch(),
+            passwords: Some(Passwords::new(client.clone())),
             _following: following.map(AbortOnDropHandle::new),
         }
     }
@@ -97,7 +117,38 @@ impl Access {
         self.open || self.known.borrow().is_some()
     }
 
-    /// Who sends this, if they may send anything.
+    pub(crate) fn news(&self) -> UserNews {
+        UserNews(self.known.clone())
+    }
+
+    /// Like [`Self::admit`], and also admits a user with the right password.
+    pub(crate) async fn log_in(
+        &self,
+        peer: SocketAddr,
+        method: &Method,
+        headers: &HeaderMap,
+        parameters: &Parameters,
+    ) -> Result<Caller, Refusal> {
+        let refusal = match self.admit(peer, method, headers, parameters) {
+            Err(refusal) if refusal.status == StatusCode::UNAUTHORIZED => refusal,
+            judged => return judged,
+        };
+        let Some((login, passwords)) =
+            credentials::login(headers, parameters).zip(self.passwords.as_ref())
+        else {
+            return Err(refusal);
+        };
+        let user =
+            self.known.borrow().as_ref().and_then(|known| known.users.get(&login.user).cloned());
+        match user {
+            Some(token) if Box::pin(passwords.check(peer.ip(), &login, &token)).await? => {
+                Ok(Caller::Holder { token, is_user: true, map: self.map.clone() })
+            }
+            _ => Err(refusal),
+        }
+    }
+
+    /// Who sends this, if they have a token or need none.
     pub(crate) fn admit(
         &self,
         peer: SocketAddr,
@@ -121,7 +172,11 @@ impl Access {
         };
         // By its hash, so that the time that this takes says nothing about any secret.
         match known.tokens.get(&hash) {
-            Some(token) => Ok(Caller::Holder { token: Arc::clone(token), map: self.map.clone() }),
+            Some(token) => Ok(Caller::Holder {
+                token: Arc::clone(token),
+                is_user: false,
+                map: self.map.clone(),
+            }),
             None => Err(Refusal::unauthorised("authorization failed")),
         }
     }
@@ -189,30 +244,40 @@ impl Caller {
     /// Whether they may write into a database. A token for all databases is also for one that does not exist yet: where
     /// the setting `create_databases` is on, the write creates it. No other token can create one by a write.
     pub(crate) fn may_write(&self, database: &str) -> Result<(), Refusal> {
-        let Self::Holder { token, .. } = self else { return Ok(()) };
         if self.rights(database).write {
             return Ok(());
         }
-        let name = &token.name;
-        Err(Refusal::forbidden(format!(
-            "authorization failed: token '{name}' may not write to database {database:?}; 'quorate token create' \
-             makes one that may"
-        )))
+        Err(self.forbidden(
+            &format!("write to database {database:?}"),
+            "'quorate token create' makes one that may",
+            "GRANT WRITE",
+        ))
+    }
+
+    /// Says that they may not do something, with the advice for a token or the statement for a user.
+    pub(crate) fn forbidden(&self, what: &str, for_token: &str, for_user: &str) -> Refusal {
+        let name = self.token_name().unwrap_or_default();
+        Refusal::forbidden(match self {
+            Self::Holder { is_user: true, .. } => {
+                format!(
+                    "authorization failed: user '{name}' may not {what}; an admin allows it with {for_user}, as far as the gateway's certificate does"
+                )
+            }
+            _ => format!("authorization failed: token '{name}' may not {what}; {for_token}"),
+        })
     }
 
     /// Whether they may read the points of a database, and the names of its measurements, series and fields.
     pub(crate) fn may_read(&self, database: &str) -> Result<(), Refusal> {
         self.may_query()?;
-        match self {
-            Self::Holder { token, .. } if !self.rights(database).read => {
-                let name = &token.name;
-                Err(Refusal::forbidden(format!(
-                    "authorization failed: token '{name}' may not read database {database:?}; 'quorate token grant' \
-                     with --role read allows it"
-                )))
-            }
-            _ => Ok(()),
+        if self.rights(database).read {
+            return Ok(());
         }
+        Err(self.forbidden(
+            &format!("read database {database:?}"),
+            "'quorate token grant' with --role read allows it",
+            "GRANT READ",
+        ))
     }
 
     /// Whether they may ask for anything that reveals, hides or deletes data. Only foreign pages may not.
@@ -232,11 +297,8 @@ impl Caller {
     pub(crate) fn may_create(&self) -> Result<(), Refusal> {
         match self {
             Self::Holder { token, .. } if !token.admin => {
-                let name = &token.name;
-                Err(Refusal::forbidden(format!(
-                    "authorization failed: token '{name}' may not create, alter, drop or delete; that \
-                     takes a token with role admin, and a gateway whose certificate has it too"
-                )))
+                let advice = "that takes a token with role admin, and a gateway whose certificate has it too";
+                Err(self.forbidden("create, alter, drop or delete", advice, "GRANT ALL PRIVILEGES"))
             }
             _ => Ok(()),
         }
@@ -246,11 +308,12 @@ impl Caller {
     pub(crate) fn may_monitor(&self) -> Result<(), Refusal> {
         match self {
             Self::Holder { token, .. } if !token.admin && !token.all.read => {
-                let name = &token.name;
-                Err(Refusal::forbidden(format!(
-                    "authorization failed: token '{name}' may not see metrics or the state of the cluster; that takes a \
-                     token that is admin or may read all databases, and a gateway whose certificate allows as much"
-                )))
+                let advice = "that takes a token that is admin or may read all databases, and a gateway whose certificate allows as much";
+                Err(self.forbidden(
+                    "see metrics or the state of the cluster",
+                    advice,
+                    "GRANT ALL PRIVILEGES",
+                ))
             }
             _ => Ok(()),
         }
@@ -259,7 +322,7 @@ impl Caller {
     fn rights(&self, database: &str) -> Rights {
         match self {
             Self::Anybody | Self::ForeignPage => Rights::ALL,
-            Self::Holder { token, map } => {
+            Self::Holder { token, map, .. } => {
                 let id = map.borrow().database_named(database).map(|database| database.id);
                 id.map_or(token.all, |id| token.access(id))
             }

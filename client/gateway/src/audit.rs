@@ -7,7 +7,7 @@ use std::{borrow::Cow, fmt::Display, net::SocketAddr};
 
 use quorate_client::ClusterMap;
 use quorate_influxql::{
-    Statement,
+    Command, Statement,
     ast::{Action, Manage},
 };
 use quorate_protocol::text::abridged;
@@ -36,10 +36,13 @@ impl Author {
     /// Begins the entry of a statement that manages or deletes. `database` is the default of its request.
     pub(crate) fn begin_statement(
         &self,
-        statement: &Statement,
+        command: &Command,
         database: Option<&str>,
         map: &ClusterMap,
     ) -> Option<Entry> {
+        let Some(statement) = command.as_statement() else {
+            return command.changes().then(|| self.begin(command.to_string()));
+        };
         let action = match statement {
             // Telegraf sends this at every start, and it changes nothing.
             Statement::Manage(Manage { database, action: Action::CreateDatabase { .. } })

@@ -1,6 +1,6 @@
 //! Settings of a gateway.
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
 use documented::{Documented, DocumentedFields};
 use quorate_client::ClientConfig;
@@ -44,6 +44,17 @@ pub struct GatewayConfig {
     /// clients of InfluxDB 2 never create one themselves; but with true, a misspelt name makes a database too. A write
     /// with a token creates one only if the token is for all databases.
     pub create_databases: bool,
+    /// An address at which the gateway takes line protocol over UDP into `udp_database`, as Proxmox VE sends it. None by
+    /// default. UDP has no authentication and no encryption: everybody who reaches the address can write.
+    pub udp: Option<SocketAddr>,
+    /// The database of the points that come over UDP. None by default. Until it exists, they are dropped and counted.
+    pub udp_database: Option<String>,
+    /// How late a point may arrive and still be counted by continuous queries, in seconds. Default 86,400. After a gateway has
+    /// taken them over, it computes this much of the past again. With 0, no window is computed again, as in InfluxDB.
+    pub late_points_s: u64,
+    /// Whether the gateway creates subscriptions and forwards their writes. Default true. An admin can make a subscription
+    /// send to any address that the gateway reaches.
+    pub subscriptions: bool,
     /// How long a request may take from the end of its head to its answer, in milliseconds. Default 4,000: shorter than
     /// the 5 seconds after which Telegraf gives up. Then the answer is 503, and the sender sends everything again. A body
     /// that takes long to arrive leaves a quarter of this for the write. A request of many batches goes on while the
@@ -110,6 +121,10 @@ impl Default for GatewayConfig {
             consistency: Level::Quorum,
             database: None,
             create_databases: false,
+            udp: None,
+            udp_database: None,
+            late_points_s: 86_400,
+            subscriptions: true,
             timeout_ms: 4_000,
             head_timeout_ms: 10_000,
             body_timeout_ms: 30_000,

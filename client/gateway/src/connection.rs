@@ -154,6 +154,8 @@ impl Connection<'_> {
             .header_read_timeout(None)
             // Some senders close their side early and never retry. Their requests must still be written.
             .half_close(true)
+            // Some clients of InfluxDB look for its headers in exactly this spelling.
+            .title_case_headers(true)
             .max_buf_size(buffers.head_bytes())
             .serve_connection(TokioIo::new(stream.in_steps(step)), service);
         let mut idle = pin!(pace.idle_for(REST_AFTER));

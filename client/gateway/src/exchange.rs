@@ -29,7 +29,7 @@ use crate::{
     request::Request,
     route::{Endpoint, NoEndpoint, endpoint},
     shared::Shared,
-    statements,
+    statements, statistics,
     timeouts::Pace,
     usage,
 };
@@ -89,7 +89,7 @@ async fn at_endpoint(
             .map(|asset| page::answer(asset, headers))
             .ok_or_else(|| Refusal::missing("path not found")),
         _ => {
-            let admitted = shared.access.admit(peer, &head.method, headers, &parameters);
+            let admitted = shared.access.log_in(peer, &head.method, headers, &parameters).await;
             let asked = (head.method.clone(), headers.clone(), parameters);
             serve(shared, endpoint, (peer, admitted), asked, (incoming, begun, pace)).await
         }
@@ -104,6 +104,7 @@ async fn at_endpoint(
     if status == StatusCode::UNAUTHORIZED && access::is_browser(&head.method, headers) {
         answer::avoid_dialog(&mut answer);
     }
+    shared.counters.count(endpoint, status);
     let is_denied = matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN);
     if !(endpoint == Endpoint::Page || is_anonymous_read && is_denied) {
         answer::share(&mut answer, headers);
@@ -138,7 +139,9 @@ async fn serve(
         // These two endpoints decompress their bodies themselves.
         Endpoint::Prometheus => Ok(caller),
         Endpoint::RemoteRead => caller.may_query().map(|()| caller),
-        Endpoint::Overview | Endpoint::Usage => caller.may_query().map(|()| caller),
+        Endpoint::Overview | Endpoint::Usage | Endpoint::Variables => {
+            caller.may_query().map(|()| caller)
+        }
         _ => body::check_encoding(&headers).map(|()| caller),
     });
     let caller = match admitted {
@@ -182,6 +185,7 @@ async fn serve(
             remote_read::answer(shared, request).await
         }
         Endpoint::Overview => overview::answer(shared, &request.caller).await,
+        Endpoint::Variables => statistics::variables(shared, &request.caller).await,
         Endpoint::Usage => {
             request.pace.query_begins();
             usage::answer(shared, &request).await

@@ -26,7 +26,8 @@
 //! `page`, `overview`, `usage` and `health`. `destination` finds the database and the policy, `protobuf` reads protobuf,
 //! and `escape` turns labels into tags. `batching` cuts a request into batches, `pipeline` keeps several batches in flight,
 //! and `store` writes each batch to the cluster. `content` streams large answers, `query_metrics` counts queries, `senders`
-//! counts points, `audit` logs changes, and `refusal` has all error answers.
+//! counts points, `audit` logs changes, and `refusal` has all error answers. `jobs` runs continuous queries and
+//! subscriptions, `udp` takes lines over UDP, and `statistics` has the counters of `/debug/vars`.
 //!
 //! Invariants: the gateway reports success only when the consistency level is reached. A temporary failure is 503, and
 //! a permanent failure is 4xx. A sender's secrets never reach a log, a span or a metric.
@@ -46,6 +47,7 @@ mod exchange;
 #[doc(hidden)]
 pub mod fuzzing;
 mod health;
+mod jobs;
 mod known_series;
 mod lines;
 mod memory;
@@ -69,9 +71,11 @@ mod server;
 mod shared;
 mod spare_batches;
 mod statements;
+mod statistics;
 mod store;
 mod timeouts;
 mod tls;
+mod udp;
 mod usage;
 
 pub use config::{GATEWAY_SOURCE, GatewayConfig};

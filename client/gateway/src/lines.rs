@@ -7,9 +7,9 @@
 use std::borrow::Cow;
 
 use quorate_client::{
-    Batch, Database, Point,
+    Batch, Point,
     line::{self, LineError, Options, Portion, Precision, Reason},
-    protocol::{point::key::SeriesName, text::clean},
+    protocol::{map::Schema, point::key::SeriesName, text::clean},
 };
 
 use crate::{
@@ -62,10 +62,11 @@ pub(crate) async fn write(
     let portion = Portion { lines: points, bytes: cost / 4, fields: FIELDS, only_utf8: !is_utf8 };
     let settings = ParseSettings { options, portion, guesses_unit: precision.is_none() };
     if !accepts_part {
-        let (text, map, name) =
-            (body.bytes.clone(), shared.store.client().map(), to.database.clone());
-        body::work(length, move || Lines::new(&text, settings).check(map.database_named(&name)))
-            .await?;
+        let (text, map, to) = (body.bytes.clone(), shared.store.client().map(), to.clone());
+        body::work(length, move || {
+            Lines::new(&text, settings).check(map.schema_named(&to.database, to.policy.as_deref()))
+        })
+        .await?;
     }
     let spare = (length >= MIN_REQUEST_BYTES).then_some((&shared.spare_batches, &to.database[..]));
     let mut lines = Lines { spare, ..Lines::new(&body.bytes, settings) };
@@ -124,7 +125,7 @@ fn accepts_partial(parameters: &Parameters) -> Result<bool, Refusal> {
     value.parse().map_err(|_| Refusal::invalid("invalid accept_partial (use true or false)"))
 }
 
-fn now() -> i64 {
+pub(crate) fn now() -> i64 {
     quorate_client::unix_ns(std::time::SystemTime::now())
 }
 
@@ -172,9 +173,9 @@ impl<'a> Lines<'a> {
     }
 
     /// Parses the whole text without writing it, and refuses it for any fault that shows without asking the nodes.
-    fn check(mut self, database: Option<&Database>) -> Result<(), Refusal> {
+    fn check(mut self, schema: Option<Schema<'_>>) -> Result<(), Refusal> {
         while let Ok(Some(batch)) = self.next_batch() {
-            database.iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
+            schema.into_iter().for_each(|it| self.intake.rejected.add_conflicts(&batch, it));
         }
         let faults = self.faults();
         if faults.is_empty() {

@@ -53,7 +53,8 @@ async fn store(shared: &Shared, request: Request, encoding: Encoding) -> Result<
     let deadline = shared.with_time_left(request.deadline);
     let to = shared.store.find(to, &author, deadline).await?;
     let map = shared.store.client().map();
-    let mut mapping = Mapping::new(&body.bytes, map.database_named(&to.database));
+    let mut mapping =
+        Mapping::new(&body.bytes, map.schema_named(&to.database, to.policy.as_deref()));
     pipeline::write((shared, &request.memory_budget, &request.caller), &to, &mut mapping, deadline)
         .await?;
     Ok(mapping.intake)

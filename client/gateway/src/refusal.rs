@@ -108,7 +108,8 @@ impl Refusal {
 
     /// Seconds to wait before sending again, if that makes sense.
     pub(crate) fn retry_after(&self) -> Option<u32> {
-        (self.status == StatusCode::SERVICE_UNAVAILABLE).then_some(COME_BACK)
+        matches!(self.status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS)
+            .then_some(COME_BACK)
     }
 
     /// What InfluxDB 2 calls it.
@@ -118,6 +119,7 @@ impl Refusal {
             StatusCode::FORBIDDEN => "forbidden",
             StatusCode::NOT_FOUND => "not found",
             StatusCode::PAYLOAD_TOO_LARGE => "request too large",
+            StatusCode::TOO_MANY_REQUESTS => "too many requests",
             StatusCode::SERVICE_UNAVAILABLE => "unavailable",
             _ => "invalid",
         }

@@ -31,6 +31,8 @@ pub(crate) enum Endpoint {
     Overview,
     /// What takes the space in a database, for the web page.
     Usage,
+    /// The counters of `SHOW STATS`, as JSON.
+    Variables,
 }
 
 /// Why there is no endpoint.
@@ -57,6 +59,7 @@ pub(crate) fn endpoint(method: &Method, path: &str) -> Result<Endpoint, NoEndpoi
         "/v1/metrics" => Endpoint::Otlp,
         "/api/v1/read" | "/api/v1/prom/read" => Endpoint::RemoteRead,
         "/api/cluster" => Endpoint::Overview,
+        "/debug/vars" => Endpoint::Variables,
         "/api/usage" => Endpoint::Usage,
         _ if page::asset(path).is_some() => Endpoint::Page,
         _ => return Err(NoEndpoint::Path),
@@ -91,12 +94,16 @@ impl Endpoint {
             Self::Page => "page",
             Self::Overview => "overview",
             Self::Usage => "usage",
+            Self::Variables => "debug_vars",
         }
     }
 
     /// Whether it answers with what the cluster holds.
     pub(crate) const fn reads(self) -> bool {
-        matches!(self, Self::Query | Self::RemoteRead | Self::Overview | Self::Usage)
+        matches!(
+            self,
+            Self::Query | Self::RemoteRead | Self::Overview | Self::Usage | Self::Variables
+        )
     }
 
     /// Who reads its errors.

@@ -24,15 +24,19 @@ use crate::{
     access::Access,
     config::GatewayConfig,
     connection::{Connection, Connections},
+    jobs,
     known_series::KnownSeries,
     memory_budget::MemoryBudget,
     refusal::Refusal,
     reject::dismiss,
+    senders::Senders,
     series_cache_memory::Allowance,
     shared::Shared,
     spare_batches::SpareBatches,
+    statistics::Counters,
     store::Store,
     tls::{Pair, Tls, TlsError},
+    udp,
 };
 
 /// Maximum number of connections beyond `max_connections` that are being answered with 503. Further ones are closed at
@@ -95,15 +99,26 @@ impl Gateway {
         let listener = listen(addr, config.max_connections).map_err(failed)?;
         let addr = listener.local_addr().map_err(failed)?;
         let [lines, prometheus] = Allowance::pair(2 * config.known_series_bytes as usize);
+        let udp = match config.udp.zip(config.udp_database.clone()) {
+            Some((addr, database)) => Some((
+                udp::bind(addr).map_err(|source| GatewayError::Bind { addr, source })?,
+                database,
+            )),
+            None => None,
+        };
+        let (senders, counters) = (Arc::<Senders>::default(), Arc::<Counters>::default());
+        let counted = (Arc::clone(&senders), Arc::clone(&counters));
+        let engine = Engine::new(client.clone(), config.query.clone()).open(config.open);
         let shared = Arc::new(Shared {
             access: Access::start(&client, &config).await,
-            engine: Engine::new(client.clone(), config.query.clone()),
+            engine: engine.with_statistics(move || vec![counted.1.statistic(&counted.0)]),
             store: Store::new(client, config.clone()),
             spare_batches: SpareBatches::new(lines),
             known_series: KnownSeries::new(prometheus, config.known_series_copies),
             connections: Connections::new(&config),
             memory_budget: MemoryBudget::new(config.buffer_bytes),
-            senders: Default::default(),
+            senders,
+            counters,
             usages: Default::default(),
             started: (SystemTime::now(), Instant::now()),
             metrics: OnceLock::new(),
@@ -121,6 +136,19 @@ impl Gateway {
         let (shared, stop) = (Arc::clone(&service.shared), service.stop.clone());
         let freeing = stop.run_until_cancelled_owned(async move { shared.free_unused().await });
         gateway.connections.spawn(freeing);
+        gateway.connections.spawn(jobs::run(
+            Arc::clone(&service.shared),
+            addr,
+            service.stop.clone(),
+        ));
+        if let Some((socket, database)) = udp {
+            gateway.connections.spawn(udp::serve(
+                Arc::clone(&service.shared),
+                socket,
+                database,
+                service.stop.clone(),
+            ));
+        }
         tracing::info!(%addr, tls = service.tls.is_some(), "serving HTTP");
         // `stop` waits for this too, so that the port is free afterwards.
         gateway.connections.spawn(accept_all(listener, service, gateway.connections.clone()));
@@ -194,6 +222,9 @@ impl std::fmt::Debug for Gateway {
 
 /// The certificate for an address; none if the address may be served without TLS and no certificate is set.
 fn protection(addr: SocketAddr, config: &GatewayConfig) -> Result<Option<Pair>, GatewayError> {
+    if config.udp.is_some() != config.udp_database.is_some() {
+        return Err(GatewayError::Contradiction("udp and udp_database need each other"));
+    }
     match (&config.tls_cert, &config.tls_key) {
         (Some(_), _) if config.plain => {
             Err(GatewayError::Contradiction("plain = true and tls_cert exclude each other"))

@@ -2,7 +2,10 @@
 //!
 //! Invariant: a gateway has one such value, which lives until its last request has ended.
 
-use std::{sync::OnceLock, time::SystemTime};
+use std::{
+    sync::{Arc, OnceLock},
+    time::SystemTime,
+};
 
 use quorate_influxql::Engine;
 use tokio::time::{Instant, sleep};
@@ -10,7 +13,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     access::Access, config::GatewayConfig, connection::Connections, known_series::KnownSeries,
     memory_budget::MemoryBudget, senders::Senders, series_cache_memory::UNUSED_FOR,
-    spare_batches::SpareBatches, store::Store, usage::Usages,
+    spare_batches::SpareBatches, statistics::Counters, store::Store, usage::Usages,
 };
 
 /// The state that all requests of a gateway share.
@@ -23,7 +26,8 @@ pub(crate) struct Shared {
     pub(crate) engine: Engine,
     pub(crate) known_series: KnownSeries,
     pub(crate) spare_batches: SpareBatches,
-    pub(crate) senders: Senders,
+    pub(crate) senders: Arc<Senders>,
+    pub(crate) counters: Arc<Counters>,
     pub(crate) usages: Usages,
     pub(crate) started: (SystemTime, Instant),
     /// Makes the page of `/metrics`, if the program has one.

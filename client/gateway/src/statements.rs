@@ -17,7 +17,7 @@
 use std::sync::Arc;
 
 use hyper::Method;
-use quorate_influxql::{Context, Engine, Held, Statement};
+use quorate_influxql::{Command, Context, Engine, Held, Statement, admin::Admin};
 
 use crate::{
     access::Caller,
@@ -53,6 +53,13 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
     for statement in &statements {
         permission::check(statement, &request.caller, parameters, &map)?;
         permission::check_method(statement, &request.method, &request.headers)?;
+        if matches!(statement, Command::Admin(Admin::CreateSubscription { .. }))
+            && !shared.config.subscriptions
+        {
+            return Err(Refusal::forbidden(
+                "subscriptions are turned off by this gateway's setting `subscriptions`",
+            ));
+        }
     }
     let caller = request.caller.clone();
     let context = Context {
@@ -73,14 +80,15 @@ async fn prepare(shared: &Shared, request: Request) -> Result<(&'static str, Rep
         timeout: shared.config.timeout(),
         author: request.author(),
         map: shared.store.client().watch(),
+        users: shared.access.news(),
     };
     Ok((kind, Reply::new(shared.engine.clone(), context, statements, options, memory)))
 }
 
 /// Whether a statement reads points or series, and so runs under the limits of queries. All others concern only the
 /// cluster map, and have the time limit of writes.
-const fn reads_data(statement: &Statement) -> bool {
-    matches!(statement, Statement::Select(_) | Statement::Show(_))
+const fn reads_data(statement: &Command) -> bool {
+    matches!(statement, Command::Statement(Statement::Select(_) | Statement::Show(_)))
 }
 
 /// The statements of a request, and their memory, which counts as that of queries.
@@ -88,7 +96,7 @@ async fn read(
     engine: &Engine,
     parameters: &Parameters,
     caller: &Caller,
-) -> Result<(Vec<Statement>, Held), Refusal> {
+) -> Result<(Vec<Command>, Held), Refusal> {
     let query = parameters.get("q").unwrap_or_default().trim();
     if query.is_empty() {
         return Err(Refusal::invalid("missing required parameter \"q\""));
@@ -98,8 +106,8 @@ async fn read(
         return Err(Refusal::too_large("the query or its parameters have more than 1 MiB"));
     }
     let parsed = match permission::check_long(caller) {
-        Ok(()) => engine.parse(query, values).await,
-        Err(refusal) => engine.parse_short(query, values).transpose().ok_or(refusal)?,
+        Ok(()) => engine.parse_commands(query, values).await,
+        Err(refusal) => engine.parse_short_commands(query, values).transpose().ok_or(refusal)?,
     };
     parsed.map_err(|error| Refusal::of_query(&error))
 }
@@ -156,6 +164,7 @@ mod tests {
     async fn a_costly_query_is_parsed_only_for_a_token_that_may_read() {
         let holder = |all| Caller::Holder {
             token: Arc::new(Token { all, ..Token::lock() }),
+            is_user: false,
             map: watch::channel(Arc::new(ClusterMap::default())).1,
         };
         let costly = "q=SELECT+v+FROM+/(a{1000}){50}/";

@@ -58,7 +58,7 @@ pub(crate) struct Destination {
 
 impl Destination {
     /// The options for a write that may take `time`, including retries.
-    fn options(&self, time: Duration) -> WriteOptions {
+    pub(crate) fn options(&self, time: Duration) -> WriteOptions {
         WriteOptions {
             timeout: time,
             retry_for: time,
@@ -286,7 +286,7 @@ impl Store {
     /// The reason why a point was refused permanently.
     fn reason(&self, to: &Destination, code: Code, detail: &str, point: Option<&Point>) -> String {
         let map = self.client.map();
-        let known = map.database_named(&to.database);
+        let known = map.schema_named(&to.database, to.policy.as_deref());
         point.and_then(|point| reasons::of(code, point, known)).unwrap_or_else(|| match detail {
             "" => code.to_string(),
             detail => format!("{code}: {detail}"),

@@ -4,7 +4,7 @@
 //! `SHOW` statement is sent for each measurement, because InfluxDB looks at all measurements to answer one.
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap},
     sync::Arc,
 };
 
@@ -16,7 +16,7 @@ use crate::{
     error::Error,
     influx::{Influx, Row, Token, quote, sayable},
     options::{Event, ImportOptions},
-    plan::fix_tag,
+    plan::{Field, Table, fix_tag},
     reader::{Column, Reader, Scope, Shards, key},
     span::Span,
     tasks::Sides,
@@ -102,7 +102,18 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
             let mut measurements = BTreeMap::new();
             for (measurement, fields) in all {
                 let keys = series.remove(&measurement[..]).unwrap_or_default();
-                find_odd_tags(&measurement, &keys, &mut tags);
+                for key in find_odd_tags(&measurement, &keys, &mut tags)
+                    .iter()
+                    .filter(|key| fields.contains_key(&key[..]))
+                {
+                    let (key, of) =
+                        (String::from_utf8_lossy(key), String::from_utf8_lossy(&measurement));
+                    options.emit(Event::Warning(&format!(
+                        "in database {name:?}, policy {:?}, measurement {of:?}, {key:?} is both a tag and a field; \
+                         queries mean the field unless they say {key:?}::tag",
+                        spec.name
+                    )));
+                }
                 let source = [spec.name.as_str(), &*String::from_utf8_lossy(&measurement)]
                     .map(quote)
                     .join(".");
@@ -119,7 +130,6 @@ pub(crate) async fn read(sides: &Sides) -> Result<Catalog, Error> {
         }
         databases.push(Database { name, policies, tags: tags.into_values().collect() });
     }
-    warn_of_continuous_queries(sides, &databases).await?;
     Ok(Catalog { databases, sees_all: groups.is_some() })
 }
 
@@ -142,7 +152,7 @@ async fn shard_groups(influx: &Influx, options: &ImportOptions) -> Result<Option
         Err(Error::Denied(_)) => {
             options.emit(Event::Warning(
                 "this user is no admin of InfluxDB, so InfluxDB may have databases that it does not \
-                 show, and the import needs more queries to find the shards",
+                 show, the import needs more queries to find the shards, and it copies no users",
             ));
             return Ok(None);
         }
@@ -272,9 +282,17 @@ async fn series(influx: &Influx, database: &str, policy: &str) -> Result<Series,
     Ok(series)
 }
 
-/// Adds the tags of these series that Quorate does not allow, by measurement and key.
-fn find_odd_tags(measurement: &Bytes, keys: &[Bytes], tags: &mut BTreeMap<(Bytes, Bytes), Tag>) {
+/// Adds the tags of these series that Quorate does not allow, by measurement and key. Returns all tag keys.
+fn find_odd_tags(
+    measurement: &Bytes,
+    keys: &[Bytes],
+    tags: &mut BTreeMap<(Bytes, Bytes), Tag>,
+) -> BTreeSet<Vec<u8>> {
+    let mut all = BTreeSet::new();
     for (key, value) in keys.iter().flat_map(|key| key::Tags::of(key).pairs) {
+        if !all.contains(&*key) {
+            all.insert(key.to_vec());
+        }
         let odd_value = (*value != *fix_tag(&value)).then(|| Bytes::from(value.into_owned()));
         if odd_value.is_some() || *key != *fix_tag(&key) {
             let (measurement, key) = (measurement.clone(), Bytes::from(key.into_owned()));
@@ -283,6 +301,7 @@ fn find_odd_tags(measurement: &Bytes, keys: &[Bytes], tags: &mut BTreeMap<(Bytes
             tag.odd_value = tag.odd_value.take().or(odd_value);
         }
     }
+    all
 }
 
 async fn put_newest_types_first(
@@ -358,21 +377,23 @@ async fn last_in(
     Ok(last)
 }
 
-async fn warn_of_continuous_queries(sides: &Sides, databases: &[Database]) -> Result<(), Error> {
-    let Some(first) = databases.first() else { return Ok(()) };
-    let mut answer = sides.influx.query(&first.name, "SHOW CONTINUOUS QUERIES").await?;
-    let names = HashSet::<&[u8]>::from_iter(databases.iter().map(|it| it.name.as_bytes()));
-    while let Some(row) = answer.next().await? {
-        if names.contains(&row.name[..]) {
-            sides.options.emit(Event::Warning(&format!(
-                "the continuous query {:?} of database {:?} is not copied; run its SELECT INTO \
-                 with 'quorate ql' on a timer",
-                row.text(0)?,
-                String::from_utf8_lossy(&row.name)
-            )));
+/// The time of the latest value of a field.
+pub(crate) async fn last_time(
+    sides: &Sides,
+    table: &Table,
+    field: &Field,
+) -> Result<Option<i64>, Error> {
+    for span in table.spans.iter().rev() {
+        for period in table.reader.periods(sides, *span).await?.into_iter().rev() {
+            let scope = table.reader.scope(sides, period).await?;
+            let column =
+                Column::new(format!("last({}::field)", quote(&field.source)), &field.kinds);
+            if let Some((time, _)) = last_in(sides, &scope, column, period.span).await? {
+                return Ok(Some(time));
+            }
         }
     }
-    Ok(())
+    Ok(None)
 }
 
 #[cfg(test)]

@@ -6,9 +6,13 @@ use quorate_client::Client;
 use quorate_protocol::{
     change::{Change, NewField, Outcome},
     code::Code,
+    map::ClusterMap,
 };
 
-use crate::{error::Error, plan::Schema};
+use crate::{
+    error::Error,
+    plan::{Policy, Schema},
+};
 
 /// Bytes of names in one command. Other changes of metadata wait behind it.
 const COMMAND_BYTES: usize = 32 << 10;
@@ -16,7 +20,7 @@ const COMMAND_BYTES: usize = 32 << 10;
 pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error> {
     let name = &schema.name;
     for policy in &schema.policies {
-        let (map, policy) = (client.map(), policy.clone());
+        let (map, policy) = (client.map(), policy.spec.clone());
         let change = match map.database_named(name) {
             None => Change::CreateDatabase { name: name.clone(), policy },
             Some(known) if known.policy_named(Some(&policy.name)).is_some() => continue,
@@ -26,30 +30,33 @@ pub(crate) async fn create(client: &Client, schema: &Schema) -> Result<(), Error
     }
     // A database of InfluxDB may have no policy at all.
     client.admin().create_database(name).await?;
-    register(client, schema).await
+    for policy in &schema.policies {
+        register(client, name, policy).await?;
+    }
+    Ok(())
 }
 
-async fn register(client: &Client, schema: &Schema) -> Result<(), Error> {
+async fn register(client: &Client, name: &str, policy: &Policy) -> Result<(), Error> {
     let map = client.map();
-    let Some(database) = map.database_named(&schema.name) else {
-        let (code, detail) = (Code::DatabaseNotFound, schema.name.clone());
+    let database = map.database_named(name);
+    let Some((database, own)) =
+        database.zip(database.and_then(|it| it.policy_named(Some(&policy.spec.name))))
+    else {
+        let (code, detail) = (Code::DatabaseNotFound, name.to_owned());
         return Err(quorate_client::Error::Refused { code, detail }.into());
     };
-    let is_new = |new: &&NewField| database.field(&new.measurement, &new.field).is_none();
-    let commands = commands(schema.fields.iter().filter(is_new));
-    for fields in commands {
-        let change = Change::RegisterFields { database: database.id, fields };
+    let is_missing = |map: &ClusterMap, new: &NewField| {
+        let known = map.schema_named(name, Some(&own.name)).unwrap_or_default();
+        known.field(&new.measurement, &new.field).is_none()
+    };
+    for fields in commands(policy.fields.iter().filter(|new| is_missing(&map, new))) {
+        let change = Change::register_fields(&map, database.id, own.id, fields);
         if let Outcome::Partly { detail, .. } = client.admin().change_metadata(change).await? {
-            // The check has passed, so senders have used the room up since.
+            // The check has passed, so senders have added fields since.
             let map = client.map();
-            let known = map.database_named(&schema.name);
-            let is_left_out = |new: &&NewField| {
-                known.is_none_or(|known| known.field(&new.measurement, &new.field).is_none())
-            };
-            let first = schema.fields.iter().find(is_left_out);
+            let first = policy.fields.iter().find(|new| is_missing(&map, new));
             let first =
                 first.map(|new| String::from_utf8_lossy(&new.measurement)).unwrap_or_default();
-            let name = &schema.name;
             return Err(Error::Limit(format!(
                 "in database {name:?}, measurement {first:?} cannot get {detail}"
             )));

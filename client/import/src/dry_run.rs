@@ -29,7 +29,7 @@ pub(crate) async fn lacking_rights(
     let (mut lacking, mut lacks_admin) = (Vec::new(), None);
     for Schema { name, policies, .. } in schemas {
         let is_ready = |known: &&quorate_protocol::map::Database| {
-            policies.iter().all(|policy| known.policy_named(Some(&policy.name)).is_some())
+            policies.iter().all(|policy| known.policy_named(Some(&policy.spec.name)).is_some())
         };
         let (lacks, need) = if let Some(known) = map.database_named(name).filter(is_ready) {
             let change = Change::CreateGroups { policy: known.default_policy, times: Vec::new() };

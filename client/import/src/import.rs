@@ -21,11 +21,13 @@ use crate::{
     options::{Event, ImportOptions, Phase},
     plan::{self, Place, Plan, Table},
     portions::{self, Portion},
+    queries,
     reader::CURSORS,
     report::{Counts, MeasurementReport, Report},
     span::Span,
     state::State,
     tasks::{Pool, Sides},
+    users,
 };
 
 const HIDDEN: &str = "InfluxDB may have more databases than it shows this user; log in as an admin of \
@@ -40,6 +42,8 @@ pub struct Import {
     sides: Arc<Sides>,
     plan: Plan,
     sees_all: bool,
+    queries: Vec<queries::Query>,
+    users: Vec<users::User>,
 }
 
 impl Import {
@@ -65,7 +69,13 @@ impl Import {
         for warning in mem::take(&mut plan.warnings) {
             sides.options.emit(Event::Warning(&warning));
         }
-        Ok(Self { sides, plan, sees_all })
+        let (queries, mut users) = (queries::read(&sides, &plan).await?, Vec::new());
+        // InfluxDB shows these only to an admin.
+        if sees_all {
+            queries::list_subscriptions(&sides, &plan).await?;
+            users = users::read(&sides, &plan).await?;
+        }
+        Ok(Self { sides, plan, sees_all, queries, users })
     }
 
     /// The names in Quorate of the databases that the import copies.
@@ -107,13 +117,21 @@ impl Import {
             partials.push((portion.table.index, counts));
         }
         partials.extend(self.rehearse(lacking).await?);
+        if !self.queries.is_empty() || !self.users.is_empty() {
+            let (queries, users) = (self.queries.len(), self.users.len());
+            let note = format!(
+                "the import also copies continuous queries ({queries}) and users ({users})"
+            );
+            self.sides.options.emit(Event::Note(&note));
+        }
         let mut report = self.report(partials);
         let probe = || dry_run::lacking_rights(&self.sides.client, &self.plan.schemas);
         report.obstacles.extend(self.sides.retry(probe).await?);
         Ok(report)
     }
 
-    /// Creates what is missing, copies the values, and compares the counts.
+    /// Creates what is missing, copies the values, and compares the counts. Then it creates the continuous queries and
+    /// the users, or warns that the client may not.
     ///
     /// Success does not mean that every value was copied: see [`Counts::missing`] and [`Report::obstacles`].
     ///
@@ -124,11 +142,14 @@ impl Import {
         let state = self.sides.options.state.as_deref().map(State::open).transpose()?;
         let state = Arc::new(state.unwrap_or_default());
         self.create().await?;
+        let starts = queries::prepare(&self.sides, &self.plan, &self.queries).await?;
         let (portions, mut partials) = self.count().await?;
         partials.extend(self.copy(&portions, &state).await?);
         let compared = self.compare(portions, Some(&state)).await?;
         partials
             .extend(compared.into_iter().map(|(portion, counts)| (portion.table.index, counts)));
+        queries::create(&self.sides, &self.queries, &starts).await?;
+        users::create(&self.sides, &self.users).await?;
         Ok(self.report(partials))
     }
 
@@ -221,8 +242,8 @@ impl Import {
 fn check(options: &ImportOptions) -> Result<(), &'static str> {
     match &options.rename {
         Some(_) if options.databases.len() != 1 => Err("--as needs one --database"),
-        Some(name) if !plan::is_label(name) => {
-            Err("--as needs a name of 1 to 64 letters, digits, '.', '_' and '-'")
+        Some(name) if !quorate_protocol::name::is_valid(name) => {
+            Err("--as needs a name of 1 to 255 bytes of printable text, without / and \\")
         }
         _ if options.span.first > options.span.last => Err("--from must be before --to"),
         _ => Ok(()),

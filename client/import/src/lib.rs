@@ -39,11 +39,13 @@ mod influx;
 mod options;
 mod plan;
 mod portions;
+mod queries;
 mod reader;
 mod report;
 mod span;
 mod state;
 mod tasks;
+mod users;
 
 #[doc(hidden)]
 pub use crate::influx::fuzzing;

@@ -44,6 +44,8 @@ pub enum Event<'a> {
     Advanced(u64),
     /// Something gets another name or type, is left out, or differs between the two sides.
     Warning(&'a str),
+    /// Something was copied that needs a further step, or was only listed. The text may have several lines.
+    Note(&'a str),
     /// A request has failed, and is repeated.
     Retrying(&'a Error),
 }
@@ -171,8 +173,11 @@ impl ImportOptions {
 
     /// The earliest time that a policy with this retention keeps now.
     pub(crate) fn horizon(&self, retention: u64) -> i64 {
-        let now = i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX);
-        if retention == 0 { i64::MIN } else { now.saturating_sub_unsigned(retention) }
+        if retention == 0 { i64::MIN } else { self.now().saturating_sub_unsigned(retention) }
+    }
+
+    pub(crate) fn now(&self) -> i64 {
+        i64::try_from(self.env.clock.wall_ns()).unwrap_or(i64::MAX)
     }
 }
 

@@ -9,13 +9,19 @@ mod names;
 #[cfg(test)]
 mod tests;
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use bytes::Bytes;
 use humantime::format_duration;
 use quorate_protocol::{
     change::{NewField, PolicySpec},
     map::{self, ClusterMap},
+    name::shell_word,
 };
 
 use self::names::{Names, fix_field, fix_label, fix_measurement};
@@ -85,9 +91,19 @@ impl Table {
 /// A database as the cluster needs it.
 #[derive(Debug)]
 pub(crate) struct Schema {
+    /// Its name in InfluxDB.
+    pub(crate) source: String,
     pub(crate) name: String,
     /// The default policy comes first.
-    pub(crate) policies: Vec<PolicySpec>,
+    pub(crate) policies: Vec<Policy>,
+}
+
+/// A policy as the cluster needs it.
+#[derive(Debug)]
+pub(crate) struct Policy {
+    /// Its name in InfluxDB.
+    pub(crate) source: String,
+    pub(crate) spec: PolicySpec,
     pub(crate) fields: Vec<NewField>,
 }
 
@@ -98,13 +114,6 @@ pub(crate) struct Plan {
     pub(crate) tables: Vec<Arc<Table>>,
     pub(crate) problems: Vec<Problem>,
     pub(crate) warnings: Vec<String>,
-}
-
-/// A measurement with its names in InfluxDB and in Quorate, and its fields by their names in InfluxDB.
-struct Measurement {
-    source: String,
-    target: String,
-    fields: BTreeMap<Bytes, Field>,
 }
 
 /// Plans the import of these databases into a cluster with this map.
@@ -120,14 +129,9 @@ pub(crate) fn plan(
             Some(name) => name.clone(),
             None => planner.name(&mut names, &database.name, fix_label, "database"),
         };
-        planner.database(database, target.clone(), map.database_named(&target));
+        planner.database(database, target, map);
     }
     planner.plan
-}
-
-/// Whether Quorate allows this name for a database or a policy.
-pub(crate) fn is_label(name: &str) -> bool {
-    fix_label(name) == name
 }
 
 struct Planner<'a> {
@@ -136,13 +140,8 @@ struct Planner<'a> {
 }
 
 impl Planner<'_> {
-    fn database(
-        &mut self,
-        source: &catalog::Database,
-        name: String,
-        known: Option<&map::Database>,
-    ) {
-        let measurements = self.measurements(source, known);
+    fn database(&mut self, source: &catalog::Database, name: String, map: &ClusterMap) {
+        let (known, measurements) = (map.database_named(&name), self.measurements(source));
         self.tags(source);
         let mut names = Names::new(source.policies.iter().map(|it| it.spec.name.as_bytes()));
         let what = format!("in database {:?}, policy", source.name);
@@ -151,53 +150,51 @@ impl Planner<'_> {
             let policy_name = self.name(&mut names, &policy.spec.name, fix_label, &what);
             let spec = PolicySpec { name: policy_name, ..policy.spec.clone() };
             let retention = self.retention(&name, &spec, known);
+            let (present, mut new) =
+                (map.schema_named(&name, Some(&spec.name)).unwrap_or_default(), Vec::new());
             let spans: Arc<[Span]> = policy.spans.as_slice().into();
-            for (measurement, catalog::Measurement { fields, reader }) in &policy.measurements {
-                let Some(measurement) = measurements.get(measurement) else { continue };
+            for (key, catalog::Measurement { fields, reader }) in &policy.measurements {
+                let Some((from, to)) = measurements.get(key) else { continue };
                 let place = |database: &str, policy: &str, measurement: &str| Place {
                     database: database.to_owned(),
                     policy: policy.to_owned(),
                     measurement: measurement.to_owned(),
                 };
-                let fields = fields.keys().filter_map(|name| measurement.fields.get(name));
-                self.plan.tables.push(Arc::new(Table {
+                let what = format!("{what} {:?}, measurement {from:?}", policy.spec.name);
+                let present = present.measurement(to.as_bytes());
+                let table = Table {
                     index: self.plan.tables.len(),
-                    source: place(&source.name, &policy.spec.name, &measurement.source),
-                    target: place(&name, &spec.name, &measurement.target),
-                    fields: fields.cloned().collect(),
+                    source: place(&source.name, &policy.spec.name, from),
+                    target: place(&name, &spec.name, to),
+                    fields: self.fields(fields, present, &format!("{what}, field")),
                     reader: Arc::clone(reader),
                     spans: Arc::clone(&spans),
                     group_duration: spec.group_duration,
                     retention,
-                }));
+                };
+                self.plan.problems.extend(limits::fields(&what, &table, present));
+                new.extend(table.new_fields());
+                self.plan.tables.push(Arc::new(table));
             }
-            policies.push(spec);
+            policies.push(Policy { source: policy.spec.name.clone(), spec, fields: new });
         }
-        self.default_policy(known, policies.first());
-        let fields = measurements.values().flat_map(Measurement::new_fields).collect();
-        let schema = Schema { name, policies, fields };
-        let sources = measurements.values().map(|it| (it.target.as_bytes(), it.source.as_str()));
-        self.plan.problems.extend(limits::check(&source.name, &schema, &sources.collect(), known));
+        self.default_policy(known, policies.first().map(|it| &it.spec));
+        let schema = Schema { source: source.name.clone(), name, policies };
+        self.plan.problems.extend(limits::database(&schema, measurements.values(), known));
         self.plan.schemas.push(schema);
     }
 
-    /// Plans the measurements of all policies together, because a field has one type in a database of Quorate.
-    fn measurements(
-        &mut self,
-        source: &catalog::Database,
-        known: Option<&map::Database>,
-    ) -> BTreeMap<Bytes, Measurement> {
-        let all = merged_fields(source);
-        let mut names = Names::new(all.keys().map(|name| &name[..]));
+    /// The names of each measurement in InfluxDB and in Quorate, which are the same in all policies.
+    fn measurements(&mut self, source: &catalog::Database) -> BTreeMap<Bytes, (String, String)> {
+        let all = BTreeSet::from_iter(source.policies.iter().flat_map(|it| it.measurements.keys()));
+        let mut names = Names::new(all.iter().map(|name| &name[..]));
         let what = format!("in database {:?}, measurement", source.name);
         let mut planned = BTreeMap::new();
-        for (key, fields) in &all {
+        for key in all {
             let name = sayable(key).filter(|name| !SYSTEM_MEASUREMENTS.contains(name));
             let Some(name) = self.readable(name, key, &what) else { continue };
             let target = self.name(&mut names, name, fix_measurement, &what);
-            let known = known.and_then(|known| known.measurement(target.as_bytes()));
-            let fields = self.fields(fields, known, &format!("{what} {name:?}, field"));
-            planned.insert(key.clone(), Measurement { source: name.to_owned(), target, fields });
+            planned.insert(key.clone(), (name.to_owned(), target));
         }
         planned
     }
@@ -207,9 +204,9 @@ impl Planner<'_> {
         fields: &Fields,
         known: Option<&map::Measurement>,
         what: &str,
-    ) -> BTreeMap<Bytes, Field> {
+    ) -> Vec<Field> {
         let mut names = Names::new(fields.keys().map(|name| &name[..]));
-        let mut planned = BTreeMap::new();
+        let mut planned = Vec::new();
         for (key, kinds) in fields {
             let name = sayable(key).filter(|name| !SYSTEM_FIELDS.contains(name));
             let Some(name) = self.readable(name, key, what) else { continue };
@@ -224,7 +221,7 @@ impl Planner<'_> {
                     None => self.plan.problems.push(Problem { text, remedy: MIXED_TYPES }),
                 }
             }
-            planned.insert(key.clone(), field);
+            planned.push(field);
         }
         planned
     }
@@ -275,7 +272,9 @@ impl Planner<'_> {
             let (database, default, wanted) = (&known.name, &default.name, &wanted.name);
             self.plan.warnings.push(format!(
                 "the default policy of database {database:?} is {default:?} in Quorate, but \
-                 {wanted:?} in InfluxDB; 'quorate rp alter {database} {wanted} --default' changes it"
+                 {wanted:?} in InfluxDB; 'quorate rp alter {} {} --default' changes it",
+                shell_word(database),
+                shell_word(wanted)
             ));
         }
     }
@@ -318,31 +317,12 @@ impl Planner<'_> {
     }
 }
 
-impl Measurement {
-    fn new_fields(&self) -> Vec<NewField> {
-        let targets = self.fields.values().flat_map(Field::certain_targets);
-        let new = targets.map(|(kind, name)| NewField {
-            measurement: self.target.clone().into(),
+impl Table {
+    fn new_fields(&self) -> impl Iterator<Item = NewField> {
+        self.fields.iter().flat_map(Field::certain_targets).map(|(kind, name)| NewField {
+            measurement: self.target.measurement.clone().into(),
             field: name.clone().into(),
             kind: *kind,
-        });
-        new.collect()
+        })
     }
-}
-
-/// The fields of all policies. The newest type in the default policy comes first, because senders write that one.
-fn merged_fields(source: &catalog::Database) -> BTreeMap<Bytes, Fields> {
-    let mut all = BTreeMap::<Bytes, Fields>::new();
-    for (measurement, known) in source.policies.iter().flat_map(|policy| &policy.measurements) {
-        let merged = all.entry(measurement.clone()).or_default();
-        for (field, kinds) in &known.fields {
-            let merged = merged.entry(field.clone()).or_default();
-            for kind in kinds {
-                if !merged.contains(kind) {
-                    merged.push(*kind);
-                }
-            }
-        }
-    }
-    all
 }

@@ -6,11 +6,12 @@
 use std::{fmt, sync::Arc, time::SystemTime};
 
 use futures_util::{StreamExt, TryFutureExt, stream};
-use quorate_client::{Client, ClusterMap, Level};
+use quorate_client::{Client, ClusterMap, Level, admin::Definitions};
 use quorate_protocol::point::time::unix_ns;
 use tokio::{sync::Semaphore, task::spawn_blocking};
 
 use crate::{
+    Command, Statistic,
     ast::{Select, Show, Statement, Unsupported},
     delete,
     error::{Error, Limit},
@@ -20,9 +21,10 @@ use crate::{
     manage,
     result::{Chunk, Chunks},
     rights::{Need, Role},
+    running::{Running, RunningQuery},
     show::{self, catalog},
     source::Source,
-    syntax::{MOST_WORK, Size, parse_counted},
+    syntax::{MOST_WORK, Size, parse_counted, shorten, statements_of},
 };
 
 /// The work of a parse that may run on a thread of the runtime. It takes about a millisecond.
@@ -83,6 +85,11 @@ pub struct Engine {
     deletes_in_policy: bool,
     /// The turn to parse a long text.
     parsing: Arc<Semaphore>,
+    pub(crate) running: Running,
+    pub(crate) started: SystemTime,
+    /// Whether the engine's callers need no credentials.
+    pub(crate) is_open: bool,
+    pub(crate) server_statistics: Option<Arc<dyn Fn() -> Vec<Statistic> + Send + Sync>>,
 }
 
 impl Engine {
@@ -96,7 +103,45 @@ impl Engine {
     #[must_use]
     pub fn over(source: Arc<dyn Source>, limits: Limits) -> Self {
         let (governor, parsing) = (Governor::new(limits), Arc::new(Semaphore::new(1)));
-        Self { source, client: None, governor, deletes_in_policy: false, parsing }
+        let (running, started) = (Running::default(), SystemTime::now());
+        Self {
+            source,
+            client: None,
+            governor,
+            deletes_in_policy: false,
+            parsing,
+            running,
+            started,
+            is_open: false,
+            server_statistics: None,
+        }
+    }
+
+    /// The same engine, whose statements read and write through another source of the same cluster.
+    #[must_use]
+    pub fn through(&self, source: Arc<dyn Source>) -> Self {
+        Self { source, ..self.clone() }
+    }
+
+    /// Says that the callers need no credentials. The first user then need not be an admin.
+    #[must_use]
+    pub fn open(self, is_open: bool) -> Self {
+        Self { is_open, ..self }
+    }
+
+    /// Adds the counters of a server to `SHOW STATS`.
+    #[must_use]
+    pub fn with_statistics(
+        self,
+        of_server: impl Fn() -> Vec<Statistic> + Send + Sync + 'static,
+    ) -> Self {
+        Self { server_statistics: Some(Arc::new(of_server)), ..self }
+    }
+
+    /// The queries that are running or waiting for their turn, oldest first.
+    #[must_use]
+    pub fn running_queries(&self) -> Vec<RunningQuery> {
+        self.running.list()
     }
 
     /// Makes `DELETE` and `DROP SERIES` keep to [`Context::policy`] if there is one, and refuses `DROP MEASUREMENT` then.
@@ -123,7 +168,20 @@ impl Engine {
         text: &str,
         parameters: &str,
     ) -> Result<(Vec<Statement>, Held), Error> {
-        match self.parse_short(text, parameters) {
+        let (commands, held) = self.parse_commands(text, parameters).await?;
+        Ok((statements_of(commands), held))
+    }
+
+    /// Like [`Self::parse`], and also reads the statements about the cluster.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub async fn parse_commands(
+        &self,
+        text: &str,
+        parameters: &str,
+    ) -> Result<(Vec<Command>, Held), Error> {
+        match self.parse_short_commands(text, parameters) {
             Ok(Some(parsed)) => return Ok(parsed),
             Ok(None) | Err(Error::Limit { .. }) => {}
             Err(error) => return Err(error),
@@ -175,6 +233,19 @@ impl Engine {
         text: &str,
         parameters: &str,
     ) -> Result<Option<(Vec<Statement>, Held)>, Error> {
+        let parsed = self.parse_short_commands(text, parameters)?;
+        Ok(parsed.map(|(commands, held)| (statements_of(commands), held)))
+    }
+
+    /// Like [`Self::parse_short`], and also reads the statements about the cluster.
+    ///
+    /// # Errors
+    /// As [`Self::parse`].
+    pub fn parse_short_commands(
+        &self,
+        text: &str,
+        parameters: &str,
+    ) -> Result<Option<(Vec<Command>, Held)>, Error> {
         let mut held = self.governor.budget().hold();
         let statements = parse_counted(text, parameters, &mut held, SHORT_WORK)?;
         Ok(statements.map(|statements| (statements, held)))
@@ -190,11 +261,34 @@ impl Engine {
         if let Err(error) = held.set(Size::of(statement).tree + 3 * names.sum::<usize>()) {
             return stream::iter([Err(error)]).boxed();
         }
-        let (engine, mut statement, context) = (self.clone(), statement.clone(), context.clone());
-        statement.gather_chains();
+        let (engine, mut copy) = (self.clone(), statement.clone());
+        copy.gather_chains();
         // The copy stays on the account until the answer is dropped.
-        let chunks = engine.start(statement, context).try_flatten_stream();
-        chunks.inspect(move |_| _ = held.bytes()).boxed()
+        let chunks = engine.start(copy, context.clone()).try_flatten_stream();
+        let chunks = chunks.inspect(move |_| _ = held.bytes()).boxed();
+        self.running.track(
+            shorten(format_args!("{statement}")),
+            context.database.as_deref(),
+            chunks,
+        )
+    }
+
+    /// Like [`Self::run`], for a statement of any kind. A server first checks [`Command::needs`].
+    #[must_use = "a statement runs only while its answer is polled"]
+    pub fn execute(&self, command: &Command, context: &Context) -> Chunks {
+        let admin = match command {
+            Command::Statement(statement) => return self.run(statement, context),
+            Command::Admin(admin) => admin.clone(),
+        };
+        let (engine, own) = (self.clone(), context.clone());
+        let chunks = async move {
+            Ok(stream::iter(engine.administer(&admin, &own).await?.into_iter().map(Ok)))
+        };
+        self.running.track(
+            shorten(format_args!("{command}")),
+            context.database.as_deref(),
+            chunks.try_flatten_stream().boxed(),
+        )
     }
 
     /// Returns what a statement would destroy if it ran now, so that a user can be asked first. This changes nothing.
@@ -248,7 +342,13 @@ impl Engine {
             }
             Statement::ShowDatabases => only(catalog::databases(&*self.map().await?, &context)),
             Statement::ShowPolicies { database } => {
-                only(catalog::policies(&*self.map().await?, database.as_deref(), &context)?)
+                let (map, mut known) = (self.map().await?, Definitions::default());
+                if let Some(client) = &self.client
+                    && map.active_nodes().count() < manage::DEFAULT_COPIES as usize
+                {
+                    client.admin().update_definitions(&mut known, client.options().timeout).await?;
+                }
+                only(catalog::policies(&map, database.as_deref(), &context, &known.list)?)
             }
             Statement::ShowUsers => only(catalog::users()),
             Statement::Manage(statement) => {
@@ -273,7 +373,7 @@ impl Engine {
         }
     }
 
-    fn cluster(&self) -> Result<&Client, Error> {
+    pub(crate) fn cluster(&self) -> Result<&Client, Error> {
         let no_cluster = || Error::statement("only an engine for a cluster can change databases");
         self.client.as_ref().ok_or_else(no_cluster)
     }

@@ -104,7 +104,7 @@ impl Answer {
             run.source.confirm(context.level).await?;
         }
         let current = run.source.map();
-        if current.databases == map.databases {
+        if current.has_same_databases(&map) {
             return attempt;
         }
         drop(attempt);

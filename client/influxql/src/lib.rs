@@ -24,7 +24,11 @@
 //! The engine may do whatever its client may. A server that runs the statements of others first checks
 //! [`Statement::needs`]. [`Limits`] bound the time and the memory of each query, and of all together. [`Engine::over`] runs
 //! statements on another [`source`].
+//!
+//! [`parse_commands`] and [`Engine::execute`] also take the statements about the cluster, such as `CREATE USER` and
+//! `CREATE CONTINUOUS QUERY`. A gateway runs continuous queries by their [`Schedule`].
 
+mod administer;
 mod column;
 mod delete;
 mod engine;
@@ -40,6 +44,8 @@ mod operator;
 mod plan;
 mod result;
 mod rights;
+mod running;
+mod schedule;
 mod series_filter;
 mod show;
 pub mod source;
@@ -48,6 +54,7 @@ mod syntax;
 #[doc(hidden)]
 pub use self::memory::Memory;
 pub use self::{
+    administer::Statistic,
     column::Column,
     engine::{Context, Engine},
     error::{Error, Limit},
@@ -55,11 +62,14 @@ pub use self::{
     loss::Loss,
     result::{Chunk, Chunks, Series},
     rights::{Need, Role},
+    running::RunningQuery,
+    schedule::{Run, Schedule},
     series_filter::SeriesFilter,
     syntax::{
-        Bound, ParseError, Pattern,
+        Bound, Name, ParseError, Pattern,
+        admin::{self, Command},
         ast::{self, Statement},
-        parse, parse_measured,
+        keywords, parse, parse_commands, parse_measured,
     },
 };
 

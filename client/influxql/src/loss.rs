@@ -2,7 +2,10 @@
 //!
 //! Invariant: a statement that can remove stored points has a loss. `INTO` has none, because it only writes.
 
+use std::sync::Arc;
+
 use quorate_client::admin::{Database, DeleteQuery, Policy};
+use quorate_protocol::map::Group;
 
 /// The data that a statement destroys; see [`Engine::loss`](crate::Engine::loss).
 #[derive(Clone, Debug)]
@@ -18,4 +21,6 @@ pub enum Loss {
     Policy(Box<Policy>),
     /// The points that are too old for a shortened retention. The policy has its new duration.
     Expired(Box<Policy>),
+    /// A shard group that has only one shard, with the name of its policy.
+    Shard(String, Arc<Group>),
 }

@@ -6,6 +6,7 @@
 use std::{sync::Arc, time::Duration};
 
 use quorate_client::{Change, Client, ClusterMap, Code, PolicyOptions, PolicySpec, admin::Policy};
+use quorate_protocol::definition::Edit;
 
 use crate::{
     ast::{Action, Manage, PolicyChange},
@@ -16,6 +17,9 @@ use crate::{
 
 /// The default policy of a database whose statement names none.
 const FIRST_POLICY: &str = "autogen";
+
+/// The copies of a policy that names no number.
+pub(crate) const DEFAULT_COPIES: u32 = 3;
 
 pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error> {
     let (admin, database) = (client.admin(), statement.database.as_str());
@@ -29,12 +33,43 @@ pub(crate) async fn run(client: &Client, statement: &Manage) -> Result<(), Error
         // Here `autogen` never stands for the default policy, so that nothing is dropped under another name.
         Action::DropPolicy(policy) => dropped(admin.drop_policy(database, policy).await),
     };
+    if done.is_ok() {
+        note_stated_copies(client, statement).await?;
+    }
     done.map_err(|error| match error {
         Error::Cluster(error) if error.code() == Code::DatabaseNotFound => {
             Error::DatabaseNotFound(database.to_owned())
         }
         other => other,
     })
+}
+
+/// Notes that a statement has named the default number of copies, which `SHOW RETENTION POLICIES` must then show.
+async fn note_stated_copies(
+    client: &Client,
+    Manage { database, action }: &Manage,
+) -> Result<(), Error> {
+    let (policy, options) = match action {
+        Action::CreateDatabase { policy, options } => (policy.as_deref(), options),
+        Action::CreatePolicy(change) | Action::AlterPolicy(change) => {
+            (Some(change.name.as_str()), &change.options)
+        }
+        Action::DropDatabase | Action::DropPolicy(_) => return Ok(()),
+    };
+    let map = client.map();
+    if options.replication != Some(DEFAULT_COPIES)
+        || map.active_nodes().count() >= DEFAULT_COPIES as usize
+    {
+        return Ok(());
+    }
+    let policy = source::policy(source::database(&map, Some(database))?, policy)?.name.clone();
+    match client.admin().define(Edit::StateCopies { database: database.clone(), policy }).await {
+        // The policy is as it was asked for, also where the note cannot be made.
+        Err(error) if !matches!(error.code(), Code::Unsupported | Code::Unauthorised) => {
+            Err(error.into())
+        }
+        _ => Ok(()),
+    }
 }
 
 /// What a statement destroys in this map.

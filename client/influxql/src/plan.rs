@@ -32,13 +32,14 @@ use quorate_protocol::{map::ClusterMap, select::Condition};
 
 use self::{
     condition::{Division, Part},
+    grouping::Windows,
     scope::Role,
     time::Clock,
 };
-pub(crate) use self::{kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
+pub(crate) use self::{grouping::grid, kinds::Kinds, resolve::Plan, scope::TagKeys, time::is_time};
 use crate::{
     SeriesFilter,
-    ast::{Cast, Expr},
+    ast::{Cast, Expr, Select},
     error::Error,
     limits::Budget,
     syntax::shorten,
@@ -105,6 +106,17 @@ fn no_test(Part { expr, .. }: &Part) -> Error {
     Error::Statement(shorten(format_args!(
         "series cannot be selected by {expr}; compare a tag with a text or a regular expression"
     )))
+}
+
+/// The length and the offset of the windows of a statement, if it has any.
+pub(crate) fn windows_of(select: &Select) -> Result<Option<(i64, i64)>, Error> {
+    let windows = Windows::of(&select.group_by, Clock { now: 0, zone: select.zone }, None)?;
+    Ok(windows.map(|windows| (windows.every, windows.offset)))
+}
+
+/// The parts of a statement's `WHERE` that are not about time.
+pub(crate) fn without_times(select: &Select) -> Result<Vec<Expr>, Error> {
+    Ok(time::split(select.condition.as_ref(), Clock { now: 0, zone: select.zone })?.1)
 }
 
 /// A time that a `WHERE` gives as a number without a unit, or as a negative duration. Its author may not have meant

@@ -13,6 +13,9 @@ use crate::{column::Column, error::Error};
 /// The most rows in a chunk of a `SELECT`.
 pub(crate) const CHUNK_ROWS: usize = 10_000;
 
+/// The column of `SHOW SUBSCRIPTIONS` whose values are lists. A column has only scalars, so it holds their JSON as text.
+pub(crate) const DESTINATIONS: &str = "destinations";
+
 /// The answer to one statement. It has no chunks if there are no series.
 pub type Chunks = BoxStream<'static, Result<Chunk, Error>>;
 

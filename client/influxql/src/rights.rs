@@ -5,7 +5,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::ast::{Action, Input, Manage, Measurement, Select, Show, Statement};
+use crate::{
+    admin::{Admin, Command, List},
+    ast::{Action, Input, Manage, Measurement, Select, Show, Statement},
+};
 
 /// What somebody may do with a database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,9 +70,34 @@ impl Statement {
         }
     }
 
-    /// Whether the statement can destroy or overwrite points, so that an HTTP `GET` must not run it.
+    /// Whether the statement can destroy or overwrite points, so that the `GET` of a browser must not run it.
     pub fn needs_post(&self) -> bool {
         self.changes() && !self.needs(None).iter().any(|need| need.role == Role::Create)
+    }
+}
+
+impl Command {
+    /// As [`Statement::needs`]. A statement about the cluster needs [`Role::Admin`] for a database without a name, except
+    /// for `SHOW CONTINUOUS QUERIES`, which shows what the caller may see.
+    pub fn needs(&self, default: Option<&str>) -> Vec<Need> {
+        match self {
+            Self::Statement(statement) => statement.needs(default),
+            Self::Admin(Admin::Show(List::ContinuousQueries)) => Vec::new(),
+            Self::Admin(_) => vec![Need { role: Role::Admin, database: String::new() }],
+        }
+    }
+
+    /// As [`Statement::changes`].
+    pub fn changes(&self) -> bool {
+        match self {
+            Self::Statement(statement) => statement.changes(),
+            Self::Admin(admin) => !matches!(admin, Admin::Show(_)),
+        }
+    }
+
+    /// As [`Statement::needs_post`].
+    pub fn needs_post(&self) -> bool {
+        self.as_statement().map_or_else(|| self.changes(), Statement::needs_post)
     }
 }
 

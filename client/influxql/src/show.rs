@@ -77,7 +77,7 @@ async fn confirmed(
     let attempt = async { Ok(attempt.await) };
     let (attempt, ()) = tokio::try_join!(biased; attempt, source.confirm(context.level))?;
     let current = source.map();
-    if current.databases == map.databases {
+    if current.has_same_databases(&map) {
         return attempt;
     }
     drop(attempt);

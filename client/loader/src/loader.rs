@@ -130,7 +130,15 @@ impl Loader {
                 creation.run(client, &options).await?;
             }
             let database = find_database(client, &options.database, options.write.timeout).await?;
-            input.content.set_database(Some(&database));
+            // The types of a table's columns are those of the policy that it goes to.
+            let (map, policy) = (client.map(), options.write.retention_policy.as_deref());
+            let fields =
+                map.schema_named(&options.database, policy).unwrap_or_else(|| database.schema());
+            let typed = Database {
+                measurements: fields.measurements.to_vec(),
+                ..Database::clone(&database)
+            };
+            input.content.set_database(Some(&typed.into()));
             input.content.set_destination(destination(&options, &database));
             sender.start(Some(client));
             run(&mut sender, input, &interrupter.0).await

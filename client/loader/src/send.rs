@@ -89,7 +89,8 @@ impl Sender {
         let write = options.write.clone();
         let mut batch_size = BatchSize::new(options.batch);
         if let Some(rate) = options.rate {
-            batch_size = batch_size.limited(lines_at(rate, batch_size.get()));
+            let lines = lines_at(rate, batch_size.get());
+            batch_size = batch_size.limited(lines);
         }
         Self {
             client: None,

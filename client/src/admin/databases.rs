@@ -10,6 +10,7 @@ use quorate_protocol::{
     change::{Change, PolicyChange, PolicySpec},
     code::Code,
     map::{ClusterMap, Policy},
+    name::shell_word,
 };
 use tokio::time::Instant;
 
@@ -267,8 +268,9 @@ impl Admin<'_> {
 
 fn mismatch(database: &str, policy: &Policy, differs: &str) -> Error {
     let name = &policy.name;
+    let words = [database, name].map(shell_word).join(" ");
     let detail = format!(
-        "in policy {name:?} of database {database:?} {differs}; 'quorate rp alter {database} {name}' changes it, or \
+        "in policy {name:?} of database {database:?} {differs}; 'quorate rp alter {words}' changes it, or \
          Admin::alter_policy"
     );
     Error::refused(Code::AlreadyExists, detail)

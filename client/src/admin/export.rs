@@ -10,7 +10,7 @@ use super::Admin;
 use crate::{cluster::current::current_map, error::Error};
 
 impl Admin<'_> {
-    /// Returns the databases with their policies, groups and fields, and the deletions, grants and token hashes.
+    /// Returns the databases with their policies, groups and fields, and the deletions, grants, token hashes and definitions.
     ///
     /// # Errors
     /// [`Code::Unavailable`] if no majority confirms the map within `timeout`, and [`Code::Unsupported`] if all nodes run
@@ -27,8 +27,15 @@ impl Admin<'_> {
     ) -> Result<(Metadata, Vec<NotWhole>), Error> {
         let request = |meta_index| MetaExport { meta_index };
         let (_, payload) = self.core.ask_any(MetaExport::MINOR, request, timeout).await?;
-        postcard::from_bytes(&payload).map_err(|why| {
-            Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"))
-        })
+        let malformed =
+            |why| Error::refused(Code::Malformed, format!("the metadata cannot be read: {why}"));
+        let ((mut metadata, not_whole), later): ((Metadata, _), _) =
+            postcard::take_from_bytes(&payload).map_err(malformed)?;
+        // Nodes before minor 4 send nothing more.
+        if !later.is_empty() {
+            (metadata.schemas, metadata.definitions) =
+                postcard::from_bytes(later).map_err(malformed)?;
+        }
+        Ok((metadata, not_whole))
     }
 }

@@ -8,17 +8,20 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use quorate_protocol::{
     change::{Change, Outcome, PolicySpec},
     code::Code,
     consistency::Level,
+    definition::{Definition, User},
     deletion::Deletion,
     grant::{ClientGrants, DatabaseGrant},
     id::{DatabaseId, FieldId, NodeId, PolicyId, ShardId},
-    map::{ClusterMap, Database, Policy, Shard, ShardPlace},
-    message::{MovePlan, PlannedMove},
-    restore::{Metadata, RestoreStep, RestoredGroup, is_loaded},
+    map::{ClusterMap, Database, Field, Policy, Schema, Shard, ShardPlace},
+    message::{ListDefinitions, MovePlan, PlannedMove},
+    name::shell_word,
+    restore::{Metadata, RestoreStep, RestoredGroup, Unfinished, is_loaded},
     token::Token,
 };
 use serde::Serialize;
@@ -31,6 +34,8 @@ use crate::{cluster, concurrent::concurrently, error::Error};
 const COMMAND_BYTES: usize = 256 << 10;
 /// The number of databases whose commands are under way together.
 const DATABASES_AT_ONCE: usize = 16;
+/// The fields that a measurement may have in one list.
+const MAX_FIELDS: usize = 1_024;
 /// The most retired field ids in a restored deletion. An id takes at most five bytes.
 const RETIRED_AT_ONCE: usize = COMMAND_BYTES / 5;
 
@@ -118,7 +123,9 @@ impl Admin<'_> {
         (source, name, origin): (&Database, &str, u64),
     ) -> Result<DatabaseId, Error> {
         // An earlier node would take such a deletion, and not know which measurements it is about.
-        let minor = recorded_in(metadata, source).map(|it| it.request.minor()).max().unwrap_or(0);
+        let minors = recorded_in(metadata, source).map(|it| it.request.minor());
+        let has_schemas = metadata.schemas.iter().any(|it| it.database == source.id);
+        let minor = minors.chain(has_schemas.then_some(ListDefinitions::MINOR)).max().unwrap_or(0);
         if let Some(earlier) = self.core.pool.up().iter().find(|it| it.welcome().minor < minor) {
             let node = self.core.name_of(earlier.node());
             let detail =
@@ -149,12 +156,22 @@ impl Admin<'_> {
     ) -> Result<Restore, Error> {
         let map = self.core.topology.map();
         let new = map.database(database).ok_or_else(changed)?;
+        // The policies of a measurement may have more names together than this step takes. Their own lists bring the rest.
         let mut fields = Vec::new();
         for measurement in &source.measurements {
-            fields
-                .extend(measurement.fields.iter().map(|it| (measurement.name.clone(), it.clone())));
+            let first = measurement.fields.iter().take(MAX_FIELDS);
+            fields.extend(first.map(|it| (measurement.name.clone(), it.clone())));
         }
         self.take_steps(fields, |fields| RestoreStep::Fields { database, fields }).await?;
+        for schema in metadata.schemas.iter().filter(|it| it.database == source.id) {
+            let Some(policy) = same_policy(source, new, schema.policy) else { continue };
+            let mut lists = split(owned_fields(schema.schema()));
+            // A policy without fields has its own list too.
+            lists.resize_with(lists.len().max(1), Vec::new);
+            for fields in lists {
+                self.change_metadata(Change::RestoreSchema { database, policy, fields }).await?;
+            }
+        }
         let groups = place(source, new, owners);
         self.take_steps(groups, |groups| RestoreStep::Groups { database, groups }).await?;
         let deletions = deletions_of(metadata, source, new);
@@ -206,7 +223,10 @@ impl Admin<'_> {
             if shard.owners.iter().all(|owner| lacking.contains(owner)) {
                 let advice = match shard.owners.len() {
                     1 => "run the restore again".to_owned(),
-                    _ => format!("run 'quorate db drop {}', and restore again", database.name),
+                    _ => format!(
+                        "run 'quorate db drop {}', and restore again",
+                        shell_word(&database.name)
+                    ),
                 };
                 let detail = format!("shard {} has lost its only copy; {advice}", shard.id);
                 return Err(Error::refused(Code::ShardGone, detail));
@@ -217,7 +237,7 @@ impl Admin<'_> {
             if grows || !is_filled(shard, lacking, &up) {
                 count += 1;
                 let why = hold_up(&map, shard, (lacking, &up), next.get(&shard.id).copied());
-                waiting.extend(why.map(|why| (shard.id, why, &database.name)));
+                waiting.extend(why.map(|why| (shard.id, why, shell_word(&database.name))));
             }
         }
         match waiting.first().filter(|_| waiting.len() == count) {
@@ -229,6 +249,54 @@ impl Admin<'_> {
             }
             None => Ok(count),
         }
+    }
+
+    /// Gives restored databases the continuous queries and subscriptions of their sources. A database under another name gets
+    /// none, because they would write into the original and forward its copy. They start with [`Self::finish_restores`].
+    ///
+    /// With `with_users`, users are restored by the rules that [`Self::finish_restores`] has for tokens.
+    ///
+    /// # Errors
+    /// As [`Self::change_metadata`].
+    pub async fn restore_definitions(
+        self,
+        restores: &[Restore],
+        metadata: &Metadata,
+        with_users: bool,
+    ) -> Result<(), Error> {
+        let map = self.core.topology.map();
+        let of_source = |id| restores.iter().find(|it| it.source == id);
+        let renumber = |mut definition: Definition| {
+            let is_job = !matches!(definition, Definition::StatedCopies { .. });
+            let (database, policy) = match &mut definition {
+                Definition::User(User { rights, .. }) => {
+                    for DatabaseGrant { database, access } in std::mem::take(&mut rights.databases)
+                    {
+                        of_source(database)
+                            .into_iter()
+                            .for_each(|it| rights.set(it.database, access));
+                    }
+                    return with_users.then_some(definition);
+                }
+                Definition::Query(query) => (&mut query.database, None),
+                Definition::Subscription(it) => (&mut it.database, Some(&mut it.policy)),
+                Definition::StatedCopies { database, policy } => (database, Some(policy)),
+                _ => return None,
+            };
+            let source = metadata.databases.iter().find(|it| it.id == *database)?;
+            let new = map.database(of_source(source.id)?.database)?;
+            if let Some(policy) = policy {
+                *policy = same_policy(source, new, *policy)?;
+            }
+            *database = new.id;
+            (Unfinished::of(new)?.name == source.name || !is_job).then_some(definition)
+        };
+        let renumbered =
+            metadata.definitions.iter().filter_map(|it| renumber(Definition::clone(it)));
+        for definitions in split(renumbered.collect()) {
+            self.change_metadata(Change::RestoreDefinitions { definitions }).await?;
+        }
+        Ok(())
     }
 
     /// Gives restored databases their names and their retention, all at once.
@@ -372,11 +440,20 @@ fn deletions_of(metadata: &Metadata, source: &Database, new: &Database) -> Vec<D
         let mut deletion = old.clone();
         deletion.request.database = new.id;
         if let Some(policy) = &mut deletion.request.predicate.policy {
-            *policy = new.policy_named(Some(&source.policy(*policy)?.name))?.id;
+            *policy = same_policy(source, new, *policy)?;
         }
         Some(deletion)
     };
     recorded_in(metadata, source).filter_map(renumber).flat_map(split_retired).collect()
+}
+
+/// The policy of a restored database that has the name of this policy of its source.
+fn same_policy(source: &Database, new: &Database, policy: PolicyId) -> Option<PolicyId> {
+    Some(new.policy_named(Some(&source.policy(policy)?.name))?.id)
+}
+
+fn owned_fields(schema: Schema<'_>) -> Vec<(Bytes, Field)> {
+    schema.fields().map(|(measurement, field)| (measurement.clone(), field.clone())).collect()
 }
 
 fn recorded_in<'m>(

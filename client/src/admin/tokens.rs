@@ -211,7 +211,7 @@ impl Admin<'_> {
 }
 
 /// Explains a `Malformed` refusal: a node of an earlier version cannot decode the change.
-fn explain_old_node(error: Error) -> Error {
+pub(super) fn explain_old_node(error: Error) -> Error {
     match error.code() {
         Code::Malformed => {
             let detail = "a node runs an earlier version, which does not know this command: upgrade all nodes";

@@ -10,14 +10,14 @@ use std::{
 };
 
 use bytes::Bytes;
-use quorate_protocol::id::{DatabaseId, PolicyId};
+use quorate_protocol::id::PolicyId;
 use tokio::sync::watch;
 
 /// An item that a row needs and the map does not have.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MissingItem {
-    /// A field, by database, measurement name and field name.
-    Field(DatabaseId, Bytes, Bytes),
+    /// A field, by policy, measurement name and field name.
+    Field(PolicyId, Bytes, Bytes),
     /// The shard group that begins at this time.
     Group(PolicyId, i64),
 }
@@ -87,7 +87,7 @@ mod tests {
     async fn a_write_waits_for_the_request_that_covers_one_of_its_items() {
         let requests = MetadataRequests::default();
         let group = |start| MissingItem::Group(PolicyId(1), start);
-        let field = MissingItem::Field(DatabaseId(1), "cpu".into(), "usage".into());
+        let field = MissingItem::Field(PolicyId(1), "cpu".into(), "usage".into());
         let first = requests.begin(vec![field.clone(), group(0)]).unwrap();
         let other = requests.begin(vec![group(60)]).unwrap();
         let mut context = Context::from_waker(Waker::noop());

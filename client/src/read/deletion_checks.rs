@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use quorate_protocol::{
     code::Code,
+    name::shell_word,
     pattern,
     select::{Condition, Listed},
 };
@@ -65,7 +66,8 @@ impl DeleteQuery {
         let map = client.current_map(client.core.config.connect_timeout).await?;
         let database = lookup::database(&map, &self.database)?;
         let refuse = |text: String| Err(Error::refused(Code::Invalid, text));
-        let advice = format!("'quorate ql {} \"SHOW TAG KEYS\"' lists the tags", self.database);
+        let advice =
+            format!("'quorate ql {} \"SHOW TAG KEYS\"' lists the tags", shell_word(&self.database));
         for (key, selects_absent) in keys {
             let is_tag = async |measurement: Option<&Bytes>| {
                 let all = Self { measurement: measurement.cloned(), ..Self::all(&self.database) };

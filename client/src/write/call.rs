@@ -16,7 +16,8 @@ use quorate_protocol::{
     code::Code,
     frame::MAX_PAYLOAD,
     id::{DatabaseId, MetaIndex, PolicyId, Version},
-    map::{ClusterMap, Database, Policy},
+    map::{ClusterMap, Database, Policy, Schema},
+    name::shell_word,
 };
 use tokio::time::Instant;
 use tracing::Instrument;
@@ -386,9 +387,14 @@ impl<'a> Call<'a> {
     ) -> Routed {
         let found = map.database(database).and_then(|db| Some((db, db.policy(policy)?)));
         match found {
-            Some((database, policy)) => {
-                route(database, policy, self.batch, self.version, &self.drops, only)
-            }
+            Some((database, policy)) => route(
+                (database, map.schema(database, policy.id)),
+                policy,
+                self.batch,
+                self.version,
+                &self.drops,
+                only,
+            ),
             None => Routed { waiting: only.cloned().unwrap_or_default(), ..Routed::default() },
         }
     }
@@ -401,7 +407,7 @@ impl<'a> Call<'a> {
         policy: PolicyId,
         shards: Vec<ShardRows>,
     ) {
-        let Some(schema) = map.database(database) else { return };
+        let Some(schema) = map.database(database).map(|it| map.schema(it, policy)) else { return };
         for shard in shards {
             let mut todo = split(self.batch, shard.selection, self.core.config.max_part_rows);
             while let Some(selection) = todo.pop() {
@@ -522,7 +528,8 @@ fn find(
     policy: Option<&str>,
 ) -> Result<(DatabaseId, PolicyId), Error> {
     let found: &Database = map.database_named(database).ok_or_else(|| {
-        let detail = format!("{database:?}; create it with 'quorate db create {database}'");
+        let detail =
+            format!("{database:?}; create it with 'quorate db create {}'", shell_word(database));
         Error::refused(Code::DatabaseNotFound, detail)
     })?;
     crate::lookup::check_changeable(found)?;
@@ -537,7 +544,7 @@ fn encode(
     batch: &Batch,
     header: &PartHeader,
     selection: &Selection,
-    schema: &Database,
+    schema: Schema<'_>,
     drops: &Drops,
 ) -> Result<Bytes, EncodeError> {
     encode_part(batch, header, batch::Selection::Rows(selection), &|measurement, field, kind| {

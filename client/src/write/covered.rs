@@ -148,7 +148,8 @@ fn has_retired_field(
     map: &ClusterMap,
 ) -> bool {
     map.database(part.header.part.database).is_some_and(|database| {
-        let id_now = |name: &[u8]| database.field(&measurement.name, name).map(|field| field.id);
+        let schema = map.schema(database, part.header.part.policy);
+        let id_now = |name: &[u8]| schema.field(&measurement.name, name).map(|field| field.id);
         measurement.columns.iter().any(|column| id_now(&column.name) != Some(column.field))
     })
 }

@@ -17,6 +17,7 @@ use quorate_protocol::{
     id::{DatabaseId, PolicyId},
     map::ClusterMap,
     message::Proposed,
+    name::shell_word,
 };
 use tokio::time::{Instant, timeout_at};
 
@@ -150,7 +151,7 @@ impl Call<'_> {
         let mut not_created = NotCreated::default();
         if !fields.is_empty()
             && let Err(refusal) =
-                self.register(lacks.database, fields, &mut not_created.fields).await
+                self.register((lacks.database, lacks.policy), fields, &mut not_created.fields).await
         {
             lacks.fields.clear();
             note(&mut not_created.fields, refusal);
@@ -194,13 +195,18 @@ impl Call<'_> {
     /// Registers fields, in smaller commands if the nodes take no larger ones.
     async fn register(
         &self,
-        database: DatabaseId,
+        (database, policy): (DatabaseId, PolicyId),
         fields: Vec<NewField>,
         left_out: &mut Option<Refusal>,
     ) -> Result<(), Refusal> {
         let mut commands = vec![fields];
         while let Some(mut fields) = commands.pop() {
-            let change = Change::RegisterFields { database, fields: fields.clone() };
+            let change = Change::register_fields(
+                &self.core.topology.map(),
+                database,
+                policy,
+                fields.clone(),
+            );
             match self.propose(change).await {
                 Ok(Proposed { outcome: Outcome::Partly { code, detail }, .. }) => {
                     note(left_out, (code, detail));
@@ -273,7 +279,8 @@ impl Missing {
     fn many_groups(&self, map: &ClusterMap) -> Option<String> {
         let groups = Some(self.times.len()).filter(|groups| *groups > MAX_NEW_GROUPS)?;
         let database = map.database(self.database)?;
-        let (name, policy) = (&database.name, &database.policy(self.policy)?.name);
+        let (name, policy) =
+            (shell_word(&database.name), shell_word(&database.policy(self.policy)?.name));
         Some(format!(
             "the times of this write need {groups} new shard groups. If the times are right, send it again, or first \
              make groups longer with 'quorate rp alter {name} {policy} --shard-duration D'"
@@ -282,7 +289,9 @@ impl Missing {
 
     fn lacks_field(&self, map: &ClusterMap, new: &NewField) -> bool {
         let known = map.database(self.database);
-        known.is_none_or(|known| known.field(&new.measurement, &new.field).is_none())
+        known.is_none_or(|known| {
+            map.schema(known, self.policy).field(&new.measurement, &new.field).is_none()
+        })
     }
 
     fn lacks_group(&self, map: &ClusterMap, time: i64) -> bool {
@@ -317,7 +326,7 @@ impl Missing {
     /// The items of a step, in the form that identifies identical requests of other writes.
     fn names(&self, step: &Step, map: &ClusterMap) -> Vec<MissingItem> {
         let field = |new: &NewField| {
-            MissingItem::Field(self.database, new.measurement.clone(), new.field.clone())
+            MissingItem::Field(self.policy, new.measurement.clone(), new.field.clone())
         };
         let policy = map.database(self.database).and_then(|known| known.policy(self.policy));
         let start = |time: &i64| policy.map_or(*time, |policy| policy.new_group_at(*time).0);

@@ -14,7 +14,7 @@ use quorate_protocol::{
     change::NewField,
     code::Code,
     id::{Epoch, GroupId, NodeId, ShardId, Version},
-    map::{Database, Field, Group, Policy},
+    map::{Database, Field, Group, Policy, Schema},
     schema::FieldType,
 };
 
@@ -58,7 +58,7 @@ enum Fate {
 
 /// Routes all rows of `batch`, or only those in `only`, as if they had no values of the fields in `drops`.
 pub(crate) fn route(
-    database: &Database,
+    (database, schema): (&Database, Schema<'_>),
     policy: &Policy,
     batch: &Batch,
     version: Version,
@@ -78,7 +78,7 @@ pub(crate) fn route(
         out: Routed { waiting: vec![Vec::new(); measurements], ..Routed::default() },
     };
     for (index, measurement) in batch.measurements().iter().enumerate() {
-        let fates = fates(database, measurement, index, drops, only, &mut router.out);
+        let fates = fates((database, schema), measurement, index, drops, only, &mut router.out);
         if fates.is_none() && only.is_none() && router.all_rows(index, measurement) {
             continue;
         }
@@ -100,14 +100,14 @@ pub(crate) fn route(
 
 /// Returns the fate of each row if some rows have new or conflicting fields, and `None` if all rows can be sent.
 fn fates(
-    database: &Database,
+    (database, schema): (&Database, Schema<'_>),
     measurement: &MeasurementBuilder,
     index: usize,
     drops: &Drops,
     only: Option<&Selection>,
     out: &mut Routed,
 ) -> Option<Vec<Fate>> {
-    let known = database.measurement(measurement.name());
+    let known = schema.measurement(measurement.name());
     // The new fields of this measurement start at this index.
     let first_new = out.new_fields.len();
     let mut fates: Option<Vec<Fate>> = None;
@@ -172,7 +172,7 @@ fn conflict(
     let words = [(&*database.name, "DB"), (&*of, "MEASUREMENT"), (&*name, "FIELD")];
     let words = words.map(|(name, other)| Some(name).filter(is_plain).unwrap_or(other)).join(" ");
     format!(
-        "field {name:?} of {of:?} is {}, not {}; 'quorate drop-field {words}' deletes its values and frees its type",
+        "field {name:?} of {of:?} is {}, not {}; 'quorate drop-field {words}' deletes its values in all policies, and frees its type",
         field.kind.name(),
         given.name()
     )
@@ -335,7 +335,14 @@ mod tests {
     }
 
     fn run(database: &Database, batch: &Batch, version: u64) -> Routed {
-        route(database, &database.policies[0], batch, Version(version), &Drops::default(), None)
+        route(
+            (database, database.schema()),
+            &database.policies[0],
+            batch,
+            Version(version),
+            &Drops::default(),
+            None,
+        )
     }
 
     #[test]
@@ -352,7 +359,7 @@ mod tests {
                 format!(
                     "{:?}",
                     route(
-                        &database,
+                        (&database, database.schema()),
                         &database.policies[0],
                         &batch,
                         version,
@@ -462,7 +469,14 @@ mod tests {
         ]);
         let only = vec![vec![2]];
         let policy = &database.policies[0];
-        let routed = route(&database, policy, &batch, Version(1), &Drops::default(), Some(&only));
+        let routed = route(
+            (&database, database.schema()),
+            policy,
+            &batch,
+            Version(1),
+            &Drops::default(),
+            Some(&only),
+        );
         let sent: Vec<u32> = routed.shards.iter().flat_map(|s| s.selection[0].clone()).collect();
         assert_eq!(sent, vec![2]);
         assert!(routed.refused.is_empty(), "reported by the first pass");

@@ -8,7 +8,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
-use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap};
+use quorate_protocol::{batch::Batch, code::Code, map::ClusterMap, name::shell_word};
 
 use super::{Call, Full, route::Selection};
 use crate::{
@@ -72,7 +72,8 @@ impl Call<'_> {
             // With this code a spool keeps its points until an operator has created the database.
             Err(error) => {
                 let detail = format!(
-                    "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {name}'"
+                    "{name:?}, and this writer cannot create it ({error}); create it with 'quorate db create {}'",
+                    shell_word(name)
                 );
                 return Err(Error::refused(Code::DatabaseNotFound, detail));
             }

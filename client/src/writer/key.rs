@@ -7,7 +7,7 @@
 use quorate_protocol::{
     change::MAX_NEW_GROUPS,
     id::ShardId,
-    map::{Database, Policy},
+    map::{Policy, Schema},
     placement::group_bounds,
     point::{Point, key},
 };
@@ -41,14 +41,14 @@ impl Key {
     }
 
     /// The key of a point whose series has this hash.
-    pub(super) fn of(database: &Database, policy: &Policy, point: &Point, hash: u64) -> Self {
+    pub(super) fn of(schema: Schema<'_>, policy: &Policy, point: &Point, hash: u64) -> Self {
         let Some(group) = policy.group_at(point.time()) else {
             let together = policy.group_duration.saturating_mul(MAX_NEW_GROUPS as u64);
             return Self::Groups(group_bounds(point.time(), together).0);
         };
         let Some(shard) = group.shard_for(hash) else { return Self::Unknown };
         let name = key::unescape_measurement(key::measurement_of(point.key()));
-        let known = database.measurement(&name);
+        let known = schema.measurement(&name);
         let is_known = |field: &[u8]| known.is_some_and(|known| known.field(field).is_some());
         if point.fields().iter().all(|(field, _)| is_known(field)) {
             Self::Shard(shard.id)

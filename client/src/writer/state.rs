@@ -92,7 +92,9 @@ impl ShardQueues {
             self.policy = policy.cloned();
         }
         let both = database.zip(policy);
-        both.map_or(Key::Unknown, |(database, policy)| Key::of(database, policy, point, hash))
+        both.map_or(Key::Unknown, |(database, policy)| {
+            Key::of(map.schema(database, policy.id), policy, point, hash)
+        })
     }
 
     /// Returns the batch that takes a point with this key, and its number if `new` has just created it.

@@ -14,6 +14,7 @@
 //!
 //! Invariant: taking a snapshot never fails. A node that cannot be reached counts as down, with the reason.
 
+mod continuous;
 mod describe;
 mod moves;
 mod problems;
@@ -24,6 +25,7 @@ mod survey;
 pub mod usage;
 pub mod words;
 
+pub use self::continuous::continuous_queries;
 pub use describe::{accounting, describe};
 pub use moves::describe_moves;
 pub use problems::{Severity, problems};

@@ -6,6 +6,7 @@ use quorate_protocol::{
     id::NodeId,
     map::{ClusterMap, MoveReason, MoveStep},
     message::{MovePlan, NodeForecast, PlannedMove},
+    name::shell_word,
 };
 use serde_json::{Value, json};
 
@@ -52,6 +53,7 @@ impl Snapshot {
             let remedy = if map.active_nodes().count() < wanted as usize {
                 format!("{database}.{policy} needs {wanted} nodes")
             } else {
+                let (database, policy) = (shell_word(database), shell_word(policy));
                 format!(
                     "'quorate rp alter {database} {policy} --replication {wanted} --existing' asks for them"
                 )

@@ -62,7 +62,7 @@ fn deletion(database: &str, measurement: &[u8], tag: &[u8]) -> Option<String> {
     };
     let tag = option("--tag", &format!("{}=~.", tag.filter(|tag| !tag.contains('='))?));
     let measurement = option("--measurement", measurement?);
-    Some(format!("quorate delete {database} {measurement} {tag} --dry-run"))
+    Some(format!("quorate delete {} {measurement} {tag} --dry-run", shell_word(database)))
 }
 
 /// Says which parts of the database the figures leave out.

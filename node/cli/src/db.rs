@@ -50,7 +50,7 @@ pub(crate) enum Db {
 
 #[derive(Args, Debug)]
 pub(crate) struct Create {
-    /// Name: 1 to 64 letters, digits, '.', '_' and '-'
+    /// Name: up to 255 bytes of printable text, without '/' and '\'
     name: String,
     /// Copies of each shard; at most one on each node
     #[arg(long, value_name = "N", default_value_t = 3,

@@ -16,7 +16,7 @@ use quorate_client::{
     admin::{DeleteQuery, Deleted},
     read::Affected,
 };
-use quorate_protocol::map::ClusterMap;
+use quorate_protocol::{map::ClusterMap, name::shell_word};
 use serde_json::{Value, json};
 
 pub(crate) use self::{
@@ -189,7 +189,8 @@ impl Procedure {
         } else {
             out.line(&format!("deleted {what}"))?;
             out.line(&format!(
-                "'quorate usage {database}' shows the space that is still to be freed"
+                "'quorate usage {}' shows the space that is still to be freed",
+                shell_word(database)
             ))?;
         }
         out.flush()
@@ -199,12 +200,13 @@ impl Procedure {
 fn check_names(map: &ClusterMap, query: &DeleteQuery) -> Result<(), Fail> {
     let (database, Some(name)) = (&query.database, &query.measurement) else { return Ok(()) };
     let name = String::from_utf8_lossy(name);
-    let found = measurement(map, database, &name)?;
+    let found = measurement(crate::connect::database(map, database)?.schema(), database, &name)?;
     match query.field.as_ref().filter(|field| found.field(field).is_none()) {
         None => Ok(()),
         Some(field) => Err(Fail::failed(format!(
-            "measurement {name:?} has no field {:?}; 'quorate schema {database}' lists what there is",
-            String::from_utf8_lossy(field)
+            "measurement {name:?} has no field {:?}; 'quorate schema {}' lists what there is",
+            String::from_utf8_lossy(field),
+            shell_word(database)
         ))),
     }
 }

@@ -7,7 +7,7 @@ use std::collections::HashMap;
 
 use bytes::Bytes;
 use quorate_client::Client;
-use quorate_protocol::id::FieldId;
+use quorate_protocol::{id::FieldId, map::Schema};
 
 /// The names known so far.
 pub(crate) struct FieldNames {
@@ -26,9 +26,10 @@ impl FieldNames {
     }
 
     fn refresh(&mut self) {
-        if let Some(database) = self.client.map().database_named(&self.database) {
-            let fields = database.measurements.iter().flat_map(|measurement| &measurement.fields);
-            self.names.extend(fields.map(|field| (field.id, field.name.clone())));
+        let map = self.client.map();
+        if let Some(database) = map.database_named(&self.database) {
+            let fields = map.schemas_of(database).flat_map(Schema::fields);
+            self.names.extend(fields.map(|(_, field)| (field.id, field.name.clone())));
         }
     }
 

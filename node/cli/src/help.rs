@@ -8,7 +8,7 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try Quorate", &["dev", "demo"]),
     ("Write and read", &["write", "query", "ql", "schema", "series"]),
-    ("Manage databases", &["db", "rp", "usage"]),
+    ("Manage databases", &["db", "rp", "cq", "usage"]),
     ("Delete data", &["delete", "drop-field", "drop-measurement", "deletions"]),
     ("Copy data in and out", &["backup", "restore", "import", "export"]),
     ("Run a cluster", &["node", "gateway", "status", "node-ctl"]),

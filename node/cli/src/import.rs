@@ -27,13 +27,13 @@ const EXAMPLES: &str = "\
 Examples:
   quorate import influx http://localhost:8086 --dry-run    checks and counts, and changes nothing
   quorate import influx http://localhost:8086              all databases except _internal
-  quorate import influx http://localhost:8086 --database 'my db' --as my_db
+  quorate import influx http://localhost:8086 --database old --as new
   INFLUX_USERNAME=admin INFLUX_PASSWORD=... quorate import influx https://db:8086 --ca ca.pem
 
-The import copies databases, retention policies, field types and points from InfluxDB 1.4 or later, and
-changes nothing there. It does not copy users, continuous queries or subscriptions. Databases and
-policies that exist in Quorate keep their settings. If both sides have a value for the same series,
-field and time, the value of InfluxDB wins.
+The import copies databases, retention policies, field types, points, continuous queries and users from
+InfluxDB 1.4 or later, and changes nothing there. Users are locked until they get a password, and
+subscriptions are only listed. Databases, policies and users that exist in Quorate keep their settings.
+If both sides have a value for the same series, field and time, the value of InfluxDB wins.
 
 Run the same command again to continue after an interruption, or to catch up. InfluxDB counts and sums
 each series by the hour, and the import copies only the time ranges that have changed. It does not

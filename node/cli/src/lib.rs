@@ -9,6 +9,7 @@ mod certs;
 mod children;
 mod confirm;
 mod connect;
+mod cq;
 mod db;
 mod delete;
 mod deletion;
@@ -116,6 +117,8 @@ enum Command {
     Db(db::Db),
     #[command(subcommand)]
     Rp(rp::Rp),
+    #[command(subcommand)]
+    Cq(cq::Cq),
     Grant(grants::Grant),
     Revoke(grants::Revoke),
     Grants(grants::Grants),
@@ -191,6 +194,7 @@ fn run(command: Command) -> Result<(), Fail> {
         Command::Usage(command) => block_on(usage::run(command, env)),
         Command::Db(command) => block_on(db::run(command, env)),
         Command::Rp(command) => block_on(rp::run(command, env)),
+        Command::Cq(command) => block_on(cq::run(command, env)),
         Command::Grant(command) => block_on(grants::grant(command, env)),
         Command::Revoke(command) => block_on(grants::revoke(command, env)),
         Command::Grants(command) => block_on(grants::list(command, env)),

@@ -4,8 +4,10 @@
 //! as they arrive, so the exit code says whether the answer is complete. On a terminal, no statement destroys data
 //! unless the user has seen what would go and has agreed, or has given `--yes`.
 
+mod complete;
 mod printer;
 mod prompt;
+mod script;
 mod warning;
 
 use std::io::{IsTerminal, Read, stdin};
@@ -13,11 +15,14 @@ use std::io::{IsTerminal, Read, stdin};
 use clap::Args;
 use futures_util::StreamExt;
 use quorate_client::{Client, Env};
-use quorate_influxql::{Bound, Context, Engine, Error, Limits, Statement, format::Epoch, parse};
+use quorate_influxql::{Bound, Command, Context, Engine, Error, Limits, format::Epoch};
 use quorate_protocol::{consistency::Level, text};
 use serde_json::Value;
 
-use self::printer::{Format, Look, Printer};
+use self::{
+    printer::{Format, Look, Printer},
+    script::{Step, read},
+};
 use crate::{
     confirm::confirm,
     connect::Connect,
@@ -31,7 +36,9 @@ Examples:
   quorate ql metrics 'SELECT mean(usage) FROM cpu WHERE time > now() - 1h GROUP BY time(5m), host'
   quorate ql metrics 'SELECT * FROM cpu WHERE host = $h' --params '{\"h\": \"web1\"}' --format csv
   quorate ql metrics < downsample.sql
-  quorate ql metrics                  a prompt, with history
+  quorate ql metrics 'INSERT cpu,host=web1 usage=0.5'
+  quorate ql 'SHOW DATABASES'
+  quorate ql                          a prompt, with history and completion
 
 On a terminal, a statement that destroys data shows what would go and asks first.
 
@@ -47,7 +54,7 @@ const MAX_INPUT: u64 = 16 << 20;
 pub(crate) struct Ql {
     /// The database of statements that name none
     #[arg(value_name = "DB")]
-    database: String,
+    database: Option<String>,
     /// Statements, separated by semicolons [default: standard input, or a prompt on a terminal]
     #[arg(value_name = "INFLUXQL")]
     text: Option<String>,
@@ -95,12 +102,15 @@ impl Ql {
     }
 }
 
-pub(crate) async fn run(args: Ql, env: Env) -> Result<(), Fail> {
+pub(crate) async fn run(mut args: Ql, env: Env) -> Result<(), Fail> {
     let (look, limits) = (args.look()?, limits(&args.set)?);
     let bound = Bound::read(args.params.as_deref().unwrap_or("null"));
     let bound = bound.map_err(|error| Fail::usage(format!("--params: {error}")))?;
-    if parse(&args.database, &bound).is_ok() && args.database.contains(' ') {
-        return Err(Fail::usage("name the database first: quorate ql DB 'SELECT ...'"));
+    if args.database.as_ref().is_some_and(|first| read(first, &bound).is_ok()) {
+        if args.text.is_some() {
+            return Err(Fail::usage("name the database first: quorate ql DB 'SELECT ...'"));
+        }
+        args.text = args.database.take();
     }
     let statements = match &args.text {
         Some(text) => Some(read(text, &bound)?),
@@ -108,7 +118,7 @@ pub(crate) async fn run(args: Ql, env: Env) -> Result<(), Fail> {
         None => Some(read(&input()?, &bound)?),
     };
     let context = Context {
-        database: Some(args.database),
+        database: args.database,
         policy: args.rp,
         level: args.consistency,
         ..Context::default()
@@ -166,16 +176,6 @@ fn input() -> Result<String, Fail> {
     text.map_err(|error| Fail::usage(format!("standard input is not UTF-8 or UTF-16: {error}")))
 }
 
-fn read(text: &str, bound: &Bound) -> Result<Vec<Statement>, Fail> {
-    match parse(text, bound) {
-        Ok(statements) if statements.is_empty() => {
-            Err(Fail::usage("there is no statement; try 'SHOW MEASUREMENTS'"))
-        }
-        Ok(statements) => Ok(statements),
-        Err(error) => Err(Fail::usage(format!("error parsing query: {error}"))),
-    }
-}
-
 /// What the statements of one command share.
 struct Session {
     client: Client,
@@ -192,12 +192,19 @@ impl Session {
     /// Runs statements in order, and prints their answers. `confirm` asks the user to agree to a loss.
     async fn run(
         &mut self,
-        statements: &[Statement],
+        steps: &[Step],
         mut confirm: impl FnMut() -> Result<(), Fail>,
     ) -> Result<(), Fail> {
         self.context.now = self.env.clock.wall_ns().try_into().unwrap_or(i64::MAX);
         let mut printer = Printer::new(self.look);
-        for (number, statement) in statements.iter().enumerate() {
+        for (number, step) in steps.iter().enumerate() {
+            let statement = match step {
+                Step::Command(command) => &**command,
+                Step::Insert(insert) => match insert.write(&self.client, &self.context).await {
+                    Ok(()) => continue,
+                    Err(fail) => return printer.finish().and(Err(fail)),
+                },
+            };
             if let Err(mut fail) = self.agree(statement, &mut confirm).await {
                 if let Fail::Failed(text) = &mut fail {
                     if number > 0 {
@@ -209,7 +216,7 @@ impl Session {
                 printer.finish()?;
                 return Err(fail);
             }
-            let mut chunks = self.engine.run(statement, &self.context);
+            let mut chunks = self.engine.execute(statement, &self.context);
             let error = loop {
                 match chunks.next().await {
                     Some(Ok(chunk)) => printer.show(chunk)?,
@@ -232,13 +239,13 @@ impl Session {
     /// Goes on only if the statement destroys nothing, or if the user agrees or need not be asked.
     async fn agree(
         &self,
-        statement: &Statement,
+        statement: &Command,
         confirm: impl FnOnce() -> Result<(), Fail>,
     ) -> Result<(), Fail> {
         if !self.asks {
             return Ok(());
         }
-        let loss = self.engine.loss(statement, &self.context).await;
+        let loss = self.engine.loss_of(statement, &self.context).await;
         let Some(loss) = loss.map_err(|error| explain(error, false))? else { return Ok(()) };
         warning::show(&self.client, &loss, self.env.clock.wall_ns()).await?;
         confirm()
@@ -249,6 +256,7 @@ impl Session {
 fn explain(error: Error, had_rows: bool) -> Fail {
     let advice = match &error {
         Error::DatabaseNotFound(_) => Some("SHOW DATABASES lists them"),
+        Error::Statement(text) if text == "database name required" => Some(script::NAME_A_DATABASE),
         Error::PolicyNotFound(_) => Some("SHOW RETENTION POLICIES lists them"),
         Error::Limit { .. } => Some("--set changes the limit"),
         _ => None,

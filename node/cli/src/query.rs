@@ -15,7 +15,10 @@ use quorate_client::{
     Client, Env, Query, RowStream, WindowStream,
     read::{Grid, Pick, Selector},
 };
-use quorate_protocol::map::{ClusterMap, Measurement};
+use quorate_protocol::{
+    map::{ClusterMap, Measurement},
+    name::shell_word,
+};
 
 use super::{
     connect::{Connect, resolve},
@@ -25,7 +28,7 @@ use super::{
     time::parse_positive,
 };
 use aggregate::Aggregate;
-use filter::{Filter, incomplete, measurement, parse_limit};
+use filter::{Filter, incomplete, parse_limit};
 pub(crate) use format::plain;
 use format::{Format, Formatter};
 
@@ -127,7 +130,7 @@ async fn query(client: &Client, args: &QueryArgs, now: u64) -> Result<(), Fail> 
 
 /// Builds the query for these arguments from this map, and lists the fields that its rows can have.
 fn plan(map: &ClusterMap, args: &QueryArgs, now: u64) -> Result<(Query, Vec<Bytes>), Fail> {
-    let measurement = measurement(map, &args.database, &args.measurement)?;
+    let measurement = args.filter.measurement(map, &args.database, &args.measurement)?;
     let fields = wanted_fields(args, measurement)?;
     // Windows of fields without the aggregate are not shown, and must not count. And a node stops looking for last
     // values early only if it knows which fields there are.
@@ -156,7 +159,8 @@ fn wanted_fields(args: &QueryArgs, measurement: &Measurement) -> Result<Vec<Byte
         let field = measurement.field(name.as_bytes()).ok_or_else(|| {
             Fail::failed(format!(
                 "measurement {:?} has no field {name:?}; 'quorate schema {}' lists what there is",
-                args.measurement, args.database
+                args.measurement,
+                shell_word(&args.database)
             ))
         })?;
         if args.agg.is_some_and(|aggregate| aggregate.result(field.kind).is_none()) {

@@ -13,6 +13,7 @@ use quorate_client::{Client, Env};
 use quorate_protocol::{
     change::Change,
     map::{ClusterMap, Database, Policy},
+    name::shell_word,
 };
 use serde_json::{Value, json};
 
@@ -82,7 +83,8 @@ fn policy<'m>(map: &'m ClusterMap, database: &str, name: Option<&str>) -> Result
     connect::database(map, database)?.policy_named(name).ok_or_else(|| {
         let name = name.unwrap_or("the default one");
         Fail::failed(format!(
-            "database {database:?} has no policy {name:?}; 'quorate rp ls {database}' lists them"
+            "database {database:?} has no policy {name:?}; 'quorate rp ls {}' lists them",
+            shell_word(database)
         ))
     })
 }

@@ -23,6 +23,9 @@ pub(crate) struct Schema {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
+    /// Only this retention policy [default: every field with its first type, and the default policy's tag keys]
+    #[arg(long, value_name = "POLICY")]
+    rp: Option<String>,
     /// Look for tag keys only from this time on, which is faster
     #[arg(long, value_name = "T", value_parser = parse_time, allow_hyphen_values = true)]
     from: Option<Time>,
@@ -36,11 +39,12 @@ pub(crate) async fn run(args: Schema, env: Env) -> Result<(), Fail> {
     let from = args.from.map_or(i64::MIN, |time| time.resolve(env.clock.wall_ns()));
     let look = args.connect.with(&env, async |client| {
         let map = map_with(client, &args.database).await?;
-        Ok((map, tag_keys(client, &args.database, from).await?))
+        Ok((map, tag_keys(client, &args, from).await?))
     });
     let (map, tags) = look.await?;
     let mut out = Output::new();
-    for measurement in &database(&map, &args.database)?.measurements {
+    let own = args.rp.as_deref().and_then(|policy| map.schema_named(&args.database, Some(policy)));
+    for measurement in own.unwrap_or(database(&map, &args.database)?.schema()).measurements {
         let name = String::from_utf8_lossy(&measurement.name);
         let keys: Vec<String> =
             tags.get(measurement.name.as_ref()).into_iter().flatten().cloned().collect();
@@ -62,9 +66,14 @@ pub(crate) async fn run(args: Schema, env: Env) -> Result<(), Fail> {
     out.flush()
 }
 
-async fn tag_keys(client: &Client, database: &str, from: i64) -> Result<TagKeys, Fail> {
-    let query =
-        Query { from, level: Level::One, limit_per_series: Some(1), ..Query::all(database) };
+async fn tag_keys(client: &Client, args: &Schema, from: i64) -> Result<TagKeys, Fail> {
+    let query = Query {
+        from,
+        policy: args.rp.clone(),
+        level: Level::One,
+        limit_per_series: Some(1),
+        ..Query::all(&args.database)
+    };
     let mut stream = client.query(query).await?;
     let mut tags = TagKeys::new();
     while let Some(series) = stream.next().await {

@@ -15,7 +15,7 @@ use crate::{
     connect::{Connect, resolve},
     fail::Fail,
     output::Output,
-    query::filter::{Filter, incomplete, measurement, parse_limit},
+    query::filter::{Filter, incomplete, parse_limit},
     table::printable,
 };
 
@@ -68,7 +68,10 @@ impl SeriesArgs {
     }
 
     fn query(&self, map: &ClusterMap, now: u64) -> Result<Query, Fail> {
-        let named = self.measurement.as_deref().map(|name| measurement(map, &self.database, name));
+        let named = self
+            .measurement
+            .as_deref()
+            .map(|name| self.filter.measurement(map, &self.database, name));
         let measurement = named.transpose()?.map(|measurement| measurement.name.clone());
         Ok(Query { measurement, limit: self.limit, ..self.filter.query(map, &self.database, now)? })
     }

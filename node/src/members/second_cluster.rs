@@ -16,6 +16,7 @@ use quorate_protocol::{
     id::{ClusterId, NodeId},
     map::{ClusterMap, Policy},
     message::Notice,
+    name::shell_word,
     placement::default_group_duration,
     succession::Kin,
 };
@@ -106,13 +107,14 @@ impl Membership {
 fn carry_over(map: &ClusterMap, from: &str, to: &str) -> Vec<String> {
     let mut commands = Vec::new();
     for database in &map.databases {
-        let name = &database.name;
+        let name = shell_word(&database.name);
         for policy in database.policies.iter().filter(|policy| !policy.groups.is_empty()) {
             let is_default = policy.id == database.default_policy;
             let (make, rp) = if is_default {
                 (format!("db create {name}"), String::new())
             } else {
-                (format!("rp create {name} {}", policy.name), format!(" --rp {}", policy.name))
+                let policy = shell_word(&policy.name);
+                (format!("rp create {name} {policy}"), format!(" --rp {policy}"))
             };
             // One of two owners may be this very node, which the other cluster has lost.
             let level = if policy.replication < 3 { " --consistency any" } else { "" };

@@ -91,7 +91,7 @@ impl View {
 
 /// Encodes a snapshot: a crc32 and the map in postcard. The parts that the map's encoding omits follow in this order: the
 /// grants, the highest minor version of any command, the gaps, the shards that are not whole, the tokens, the deletions,
-/// the moves, and the wishes. Empty parts at the end are left out, so that earlier versions can read the rest.
+/// the moves, the wishes, and the parts of minor 4. Empty parts at the end are left out, so that earlier versions can read the rest.
 pub(super) fn encode_snapshot(
     map: &ClusterMap,
     level: u16,
@@ -100,6 +100,14 @@ pub(super) fn encode_snapshot(
     let deletions: Vec<&Deletion> = map.deletions.iter().flat_map(|set| set.iter()).collect();
     let ClusterMap { grants, not_whole, tokens, moves, wishes, .. } = map;
     let what = "snapshot";
+    let ClusterMap { schemas, definitions, runs, allows_all_names, .. } = map;
+    if !schemas.is_empty() || !definitions.is_empty() || runs.turn.is_some() || *allows_all_names {
+        let later = (schemas, definitions, runs, allows_all_names);
+        return seal(
+            what,
+            &(map, grants, level, gaps, not_whole, tokens, deletions, moves, wishes, later),
+        );
+    }
     if !moves.is_empty() || **wishes != Wishes::default() {
         return seal(
             what,
@@ -134,6 +142,7 @@ pub(super) fn decode_snapshot(data: &[u8]) -> Result<(ClusterMap, u16, Vec<Gap>)
         map.insert_deletion(deletion).map_err(|_| StoreError::Corrupt { what: "snapshot" })?;
     }
     (map.moves, map.wishes) = (next_part(rest)?, next_part(rest)?);
+    (map.schemas, map.definitions, map.runs, map.allows_all_names) = next_part(rest)?;
     Ok((map, level, gaps))
 }
 
@@ -216,7 +225,7 @@ impl RaftStateMachine<Types> for Machine {
         let mut applied = Vec::new();
         let mut steps = Vec::new();
         for entry in entries {
-            let index = entry.log_id.index;
+            let mut index = entry.log_id.index;
             next.applied = Some(entry.log_id);
             let outcome = match entry.payload {
                 EntryPayload::Blank => Outcome::Done,
@@ -227,6 +236,8 @@ impl RaftStateMachine<Types> for Machine {
                     let outcome = state::apply(Arc::make_mut(&mut next.map), index, &command);
                     inherited_drains::note(&mut next.inherited, (&before, &next.map), &command);
                     steps.push(MapDelta::between(&before, &next.map));
+                    // The proposer waits for a map with this index, and some commands leave the index as it is.
+                    index = next.map.index.0;
                     outcome
                 }
                 EntryPayload::Membership(membership) => {

@@ -19,8 +19,9 @@ use quorate_protocol::{
 use serde::Serialize;
 use tokio::sync::watch;
 
-/// The minor version from which watchers get the changes that remove fields. Earlier ones get the whole map instead.
-const FIELDS_GONE_MINOR: u16 = 4;
+/// The minor version from which watchers get the schemas of policies, and the changes that remove fields. Earlier ones get
+/// the whole map in the place of the latter.
+pub(crate) const SCHEMAS_MINOR: u16 = 4;
 /// A watcher searches all measurements for each such change, so the whole map is cheaper than many of them.
 const MOST_FIELDS_GONE: usize = 16;
 
@@ -36,6 +37,8 @@ pub struct News {
     /// Clients whose grants have changed, which the updates do not show. Empty if the update is the whole map, because
     /// the changes are then unknown.
     pub regranted: Vec<String>,
+    /// Whether the watcher can read the schemas of policies.
+    pub has_schemas: bool,
 }
 
 impl News {
@@ -62,16 +65,28 @@ struct Recent {
     map: Arc<ClusterMap>,
     steps: VecDeque<Step>,
     bytes: usize,
-    /// The encoded map, cached at its first use.
-    whole: Option<Bytes>,
+    /// The encoded map without its schemas and with them, each cached at its first use.
+    whole: [Option<Bytes>; 2],
 }
 
 struct Step {
     from: MetaIndex,
     index: MetaIndex,
     encoded: Bytes,
+    /// The step for watchers that know no schemas, if that differs.
+    without_schemas: Option<Bytes>,
     regranted: Vec<String>,
     removes_fields: bool,
+}
+
+impl Step {
+    fn bytes(&self) -> usize {
+        self.encoded.len() + self.without_schemas.as_ref().map_or(0, Bytes::len)
+    }
+
+    fn encoded_for(&self, has_schemas: bool) -> Bytes {
+        self.without_schemas.as_ref().filter(|_| !has_schemas).unwrap_or(&self.encoded).clone()
+    }
 }
 
 const fn removes_fields(change: &MapChange) -> bool {
@@ -120,22 +135,21 @@ impl MapHistory {
     /// Like [`Self::since`], for a watcher that speaks this minor version.
     pub(super) fn since_for(&self, after: MetaIndex, minor: u16) -> News {
         let mut recent = self.lock();
-        let map = Arc::clone(&recent.map);
-        let mut news = News { index: map.index, map, ..News::default() };
+        let (map, has_schemas) = (Arc::clone(&recent.map), minor >= SCHEMAS_MINOR);
+        let mut news = News { index: map.index, map, has_schemas, ..News::default() };
         if after >= news.index {
             return news;
         }
         let first = recent.steps.partition_point(|step| step.from < after);
         let steps = recent.steps.range(first..);
-        let are_known =
-            minor >= FIELDS_GONE_MINOR || !steps.clone().any(|step| step.removes_fields);
+        let are_known = news.has_schemas || !steps.clone().any(|step| step.removes_fields);
         match steps.clone().next() {
             // A watcher without a map gets the whole one: it is never larger than all its steps.
             Some(step) if step.from == after && after.0 > 0 && are_known => {
                 news.regranted.extend(steps.clone().flat_map(|step| step.regranted.clone()));
-                news.updates.extend(steps.map(|step| (step.index, step.encoded.clone())));
+                news.updates.extend(steps.map(|step| (step.index, step.encoded_for(has_schemas))));
             }
-            _ => news.updates.push((news.index, recent.whole())),
+            _ => news.updates.push((news.index, recent.whole(has_schemas))),
         }
         news
     }
@@ -148,25 +162,41 @@ impl MapHistory {
 impl Recent {
     fn extend(&mut self, map: &Arc<ClusterMap>, steps: Vec<MapDelta>, limit: usize) {
         self.map = Arc::clone(map);
-        self.whole = None;
-        for mut delta in steps {
+        for mut delta in steps.into_iter().filter(|step| step.from < step.index) {
+            self.whole = [None, None];
             let (from, index) = (delta.from, delta.index);
             let regranted = delta.changes.iter().filter_map(|it| it.client().map(str::to_owned));
             let regranted: Vec<String> = regranted.collect();
             delta.changes.retain(|change| !change.is_for_nodes());
             let removes_fields = delta.changes.iter().any(removes_fields);
+            let without_schemas = delta.changes.iter().any(MapChange::is_of_schema).then(|| {
+                let changes =
+                    delta.changes.iter().filter(|it| !it.is_of_schema()).cloned().collect();
+                encode(&MapUpdate::Delta(MapDelta { changes, ..delta }))
+            });
             let encoded = encode(&MapUpdate::Delta(delta));
-            self.bytes += encoded.len();
-            self.steps.push_back(Step { from, index, encoded, regranted, removes_fields });
+            let step = Step { from, index, encoded, without_schemas, regranted, removes_fields };
+            self.bytes += step.bytes();
+            self.steps.push_back(step);
         }
         while self.bytes > limit {
             let Some(step) = self.steps.pop_front() else { return };
-            self.bytes -= step.encoded.len();
+            self.bytes -= step.bytes();
         }
     }
 
-    fn whole(&mut self) -> Bytes {
-        self.whole.get_or_insert_with(|| encode(&WholeRef::Whole(&self.map))).clone()
+    fn whole(&mut self, has_schemas: bool) -> Bytes {
+        let cached = &mut self.whole[usize::from(has_schemas && !self.map.schemas.is_empty())];
+        cached.get_or_insert_with(|| encode_whole(&self.map, has_schemas)).clone()
+    }
+}
+
+/// Encodes a whole map as an update, and behind it its schemas if the watcher can read those.
+pub(crate) fn encode_whole(map: &ClusterMap, has_schemas: bool) -> Bytes {
+    let schemas = has_schemas.then(|| MapDelta::of_schemas(map)).flatten();
+    match schemas {
+        Some(schemas) => encode(&(WholeRef::Whole(map), MapUpdate::Delta(schemas))),
+        None => encode(&WholeRef::Whole(map)),
     }
 }
 

@@ -9,6 +9,7 @@ use quorate_protocol::{
     change::Change,
     id::{NodeId, PolicyId},
     map::{ClusterMap, ShardPlace},
+    name::shell_word,
     restore::Unfinished,
 };
 
@@ -81,11 +82,11 @@ fn deletions(places: &[ShardPlace<'_>]) -> Vec<String> {
     for mut places in by_policy.into_values() {
         places.dedup_by_key(|place| place.group.id);
         let Some(&ShardPlace { database, policy, .. }) = places.first() else { continue };
-        let (name, is_many) = (&database.name, places.len() > NAMED_GROUPS);
+        let (name, is_many) = (shell_word(&database.name), places.len() > NAMED_GROUPS);
         if Unfinished::of(database).is_some() || is_many && database.policies.len() == 1 {
             commands.push(format!("'quorate db drop {name}'"));
         } else if is_many && policy.id != database.default_policy {
-            commands.push(format!("'quorate rp drop {name} {} --yes'", policy.name));
+            commands.push(format!("'quorate rp drop {name} {} --yes'", shell_word(&policy.name)));
         } else {
             let groups = places.iter().map(|place| place.group.id);
             commands

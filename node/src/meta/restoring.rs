@@ -5,6 +5,7 @@
 
 use quorate_protocol::{
     change::Change,
+    definition::Edit,
     id::DatabaseId,
     map::{ClusterMap, Database},
     restore::Unfinished,
@@ -22,7 +23,9 @@ pub(crate) fn unfinished_restore(map: &ClusterMap, database: DatabaseId) -> Opti
 fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
     let of_policy = |policy| map.databases.iter().find(|it| it.policy(policy).is_some());
     let database: &Database = match change {
-        Change::RegisterFields { database, .. } => return Some(*database),
+        Change::RegisterFields { database, .. }
+        | Change::RegisterPolicyFields { database, .. }
+        | Change::SeparateSchemas { database } => return Some(*database),
         Change::Delete { request, .. } => return Some(request.database),
         Change::CreateGroups { policy, .. } => of_policy(*policy)?,
         Change::DeleteGroup { group } => of_policy(map.group(*group)?.0.id)?,
@@ -30,6 +33,9 @@ fn altered(map: &ClusterMap, change: &Change) -> Option<DatabaseId> {
         | Change::AlterPolicy { database, .. }
         | Change::DropPolicy { database, .. }
         | Change::SetDefaultPolicy { database, .. }
+        | Change::Define {
+            edit: Edit::CreateQuery { database, .. } | Edit::CreateSubscription { database, .. },
+        }
         | Change::TruncateGroups { database, .. } => map.database_named(database)?,
         _ => return None,
     };

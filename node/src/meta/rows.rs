@@ -18,10 +18,16 @@
 //! 0b | database u32 BE | deletion u64 BE        a deletion
 //! 0c | shard u64 BE                             a move
 //! 0d                                            the wishes
+//! 0e | policy u32 BE                            the state of a policy's own list of fields
+//! 0f | policy u32 BE | field u32 BE             one field of such a list
+//! 10 | key in postcard                          a definition
+//! 11                                            the turn and the progress
+//! 12                                            all names are allowed
 //! ```
 
 use heed::{RoTxn, RwTxn};
 use quorate_protocol::{
+    definition::DefinitionKey,
     id::{DatabaseId, DeletionId, FieldId, MetaIndex, PolicyId, ShardId},
     map::{ClusterMap, MapChange, MapDelta, NextIds, Wishes},
 };
@@ -45,6 +51,11 @@ const TOKEN: u8 = 10;
 const DELETION: u8 = 11;
 const MOVE: u8 = 12;
 const WISHES: u8 = 13;
+const SCHEMA: u8 = 14;
+const POLICY_FIELD: u8 = 15;
+const DEFINITION: u8 = 16;
+const RUNS: u8 = 17;
+const ALL_NAMES: u8 = 18;
 
 #[derive(Serialize, Deserialize)]
 struct Head {
@@ -122,6 +133,13 @@ fn key_of(change: &MapChange) -> Option<Vec<u8>> {
         MapChange::Wishes(_) => vec![WISHES],
         MapChange::Token(token) => [&[TOKEN], token.name.as_bytes()].concat(),
         MapChange::Deletion(deletion) => of_deletion(deletion.request.database, deletion.id),
+        MapChange::Schema(schema) => of_schema(SCHEMA, schema.policy),
+        MapChange::PolicyFields { policy, fields, .. } => {
+            of_policy_field(*policy, fields.first()?.id)
+        }
+        MapChange::Definition(definition) => of_definition(&definition.key()),
+        MapChange::Runs(_) => vec![RUNS],
+        MapChange::AllNames => vec![ALL_NAMES],
         _ => return None,
     })
 }
@@ -182,6 +200,30 @@ fn write(store: &Tables, txn: &mut RwTxn<'_>, change: &MapChange) -> Result<(), 
         MapChange::Wishes(wishes) if *wishes == Wishes::default() => {
             store.map.delete(txn, &[WISHES])?;
         }
+        MapChange::PolicyFields { database, policy, measurement, fields } => {
+            for field in fields {
+                let (database, policy) = (*database, *policy);
+                let (measurement, fields) = (measurement.clone(), vec![field.clone()]);
+                put(
+                    store,
+                    txn,
+                    &MapChange::PolicyFields { database, policy, measurement, fields },
+                )?;
+            }
+        }
+        MapChange::PolicyFieldsGone { policy, fields, .. } => {
+            for field in fields {
+                store.map.delete(txn, &of_policy_field(*policy, *field))?;
+            }
+        }
+        MapChange::SchemaGone { policy, .. } => {
+            for kind in [SCHEMA, POLICY_FIELD] {
+                remove(store, txn, &of_schema(kind, *policy))?;
+            }
+        }
+        MapChange::DefinitionGone(key) => {
+            store.map.delete(txn, &of_definition(key))?;
+        }
         row => put(store, txn, row)?,
     }
     Ok(())
@@ -208,6 +250,19 @@ fn of_field(database: DatabaseId, field: FieldId) -> Vec<u8> {
 
 fn of_deletion(database: DatabaseId, deletion: DeletionId) -> Vec<u8> {
     [&of_database(DELETION, database)[..], &deletion.0.to_be_bytes()].concat()
+}
+
+fn of_schema(kind: u8, policy: PolicyId) -> Vec<u8> {
+    [&[kind], &policy.0.to_be_bytes()[..]].concat()
+}
+
+fn of_policy_field(policy: PolicyId, field: FieldId) -> Vec<u8> {
+    [&of_schema(POLICY_FIELD, policy)[..], &field.0.to_be_bytes()].concat()
+}
+
+fn of_definition(key: &DefinitionKey) -> Vec<u8> {
+    // A key is plain data: encoding fails only where memory does.
+    postcard::to_extend(key, vec![DEFINITION]).unwrap_or_default()
 }
 
 fn of_shard(kind: u8, shard: ShardId) -> Vec<u8> {

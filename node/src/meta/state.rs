@@ -6,6 +6,7 @@
 //! nodes must agree on them.
 
 mod databases;
+mod definitions;
 mod deletions;
 mod fields;
 mod grants;
@@ -17,8 +18,10 @@ mod nodes;
 mod policies;
 mod replace;
 mod restore;
+mod schemas;
 mod tokens;
 mod truncate;
+mod users;
 mod whole;
 mod wishes;
 
@@ -30,15 +33,23 @@ use quorate_protocol::{
     code::Code,
     id::{ClusterId, MetaIndex},
     map::{ClusterMap, Wish},
+    name,
 };
 
 use self::{replace::Newcomer, tokens::Wanted};
 use super::command::Command;
 
 /// Applies the command at `index`. The map's index becomes `index` whatever the outcome, so that the proposer can wait
-/// for it.
+/// for it. Only [`Change::Run`] leaves the index as it is.
 pub(super) fn apply(map: &mut ClusterMap, index: u64, command: &Command) -> Outcome {
     let outcome = change(map, index, command).unwrap_or_else(Refusal::into_outcome);
+    if matches!(command.change, Change::Run { .. }) {
+        return outcome;
+    }
+    if matches!(command.change, Change::DropDatabase { .. } | Change::DropPolicy { .. }) {
+        schemas::forget_gone(map);
+        definitions::forget_gone(map);
+    }
     whole::forget_gone(map);
     moves::forget_impossible(map);
     wishes::forget_impossible(map);
@@ -127,6 +138,29 @@ fn change(map: &mut ClusterMap, index: u64, command: &Command) -> Result<Outcome
         Change::Delete { request, version } => {
             deletions::delete(map, (index, *at_ns), request, *version)
         }
+        Change::SeparateSchemas { database } => schemas::separate(map, (index, *at_ns), *database),
+        Change::RegisterPolicyFields { database, policy, fields } => {
+            schemas::register(map, (*database, *policy), fields)
+        }
+        Change::ReportInventory { node, policy, searched } => {
+            Ok(schemas::report(map, *node, *policy, *searched))
+        }
+        Change::RestoreSchema { database, policy, fields } => {
+            schemas::restore(map, (*database, *policy), fields)
+        }
+        Change::AllowAllNames => {
+            map.allows_all_names = true;
+            Ok(Outcome::Done)
+        }
+        Change::Define { edit } => {
+            definitions::edit(map, (index, *at_ns), edit).map(|()| Outcome::Done)
+        }
+        Change::RestoreDefinitions { definitions } => {
+            definitions::restore(map, (index, *at_ns), definitions)
+        }
+        Change::Run { runner, name, for_ns, progress } => {
+            definitions::run(map, *at_ns, (*runner, name, *for_ns), progress)
+        }
         // The log's decoder stops at variants it does not know, so this is a variant that was
         // added to the protocol and forgotten here.
         _ => Err(refuse(Code::Unsupported, "change is not implemented")),
@@ -166,11 +200,19 @@ fn refuse(code: Code, detail: impl Into<String>) -> Refusal {
 
 /// Refuses names other than 1 to 64 of `A-Z a-z 0-9 . _ -`.
 fn check_name(what: &str, name: &str) -> Result<(), Refusal> {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
-    if (1..=64).contains(&name.len()) && name.bytes().all(allowed) {
+    if name::is_plain(name) {
         return Ok(());
     }
     Err(refuse(Code::Invalid, format!("{what} name must be 1 to 64 of A-Z a-z 0-9 . _ -")))
+}
+
+/// Refuses a name that a database or a policy cannot have. Commands in old logs were judged by the narrower rule.
+fn check_database_name(map: &ClusterMap, what: &str, name: &str) -> Result<(), Refusal> {
+    match (map.allows_all_names, name::is_valid(name)) {
+        (true, true) => Ok(()),
+        (false, true) => check_name(what, name),
+        (_, false) => Err(refuse(Code::Invalid, format!("{what} name must be {}", name::RULE))),
+    }
 }
 
 /// Takes the next id of a kind, or refuses when there is none left.

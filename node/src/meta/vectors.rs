@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_protocol::{
     change::{Change, Consent, NewField, Outcome, PolicyChange, PolicySpec},
     code::Code,
+    definition::{Definition, Edit},
     deletion::{Deletion, DeletionRequest, Predicate},
     grant::{Access, ClientGrants, GrantScope},
     id::{
@@ -42,6 +43,7 @@ fn drop_of_load() -> DeletionRequest {
 }
 
 fn changes() -> Vec<(&'static str, Change)> {
+    let (database, policy) = (DatabaseId(1), PolicyId(2));
     vec![
         ("change-bootstrap", Change::Bootstrap { cluster: ClusterId(7), name: "fetch".to_owned() }),
         (
@@ -231,6 +233,28 @@ fn changes() -> Vec<(&'static str, Change)> {
         ("change-cancel-moves", Change::CancelMoves { shards: vec![ShardId(7), ShardId(300)] }),
         ("change-wish", Change::Wish { wish: Wish::Drain { node: NodeId(3), leave: true } }),
         ("change-set-room", Change::SetRoom { node: NodeId(300), has_room: true }),
+        ("change-separate-schemas", Change::SeparateSchemas { database }),
+        (
+            "change-register-policy-fields",
+            Change::RegisterPolicyFields { database, policy, fields: Vec::new() },
+        ),
+        (
+            "change-report-inventory",
+            Change::ReportInventory { node: NodeId(3), policy, searched: Some(300) },
+        ),
+        ("change-restore-schema", Change::RestoreSchema { database, policy, fields: Vec::new() }),
+        ("change-allow-all-names", Change::AllowAllNames),
+        ("change-define", Change::Define { edit: Edit::DropUser { name: "tel".to_owned() } }),
+        (
+            "change-restore-definitions",
+            Change::RestoreDefinitions {
+                definitions: vec![Definition::StatedCopies { database, policy }],
+            },
+        ),
+        (
+            "change-run",
+            Change::Run { runner: 7, name: "g".to_owned(), for_ns: 300, progress: Vec::new() },
+        ),
         ("change-end-group", Change::EndGroup { group: GroupId(7), at: 300 }),
         ("change-delete", Change::Delete { request: drop_of_load(), version: Version(300) }),
         (

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_protocol::{
     id::{NodeId, ShardId},
     map::{NodeState, Wish},
+    name::shell_word,
 };
 
 use super::{Obstacle, Plan, Planned, admit};
@@ -95,7 +96,9 @@ impl Plan<'_> {
         let restore = first.and_then(|place| unfinished_restore(map, place.database.id));
         let takers = || map.active_nodes().filter(|node| !map.is_draining(node.id));
         let fewer_copies = |copies: usize| {
-            let policy = first.map(|it| format!("{} {}", it.database.name, it.policy.name));
+            let policy = first.map(|it| {
+                format!("{} {}", shell_word(&it.database.name), shell_word(&it.policy.name))
+            });
             format!(
                 "keep fewer copies of the whole policy with 'quorate rp alter {} --replication {} --existing'",
                 policy.unwrap_or_default(),

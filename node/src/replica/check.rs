@@ -15,7 +15,7 @@ use quorate_protocol::{
     deletion::{CoveredRows, Stripped},
     hash::series_hash,
     id::{ShardId, Version},
-    map::Measurement,
+    map::{Measurement, PolicySchema, Schema},
     point::key,
 };
 use tokio::sync::Semaphore;
@@ -116,11 +116,15 @@ impl Checks {
     }
 }
 
-/// The database and position of a shard, if the map has the shard.
-fn home(snapshot: &Snapshot, shard: ShardId) -> Option<Home<'_>> {
+/// The database and position of a shard, and the fields that its policy lists, if the map has the shard.
+fn home(snapshot: &Snapshot, shard: ShardId) -> Option<(Home<'_>, Schema<'_>)> {
     let place = snapshot.shard(shard)?;
     let database = snapshot.map.database(place.database)?;
-    Some(Home { database, shards: place.shards, index: place.index })
+    let schema = snapshot
+        .map
+        .policy_schema(place.policy)
+        .map_or_else(|| database.schema(), PolicySchema::schema);
+    Some((Home { database, shards: place.shards, index: place.index }, schema))
 }
 
 fn check(
@@ -131,9 +135,10 @@ fn check(
     let part = batch.header().part;
     // The caller decides whether a shard that the map lacks is gone or not known yet.
     let home = home(snapshot, part.shard);
-    let verdict = batch.check(home.as_ref(), known);
+    let home = home.as_ref().map(|(home, schema)| (home, *schema));
+    let verdict = batch.check_with(home, known);
     // A part that is newer than every deletion has covered values only under a retired id, which is not registered.
-    let deletions = home.and_then(|home| snapshot.map.deletions_of(home.database.id));
+    let deletions = home.and_then(|(home, _)| snapshot.map.deletions_of(home.database.id));
     let deletions = deletions.filter(|deletions| match &verdict {
         Ok(()) => part.version <= deletions.version(),
         Err(error) => matches!(error, PartError::Unregistered { .. }),
@@ -148,11 +153,16 @@ fn check(
         _ if covered.is_empty() => verdict,
         kept => {
             metrics::counter!("quorate_write_covered_parts_total").increment(1);
-            kept.as_ref().map_or(Ok(()), |kept| kept.check(home.as_ref(), known))
+            kept.as_ref().map_or(Ok(()), |kept| kept.check_with(home, known))
         }
     };
     let Err(error) = verdict else { return Ok(Checked { kept: kept.map(CheckedPart), covered }) };
+    let fits_database = |kept: &EncodedBatch| kept.check(home.map(|(home, _)| home), known).is_ok();
     let code = match &error {
+        // Only the policy lacks the field; see `unlisted_fields`.
+        PartError::Unregistered { .. } if kept.as_ref().is_some_and(fits_database) => {
+            Code::StaleMeta
+        }
         // A holder may know of fields that this node has not heard of yet.
         PartError::Unregistered { .. } if snapshot.map.index < part.meta_index => Code::StaleMeta,
         PartError::OtherType { .. } => Code::TypeConflict,
@@ -177,7 +187,7 @@ fn check_rows(
     mut rows: Vec<SeriesRows>,
 ) -> Result<Option<CheckedRows>, Violation> {
     strip_rows(snapshot, shard, &mut rows);
-    let Some(home) = home(snapshot, shard) else {
+    let Some((home, schema)) = home(snapshot, shard) else {
         return Err(Violation { code: Code::ShardGone, rule: "the map lacks it".to_owned() });
     };
     let mut known: Option<(&[u8], Option<&Measurement>)> = None;
@@ -193,7 +203,7 @@ fn check_rows(
         let name = key::measurement_of(key);
         let measurement = match known {
             Some((last, measurement)) if last == name => measurement,
-            _ => home.database.measurement(&key::unescape_measurement(name)),
+            _ => schema.measurement(&key::unescape_measurement(name)),
         };
         known = Some((name, measurement));
         for column in &rows.columns {

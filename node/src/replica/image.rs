@@ -87,7 +87,7 @@ fn home(snapshot: &Snapshot, shard: ShardId) -> Option<ImageHome> {
     let database = snapshot.map.database(place.database)?;
     let deletions = snapshot.map.deletions_of(database.id).into_iter().flat_map(|set| set.iter());
     let dropped = deletions.flat_map(|deletion| &deletion.retired).map(|id| (*id, None));
-    let live = database.measurements.iter().flat_map(|measurement| &measurement.fields);
-    let fields = dropped.chain(live.map(|field| (field.id, Some(field.clone())))).collect();
+    let live = snapshot.map.schema(database, place.policy).fields();
+    let fields = dropped.chain(live.map(|(_, field)| (field.id, Some(field.clone())))).collect();
     Some(ImageHome { shards: place.shards, index: place.index, fields })
 }

@@ -66,7 +66,10 @@ impl Replicas {
         let snapshot = self.cx.routing.current();
         owned(&snapshot, self.cx.node, shard)
             .map_err(|refusal| self.refuse_rows(shard, refusal))?;
-        let sound = self.checks.check_rows(&snapshot, shard, rows).await;
+        let sound = match self.list_fields_of(shard, &rows).await {
+            Ok(listing) => self.checks.check_rows(&listing, shard, rows).await,
+            Err(violation) => Err(violation),
+        };
         let sound = sound.map_err(|Violation { code, rule }| {
             self.cx.failure(code, format!("rows for shard {shard}: {rule}"))
         })?;

@@ -123,7 +123,7 @@ impl Replicas {
         batch: EncodedBatch,
     ) -> Result<Sequence, Refusal> {
         let part = batch.header().part;
-        let checked = self.checks.check_part(snapshot, batch).await;
+        let checked = self.check_part(snapshot, batch).await;
         let checked = checked.map_err(|Violation { code, rule }| {
             if code.class() == Class::Never {
                 let (shard, version) = (part.shard, part.version);

@@ -13,13 +13,19 @@ use quorate_protocol::{
     code::Code,
     id::NodeId,
     message::{Failure, Join, Joined, MakeWish, Propose, Proposed, Repair},
+    name,
     point::key::check_new_field,
     restore::RestoreStep,
 };
 use tokio::time::Instant;
 
 use super::Core;
-use crate::{members::duplicates, meta::MetaError, session::Peer};
+use crate::{
+    members::duplicates,
+    meta::{MetaError, SCHEMAS_MINOR},
+    repair::rebuild,
+    session::Peer,
+};
 
 /// From this minor version on, a client relies on the node to spread the rows of a member that leaves.
 const SPREAD_MINOR: u16 = 3;
@@ -41,6 +47,7 @@ impl Core {
     ) -> Result<(Proposed, Bytes), Failure> {
         if let Change::UpdateNode { node, .. }
         | Change::Lose { node, .. }
+        | Change::ReportInventory { node, .. }
         | Change::SetRoom { node, .. } = &change
         {
             self.check_own(asker, &request, *node)?;
@@ -63,6 +70,10 @@ impl Core {
         if !request.forwarded {
             self.keep_copies_before(&change).await?;
         }
+        if !request.forwarded || asker.minor < SCHEMAS_MINOR {
+            self.allow_names_before(&change).await?;
+            self.separate_schemas_before(&change, deadline).await?;
+        }
         // A node that leaves may be the last one that cannot apply the record. If this node leaves, it may never get the map
         // that says so, and must not wait for it.
         let other_leaves = matches!(change, Change::LeaveNode { node } | Change::Leave { node } if node != self.cx.node);
@@ -73,11 +84,12 @@ impl Core {
             let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
             let _ = self.keep_copies_before(&leave).await;
         }
-        let is_limited =
-            !asker.identity.permits(Role::Admin) && !self.cx.meta.map().grants.is_empty();
+        let is_limited = !asker.identity.permits(Role::Admin)
+            && !self.cx.meta.map().grants.is_empty()
+            || asker.minor < SCHEMAS_MINOR && self.cx.meta.level() >= SCHEMAS_MINOR;
         let updates = match forwarded {
             Some(updates) if !is_limited => updates,
-            // The leader's updates are for this node, and may have more than the client's grants allow.
+            // The leader's updates are for this node, and may have more than the client may or can read.
             Some(_) => {
                 let _ = self.cx.meta.wait_for(proposed.index, deadline).await;
                 self.news(asker, request.after).joined()
@@ -88,6 +100,23 @@ impl Core {
             proposed.outcome = Outcome::Partly { code, detail };
         }
         Ok((proposed, updates))
+    }
+
+    /// Allows all names if this change needs one that earlier versions refuse. That is refused while a member runs one.
+    async fn allow_names_before(&self, change: &Change) -> Result<(), Failure> {
+        let names: Vec<&String> = match change {
+            Change::CreateDatabase { name, policy } => vec![name, &policy.name],
+            Change::CreatePolicy { policy, .. } => vec![&policy.name],
+            Change::Restore { step: RestoreStep::Begin { name, policies, .. } } => {
+                policies.iter().map(|policy| &policy.name).chain([name]).collect()
+            }
+            _ => return Ok(()),
+        };
+        let is_wide = |name: &&String| !name::is_plain(name) && name::is_valid(name);
+        if names.iter().any(is_wide) && !self.cx.meta.map().allows_all_names {
+            rebuild::propose(&self.cx, Change::AllowAllNames).await?;
+        }
+        Ok(())
     }
 
     /// Refuses to let a running node leave until other owners have the rows that only it has.
@@ -233,7 +262,7 @@ impl Core {
                 }
                 Ok(Some((Code::FutureTime, detail)))
             }
-            Change::RegisterFields { fields, .. } => {
+            Change::RegisterFields { fields, .. } | Change::RegisterPolicyFields { fields, .. } => {
                 let Some(detail) = take_unsayable(fields) else { return Ok(None) };
                 if fields.is_empty() {
                     return Err(self.cx.failure(Code::Invalid, detail));

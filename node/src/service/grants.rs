@@ -20,9 +20,9 @@ use quorate_protocol::{
     },
 };
 
-use super::Core;
+use super::{Core, schemas::OTHER_TYPES};
 use crate::{
-    meta::News,
+    meta::{News, SCHEMAS_MINOR, encode_whole},
     routing::Snapshot,
     session::{Denied, Grant, Peer, Rule, Who, count_denied, rule},
 };
@@ -98,6 +98,24 @@ impl Core {
              {name} DATABASE --role {role}`"
         );
         Some(self.cx.failure(Code::Unauthorised, detail))
+    }
+
+    /// Refuses a read of a client before minor 4 in a policy that has other types than the client knows.
+    pub(crate) fn refused_by_types(&self, peer: &Peer, request: &Frame) -> Option<Failure> {
+        if peer.minor >= SCHEMAS_MINOR
+            || !matches!(request.op, Scan::OP | Select::OP | Gather::OP | Aggregate::OP)
+        {
+            return None;
+        }
+        let What::Shards(shards) = touches(rule(request).ok()?, request).ok()??.what else {
+            return None;
+        };
+        let snapshot = self.cx.routing.current();
+        let mut schemas =
+            shards.iter().filter_map(|it| snapshot.map.policy_schema(snapshot.shard(*it)?.policy));
+        schemas
+            .any(|schema| schema.has_other_types)
+            .then(|| self.cx.failure(Code::Invalid, OTHER_TYPES))
     }
 
     /// The updates that bring a peer's map from `after` to the newest map.
@@ -186,7 +204,8 @@ fn touches(rule: &Rule, request: &Frame) -> Result<Option<Touches>, Denied> {
         (_, Propose::OP) => {
             let what = match Change::decode(&request.payload).map_err(FrameError::from)? {
                 Change::CreateGroups { policy, .. } => What::Policy(policy),
-                Change::RegisterFields { database, .. } => What::Database(database),
+                Change::RegisterFields { database, .. }
+                | Change::RegisterPolicyFields { database, .. } => What::Database(database),
                 _ => What::Everything,
             };
             // The requester's index is not waited for, because the leader decides and may know more than this node.
@@ -237,17 +256,21 @@ pub(crate) fn visible(mut news: News, identity: &Identity) -> News {
         None if !regranted => {}
         // The client's grants have changed, so its map may have too few databases or too many.
         limits if regranted => {
-            let mut whole = map.as_ref().clone();
-            if let Some(limits) = limits {
-                whole.databases.retain(|database| sees(limits, database.id));
-            }
-            news.updates = vec![(news.index, encode(&MapUpdate::Whole(whole)))];
+            news.updates = vec![(news.index, whole(map, limits, news.has_schemas))]
         }
         Some(limits) if limits.all.is_none() => {
             for (_, update) in &mut news.updates {
                 // This node encoded the update, so decoding cannot fail.
                 let Ok(read) = postcard::from_bytes::<MapUpdate>(update) else { continue };
-                *update = encode(&cut(read, limits));
+                *update = match read {
+                    MapUpdate::Whole(_) => whole(map, Some(limits), news.has_schemas),
+                    MapUpdate::Delta(mut delta) => {
+                        delta
+                            .changes
+                            .retain(|change| change.database().is_none_or(|it| sees(limits, it)));
+                        encode(&MapUpdate::Delta(delta))
+                    }
+                };
             }
         }
         _ => {}
@@ -259,18 +282,14 @@ fn sees(limits: &ClientGrants, database: DatabaseId) -> bool {
     !limits.access(database).is_none()
 }
 
-/// Removes the databases that are not granted from an update.
-fn cut(update: MapUpdate, limits: &ClientGrants) -> MapUpdate {
-    match update {
-        MapUpdate::Whole(mut map) => {
-            map.databases.retain(|database| sees(limits, database.id));
-            MapUpdate::Whole(map)
-        }
-        MapUpdate::Delta(mut delta) => {
-            delta.changes.retain(|change| change.database().is_none_or(|it| sees(limits, it)));
-            MapUpdate::Delta(delta)
-        }
+/// The whole map as an update, without the databases that are not granted.
+fn whole(map: &ClusterMap, limits: Option<&ClientGrants>, has_schemas: bool) -> bytes::Bytes {
+    let mut map = map.clone();
+    if let Some(limits) = limits {
+        map.databases.retain(|database| sees(limits, database.id));
+        map.schemas.retain(|schema| sees(limits, schema.database));
     }
+    encode_whole(&map, has_schemas)
 }
 
 fn encode(update: &MapUpdate) -> bytes::Bytes {

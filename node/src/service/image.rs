@@ -26,7 +26,12 @@ use tokio::{
 };
 
 use super::Core;
-use crate::{meta::unfinished_restore, notice::notice, session::ReplySink, shard::Incoming};
+use crate::{
+    meta::{SCHEMAS_MINOR, unfinished_restore},
+    notice::notice,
+    session::ReplySink,
+    shard::Incoming,
+};
 
 /// The most uploads that hold disk space at once.
 const MAX_UPLOADS: usize = 64;
@@ -182,10 +187,24 @@ impl Core {
         Ok((Ingested {}, Bytes::new()))
     }
 
-    pub(super) async fn meta_export(&self, request: MetaExport) -> Answer<MetaExported> {
+    pub(super) async fn meta_export(
+        &self,
+        request: MetaExport,
+        minor: u16,
+    ) -> Answer<MetaExported> {
         let snapshot = self.cx.snapshot_for(request.meta_index).await;
         let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
-        let payload = postcard::to_allocvec(&(Metadata::of(map), &map.not_whole));
+        // The backup of an earlier client would lack the ids of those fields, and could not be restored.
+        if minor < SCHEMAS_MINOR && map.schemas.iter().any(|schema| schema.has_other_types) {
+            return Err(self.cx.failure(Code::Invalid, super::schemas::OTHER_TYPES));
+        }
+        let metadata = Metadata::of(map);
+        let payload = postcard::to_allocvec(&(
+            &metadata,
+            &map.not_whole,
+            &metadata.schemas,
+            &metadata.definitions,
+        ));
         let payload = payload.map_err(|why| self.cx.failure(Code::Internal, why.to_string()))?;
         Ok((MetaExported {}, payload.into()))
     }

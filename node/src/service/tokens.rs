@@ -69,6 +69,15 @@ impl Core {
                 }
                 Ok(())
             }
+            Change::RevokeToken { .. } => {
+                let map = self.cx.meta.map();
+                if map.definitions.iter().filter_map(|it| it.as_user()).all(|user| user.is_locked())
+                {
+                    return Ok(());
+                }
+                let detail = "gateways require a password while a user has one; SHOW USERS lists them, and DROP USER removes one";
+                Err(self.cx.failure(Code::AlreadyExists, detail))
+            }
             _ => Ok(()),
         }
     }

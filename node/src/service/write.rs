@@ -109,7 +109,7 @@ impl Core {
         if self.is_ahead(version, is_ahead) {
             self.replicas.saw_ahead(version, Some(session));
         }
-        let checked = self.replicas.checks.check_part(&snapshot, batch).await;
+        let checked = self.replicas.check_part(&snapshot, batch).await;
         let Checked { kept, covered } =
             checked.map_err(|violation| self.cx.failure(violation.code, violation.rule))?;
         let mut written = match kept {

@@ -145,6 +145,14 @@ pub const CHANGES: &[Rule] = &[
     // Admins ask with the op `MakeWish`, which refuses what can never be fulfilled.
     change(38, "Wish", Who::Nodes, Grant::None),
     change(39, "SetRoom", Who::Nodes, Grant::None),
+    change(40, "SeparateSchemas", Who::Nodes, Grant::None),
+    change(41, "RegisterPolicyFields", WRITE, Grant::Database),
+    change(42, "ReportInventory", Who::Nodes, Grant::None),
+    change(43, "RestoreSchema", ADMIN, Grant::None),
+    change(44, "AllowAllNames", Who::Nodes, Grant::None),
+    change(45, "Define", ADMIN, Grant::None),
+    change(46, "RestoreDefinitions", ADMIN, Grant::None),
+    change(47, "Run", ADMIN, Grant::None),
 ];
 
 const fn change(number: u16, name: &'static str, who: Who, grant: Grant) -> Rule {

@@ -19,6 +19,7 @@ pub(super) mod admission;
 pub(super) mod aggregate;
 pub(super) mod block_cache;
 pub(super) mod digest;
+mod fields;
 pub(super) mod filter;
 mod first_key;
 pub(super) mod first_pages;

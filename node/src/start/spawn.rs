@@ -11,7 +11,7 @@ use crate::{
         succession,
     },
     repair,
-    service::{Core, health::notices, moves},
+    service::{Core, health::notices, moves, schemas},
     tasks::{self, checksums, large_groups, lifecycle, truncate, verify},
 };
 
@@ -52,6 +52,7 @@ pub(super) fn spawn_tasks(core: &Arc<Core>) {
     cx.spawn(moves::inherit_drains::run(Arc::clone(core)));
     cx.spawn(moves::low_space::run(Arc::clone(core)));
     cx.spawn(verify::run(Arc::clone(cx), shards.clone()));
+    cx.spawn(schemas::run(Arc::clone(core)));
     shards.start();
 }
 

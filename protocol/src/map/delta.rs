@@ -10,10 +10,12 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    ClusterMap, Database, Field, Group, Measurement, Move, NextIds, Node, NotWhole, Policy, Wishes,
-    differences::{Differences, groups},
+    ClusterMap, Database, Field, Group, Measurement, Move, NextIds, Node, NotWhole, Policy,
+    PolicySchema, Wishes,
+    schemas::{add_fields, remove_fields},
 };
-use crate::deletion::{Deletion, Deletions};
+use crate::definition::{Definition, DefinitionKey, Runs};
+use crate::deletion::Deletion;
 use crate::grant::ClientGrants;
 use crate::id::{
     ClusterId, DatabaseId, DeletionId, FieldId, GroupId, MetaIndex, PolicyId, ShardId,
@@ -135,10 +137,51 @@ pub enum MapChange {
     MoveGone(ShardId),
     /// The wishes are different. Never sent to clients.
     Wishes(Wishes),
+    /// A policy has got its own list of fields, or the state of that list is different. Its fields stay. This and the next
+    /// three changes go only to clients from minor 4 on.
+    Schema(PolicySchema),
+    /// The list of a policy is gone.
+    SchemaGone {
+        /// Its database.
+        database: DatabaseId,
+        /// The policy.
+        policy: PolicyId,
+    },
+    /// Fields are new in a policy.
+    PolicyFields {
+        /// Their database.
+        database: DatabaseId,
+        /// Their policy.
+        policy: PolicyId,
+        /// The unescaped name of their measurement.
+        measurement: Bytes,
+        /// The fields, sorted by name.
+        fields: Vec<Field>,
+    },
+    /// Fields of a policy are dropped, and their measurement too if it has no others.
+    PolicyFieldsGone {
+        /// Their database.
+        database: DatabaseId,
+        /// Their policy.
+        policy: PolicyId,
+        /// The unescaped name of their measurement.
+        measurement: Bytes,
+        /// The fields.
+        fields: Vec<FieldId>,
+    },
+    /// A definition is new or different. Never sent to clients.
+    Definition(Box<Definition>),
+    /// A definition is gone. Never sent to clients.
+    DefinitionGone(DefinitionKey),
+    /// The turn or the progress is different. Never sent to clients.
+    Runs(Arc<Runs>),
+    /// All names are allowed from now on. Never sent to clients.
+    AllNames,
 }
 
 /// How a map, or news of it, travels.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "an update is applied as soon as it is decoded")]
 pub enum MapUpdate {
     /// The whole map.
     Whole(ClusterMap),
@@ -175,16 +218,20 @@ pub fn apply_updates(
     map: &Arc<ClusterMap>,
     mut encoded: &[u8],
 ) -> Result<Option<Arc<ClusterMap>>, UpdateError> {
-    let mut newest: Option<Arc<ClusterMap>> = None;
+    let (mut newest, mut took_whole) = (None::<Arc<ClusterMap>>, false);
     while !encoded.is_empty() {
         let (update, rest) = postcard::take_from_bytes::<MapUpdate>(encoded)?;
         encoded = rest;
         let current = newest.as_ref().unwrap_or(map);
+        let follows_whole = std::mem::take(&mut took_whole);
         match update {
             MapUpdate::Whole(whole) if whole.index > current.index => {
-                newest = Some(Arc::new(whole));
+                (newest, took_whole) = (Some(Arc::new(whole)), true);
             }
-            MapUpdate::Delta(delta) if delta.index > current.index => {
+            // The schemas of a whole map follow it as a delta of the same index.
+            MapUpdate::Delta(delta)
+                if delta.index > current.index || follows_whole && delta.from == current.index =>
+            {
                 let mut next = newest.take().unwrap_or_else(|| Arc::clone(map));
                 delta.apply(Arc::make_mut(&mut next))?;
                 newest = Some(next);
@@ -196,48 +243,6 @@ pub fn apply_updates(
 }
 
 impl MapDelta {
-    /// What makes `new` of `old`. Nodes are never removed from a map.
-    #[must_use]
-    pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
-        let mut changes = Vec::new();
-        if (old.cluster, &old.name) != (new.cluster, &new.name) {
-            changes.push(MapChange::Cluster { cluster: new.cluster, name: new.name.clone() });
-        }
-        let nodes = new.nodes.iter().filter(|node| old.node(node.id) != Some(node));
-        changes.extend(nodes.cloned().map(MapChange::Node));
-        let databases = Differences::of(&old.databases, &new.databases, |database| database.id);
-        changes.extend(databases.gone.iter().map(|gone| MapChange::DatabaseGone(gone.id)));
-        for (old, new) in databases.changed {
-            database(old, new, &mut changes);
-        }
-        let grants = Differences::of(&old.grants, &new.grants, |grants| grants.client.clone());
-        changes.extend(grants.gone.iter().map(|it| MapChange::GrantsGone(it.client.clone())));
-        let changed = grants.changed.into_iter().map(|(_, new)| new.as_ref().clone());
-        changes.extend(changed.map(MapChange::Grants));
-        let not_whole = Differences::of(&old.not_whole, &new.not_whole, |known| known.shard);
-        changes.extend(not_whole.gone.iter().map(|gone| MapChange::WholeAgain(gone.shard)));
-        let changed = not_whole.changed.into_iter().map(|(_, new)| new.as_ref().clone());
-        changes.extend(changed.map(MapChange::NotWhole));
-        let tokens = Differences::of(&old.tokens, &new.tokens, |token| token.name.clone());
-        changes.extend(tokens.gone.iter().map(|gone| MapChange::TokenGone(gone.name.clone())));
-        let changed = tokens.changed.into_iter().map(|(_, new)| new.as_ref().clone());
-        changes.extend(changed.map(MapChange::Token));
-        let sets = Differences::of(&old.deletions, &new.deletions, |set| set.database());
-        for gone in sets.gone {
-            deletions(Some(gone), &Deletions::new(gone.database()), &mut changes);
-        }
-        for (old, new) in sets.changed {
-            deletions(old, new, &mut changes);
-        }
-        let moves = Differences::of(&old.moves, &new.moves, |known| known.shard);
-        changes.extend(moves.gone.iter().map(|gone| MapChange::MoveGone(gone.shard)));
-        changes.extend(moves.changed.into_iter().map(|(_, new)| MapChange::Move(**new)));
-        if old.wishes != new.wishes {
-            changes.push(MapChange::Wishes(new.wishes.as_ref().clone()));
-        }
-        Self { from: old.index, index: new.index, next: new.next, changes }
-    }
-
     /// Makes the newer map of the older. After an error the map is in between and must be dropped.
     ///
     /// # Errors
@@ -267,6 +272,10 @@ impl MapChange {
             | Self::Group { database, .. }
             | Self::Fields { database, .. }
             | Self::FieldsGone { database, .. }
+            | Self::Schema(PolicySchema { database, .. })
+            | Self::SchemaGone { database, .. }
+            | Self::PolicyFields { database, .. }
+            | Self::PolicyFieldsGone { database, .. }
             | Self::DeletionsGone { database, .. } => Some(*database),
             Self::Deletion(deletion) => Some(deletion.request.database),
             Self::Cluster { .. }
@@ -279,6 +288,10 @@ impl MapChange {
             | Self::TokenGone(_)
             | Self::Move(_)
             | Self::MoveGone(_)
+            | Self::Definition(_)
+            | Self::DefinitionGone(_)
+            | Self::Runs(_)
+            | Self::AllNames
             | Self::Wishes(_) => None,
         }
     }
@@ -299,6 +312,22 @@ impl MapChange {
                 | Self::Move(_)
                 | Self::MoveGone(_)
                 | Self::Wishes(_)
+                | Self::Definition(_)
+                | Self::DefinitionGone(_)
+                | Self::Runs(_)
+                | Self::AllNames
+        )
+    }
+
+    /// Whether this changes the list of a policy, which clients before minor 4 could not read.
+    #[must_use]
+    pub const fn is_of_schema(&self) -> bool {
+        matches!(
+            self,
+            Self::Schema(_)
+                | Self::SchemaGone { .. }
+                | Self::PolicyFields { .. }
+                | Self::PolicyFieldsGone { .. }
         )
     }
 
@@ -361,18 +390,7 @@ impl MapChange {
                 put(&mut known.groups, Arc::clone(group), |known| known.start);
             }
             Self::Fields { database, measurement, fields } => {
-                let known = &mut database_of(map, *database)?.measurements;
-                let at = known.partition_point(|known| known.name < *measurement);
-                if known.get(at).is_none_or(|known| known.name != *measurement) {
-                    let new = Measurement { name: measurement.clone(), fields: Vec::new() };
-                    known.insert(at, Arc::new(new));
-                }
-                // The entry existed, or was just created.
-                let Some(known) = known.get_mut(at) else { return Ok(()) };
-                let known = &mut Arc::make_mut(known).fields;
-                for field in fields {
-                    put(known, field.clone(), |known| known.name.clone());
-                }
+                add_fields(&mut database_of(map, *database)?.measurements, measurement, fields);
             }
             Self::Grants(grants) => {
                 put(&mut map.grants, Arc::new(grants.clone()), |known| known.client.clone());
@@ -392,6 +410,24 @@ impl MapChange {
             Self::FieldsGone { database, measurement, fields } => {
                 database_of(map, *database)?.remove_fields(measurement, fields);
             }
+            Self::Schema(head) => {
+                let known = map.policy_schema_mut(head.policy);
+                let measurements =
+                    known.map(|it| std::mem::take(&mut it.measurements)).unwrap_or_default();
+                let new = PolicySchema { measurements, ..head.without_fields() };
+                put(&mut map.schemas, Arc::new(new), |known| known.policy);
+            }
+            Self::SchemaGone { policy, .. } => map.schemas.retain(|known| known.policy != *policy),
+            Self::PolicyFields { policy, measurement, fields, .. } => {
+                add_fields(fields_of(map, *policy)?, measurement, fields);
+            }
+            Self::PolicyFieldsGone { policy, measurement, fields, .. } => {
+                remove_fields(fields_of(map, *policy)?, measurement, fields);
+            }
+            Self::Definition(definition) => map.define(Definition::clone(definition)),
+            Self::DefinitionGone(key) => map.definitions.retain(|known| known.key() != *key),
+            Self::Runs(runs) => map.runs = Arc::clone(runs),
+            Self::AllNames => map.allows_all_names = true,
             Self::Deletion(deletion) => {
                 let inserted = map.insert_deletion(deletion.as_ref().clone());
                 inserted.map_err(|_| UpdateError::Unknown("predicate"))?;
@@ -404,75 +440,15 @@ impl MapChange {
     }
 }
 
-fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapChange>) {
-    let id = new.id;
-    let head = |database: &Database| (database.name.clone(), database.default_policy);
-    if old.map(|old| head(old)) != Some(head(new)) {
-        let (name, default_policy) = head(new);
-        changes.push(MapChange::Database { id, name, default_policy });
-    }
-    let known = old.map_or(&[][..], |old| &old.policies[..]);
-    let policies = Differences::of(known, &new.policies, |policy| policy.id);
-    let gone = policies.gone.iter();
-    changes.extend(gone.map(|gone| MapChange::PolicyGone { database: id, policy: gone.id }));
-    for (old, new) in policies.changed {
-        policy(id, old, new, changes);
-    }
-    let known = old.map_or(&[][..], |old| &old.measurements[..]);
-    let measurements = Differences::of(known, &new.measurements, |known| known.name.clone());
-    let gone = measurements.gone.into_iter().map(|old| (old, None));
-    let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
-    for (old, new) in gone.chain(changed) {
-        let stays = |field: &&Field| new.and_then(|new| new.field(&field.name)) == Some(field);
-        let fields: Vec<_> = old.fields.iter().filter(|it| !stays(it)).map(|it| it.id).collect();
-        if !fields.is_empty() {
-            let measurement = old.name.clone();
-            changes.push(MapChange::FieldsGone { database: id, measurement, fields });
-        }
-    }
-    for (old, new) in measurements.changed {
-        let known = |field: &&Field| old.and_then(|old| old.field(&field.name)) == Some(field);
-        let fields: Vec<Field> = new.fields.iter().filter(|field| !known(field)).cloned().collect();
-        if !fields.is_empty() {
-            let measurement = new.name.clone();
-            changes.push(MapChange::Fields { database: id, measurement, fields });
-        }
-    }
-}
-
-/// A record never changes, so its id stands for it.
-fn deletions(old: Option<&Arc<Deletions>>, new: &Deletions, changes: &mut Vec<MapChange>) {
-    let none = Deletions::default();
-    let old = old.map_or(&none, Arc::as_ref);
-    changes.extend(new.missing_in(old).map(|it| MapChange::Deletion(Box::new(it.clone()))));
-    let gone: Vec<DeletionId> = old.missing_in(new).map(|it| it.id).collect();
-    if !gone.is_empty() {
-        changes.push(MapChange::DeletionsGone { database: new.database(), deletions: gone });
-    }
-}
-
-fn policy(
-    database: DatabaseId,
-    old: Option<&Arc<Policy>>,
-    new: &Policy,
-    changes: &mut Vec<MapChange>,
-) {
-    let bare = new.without_groups();
-    if old.map(|old| old.without_groups()) != Some(bare.clone()) {
-        changes.push(MapChange::Policy { database, policy: bare });
-    }
-    let policy = new.id;
-    let groups = groups(old, new);
-    if !groups.gone.is_empty() {
-        let groups = groups.gone.iter().map(|gone| gone.id).collect();
-        changes.push(MapChange::GroupsGone { database, policy, groups });
-    }
-    let changed = groups.changed.into_iter().map(|(_, group)| Arc::clone(group));
-    changes.extend(changed.map(|group| MapChange::Group { database, policy, group }));
-}
-
 fn database_of(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, UpdateError> {
     map.database_mut(id).ok_or(UpdateError::Unknown("database"))
+}
+
+fn fields_of(
+    map: &mut ClusterMap,
+    policy: PolicyId,
+) -> Result<&mut Vec<Arc<Measurement>>, UpdateError> {
+    Ok(&mut map.policy_schema_mut(policy).ok_or(UpdateError::Unknown("schema"))?.measurements)
 }
 
 fn policy_of(
@@ -484,7 +460,7 @@ fn policy_of(
 }
 
 /// Puts an item into a list in ascending order of a key, in the place of the one with the same key.
-fn put<T, K: Ord>(list: &mut Vec<T>, item: T, key: impl Fn(&T) -> K) {
+pub(crate) fn put<T, K: Ord>(list: &mut Vec<T>, item: T, key: impl Fn(&T) -> K) {
     let at = list.partition_point(|known| key(known) < key(&item));
     match list.get_mut(at) {
         Some(known) if key(known) == key(&item) => *known = item,

@@ -1,5 +1,6 @@
 //! The messages that the frame vectors of `SPEC.md` must hold, at least one for each op.
 
+mod definitions;
 mod image;
 mod moves;
 mod payloads;
@@ -540,6 +541,7 @@ pub(crate) fn cases() -> Vec<Case> {
     .into_iter()
     .chain(image::cases())
     .chain(moves::cases())
+    .chain(definitions::cases())
     .chain(select::cases())
     .collect()
 }

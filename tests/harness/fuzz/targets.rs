@@ -129,7 +129,7 @@ messages! {
     DescribeImage ImageDescribed ReadImage ImageRead BeginUpload UploadBegun WriteImage ImageWritten
     InstallImage ImageInstalled Ingest Ingested MetaExport MetaExported
     MakeWish WishMade ListMoves MoveList ReadLoad LoadRead
-    Measure Measured
+    Measure Measured ListDefinitions DefinitionList CheckPassword PasswordChecked
     Cancel Failure
 }
 

@@ -11,7 +11,6 @@ use std::{
 };
 
 use quorate_protocol::id::ShardId;
-use serde::Serialize;
 use xxhash_rust::xxh3::Xxh3;
 
 use super::{
@@ -89,7 +88,7 @@ impl Directory {
         number: u64,
         index: &Index,
     ) -> Result<u128, Error> {
-        Ok(self.draft_of(index)?.publish(shard, Kind::Index(number))?.checksum)
+        Ok(self.draft_of(seal(index))?.publish(shard, Kind::Index(number))?.checksum)
     }
 
     /// Completes a snapshot.
@@ -99,17 +98,15 @@ impl Directory {
         manifest: &Manifest,
     ) -> Result<(), Error> {
         sync(&self.root.join(DATA))?;
-        let (draft, extension) = match &manifest.lost[..] {
-            [] => (self.draft_of(manifest)?, COMPLETE),
-            lost => (self.draft_of(&(manifest, lost))?, INCOMPLETE),
-        };
+        let extension = if manifest.lost.is_empty() { COMPLETE } else { INCOMPLETE };
+        let draft = self.draft_of(manifest.seal())?;
         draft.rename(&self.manifest_path(number, extension))?;
         sync(&self.root.join(SNAPSHOTS))
     }
 
-    fn draft_of(self: &Arc<Self>, record: &impl Serialize) -> Result<Draft, Error> {
+    fn draft_of(self: &Arc<Self>, sealed: std::io::Result<Vec<u8>>) -> Result<Draft, Error> {
         let mut draft = self.draft()?;
-        draft.write(&seal(record).map_err(Error::at(&self.root))?)?;
+        draft.write(&sealed.map_err(Error::at(&self.root))?)?;
         Ok(draft)
     }
 }

@@ -4,7 +4,9 @@
 
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
-use quorate_protocol::{id::ShardId, map::Database, restore::Metadata, token::Token};
+use quorate_protocol::{
+    definition::Definition, id::ShardId, map::Database, restore::Metadata, token::Token,
+};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
@@ -63,6 +65,7 @@ pub(super) fn choose(
     for newer in numbers.iter().rev().take_while(|newer| **newer > found) {
         if let Ok(newest) = or_damage(directory.manifest(*newer))? {
             metadata.tokens = current_tokens(&metadata.tokens, newest.metadata.tokens);
+            keep_current_users(&mut metadata.definitions, &newest.metadata.definitions);
             break;
         }
     }
@@ -94,6 +97,21 @@ fn current_tokens(restored: &[Arc<Token>], newest: Vec<Arc<Token>>) -> Vec<Arc<T
         .into_iter()
         .map(|token| earlier.get(&token.hash).map_or(token, |it| Arc::clone(it)))
         .collect()
+}
+
+/// Takes the users of the newest snapshot, with their passwords, as [`current_tokens`] does for tokens.
+fn keep_current_users(restored: &mut Vec<Arc<Definition>>, newest: &[Arc<Definition>]) {
+    let earlier = restored.iter().filter_map(|it| it.as_user());
+    let earlier = BTreeMap::from_iter(
+        earlier.map(|it| (it.rights.name.clone(), it.rights.databases.clone())),
+    );
+    restored.retain(|it| it.as_user().is_none());
+    for mut user in newest.iter().filter_map(|it| it.as_user().cloned()) {
+        if let Some(databases) = earlier.get(&user.rights.name) {
+            user.rights.databases.clone_from(databases);
+        }
+        restored.push(Arc::new(Definition::User(user)));
+    }
 }
 
 /// See [`RestoreOptions::snapshot`](super::RestoreOptions::snapshot).

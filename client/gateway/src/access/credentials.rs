@@ -1,6 +1,6 @@
 //! The secret that a request shows, in any of the forms in which senders do.
 //!
-//! Invariant: a secret leaves this file as its hash alone. The names of users are for people: the secret decides.
+//! Invariant: no type with a secret can be printed. For a token the name of the user means nothing: the secret decides.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use hyper::{HeaderMap, header::AUTHORIZATION};
@@ -11,36 +11,58 @@ use crate::parameters::Parameters;
 /// The user and the password that PyPI's `influxdb` sends if nobody has set any.
 const UNSET: (&str, &str) = ("root", "root");
 
+/// A name, which may be empty, and a password or the secret of a token.
+pub(super) struct Login {
+    pub(super) user: String,
+    pub(super) secret: String,
+}
+
 /// The hash of the first secret that somebody meant to show: in the URL, or else in the header. None if there is none
 /// that can be read.
 pub(super) fn shown(headers: &HeaderMap, parameters: &Parameters) -> Option<TokenHash> {
-    let user = parameters.get("u").unwrap_or_default();
-    let in_url = parameters.get("p").and_then(|password| meant(user, password));
-    in_url.or_else(|| in_header(headers.get(AUTHORIZATION)?.to_str().ok()?))
+    logins(headers, parameters).find(Login::is_meant).map(|login| token_hash(&login.secret))
 }
 
-fn in_header(value: &str) -> Option<TokenHash> {
+/// Like [`shown`], with the name. A user may really have the name and the password that a program sends on its own.
+pub(super) fn login(headers: &HeaderMap, parameters: &Parameters) -> Option<Login> {
+    logins(headers, parameters).min_by_key(|login| !login.is_meant())
+}
+
+fn logins(headers: &HeaderMap, parameters: &Parameters) -> impl Iterator<Item = Login> {
+    let in_url = parameters
+        .get("p")
+        .and_then(|secret| Login::new(parameters.get("u").unwrap_or_default(), secret));
+    let header = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
+    in_url.into_iter().chain(header.into_iter().filter_map(in_header))
+}
+
+fn in_header(value: &str) -> Option<Login> {
     let (scheme, shown) = value.trim().split_once(' ')?;
     let shown = shown.trim();
     match scheme.to_ascii_lowercase().as_str() {
         "token" => {
             let (user, secret) = shown.split_once(':').unwrap_or(("", shown));
-            meant(user, secret)
+            Login::new(user, secret)
         }
-        "bearer" => meant("", shown),
+        "bearer" => Login::new("", shown),
         "basic" => {
             let decoded = String::from_utf8(STANDARD.decode(shown).ok()?).ok()?;
             let (user, password) = decoded.split_once(':')?;
-            meant(user, password)
+            Login::new(user, password)
         }
         _ => None,
     }
 }
 
-/// The hash, unless a program has sent this on its own.
-fn meant(user: &str, secret: &str) -> Option<TokenHash> {
-    let unset = secret.is_empty() || (user, secret) == UNSET;
-    (!unset).then(|| token_hash(secret))
+impl Login {
+    fn new(user: &str, secret: &str) -> Option<Self> {
+        (!secret.is_empty()).then(|| Self { user: user.to_owned(), secret: secret.to_owned() })
+    }
+
+    /// Whether a program has not sent this on its own.
+    fn is_meant(&self) -> bool {
+        (self.user.as_str(), self.secret.as_str()) != UNSET
+    }
 }
 
 #[cfg(test)]

@@ -46,6 +46,7 @@ fn access(open: bool, known: Option<Vec<Token>>) -> Access {
         allowed_hosts: vec!["Gateway.lan".to_owned()],
         known: watch::channel(known).1,
         map,
+        passwords: None,
         _following: None,
     }
 }

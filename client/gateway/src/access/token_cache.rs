@@ -1,4 +1,4 @@
-//! The gateway's copy of the cluster's tokens, and the task that keeps it current.
+//! The gateway's copy of the cluster's tokens and users, and the task that keeps it current.
 //!
 //! Invariants: while a node answers, the creation or revocation of a token takes effect within a second. While no node
 //! answers, the known tokens stay valid. An answer from a node that is behind never restores a revoked token. Such a
@@ -7,7 +7,7 @@
 
 use std::{collections::HashMap, mem::replace, sync::Arc, time::Duration};
 
-use quorate_client::{Client, Code, Token, TokenHash, TokenNews};
+use quorate_client::{Client, Code, Token, TokenHash, TokenNews, admin::Definitions};
 use quorate_protocol::id::MetaIndex;
 use tokio::{
     sync::watch,
@@ -32,7 +32,9 @@ pub(super) struct Known {
     /// Whether the cluster has any token, even if none of them concerns this gateway.
     pub(super) any: bool,
     pub(super) tokens: Arc<HashMap<TokenHash, Arc<Token>>>,
-    index: MetaIndex,
+    /// The rights of the users who have a password, by name.
+    pub(super) users: Arc<HashMap<String, Arc<Token>>>,
+    pub(super) index: MetaIndex,
     edition: u64,
 }
 
@@ -66,9 +68,30 @@ async fn wait_for_current_map(client: &Client) {
 pub(super) async fn follow(client: Client, publish: watch::Sender<Option<Known>>) {
     wait_for_current_map(&client).await;
     let (mut map, mut known, mut failing) = (client.watch(), Known::default(), false);
+    let mut definitions = Definitions::default();
     loop {
-        match client.admin().tokens_if_changed(known.edition, TIMEOUT).await {
-            Ok(news) => {
+        let asked = async {
+            let (news, edition) = (
+                client.admin().tokens_if_changed(known.edition, TIMEOUT).await?,
+                definitions.edition,
+            );
+            // The first password also changes the tokens, so a cluster without any has no user who can log in.
+            if news.any {
+                definitions.index = definitions.index.max(news.index);
+                client.admin().update_definitions(&mut definitions, TIMEOUT).await?;
+            }
+            Ok::<_, quorate_client::Error>((news, definitions.edition != edition))
+        };
+        match asked.await {
+            Ok((news, has_other_users)) => {
+                if has_other_users {
+                    let users = definitions.users().filter(|user| !user.is_locked());
+                    known.users = Arc::new(
+                        users
+                            .map(|it| (it.rights.name.clone(), Arc::new(it.rights.clone())))
+                            .collect(),
+                    );
+                }
                 failing = false;
                 // The names of a new token's databases come with the map.
                 let _ = timeout(PAUSE, map.wait_for(|map| map.index >= news.index)).await;

@@ -4,7 +4,8 @@
 //! Invariant: every data point of a request is in a batch, left out because it has no value, or refused with a reason.
 //! Exemplars are not stored: each would be a series of its own.
 
-use quorate_client::{Batch, Database, Value};
+use quorate_client::{Batch, Value};
+use quorate_protocol::map::Schema;
 use quorate_protocol::{
     batch::{MeasurementBuilder, RowRef},
     point::{MAX_KEY_LEN, PointError, check_key_len},
@@ -53,8 +54,8 @@ enum Fault {
 #[derive(Debug)]
 pub(super) struct Mapping<'a> {
     walk: Walk<'a>,
-    /// The database, for the types of its fields.
-    database: Option<&'a Database>,
+    /// The fields of the policy, for their types.
+    schema: Option<Schema<'a>>,
     /// The attributes of the data point that is being read, and its values.
     own: Vec<Tag<'a>>,
     point: DataPoint,
@@ -63,10 +64,10 @@ pub(super) struct Mapping<'a> {
 }
 
 impl<'a> Mapping<'a> {
-    pub(super) fn new(request: &'a [u8], database: Option<&'a Database>) -> Self {
+    pub(super) fn new(request: &'a [u8], schema: Option<Schema<'a>>) -> Self {
         Self {
             walk: Walk::new(request),
-            database,
+            schema,
             own: Vec::new(),
             point: DataPoint::default(),
             names: Names::default(),
@@ -106,7 +107,7 @@ impl<'a> Mapping<'a> {
         }
         check(point)?;
         let name = if kind == Kind::Counter { "counter" } else { "gauge" };
-        let field = || Some(self.database?.field(metric, name.as_bytes())?.kind);
+        let field = || Some(self.schema?.field(metric, name.as_bytes())?.kind);
         let number = point.number.as_ref().map(|number| fit(number, field())).transpose()?;
         let tags = tags(&self.walk.tags, &self.own, &mut self.intake)?;
         self.intake.spend(CELL * point.at.len() + FIELD * self.names.learn(&point.at));

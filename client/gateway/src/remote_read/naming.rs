@@ -11,7 +11,7 @@ use bytes::Bytes;
 use quorate_client::FieldType;
 use quorate_influxql::{Budget, Error, Held};
 use quorate_protocol::{
-    map::{Database, Field, Measurement},
+    map::{Field, Measurement, Schema},
     point::key::SeriesName,
 };
 
@@ -83,16 +83,16 @@ pub(super) fn metrics(measurement: &Measurement, reader: Reader) -> impl Iterato
     })
 }
 
-/// The classic names that stand for different metrics of a database, such as `_` for both `%` and `€`. Only a name that
+/// The classic names that stand for different metrics of a policy, such as `_` for both `%` and `€`. Only a name that
 /// has lost characters can be one, and `held` counts those.
 pub(super) async fn ambiguous_names(
-    database: &Database,
+    schema: Schema<'_>,
     reader: Reader,
     (budget, held): (&Budget, &mut Held),
 ) -> Result<HashSet<String>, Error> {
     let (mut spellings, mut ambiguous) = (HashMap::new(), HashSet::new());
     for is_first_pass in [true, false] {
-        for measurement in &database.measurements {
+        for measurement in schema.measurements {
             for Metric { name, spelled, .. } in metrics(measurement, reader) {
                 match (spellings.get(&name), spelled) {
                     (Some(known), spelled) if Some(known) != spelled.as_ref() => {

@@ -23,7 +23,7 @@ use quorate_influxql::{
     source::{self, Items, Source},
 };
 use quorate_protocol::{
-    map::{Database, Measurement},
+    map::{Measurement, Schema},
     point::key::{measurement_of, unescape_measurement, unescape_tag},
     select::{Condition, Listed},
 };
@@ -87,10 +87,12 @@ impl Selector {
         source.confirm(self.query.level).await?;
         let (map, mut query, mut held) = (source.map(), self.query.clone(), budget.hold());
         let database = source::database(&map, Some(&query.database))?;
-        query.policy = Some(source::policy(database, query.policy.as_deref())?.name.clone());
-        let candidates = self.candidates(database, &budget, &mut held).await?;
+        let policy = source::policy(database, query.policy.as_deref())?;
+        let schema = map.schema(database, policy.id);
+        query.policy = Some(policy.name.clone());
+        let candidates = self.candidates(schema, &budget, &mut held).await?;
         // A selector such as `{job="a"}` lists the database once, instead of each of its thousands of measurements.
-        let is_broad = candidates.len() > 1.max(database.measurements.len() / 2);
+        let is_broad = candidates.len() > 1.max(schema.measurements.len() / 2);
         let scopes: Vec<Option<Bytes>> =
             if is_broad { vec![None] } else { candidates.keys().cloned().map(Some).collect() };
         let mut listing = Listing::new(budget.clone());
@@ -116,7 +118,7 @@ impl Selector {
 
     async fn candidates(
         &self,
-        database: &Database,
+        schema: Schema<'_>,
         budget: &Budget,
         held: &mut Held,
     ) -> Result<Candidates, Error> {
@@ -124,7 +126,7 @@ impl Selector {
         if self.query.from >= self.query.to {
             return Ok(candidates);
         }
-        for measurement in &database.measurements {
+        for measurement in schema.measurements {
             // Most reads ask for no name that could be ambiguous, and need not look at the names of the whole database.
             let (mut metrics, is_in_doubt) = {
                 let is_in_doubt = Cell::new(false);
@@ -137,7 +139,7 @@ impl Selector {
             if is_in_doubt {
                 let names = match ambiguous.take() {
                     Some(names) => names,
-                    None => naming::ambiguous_names(database, self.reader, (budget, held)).await?,
+                    None => naming::ambiguous_names(schema, self.reader, (budget, held)).await?,
                 };
                 metrics = self.metrics_of(measurement, |name| names.contains(name));
                 ambiguous = Some(names);

@@ -1,12 +1,12 @@
 //! Whether a caller may run a statement.
 //!
 //! Invariants: every database that a statement reads needs the role read, and every other one that it touches needs the
-//! role of its change. A link or an image cannot destroy or hide anything, because such statements need POST.
+//! role of its change. A link or an image cannot destroy or hide anything, because a browser must send such statements by POST.
 
 use hyper::{HeaderMap, Method};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
-    Need, Role, Statement,
+    Command, Need, Role, Statement,
     ast::{Action, Manage},
 };
 
@@ -19,12 +19,16 @@ use crate::{
 
 /// Checks the caller's rights, and the promise of `read_only=true`.
 pub(super) fn check(
-    statement: &Statement,
+    statement: &Command,
     caller: &Caller,
     parameters: &Parameters,
     map: &ClusterMap,
 ) -> Result<(), Refusal> {
-    if super::reads_data(statement) || statement.needs_post() || redirects(statement) {
+    if super::reads_data(statement)
+        || statement.as_statement().is_none()
+        || statement.needs_post()
+        || redirects(statement)
+    {
         caller.may_query()?;
     }
     if statement.changes() && parameters.get("read_only").is_some_and(|value| value != "false") {
@@ -33,7 +37,8 @@ pub(super) fn check(
         ));
     }
     // Creating an existing database needs no right to create, because Telegraf does it at every start.
-    if let Statement::Manage(Manage { database, action: Action::CreateDatabase { .. } }) = statement
+    if let Some(Statement::Manage(Manage { database, action: Action::CreateDatabase { .. } })) =
+        statement.as_statement()
         && map.database_named(database).is_some()
         && caller.may_see(database)
     {
@@ -54,11 +59,11 @@ pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
         Caller::Holder { token, .. }
             if !token.all.read && !token.databases.iter().any(|it| it.access.read) =>
         {
-            Err(Refusal::forbidden(format!(
-                "authorization failed: token '{}' may not read any database; 'quorate token grant' with --role \
-                 read allows it",
-                token.name
-            )))
+            Err(caller.forbidden(
+                "read any database",
+                "'quorate token grant' with --role read allows it",
+                "GRANT READ",
+            ))
         }
         _ => caller.may_query(),
     }
@@ -66,17 +71,20 @@ pub(super) fn check_long(caller: &Caller) -> Result<(), Refusal> {
 
 /// Checks that the statement may come with this method.
 pub(super) fn check_method(
-    statement: &Statement,
+    statement: &Command,
     method: &Method,
     headers: &HeaderMap,
 ) -> Result<(), Refusal> {
-    if statement.needs_post() && method != Method::POST {
+    // InfluxDB's clients for Python and Node send every statement by GET.
+    if method == Method::POST || method == Method::GET && !is_browser(method, headers) {
+        return Ok(());
+    }
+    if statement.needs_post() {
         return Err(Refusal::needs_post(
-            "INTO, DELETE, DROP and ALTER need a POST request; send it again with POST",
+            "INTO, DELETE, DROP and ALTER need a POST request from a browser; send it again with POST",
         ));
     }
-    // Older clients of InfluxDB create policies by GET, so only browsers are refused.
-    if redirects(statement) && method != Method::POST && is_browser(method, headers) {
+    if redirects(statement) {
         return Err(Refusal::needs_post(
             "a policy that takes the place of the default one needs a POST request; send it again with POST",
         ));
@@ -86,7 +94,7 @@ pub(super) fn check_method(
 
 /// Whether a statement creates a policy that takes over the queries and writes of another one, and so hides its points.
 /// The name `autogen` stands for the default policy until a policy has that name.
-fn redirects(statement: &Statement) -> bool {
-    matches!(statement, Statement::Manage(Manage { action: Action::CreatePolicy(policy), .. })
+fn redirects(statement: &Command) -> bool {
+    matches!(statement.as_statement(), Some(Statement::Manage(Manage { action: Action::CreatePolicy(policy), .. }))
         if policy.default || policy.name == FIRST_POLICY)
 }

@@ -16,7 +16,8 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use quorate_client::ClusterMap;
 use quorate_influxql::{
-    Chunks, Context, Engine, Statement,
+    Chunks, Command, Context, Engine,
+    admin::Admin,
     format::{Encoder, Format, Style},
 };
 use tokio::{
@@ -27,6 +28,7 @@ use tokio::{
 
 use super::reads_data;
 use crate::{
+    access::UserNews,
     audit::{Author, Entry},
     content::HELD_BYTES,
     query_metrics::metered,
@@ -47,6 +49,7 @@ pub(super) struct Options {
     /// The sender and the present map, for the log of changes.
     pub(super) author: Author,
     pub(super) map: watch::Receiver<Arc<ClusterMap>>,
+    pub(super) users: UserNews,
 }
 
 /// The answer to a request, as far as it has been computed.
@@ -54,7 +57,7 @@ pub(super) struct Reply {
     engine: Engine,
     context: Context,
     options: Options,
-    waiting: vec::IntoIter<Statement>,
+    waiting: vec::IntoIter<Command>,
     state: State,
     encoder: Encoder,
     /// The bytes of text so far.
@@ -74,7 +77,7 @@ enum State {
     /// The next statement can begin.
     Ready,
     Running {
-        statement: Statement,
+        statement: Command,
         chunks: Chunks,
         has_rows: bool,
     },
@@ -90,7 +93,7 @@ impl Reply {
     pub(super) fn new(
         engine: Engine,
         context: Context,
-        statements: Vec<Statement>,
+        statements: Vec<Command>,
         options: Options,
         memory: impl Send + 'static,
     ) -> Self {
@@ -146,17 +149,17 @@ impl Reply {
         }
     }
 
-    fn begin(&mut self, statement: Statement) -> State {
+    fn begin(&mut self, statement: Command) -> State {
         self.has_written |= reads_data(&statement) && statement.changes();
         let (database, map) = (self.context.database.as_deref(), self.options.map.borrow().clone());
         self.entry = self.options.author.begin_statement(&statement, database, &map);
-        let chunks = self.engine.run(&statement, &self.context);
+        let chunks = self.engine.execute(&statement, &self.context);
         let chunks = if reads_data(&statement) { metered("query", chunks) } else { chunks };
         State::Running { statement, chunks, has_rows: false }
     }
 
     /// Gives the next chunk of a statement to the encoder, or ends the statement.
-    async fn advance(&mut self, statement: Statement, mut chunks: Chunks, has_rows: bool) -> State {
+    async fn advance(&mut self, statement: Command, mut chunks: Chunks, has_rows: bool) -> State {
         let next = if reads_data(&statement) {
             let next = chunks.next().await;
             if next.is_none() {
@@ -173,6 +176,15 @@ impl Reply {
             }
             Ok(None) => {
                 self.log(None);
+                // A script logs in as a new user with its next request.
+                if matches!(statement, Command::Admin(Admin::User(..))) {
+                    let index = self.options.map.borrow().index;
+                    self.options.users.reach(index).await;
+                }
+                // A request may have a hundred such statements, and each has the time of one.
+                if statement.as_statement().is_none() {
+                    self.options.deadline = Instant::now() + self.options.timeout;
+                }
                 let warning = (self.options.warns && statement.changes()).then(|| {
                     format!("deprecated use of '{statement}' in a read only context, please use a POST request instead")
                 });

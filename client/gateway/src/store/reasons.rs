@@ -1,7 +1,8 @@
 //! What was refused for good of a request, in the words that clients of InfluxDB know.
 
 use quorate_client::{
-    Batch, Code, Database, Point,
+    Batch, Code, Point,
+    protocol::map::Schema,
     protocol::{point::key::SeriesName, schema::FieldType},
 };
 
@@ -66,9 +67,9 @@ impl Rejected {
         self.points += dropped.points.saturating_sub(1);
     }
 
-    /// The points of a batch that have a field of another type than the database knows.
-    pub(crate) fn add_conflicts(&mut self, batch: &Batch, database: &Database) {
-        for reason in batch.points().filter_map(|point| conflict(database, &point)) {
+    /// The points of a batch that have a field of another type than the policy knows.
+    pub(crate) fn add_conflicts(&mut self, batch: &Batch, schema: Schema<'_>) {
+        for reason in batch.points().filter_map(|point| conflict(schema, &point)) {
             self.refuse(1, || reason);
         }
     }
@@ -119,7 +120,7 @@ pub(crate) fn quoted(name: &[u8]) -> String {
 }
 
 /// Why a point was refused, where the point itself says more than the node that refused it: which one it is.
-pub(super) fn of(code: Code, point: &Point, known: Option<&Database>) -> Option<String> {
+pub(super) fn of(code: Code, point: &Point, known: Option<Schema<'_>>) -> Option<String> {
     let series = || quoted(point.key());
     match code {
         Code::TypeConflict => conflict(known?, point),
@@ -137,13 +138,13 @@ pub(super) fn of(code: Code, point: &Point, known: Option<&Database>) -> Option<
     }
 }
 
-/// The field of a point that has another type than the database knows, as InfluxDB says it.
-fn conflict(database: &Database, point: &Point) -> Option<String> {
+/// The field of a point that has another type than the policy knows, as InfluxDB says it.
+fn conflict(schema: Schema<'_>, point: &Point) -> Option<String> {
     let name = SeriesName::parse(point.key());
     let measurement = name.measurement;
     point.fields().iter().find_map(|(field, value)| {
         let (known, given): (FieldType, FieldType) =
-            (database.field(&measurement, field)?.kind, value.field_type());
+            (schema.field(&measurement, field)?.kind, value.field_type());
         (known != given).then(|| {
             format!(
                 "field type conflict: input field \"{}\" on measurement \"{}\" is type {}, already exists as type {}",

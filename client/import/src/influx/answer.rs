@@ -113,8 +113,16 @@ impl Answer {
 
     async fn read_cells(&mut self) -> Result<(), Error> {
         self.row.cells.clear();
-        for _ in 0..bounded(self.tokens.array().await?)? {
+        for later in (0..bounded(self.tokens.array().await?)?).rev() {
             match self.tokens.next().await? {
+                // The URLs of a subscription become further cells.
+                Token::Array(texts)
+                    if later == 0 && matches!(self.row.cells.first(), Some(Token::Text(_))) =>
+                {
+                    for _ in 0..bounded(texts)? {
+                        self.row.cells.push(Token::Text(self.tokens.text().await?));
+                    }
+                }
                 Token::Array(_) | Token::Map(_) => return Err(Error::malformed()),
                 cell => self.row.cells.push(cell),
             }

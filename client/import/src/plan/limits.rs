@@ -3,11 +3,11 @@
 //! Invariant: the limits are those of the nodes' state machine, which can never change them for existing commands. What the
 //! cluster has already counts too.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use quorate_protocol::map;
 
-use super::Schema;
+use super::{Schema, Table};
 use crate::error::Problem;
 
 const MAX_FIELDS: usize = 1_024;
@@ -21,37 +21,33 @@ pub(super) const EXCLUDE: &str = "--exclude MEASUREMENT leaves a measurement out
 pub(super) const POLICIES: &str =
     "drop the policies that are not needed, in InfluxDB or with 'quorate rp drop'";
 
-/// The problems of a database that has this name in InfluxDB. `sources` has InfluxDB's name for each measurement.
-pub(super) fn check(
-    name: &str,
+/// The problem of a measurement in a policy, if it would have too many fields there.
+pub(super) fn fields(
+    what: &str,
+    table: &Table,
+    known: Option<&map::Measurement>,
+) -> Option<Problem> {
+    let present = known.into_iter().flat_map(|known| &known.fields).map(|field| field.name.clone());
+    let count = BTreeSet::from_iter(table.new_fields().map(|new| new.field).chain(present)).len();
+    let text = || format!("{what} would have {count} fields, and Quorate allows {MAX_FIELDS}");
+    (count > MAX_FIELDS).then(|| Problem { text: text(), remedy: EXCLUDE })
+}
+
+/// The problems of a database. `measurements` are their names in InfluxDB and in Quorate.
+pub(super) fn database<'a>(
     schema: &Schema,
-    sources: &BTreeMap<&[u8], &str>,
+    measurements: impl Iterator<Item = &'a (String, String)>,
     known: Option<&map::Database>,
 ) -> Vec<Problem> {
-    let mut wanted = BTreeMap::<&[u8], BTreeSet<&[u8]>>::new();
-    for new in &schema.fields {
-        wanted.entry(&new.measurement).or_default().insert(&new.field);
-    }
-    let (mut problems, mut new) = (Vec::new(), Vec::new());
-    for (measurement, mut fields) in wanted {
-        let source = sources.get(measurement).copied().unwrap_or_default();
-        match known.and_then(|known| known.measurement(measurement)) {
-            Some(known) => fields.extend(known.fields.iter().map(|field| &field.name[..])),
-            None => new.push(source),
-        }
-        if fields.len() > MAX_FIELDS {
-            let text = format!(
-                "in database {name:?}, measurement {source:?} would have {} fields, and Quorate allows {MAX_FIELDS}",
-                fields.len()
-            );
-            problems.push(Problem { text, remedy: EXCLUDE });
-        }
-    }
+    let (name, mut problems) = (&schema.source, Vec::new());
+    let is_new =
+        |name: &str| known.is_none_or(|known| known.measurement(name.as_bytes()).is_none());
+    let new = Vec::from_iter(measurements.filter(|it| is_new(&it.1)).map(|it| it.0.as_str()));
     let present = known.map_or(0, |known| known.measurements.len());
     let text = excess(name, "measurements", present, &new, MAX_MEASUREMENTS);
     problems.extend(text.map(|text| Problem { text, remedy: EXCLUDE }));
 
-    let mut new = Vec::from_iter(schema.policies.iter().map(|policy| policy.name.as_str()));
+    let mut new = Vec::from_iter(schema.policies.iter().map(|policy| policy.spec.name.as_str()));
     new.retain(|name| known.is_none_or(|known| known.policy_named(Some(name)).is_none()));
     let present = known.map_or(0, |known| known.policies.len());
     let text = excess(name, "policies", present, &new, MAX_POLICIES);

@@ -5,10 +5,10 @@
 
 use std::collections::HashSet;
 
-/// Maximum length of the name of a database or a policy.
-const MAX_LABEL: usize = 64;
-/// A name that is too long is cut to this length, which leaves room to make it unique.
-const CUT_LABEL: usize = 56;
+use quorate_protocol::{name, restore::RESTORING};
+
+/// A name that is too long is cut to this length, so that it can be made unique.
+const CUT_LABEL: usize = name::MAX_BYTES - 8;
 
 /// The names that are taken among the neighbours of a name.
 pub(super) struct Names(HashSet<Vec<u8>>);
@@ -29,10 +29,11 @@ impl Names {
 
 /// For databases and policies.
 pub(super) fn fix_label(name: &str) -> String {
-    let fix = |c: char| if c.is_ascii_alphanumeric() || ".-".contains(c) { c } else { '_' };
-    let mut fixed: String = name.chars().map(fix).collect();
-    if fixed.len() > MAX_LABEL {
-        fixed.truncate(CUT_LABEL);
+    let fix = |c: char| if name::is_printable(c) && !"/\\".contains(c) { c } else { '_' };
+    let mut fixed =
+        String::from_iter(name.chars().map(fix)).replace(RESTORING, &RESTORING.replace('@', "_"));
+    if fixed.len() > name::MAX_BYTES {
+        fixed.truncate((0..=CUT_LABEL).rfind(|at| fixed.is_char_boundary(*at)).unwrap_or(0));
     }
     if fixed.is_empty() { "_".to_owned() } else { fixed }
 }

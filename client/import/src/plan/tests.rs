@@ -66,7 +66,7 @@ fn place(plan: &Plan, cell: Token) -> Option<(&str, Value)> {
 #[test]
 fn a_field_of_several_types_loses_no_value() {
     let policies = vec![
-        policy("raw", &[("f", &[Integer, Boolean]), ("f_float", &[Unsigned])]),
+        policy("raw", &[("f", &[Integer, Boolean, Float]), ("f_float", &[Unsigned])]),
         policy("means", &[("f", &[Float])]),
     ];
     let source = [database("db", policies)];
@@ -81,13 +81,15 @@ fn a_field_of_several_types_loses_no_value() {
     assert_eq!(place(&split, Token::Text("new".into())), None);
     assert_eq!(split.tables[0].fields[1].place(&Token::Integer(2)), Some((0, Value::Unsigned(2))));
 
+    assert_eq!(split.tables[1].fields[0].targets, [(Float, "f".to_owned())]);
+
     let float = with(ImportOptions::default().mixed_types(MixedTypes::Float));
     assert_eq!(place(&float, Token::Integer(2)), Some(("f", Value::Float(2.0))));
     for large in [(1 << 53) + 1, i64::MAX] {
         let placed = place(&float, Token::Integer(large.into()));
         assert_eq!(placed, Some(("f_integer", Value::Integer(large))));
     }
-    assert!(float.schemas[0].fields.iter().all(|new| new.field != "f_integer"));
+    assert!(float.schemas[0].policies[0].fields.iter().all(|new| new.field != "f_integer"));
 }
 
 #[test]
@@ -100,7 +102,7 @@ fn what_the_cluster_has_already_decides() {
     assert_eq!((longer.problems.len(), longer.warnings.len()), (0, 1));
 
     let other = cluster(Integer, DAY);
-    assert_eq!(remedies(&plan(&source, &other, &options())), [MIXED_TYPES, RETENTION]);
+    assert_eq!(remedies(&plan(&source, &other, &options())), [RETENTION, MIXED_TYPES]);
     let solved = plan(&source, &other, &options().mixed_types(MixedTypes::Float).from(0));
     assert_eq!((solved.problems.len(), solved.tables[0].retention), (0, DAY));
     assert_eq!(place(&solved, Token::Float(1.5)), Some(("f_float", Value::Float(1.5))));
@@ -108,15 +110,15 @@ fn what_the_cluster_has_already_decides() {
 
 #[test]
 fn fixed_names_merge_nothing() {
-    let policies = vec![policy("a b", &[]), policy("a_b", &[("x\\", &[Float])])];
-    let source = [database("my db", policies), database("my_db", vec![])];
+    let policies = vec![policy("a/b", &[]), policy("a_b", &[("x\\", &[Float])])];
+    let source = [database("my/db", policies), database("my_db", vec![])];
     let map = ClusterMap::default();
     assert_eq!(remedies(&plan(&source, &map, &ImportOptions::default())), [FIX_NAMES; 3]);
     let fixed = plan(&source, &map, &ImportOptions::default().fix_names(true));
     assert_eq!((fixed.problems.len(), fixed.warnings.len()), (0, 3));
-    let Schema { name, policies, fields } = &fixed.schemas[0];
-    assert_eq!([name, &policies[0].name, &policies[1].name], ["my_db_", "a_b_", "a_b"]);
-    assert_eq!(fields[0].field, "x_");
+    let Schema { name, policies, .. } = &fixed.schemas[0];
+    assert_eq!([name, &policies[0].spec.name, &policies[1].spec.name], ["my_db_", "a_b_", "a_b"]);
+    assert_eq!(policies[1].fields[0].field, "x_");
 }
 
 #[test]

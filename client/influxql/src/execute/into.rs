@@ -65,7 +65,8 @@ pub(super) async fn write(
         let mut answer = Answer::new(run, plan_for(&kinds), measurements, select);
         while let Some(mut chunk) = answer.next().await? {
             let origin = answer.origin();
-            if let Some(existing) = database.measurement(&origin.measurement) {
+            if let Some(existing) = map.schema(database, policy.id).measurement(&origin.measurement)
+            {
                 keep_floats(&mut chunk, &floats, existing);
             }
             let tags = &answer.plan.tag_columns;

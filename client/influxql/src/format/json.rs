@@ -12,7 +12,7 @@ use super::{
     Writer,
     scalar::{Epoch, write_integer, write_json_float, write_time, write_unsigned},
 };
-use crate::result::{Chunk, Series};
+use crate::result::{Chunk, DESTINATIONS, Series};
 
 const PARTIAL: &[u8] = br#","partial":true"#;
 
@@ -96,11 +96,18 @@ impl Writer for Json {
             }
             (None, _) => {}
         }
+        let is_list = |index| chunk.series.columns.get(index).is_some_and(|it| it == DESTINATIONS);
         for (index, column) in chunk.columns.iter().enumerate() {
             if index > 0 || time.is_some() {
                 out.push(b',');
             }
-            write_value(out, column.get(row));
+            match column.get(row) {
+                // InfluxDB has a list in this one cell, which Kapacitor reads. The engine has encoded it.
+                Some(ValueRef::String(list)) if time.is_none() && is_list(index) => {
+                    out.extend_from_slice(list);
+                }
+                value => write_value(out, value),
+            }
         }
         out.push(b']');
     }

@@ -32,10 +32,20 @@ const HOUR: i64 = 3_600_000_000_000;
 pub(super) struct Windows {
     /// Their length in nanoseconds, above 0.
     pub(super) every: i64,
-    offset: i64,
+    pub(super) offset: i64,
     zone: Option<Tz>,
     /// Whether a subquery has taken them from the statement around it.
     pub(super) is_inherited: bool,
+}
+
+/// The windows of a length and an offset. The grid knows the changes of the zone's clock within these times.
+pub(crate) fn grid((every, offset): (i64, i64), zone: Option<Tz>, times: Range<i64>) -> Grid {
+    let grid = Grid::new(every.unsigned_abs(), offset);
+    let Some(zone) = zone else { return grid };
+    grid.in_zone(times, |time| {
+        let time = DateTime::from_timestamp_nanos(time).naive_utc();
+        zone.offset_from_utc_datetime(&time).fix().local_minus_utc()
+    })
 }
 
 impl Windows {
@@ -85,12 +95,7 @@ impl Windows {
 
     /// The grid, which knows the changes of the zone's clock within these times.
     pub(super) fn grid(self, times: Range<i64>) -> Grid {
-        let grid = Grid::new(self.every.unsigned_abs(), self.offset);
-        let Some(zone) = self.zone else { return grid };
-        grid.in_zone(times, |time| {
-            let time = DateTime::from_timestamp_nanos(time).naive_utc();
-            zone.offset_from_utc_datetime(&time).fix().local_minus_utc()
-        })
+        grid((self.every, self.offset), self.zone, times)
     }
 
     /// Moves the start of a range back by so many windows, which a change of the clock makes longer or shorter. As in

@@ -108,7 +108,7 @@ impl Scope {
         let database =
             source::database(setting.map, from.database.as_deref().or(setting.database))?;
         let policy = source::policy(database, from.policy.as_deref().or(setting.policy))?;
-        let all = &database.measurements;
+        let all = setting.map.schema(database, policy.id).measurements;
         let mut measurements = Vec::new();
         match &from.name {
             Matcher::Name(name) => measurements.extend(find(all, name.as_bytes()).cloned()),

@@ -7,12 +7,16 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use quorate_protocol::{
     batch::Values,
+    definition::Definition,
     map::{ClusterMap, Database},
     placement::replicas,
 };
 
 use super::heading;
-use crate::{engine::Context, error::Error, result::Chunk, source, syntax::duration::clock};
+use crate::{
+    engine::Context, error::Error, manage::DEFAULT_COPIES, result::Chunk, source,
+    syntax::duration::clock,
+};
 
 /// The databases that the caller may see, oldest first.
 pub(crate) fn databases(map: &ClusterMap, context: &Context) -> Chunk {
@@ -25,19 +29,29 @@ pub(crate) fn policies(
     map: &ClusterMap,
     database: Option<&str>,
     context: &Context,
+    stated: &[Definition],
 ) -> Result<Chunk, Error> {
     let database = source::database(map, database.or(context.database.as_deref()))?;
     if !(context.visible)(&database.name) {
         return Err(Error::DatabaseNotFound(database.name.clone()));
     }
-    Ok(policies_of(database, map.active_nodes().count()))
+    Ok(policies_of(database, map.active_nodes().count(), stated))
 }
 
-/// A shard has no more copies than there are nodes.
-fn policies_of(database: &Database, nodes: usize) -> Chunk {
+/// A number of copies that somebody has chosen is shown as it is. The default shows the copies that the nodes can keep.
+fn policies_of(database: &Database, nodes: usize, stated: &[Definition]) -> Chunk {
     let all = || database.policies.iter();
     let time = |ns| clock(Duration::from_nanos(ns));
-    let copies = all().map(|policy| replicas(policy.replication, nodes) as i64);
+    let copies = all().map(|policy| {
+        let is_stated =
+            stated.contains(&Definition::StatedCopies { database: database.id, policy: policy.id });
+        let is_chosen = is_stated || policy.replication != DEFAULT_COPIES;
+        if is_chosen {
+            policy.replication.into()
+        } else {
+            replicas(policy.replication, nodes) as i64
+        }
+    });
     let default = all().map(|policy| policy.id == database.default_policy);
     let columns = [
         ("name", texts(all().map(|policy| policy.name.clone()))),
@@ -53,11 +67,11 @@ pub(crate) fn users() -> Chunk {
     list(None, [("user", Values::String(Vec::new())), ("admin", Values::Boolean(Vec::new()))])
 }
 
-fn texts(texts: impl Iterator<Item = String>) -> Values {
+pub(crate) fn texts(texts: impl Iterator<Item = String>) -> Values {
     Values::String(texts.map(Bytes::from).collect())
 }
 
-fn list<const N: usize>(name: Option<&[u8]>, columns: [(&str, Values); N]) -> Chunk {
+pub(crate) fn list<const N: usize>(name: Option<&[u8]>, columns: [(&str, Values); N]) -> Chunk {
     let series = Arc::new(heading(name, &columns.each_ref().map(|(name, _)| *name)));
     let columns = columns.into_iter().map(|(_, values)| values.into()).collect();
     Chunk { series, continues: false, times: None, columns }
@@ -102,7 +116,7 @@ mod tests {
                 ("replicaN", Values::Integer(vec![copies; 2])),
                 ("default", Values::Boolean(vec![true, false])),
             ];
-            assert_eq!(policies_of(&database, nodes), list(None, columns));
+            assert_eq!(policies_of(&database, nodes, &[]), list(None, columns));
         };
         shown(1, 1);
         shown(5, 3);

@@ -93,8 +93,10 @@ impl Scope {
     /// The names and types of the fields of a measurement.
     pub(super) fn fields(&self, measurement: &[u8]) -> BTreeSet<Row> {
         let places = self.selected.iter().filter(|(_, names)| names.contains(measurement));
-        let databases = places.filter_map(|((database, _), _)| self.map.database_named(database));
-        let known = databases.filter_map(|database| database.measurement(measurement));
+        let schemas = places.filter_map(|((database, policy), _)| {
+            self.map.schema_named(database, policy.as_deref())
+        });
+        let known = schemas.filter_map(|schema| schema.measurement(measurement));
         let fields = known.flat_map(|measurement| &measurement.fields);
         fields.map(|field| [field.name.clone(), field.kind.name().into()]).collect()
     }
@@ -150,6 +152,10 @@ fn policy(
     // InfluxDB checks the policy of these two only, and dashboards that work there name missing ones in the others.
     if matches!(show.subject, Subject::Series | Subject::FieldKeys) {
         source::policy(database, named)?;
+    }
+    if show.subject == Subject::FieldKeys {
+        let policy = source::policy(database, named.or(context.policy.as_deref()));
+        return Ok(policy.ok().map(|policy| policy.name.clone()));
     }
     Ok(None)
 }

@@ -29,13 +29,13 @@ pub enum Statement {
         /// The database behind `ON`.
         database: Option<String>,
     },
-    /// `SHOW USERS`. Quorate has tokens instead, so the list is empty.
+    /// `SHOW USERS`, as [`parse`](crate::parse) gives it. It lists nobody; a [`Command`](crate::Command) has the real list.
     ShowUsers,
     /// A statement that creates, alters or drops a database or a retention policy.
     Manage(Manage),
     /// `DELETE`, `DROP SERIES` or `DROP MEASUREMENT`.
     Delete(Delete),
-    /// A statement that InfluxDB has and Quorate does not. Running it is an error.
+    /// A statement that Quorate does not have, or has only as a [`Command`](crate::Command). Running it is an error.
     Unsupported(Unsupported),
 }
 

@@ -3,6 +3,7 @@
 //! Invariants: a query is read whole or refused, with the message that InfluxDB has. After the word PASSWORD no message
 //! quotes the query, because a password with a wrong quote in it can go on anywhere.
 
+mod admin;
 mod delete;
 mod expression;
 mod manage;
@@ -11,15 +12,16 @@ mod show;
 
 pub(super) use self::expression::{Level, OPERATORS};
 use super::{
+    admin::{Admin, Command, List},
     ast::{Action, DeleteKind, Expr, Input, Select, Statement, Subject, Unsupported},
     bound::Bound,
+    forms::{FORMS, Form, Rest},
     lexer::Lexer,
     meter::{Meter, Stop},
     pattern::Pattern,
     shorten,
     size::{Size, block},
     token::{Keyword, Kind, Position, Symbol, Token},
-    unsupported::{FORMS, Form, Rest},
 };
 use crate::{error::Error, limits::Held};
 
@@ -54,8 +56,36 @@ pub fn parse(text: &str, bound: &Bound) -> Result<Vec<Statement>, ParseError> {
 /// As [`parse`].
 pub fn parse_measured(text: &str, bound: &Bound) -> Result<(Vec<Statement>, usize), ParseError> {
     let mut meter = Meter::default();
-    let statements = Parser::new(text, bound, &mut meter).query()?;
-    Ok((statements, meter.patterns))
+    let commands = Parser::new(text, bound, &mut meter).query()?;
+    Ok((statements_of(commands), meter.patterns))
+}
+
+/// Like [`parse`], and also reads the statements about the cluster, such as `CREATE CONTINUOUS QUERY`.
+///
+/// # Errors
+/// As [`parse`].
+pub fn parse_commands(text: &str, bound: &Bound) -> Result<Vec<Command>, ParseError> {
+    Parser::new(text, bound, &mut Meter::default()).query()
+}
+
+/// Turns commands into what programs from before [`Command`] know. Those check no rights for statements about the cluster.
+pub(crate) fn statements_of(commands: Vec<Command>) -> Vec<Statement> {
+    let statement = |command| match command {
+        Command::Statement(statement) => statement,
+        Command::Admin(Admin::Show(List::Users)) => Statement::ShowUsers,
+        Command::Admin(admin) => {
+            let (text, none, mut meter) = (admin.to_string(), Bound::default(), Meter::default());
+            let words = Parser::new(&text, &none, &mut meter)
+                .form()
+                .map(Form::to_string)
+                .unwrap_or_default();
+            Statement::Unsupported(Unsupported {
+                words,
+                advice: "send it to a gateway, or run it with 'quorate ql'",
+            })
+        }
+    };
+    commands.into_iter().map(statement).collect()
 }
 
 /// Reads a query and the JSON of its parameters into statements whose chains are gathered, and leaves their memory in
@@ -65,7 +95,7 @@ pub(crate) fn parse_counted(
     parameters: &str,
     held: &mut Held,
     work: usize,
-) -> Result<Option<Vec<Statement>>, Error> {
+) -> Result<Option<Vec<Command>>, Error> {
     let mut meter = Meter::new(held, 0, work);
     let parsed = (|| {
         // Blanks and comments take no memory, but they take time.
@@ -79,7 +109,11 @@ pub(crate) fn parse_counted(
         });
         // The sets exist beside their chains for a moment.
         meter.take(meter.bytes().saturating_sub(meter.patterns) / 4)?;
-        parsed.iter_mut().flatten().for_each(Statement::gather_chains);
+        for command in parsed.iter_mut().flatten() {
+            if let Command::Statement(statement) = command {
+                statement.gather_chains();
+            }
+        }
         Some(parsed)
     })();
     let statements = match (parsed, meter.into_stop()) {
@@ -87,7 +121,7 @@ pub(crate) fn parse_counted(
         (Some(parsed), None) => parsed.map_err(Error::Statement)?,
         _ => return Ok(None),
     };
-    held.set(statements.iter().map(Size::of).map(|size| size.tree + size.patterns).sum())?;
+    held.set(statements.iter().map(Size::of_command).map(|size| size.tree + size.patterns).sum())?;
     Ok(Some(statements))
 }
 
@@ -116,12 +150,12 @@ impl<'a, 'h> Parser<'a, 'h> {
         parser
     }
 
-    fn query(mut self) -> Parsed<Vec<Statement>> {
+    fn query(mut self) -> Parsed<Vec<Command>> {
         let statements = self.statements();
         self.cut.map_or(statements, Err)
     }
 
-    fn statements(&mut self) -> Parsed<Vec<Statement>> {
+    fn statements(&mut self) -> Parsed<Vec<Command>> {
         let mut statements = Vec::new();
         loop {
             while self.accept(Symbol::Semicolon) {}
@@ -131,16 +165,17 @@ impl<'a, 'h> Parser<'a, 'h> {
             if statements.len() == MOST {
                 return Err(self.wrong(&format!("more than {MOST} statements")));
             }
-            statements.push(self.statement()?);
+            statements.push(self.command()?);
             if !self.is_after_statement() {
                 return Err(self.unexpected(";"));
             }
         }
     }
 
-    fn statement(&mut self) -> Parsed<Statement> {
+    fn command(&mut self) -> Parsed<Command> {
         let form = self.form()?;
-        match form.rest {
+        let statement = match form.rest {
+            Rest::Admin(rest) => return self.admin(rest).map(Command::Admin),
             Rest::Select => Ok(Statement::Select(Box::new(self.select(0)?))),
             Rest::ShowDatabases => Ok(Statement::ShowDatabases),
             Rest::ShowPolicies => {
@@ -154,7 +189,6 @@ impl<'a, 'h> Parser<'a, 'h> {
             Rest::CountTagKeys => self.count(Subject::TagKeys),
             Rest::ShowTagValues => self.show_tag_values(),
             Rest::ShowSeries => self.show_series(),
-            Rest::ShowUsers => Ok(Statement::ShowUsers),
             Rest::CreateDatabase => self.on_database(Self::create_database),
             Rest::DropDatabase => self.on_database(|_| Ok(Action::DropDatabase)),
             Rest::CreatePolicy => self.on_policy(Self::create_policy),
@@ -169,7 +203,8 @@ impl<'a, 'h> Parser<'a, 'h> {
                 }
                 Ok(Statement::Unsupported(Unsupported { words: form.to_string(), advice }))
             }
-        }
+        };
+        statement.map(Command::Statement)
     }
 
     /// The first words of a statement.

@@ -73,7 +73,7 @@ impl Display for Select {
         let direction = |order| if order == Order::Ascending { "ASC" } else { "DESC" };
         clause(f, " ORDER BY time ", self.order.map(direction))?;
         pages(f, self.rows, self.series)?;
-        self.zone.map_or(Ok(()), |zone| write!(f, " tz('{}')", zone.name()))
+        self.zone.map_or(Ok(()), |zone| write!(f, " TZ('{}')", zone.name()))
     }
 }
 
@@ -322,8 +322,9 @@ fn settings(
     clause(f, " SHARD DURATION ", options.shard_duration.map(duration))
 }
 
-/// A name, in quotes if it needs them.
-struct Name<'a>(&'a str);
+/// Prints a name as a statement has it: in quotes if it needs them.
+#[derive(Clone, Copy, Debug)]
+pub struct Name<'a>(pub &'a str);
 
 impl Display for Name<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
@@ -337,7 +338,7 @@ impl Display for Name<'_> {
     }
 }
 
-fn quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> fmt::Result {
+pub(super) fn quoted(f: &mut Formatter<'_>, text: &str, quote: char) -> fmt::Result {
     let text = text.replace('\\', r"\\").replace('\n', r"\n");
     write!(f, "{quote}{}{quote}", text.replace(quote, &format!("\\{quote}")))
 }

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a size includes what an allocator adds to each block.
 
+use super::admin::{Admin, Command};
 use super::ast::{
     Expr, Field, Input, Keys, Matcher, Measurement, Select, Show, Statement, Subject,
 };
@@ -36,6 +37,16 @@ impl Size {
             Statement::Manage(_) => size.tree += statement.to_string().len(),
             Statement::ShowPolicies { database } => size.texts([database]),
             Statement::ShowDatabases | Statement::ShowUsers | Statement::Unsupported(_) => {}
+        }
+        size
+    }
+
+    pub(crate) fn of_command(command: &Command) -> Self {
+        let mut size = Self { tree: size_of::<Command>(), ..Self::default() };
+        match command {
+            Command::Statement(statement) => return Self::of(statement),
+            Command::Admin(Admin::CreateQuery(query)) => size.select(&query.select),
+            Command::Admin(other) => size.tree += other.to_string().len(),
         }
         size
     }

@@ -140,6 +140,11 @@ fixed! {
     }
 }
 
+/// The keywords of InfluxQL in capitals, in the order of the alphabet.
+pub fn keywords() -> impl Iterator<Item = &'static str> {
+    Keyword::ALL.iter().map(|word| word.text())
+}
+
 impl Keyword {
     /// The keyword that this word is, in any case.
     pub(super) fn find(word: &str) -> Option<Self> {

@@ -35,6 +35,7 @@ impl Progress {
             Event::Began(phase, steps) => begin(&bar, phase, steps),
             Event::Advanced(steps) => advance(&bar, steps, &lines),
             Event::Warning(text) => bar.suspend(|| tell(&format!("warning: {text}"))),
+            Event::Note(text) => bar.suspend(|| tell(&format!("note: {text}"))),
             Event::Retrying(error) => bar.suspend(|| tell(&format!("{error}; trying again"))),
             _ => {}
         })

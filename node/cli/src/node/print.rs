@@ -80,7 +80,7 @@ const MORE: &str =
 const WIDTH: usize = 96;
 
 /// Examples for settings without a default.
-const EXAMPLES: [(&str, &str); 10] = [
+const EXAMPLES: [(&str, &str); 12] = [
     ("memory", "\"1280MiB\""),
     ("advertise", "\"n1.example.org:7100\""),
     ("members", "\"10.0.0.2:7100,10.0.0.3:7100\""),
@@ -91,6 +91,8 @@ const EXAMPLES: [(&str, &str); 10] = [
     ("gateway_settings.tls_cert", "\"/etc/quorate/https/fullchain.pem\""),
     ("gateway_settings.tls_key", "\"/etc/quorate/https/privkey.pem\""),
     ("gateway_settings.database", "\"metrics\""),
+    ("gateway_settings.udp", "\"127.0.0.1:8089\""),
+    ("gateway_settings.udp_database", "\"proxmox\""),
 ];
 
 /// The file for a gateway that runs by itself.

@@ -1,14 +1,14 @@
 //! The interactive prompt of `quorate ql`.
 //!
-//! Invariants: an error or Ctrl-C ends a statement and never the prompt. A line that mentions a password stays out of the
-//! history, which only its user can read.
+//! Invariants: an error or Ctrl-C ends a statement and never the prompt. A line that may have a password stays out of
+//! the history, which only its user can read.
 
 use std::{env, fs, path::PathBuf};
 
 use clap::ValueEnum;
-use rustyline::{Config, DefaultEditor, error::ReadlineError};
+use rustyline::{CompletionType, Config, error::ReadlineError, history::FileHistory};
 
-use super::{Session, printer::Format, read};
+use super::{Session, complete::Words, printer::Format, read};
 use crate::{
     confirm::{check_answer, question},
     connect::map_with,
@@ -22,10 +22,13 @@ Type InfluxQL, for example:
   SHOW MEASUREMENTS
   SELECT * FROM cpu ORDER BY time DESC LIMIT 5
 Other commands:
+  insert [into POLICY] L  write one line of line protocol
   use DB[.POLICY]         use another database, or one policy of it
   format table|csv|json   show rows in another way
   exit                    leave, as Ctrl-D does; Ctrl-C stops a query
-Enter runs the line. A statement that destroys data asks first.";
+Tab completes a word, and Enter runs the line. A statement that destroys data asks first.";
+
+type Editor = rustyline::Editor<Words, FileHistory>;
 
 /// The number of lines that the history keeps.
 const HISTORY_LINES: usize = 1_000;
@@ -33,8 +36,9 @@ const HISTORY_LINES: usize = 1_000;
 /// Reads and runs lines until the user leaves.
 pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
     let terminal = |error| Fail::failed(format!("cannot use the terminal: {error}"));
-    let config = Config::builder().max_history_size(HISTORY_LINES).map_err(terminal)?.build();
-    let mut editor = DefaultEditor::with_config(config).map_err(terminal)?;
+    let config = Config::builder().max_history_size(HISTORY_LINES).map_err(terminal)?;
+    let config = config.completion_type(CompletionType::List).build();
+    let mut editor = Editor::with_config(config).map_err(terminal)?;
     let mut history = history_file();
     if let Some(file) = &history {
         // There is no file before the first line.
@@ -42,6 +46,8 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
     }
     tell("Type InfluxQL, or 'help'.");
     loop {
+        let (client, database) = (session.client.clone(), session.context.database.clone());
+        editor.set_helper(Some(Words { client, database }));
         let prompt =
             format!("{}> ", printable(session.context.database.as_deref().unwrap_or_default()));
         let line = match tokio::task::block_in_place(|| editor.readline(&prompt)) {
@@ -50,7 +56,8 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
             Err(ReadlineError::Eof) => return Ok(()),
             Err(error) => return Err(terminal(error)),
         };
-        if !line.to_ascii_lowercase().contains("password") {
+        let lower = line.to_ascii_lowercase();
+        if !(lower.contains("password") || lower.contains("destinations") && lower.contains('@')) {
             let _ = editor.add_history_entry(line.trim());
         }
         if let Some(Err(error)) = history.as_ref().map(|file| editor.append_history(file)) {
@@ -80,7 +87,7 @@ pub(super) async fn run(session: &mut Session) -> Result<(), Fail> {
 async fn run_until_interrupted(
     session: &mut Session,
     line: &str,
-    editor: &mut DefaultEditor,
+    editor: &mut Editor,
 ) -> Result<(), Fail> {
     let statements = read(line, &session.bound)?;
     // The editor reads the answer, so that Ctrl-C and Ctrl-D mean no.

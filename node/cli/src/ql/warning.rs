@@ -36,6 +36,10 @@ pub(super) async fn show(client: &Client, loss: &Loss, now_ns: u64) -> Result<()
             let effect = retention_effect(policy, &Sizes::ask(client).await, now_ns);
             format!("in policy '{}', {effect}", policy.name)
         }
+        Loss::Shard(policy, group) => {
+            let data = Sizes::ask(client).await.describe([group]);
+            format!("dropping this shard of policy '{policy}' deletes {data}")
+        }
         _ => "this statement deletes data, and cannot be undone".to_owned(),
     };
     tell(&effect);

@@ -6,8 +6,9 @@ use clap::Args;
 use quorate_client::{Query, read::Condition};
 use quorate_protocol::{
     consistency::Level,
-    map::{ClusterMap, Measurement},
+    map::{ClusterMap, Measurement, Schema},
     message::TagMatch,
+    name::shell_word,
 };
 
 use super::{
@@ -99,6 +100,18 @@ impl Filter {
         })
     }
 
+    /// Looks up a measurement in the policy of the read. If only other policies have it, the read finds no rows.
+    pub(crate) fn measurement<'m>(
+        &self,
+        map: &'m ClusterMap,
+        db: &str,
+        name: &str,
+    ) -> Result<&'m Measurement, Fail> {
+        let own =
+            map.schema_named(db, self.rp.as_deref()).and_then(|it| it.measurement(name.as_bytes()));
+        own.map_or_else(|| measurement(database(map, db)?.schema(), db, name), Ok)
+    }
+
     /// Explains an empty result if a tag was given as `KEY!=VALUE`.
     pub(crate) fn note_negation(&self) {
         if self.scope.has_negation() {
@@ -109,13 +122,13 @@ impl Filter {
 
 /// Looks up a measurement that the user has named.
 pub(crate) fn measurement<'m>(
-    map: &'m ClusterMap,
+    schema: Schema<'m>,
     db: &str,
     name: &str,
 ) -> Result<&'m Measurement, Fail> {
-    database(map, db)?.measurement(name.as_bytes()).ok_or_else(|| {
+    schema.measurement(name.as_bytes()).ok_or_else(|| {
         Fail::failed(format!(
-            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {db}' lists what there is"
+            "nothing was ever written to measurement {name:?}, or it was dropped; 'quorate schema {}' lists what there is", shell_word(db)
         ))
     })
 }

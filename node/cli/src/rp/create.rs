@@ -17,7 +17,7 @@ pub(crate) struct Create {
     /// The database
     #[arg(value_name = "DB")]
     database: String,
-    /// Name: 1 to 64 letters, digits, '.', '_' and '-'
+    /// Name: up to 255 bytes of printable text, without '/' and '\'
     name: String,
     /// Copies of each shard; at most one on each node
     #[arg(long, value_name = "N", default_value_t = 3,

@@ -11,6 +11,7 @@ use quorate_protocol::{
     id::{NodeId, PolicyId, ShardId, Version},
     map::ClusterMap,
     message::Lacking,
+    name::shell_word,
 };
 use quorate_status::STATUS_TIMEOUT;
 use serde_json::{Value, json};
@@ -134,7 +135,7 @@ async fn advice(client: &Client, unequal: &[&Wanted], args: &DigestArgs) -> Stri
         return "hints are pending: 'quorate status --wait drained' waits for them, 'quorate hints ls' shows them"
             .to_owned();
     }
-    format!("'quorate repair {}' makes them equal", args.target)
+    format!("'quorate repair {}' makes them equal", shell_word(&args.target))
 }
 
 /// The selected policy of a database: the one that `--rp` names, or the default. None if the target is a shard.
@@ -143,9 +144,10 @@ fn policy(map: &ClusterMap, args: &DigestArgs) -> Result<Option<PolicyId>, Fail>
     match database.policy_named(args.rp.as_deref()) {
         Some(policy) => Ok(Some(policy.id)),
         None => Err(Fail::failed(format!(
-            "database {:?} has no policy {:?}; 'quorate rp ls {0}' lists them",
+            "database {:?} has no policy {:?}; 'quorate rp ls {}' lists them",
             args.target,
-            args.rp.as_deref().unwrap_or_default()
+            args.rp.as_deref().unwrap_or_default(),
+            shell_word(&args.target)
         ))),
     }
 }

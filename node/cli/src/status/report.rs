@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_protocol::name::shell_word;
 use quorate_status::Snapshot;
 
 use super::tables::{
@@ -65,6 +66,7 @@ fn missing_copies(status: &Snapshot) -> String {
         let remedy = if map.active_nodes().count() < wanted as usize {
             format!("add nodes until there are {wanted} ('quorate node --join')")
         } else {
+            let (database, policy) = (shell_word(database), shell_word(policy));
             format!(
                 "if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
                  {policy} --replication {wanted} --existing'"

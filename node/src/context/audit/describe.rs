@@ -7,6 +7,7 @@ use std::{fmt::Display, time::Duration};
 
 use quorate_protocol::{
     change::{Change, PolicyChange, PolicySpec},
+    definition::Edit,
     deletion::{DeletionRequest, Predicate},
     grant::{Access, GrantScope},
     id::{DatabaseId, PolicyId},
@@ -51,6 +52,10 @@ pub(crate) fn change(map: &ClusterMap, change: &Change) -> Option<String> {
         },
         Change::ExpireGroups { .. } => "delete the groups whose retention is over".to_owned(),
         Change::Restore { step } => return restore(map, step),
+        Change::Define { edit } => return definition(edit),
+        Change::RestoreDefinitions { definitions } => {
+            format!("restore {} users, continuous queries and subscriptions", definitions.len())
+        }
 
         Change::CreateToken { name, .. } if name == LOCK => {
             "keep gateways closed without tokens".to_owned()
@@ -156,6 +161,40 @@ pub(crate) fn hints(map: &ClusterMap, request: &HintsDo) -> Option<String> {
     };
     let shard = request.shard.map(|shard| format!(" of shard {shard}")).unwrap_or_default();
     Some(format!("drop the {kind} hints{shard} for node {}", map.name_of(request.target)))
+}
+
+/// An edit, without its password and without destinations, which may contain one.
+fn definition(edit: &Edit) -> Option<String> {
+    Some(match edit {
+        Edit::CreateUser { name, admin: true, .. } => format!("create user {name} with admin"),
+        Edit::CreateUser { name, .. } => format!("create user {name}"),
+        Edit::SetPassword { name, .. } => format!("set the password of user {name}"),
+        Edit::SetAdmin { name, admin: true } => format!("grant user {name} admin"),
+        Edit::SetAdmin { name, .. } => format!("revoke admin from user {name}"),
+        Edit::SetAccess { name, database, removed, added } if added.is_none() => {
+            format!("revoke {} from user {name}", right(*removed, Some(database)))
+        }
+        Edit::SetAccess { name, database, added, .. } => {
+            format!("grant user {name} {}", right(*added, Some(database)))
+        }
+        Edit::DropUser { name } => format!("drop user {name}"),
+        Edit::CreateQuery { database, name, .. } => {
+            format!("create continuous query {name} on {database}")
+        }
+        Edit::Backfill { database, name, from, to } => {
+            format!(
+                "backfill continuous query {name} on {database}, from {from} ns, before {to} ns"
+            )
+        }
+        Edit::DropQuery { database, name } => format!("drop continuous query {name} on {database}"),
+        Edit::CreateSubscription { database, policy, name, .. } => {
+            format!("create subscription {name} on {database}.{policy}")
+        }
+        Edit::DropSubscription { database, policy, name } => {
+            format!("drop subscription {name} on {database}.{policy}")
+        }
+        _ => return None,
+    })
 }
 
 fn restore(map: &ClusterMap, step: &RestoreStep) -> Option<String> {

@@ -12,15 +12,15 @@ use quorate_protocol::{
     map::{ClusterMap, Database},
 };
 
-use super::{Refusal, check_name, grants, policies, refuse, restore, take_id, tokens};
+use super::{Refusal, check_database_name, grants, policies, refuse, restore, take_id, tokens};
 
 pub(super) fn create(
     map: &mut ClusterMap,
     name: &str,
     spec: &PolicySpec,
 ) -> Result<Outcome, Refusal> {
-    check_name("database", name)?;
-    let spec = policies::normal(spec)?;
+    check_database_name(map, "database", name)?;
+    let spec = policies::normal(map, spec)?;
     restore::check_unreserved(map, name)?;
     if let Some(database) = map.database_named(name) {
         let same = database

@@ -4,7 +4,7 @@
 //! database is. Any other record is forgotten only if a later one includes it, or if its groups are gone. The records of
 //! a cluster take at most [`Deletion::MAX_TOTAL_WEIGHT`].
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use quorate_protocol::{
     change::Outcome,
@@ -14,7 +14,7 @@ use quorate_protocol::{
     map::{ClusterMap, Database, Policy},
 };
 
-use super::{Refusal, refuse};
+use super::{Refusal, refuse, schemas};
 
 /// What one record may weigh.
 const MAX_RECORD_BYTES: usize = 1 << 20;
@@ -38,7 +38,7 @@ pub(super) fn delete(
     let mut included =
         map.deletions_of(id).map(|set| set.included_in(predicate)).unwrap_or_default();
     included.retain(|known| known.version <= version);
-    let dropped = dropped_fields(database, request);
+    let dropped = dropped_fields(map, database, request);
     let inherited = included.iter().flat_map(|known| &known.retired);
     let mut retired: Vec<FieldId> = inherited.chain(&dropped).copied().collect();
     retired.sort_unstable();
@@ -48,15 +48,8 @@ pub(super) fn delete(
     let included: Vec<DeletionId> = included.iter().map(|known| known.id).collect();
     map.insert_deletion(deletion).map_err(invalid)?;
     map.remove_deletions(id, &included);
-    if !dropped.is_empty()
-        && let Some(database) = map.database_mut(id)
-    {
-        database.measurements.retain_mut(|known| {
-            if known.fields.iter().any(|field| dropped.contains(&field.id)) {
-                Arc::make_mut(known).fields.retain(|field| !dropped.contains(&field.id));
-            }
-            !known.fields.is_empty()
-        });
+    if !dropped.is_empty() {
+        schemas::drop_fields(map, id, &dropped);
     }
     Ok(Outcome::Done)
 }
@@ -127,9 +120,14 @@ fn record(
     Deletion { id, request, version, retired, index, at_ns, next_group }
 }
 
-fn dropped_fields(database: &Database, request: &DeletionRequest) -> BTreeSet<FieldId> {
+fn dropped_fields(
+    map: &ClusterMap,
+    database: &Database,
+    request: &DeletionRequest,
+) -> BTreeSet<FieldId> {
     let names = request.predicate.whole_measurements().filter(|_| request.drops);
-    let known = names.into_iter().flatten().filter_map(|name| database.measurement(name));
+    let named = |name| map.schemas_of(database).filter_map(move |it| it.measurement(name));
+    let known = names.into_iter().flatten().flat_map(|name| named(&name[..]));
     let (fields, only) = (known.flat_map(|known| &known.fields), request.predicate.field.as_ref());
     fields.filter(|it| only.is_none_or(|name| *name == it.name)).map(|it| it.id).collect()
 }

@@ -6,19 +6,17 @@
 //! cost the other points of a batch; the outcome then is `Partly`, and what the map lacks at this
 //! index is what was left out.
 
-use std::sync::Arc;
-
 use bytes::Bytes;
 use quorate_protocol::{
     change::{NewField, Outcome},
     code::Code,
     id::{DatabaseId, FieldId},
-    map::{ClusterMap, Database, Field, Measurement, NextIds},
+    map::{ClusterMap, Database, Field, NextIds, add_fields},
 };
 
 use super::{Refusal, refuse, take_id};
 
-/// Fields that one measurement may have.
+/// Fields that one measurement may have in one list.
 const MAX_FIELDS: usize = 1_024;
 
 /// Measurements that one database may have.
@@ -36,22 +34,22 @@ pub(super) fn register(
     let database = map
         .database_mut(database)
         .ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))?;
-    let mut left_out = 0usize;
-    let mut first = None;
-    for field in fields {
-        if let Err(refusal) = register_one(database, &mut ids, field) {
-            left_out += 1;
-            first.get_or_insert(refusal);
-        }
-    }
+    let outcome = register_each(fields, |field| register_one(database, &mut ids, field));
     map.next = ids;
-    Ok(match first {
-        None => Outcome::Done,
-        Some(refusal) => Outcome::Partly {
-            code: refusal.code,
-            detail: format!("{left_out} of {} fields: {}", fields.len(), refusal.detail),
-        },
-    })
+    Ok(outcome)
+}
+
+/// Registers each field that `register` does not refuse.
+pub(super) fn register_each(
+    fields: &[NewField],
+    register: impl FnMut(&NewField) -> Result<(), Refusal>,
+) -> Outcome {
+    let mut refusals = fields.iter().map(register).filter_map(Result::err);
+    let Some(Refusal { code, detail }) = refusals.next() else { return Outcome::Done };
+    Outcome::Partly {
+        code,
+        detail: format!("{} of {} fields: {detail}", 1 + refusals.count(), fields.len()),
+    }
 }
 
 pub(super) fn register_one(
@@ -59,53 +57,41 @@ pub(super) fn register_one(
     next: &mut NextIds,
     new: &NewField,
 ) -> Result<(), Refusal> {
+    let measurement = database.measurement(&new.measurement);
+    if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
+        return Ok(());
+    }
+    check(database, new, measurement.map_or(0, |it| it.fields.len()))?;
+    let field =
+        Field { id: FieldId(take_id!(next.field)?), name: owned(&new.field), kind: new.kind };
+    add_fields(&mut database.measurements, &owned(&new.measurement), &[field]);
+    Ok(())
+}
+
+/// Refuses a new field that is past a limit. Its measurement has `known` fields in the list that it is for.
+pub(super) fn check(database: &Database, new: &NewField, known: usize) -> Result<(), Refusal> {
     let valid = 1..=MAX_NAME;
     if !valid.contains(&new.measurement.len()) || !valid.contains(&new.field.len()) {
         return Err(refuse(Code::Invalid, format!("names must have 1 to {MAX_NAME} bytes")));
     }
-    let measurements = &mut database.measurements;
-    match measurements.binary_search_by(|known| known.name.cmp(&new.measurement)) {
-        Ok(at) => match measurements.get_mut(at) {
-            Some(measurement) if measurement.field(&new.field).is_some() => Ok(()),
-            Some(measurement) => add_field(Arc::make_mut(measurement), next, new),
-            None => Ok(()),
-        },
-        Err(_) if measurements.len() >= MAX_MEASUREMENTS => Err(refuse(
+    if database.measurements.len() >= MAX_MEASUREMENTS
+        && database.measurement(&new.measurement).is_none()
+    {
+        return Err(refuse(
             Code::LimitExceeded,
             format!("a database may have {MAX_MEASUREMENTS} measurements"),
-        )),
-        Err(at) => {
-            let mut measurement = Measurement { name: owned(&new.measurement), fields: Vec::new() };
-            add_field(&mut measurement, next, new)?;
-            measurements.insert(at, Arc::new(measurement));
-            Ok(())
-        }
+        ));
     }
-}
-
-fn add_field(
-    measurement: &mut Measurement,
-    next: &mut NextIds,
-    new: &NewField,
-) -> Result<(), Refusal> {
-    let fields = &mut measurement.fields;
-    let Err(at) = fields.binary_search_by(|known| known.name.cmp(&new.field)) else {
-        return Ok(());
-    };
-    if fields.len() >= MAX_FIELDS {
+    if known >= MAX_FIELDS {
         return Err(refuse(
             Code::LimitExceeded,
             format!("a measurement may have {MAX_FIELDS} fields"),
         ));
     }
-    fields.insert(
-        at,
-        Field { id: FieldId(take_id!(next.field)?), name: owned(&new.field), kind: new.kind },
-    );
     Ok(())
 }
 
 /// A copy of its own: the command's bytes may be a slice of a much larger message.
-fn owned(name: &Bytes) -> Bytes {
+pub(super) fn owned(name: &Bytes) -> Bytes {
     Bytes::copy_from_slice(name)
 }

@@ -14,7 +14,7 @@ use quorate_protocol::{
     placement,
 };
 
-use super::{Refusal, check_name, refuse, take_id, wishes};
+use super::{Refusal, check_database_name, refuse, schemas, take_id, wishes};
 
 /// Name of a policy whose spec has none.
 const DEFAULT_POLICY: &str = "default";
@@ -38,10 +38,11 @@ pub(super) fn create(
     spec: &PolicySpec,
     default: bool,
 ) -> Result<Outcome, Refusal> {
-    let spec = normal(spec)?;
+    let spec = normal(map, spec)?;
     let mut ids = map.next;
     let database = find(map, database)?;
     let known = database.policies.iter().find(|policy| policy.name == spec.name);
+    let is_new = known.is_none();
     let id = match known {
         Some(known) if is_as_specified(known, &spec) => known.id,
         Some(known) => {
@@ -63,7 +64,11 @@ pub(super) fn create(
     if default {
         database.default_policy = id;
     }
+    let database = database.id;
     map.next = ids;
+    if is_new {
+        schemas::add_policy(map, database, id);
+    }
     Ok(Outcome::Done)
 }
 
@@ -75,17 +80,20 @@ pub(super) fn alter(
     name: &str,
     change: &PolicyChange,
 ) -> Result<Outcome, Refusal> {
-    let policy = policy(find(map, database)?, name)?;
+    let policy = policy(find(map, database)?, name)?.without_groups();
     let (id, replication) = (policy.id, policy.replication);
     let duration = change.duration.unwrap_or(policy.duration);
     let fits = duration == 0 || policy.group_duration <= duration;
     let kept = if fits { policy.group_duration } else { 0 };
-    let spec = normal(&PolicySpec {
-        name: policy.name.clone(),
-        duration,
-        group_duration: change.group_duration.unwrap_or(kept),
-        replication: change.replication.unwrap_or(policy.replication),
-    })?;
+    let spec = normal(
+        map,
+        &PolicySpec {
+            name: policy.name.clone(),
+            duration,
+            group_duration: change.group_duration.unwrap_or(kept),
+            replication: change.replication.unwrap_or(policy.replication),
+        },
+    )?;
     if spec.replication != replication {
         wishes::pin_copies(map, id);
     }
@@ -131,9 +139,9 @@ pub(super) fn new(id: PolicyId, spec: PolicySpec) -> Policy {
 }
 
 /// The spec with defaults filled in, if it is valid.
-pub(super) fn normal(spec: &PolicySpec) -> Result<PolicySpec, Refusal> {
+pub(super) fn normal(map: &ClusterMap, spec: &PolicySpec) -> Result<PolicySpec, Refusal> {
     let name = if spec.name.is_empty() { DEFAULT_POLICY } else { &spec.name };
-    check_name("policy", name)?;
+    check_database_name(map, "policy", name)?;
     let valid = MIN_DURATION..=MAX_DURATION;
     if spec.duration != 0 && !valid.contains(&spec.duration) {
         return Err(refuse(

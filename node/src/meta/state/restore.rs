@@ -14,11 +14,13 @@ use quorate_protocol::{
     code::Code,
     id::{DatabaseId, FieldId, PolicyId, ShardId},
     map::{ClusterMap, Database, Field, NextIds, Shard, ShardPlace},
+    name::shell_word,
     restore::{RestoreStep, RestoredGroup, Unfinished, is_loaded, is_new, is_restoring},
 };
 
 use super::{
-    Refusal, check_name, deletions, fields, groups, nodes, policies, refuse, take_id, whole, wishes,
+    Refusal, check_database_name, deletions, fields, groups, nodes, policies, refuse, take_id,
+    whole, wishes,
 };
 
 /// A restore leaves at least half of all field ids to the cluster.
@@ -75,7 +77,7 @@ pub(super) fn check_unreserved(map: &ClusterMap, name: &str) -> Result<(), Refus
     let Some(restore) = restores.find(|restore| restore.name == name) else { return Ok(()) };
     let detail = format!(
         "database {name} is being restored: finish that restore, or give it up with 'quorate db drop {}'",
-        restore.working_name()
+        shell_word(&restore.working_name())
     );
     Err(refuse(Code::AlreadyExists, detail))
 }
@@ -87,7 +89,7 @@ fn begin(
     next_field: FieldId,
 ) -> Result<Outcome, Refusal> {
     let (name, working) = (restore.name, restore.working_name());
-    check_name("database", name)?;
+    check_database_name(map, "database", name)?;
     if let Some(database) = map.database_named(&working) {
         return Ok(Outcome::Database(database.id));
     }
@@ -113,12 +115,8 @@ fn begin(
         measurements: Vec::new(),
     }));
     for spec in specs {
-        policies::create(
-            map,
-            &working,
-            &PolicySpec { duration: 0, ..policies::normal(spec)? },
-            false,
-        )?;
+        let spec = PolicySpec { duration: 0, ..policies::normal(map, spec)? };
+        policies::create(map, &working, &spec, false)?;
     }
     policies::set_default(map, &working, default)?;
     Ok(Outcome::Database(id))
@@ -129,7 +127,7 @@ fn restoring(map: &mut ClusterMap, id: DatabaseId) -> Result<&mut Database, Refu
     map.database_mut(id).filter(|database| Unfinished::of(database).is_some()).ok_or_else(ended)
 }
 
-fn ended() -> Refusal {
+pub(super) fn ended() -> Refusal {
     refuse(Code::DatabaseNotFound, "this restore has ended, or its database was dropped")
 }
 

@@ -3,7 +3,7 @@
 //! Invariant: every owner in the map counts, even if it is down, because such a node comes back. An owner that has left
 //! does not count.
 
-use quorate_protocol::{map::ShardPlace, message::Notice};
+use quorate_protocol::{map::ShardPlace, message::Notice, name::shell_word};
 
 use crate::{notice::notice, service::Core};
 
@@ -31,7 +31,7 @@ impl Core {
                 "and the cluster adds copies once there are {wanted} nodes ('quorate node --join')"
             )
         } else {
-            let (database, policy) = (&first.database.name, &policy.name);
+            let (database, policy) = (shell_word(&first.database.name), shell_word(&policy.name));
             format!(
                 "and if 'quorate node-ctl moves' plans no copies, run 'quorate rp alter {database} \
                  {policy} --replication {wanted} --existing'"

@@ -37,6 +37,8 @@ impl Core {
         all.extend(self.copies_notice());
         all.extend(self.repairs.refill_notice());
         all.extend(self.restore_notice());
+        all.extend(self.inventory_notice());
+        all.extend(self.job_notices());
         all.extend(self.membership.duplicate_notice());
         all.extend(self.membership.old_copy_notice());
         all.extend(self.membership.forgotten_notice());

@@ -68,7 +68,7 @@ pub(crate) struct ImageHome {
     /// The number of shards in the group, and this shard's position among them.
     pub(crate) shards: usize,
     pub(crate) index: usize,
-    /// The fields of the database. Dropped fields are `None`; the file may still have their values.
+    /// The fields of the policy. Dropped fields are `None`; the file may still have their values.
     pub(crate) fields: BTreeMap<FieldId, Option<Field>>,
 }
 

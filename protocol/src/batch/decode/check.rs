@@ -17,7 +17,7 @@ use crate::{
         DecodeError, Presence,
         codec::{Reader, column},
     },
-    map::{Database, Measurement},
+    map::{Database, Measurement, Schema},
     point::key,
 };
 
@@ -77,6 +77,18 @@ impl EncodedBatch {
     /// # Errors
     /// The first rule that it breaks.
     pub fn check(&self, home: Option<&Home<'_>>, known: &KnownSeries) -> Result<(), PartError> {
+        self.check_with(home.map(|home| (home, home.database.schema())), known)
+    }
+
+    /// Like [`Self::check`], with the fields of the part's policy in the place of the database's.
+    ///
+    /// # Errors
+    /// The first rule that it breaks.
+    pub fn check_with(
+        &self,
+        home: Option<(&Home<'_>, Schema<'_>)>,
+        known: &KnownSeries,
+    ) -> Result<(), PartError> {
         self.walk(|block, budget| measurement(block, budget, home, known))
     }
 }
@@ -84,12 +96,13 @@ impl EncodedBatch {
 fn measurement<'a>(
     block: &'a [u8],
     budget: &mut Budget,
-    home: Option<&Home<'_>>,
+    home: Option<(&Home<'_>, Schema<'_>)>,
     known: &KnownSeries,
 ) -> Result<Extent<'a>, PartError> {
     let mut reader = Reader::new(block);
     let (name, series) = measurement::begin(&mut reader, budget)?;
-    let place = home.map_or(ShardSlot::default(), |home| ShardSlot::new(home.shards, home.index));
+    let place =
+        home.map_or(ShardSlot::default(), |(home, _)| ShardSlot::new(home.shards, home.index));
     if let Some(section) = Section::find(block, &reader, series)
         && let Some(key_bytes) = known.find(&section, place)
     {
@@ -105,9 +118,9 @@ fn measurement<'a>(
         }
     }
     let Times { times, range, .. } = Times::decode(&mut reader, series, budget)?;
-    let registered = home.map(|home| {
+    let registered = home.map(|(_, schema)| {
         let name = key::unescape_measurement(name);
-        (home.database.measurement(&name), name)
+        (schema.measurement(&name), name)
     });
     let count = measurement::column_count(&mut reader, times.len(), budget)?;
     let mut presences: Vec<Presence> = Vec::with_capacity(count);

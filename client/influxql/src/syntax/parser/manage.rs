@@ -102,7 +102,7 @@ impl Parser<'_, '_> {
     }
 
     /// A duration. `INF` is 0, which stands for ever.
-    fn duration(&mut self) -> Parsed<Duration> {
+    pub(super) fn duration(&mut self) -> Parsed<Duration> {
         let duration = match self.next.kind {
             Kind::Keyword(Keyword::Inf) => Duration::ZERO,
             Kind::Duration => {

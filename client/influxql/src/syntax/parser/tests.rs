@@ -47,7 +47,7 @@ fn what_clients_send_is_read() {
             "select count(distinct a), *::field, /x/ into d..:measurement from (select a.b::FLOAT as a from \"\".p./m/) /* remark */ \
              group by * fill(-1.) order by desc limit 0 offset 2 slimit 3 TZ('Europe/Berlin') -- remark",
             "SELECT count(distinct(a)), *::field, /x/ INTO d..:MEASUREMENT FROM (SELECT \"a.b\"::float AS a FROM p./m/) \
-             GROUP BY * fill(-1.0) ORDER BY time DESC OFFSET 2 SLIMIT 3 tz('Europe/Berlin')",
+             GROUP BY * fill(-1.0) ORDER BY time DESC OFFSET 2 SLIMIT 3 TZ('Europe/Berlin')",
         ),
         (
             "show measurements on a with measurement = /(?i)c/ where b <> 'c' limit 100",
@@ -131,10 +131,10 @@ fn only_a_semicolon_outside_of_texts_ends_an_unsupported_statement() {
         "EXPLAIN SELECT a FROM b WHERE c = 'x;y' AND \"d;\" = 1",
         "EXPLAIN SELECT mean(a)/2 FROM /b;c/ WHERE d =~ /;'/ GROUP BY e",
         "SHOW DATABASES",
-        "GRANT /* ; */ -- ;\n ALL TO b",
-        "GRANT it's; wrong",
+        "EXPLAIN /* ; */ -- ;\n SELECT",
+        "EXPLAIN it's; wrong",
     ];
-    let words = ["EXPLAIN", "EXPLAIN", "SHOW DATABASES", "GRANT", "GRANT"];
+    let words = ["EXPLAIN", "EXPLAIN", "SHOW DATABASES", "EXPLAIN", "EXPLAIN"];
     assert_eq!(printed(&statements.join(";")), words);
 }
 
@@ -239,7 +239,7 @@ fn parameters_stand_for_values_of_every_type() {
     let text = "SELECT $f * -$n FROM $m WHERE h = $t AND v > $x GROUP BY time(1d, $d) LIMIT $rows tz($zone)";
     assert_eq!(
         parse(text, &Bound::read(values).unwrap()).unwrap()[0].to_string(),
-        r#"SELECT "a b" * 7 FROM /^c\// WHERE h = '\' OR true' AND v > -1.5 GROUP BY time(1d, -1h) LIMIT 3 tz('Asia/Tokyo')"#
+        r#"SELECT "a b" * 7 FROM /^c\// WHERE h = '\' OR true' AND v > -1.5 GROUP BY time(1d, -1h) LIMIT 3 TZ('Asia/Tokyo')"#
     );
 }
 
@@ -297,8 +297,9 @@ fn unsupported_statements_say_what_to_do() {
         other => panic!("{other}"),
     };
     let continuous = "CREATE CONTINUOUS QUERY a ON b BEGIN SELECT max(v) INTO c FROM d END";
-    assert!(advice(continuous).contains("INTO on a schedule"));
-    assert!(advice("SHOW CONTINUOUS QUERIES").contains("INTO on a schedule"));
-    assert!(advice("DROP SHARD 1").contains("'quorate rp delete-group'"));
-    assert!(advice("DROP USER a").contains("'quorate token'"));
+    // `parse` has no statements about the cluster, because its callers check no rights for them.
+    for text in [continuous, "SHOW CONTINUOUS QUERIES", "DROP SHARD 1", "DROP USER a"] {
+        assert!(advice(text).contains("'quorate ql'"), "{text}");
+    }
+    assert!(advice("EXPLAIN SELECT a FROM b").contains("without it"));
 }

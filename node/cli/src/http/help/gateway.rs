@@ -14,6 +14,26 @@ pub(super) const METRICS: &[Metric] = &[
         "Open connections of senders to the gateway, TLS handshakes included.",
     ),
     (
+        "quorate_gateway_continuous_query_failing",
+        Gauge,
+        "1 while a continuous query that this gateway runs has an error, by database and name.",
+    ),
+    (
+        "quorate_gateway_continuous_query_lag_seconds",
+        Gauge,
+        "How long the first unfinished run of a continuous query has been due, by database and name.",
+    ),
+    (
+        "quorate_gateway_continuous_runs_failed_total",
+        Counter,
+        "Runs of continuous queries that failed.",
+    ),
+    (
+        "quorate_gateway_continuous_runs_total",
+        Counter,
+        "Runs of continuous queries that began, also for late points and backfills.",
+    ),
+    (
         "quorate_gateway_full_total",
         Counter,
         "Requests to the gateway that were told to come again because there were too many bytes or connections at once.",
@@ -22,6 +42,11 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_gateway_left_out_total",
         Counter,
         "Data points of OTLP without a finite value, which the gateway left out.",
+    ),
+    (
+        "quorate_gateway_logins_limited_total",
+        Counter,
+        "Logins that were not checked, because their address had sent too many wrong passwords.",
     ),
     (
         "quorate_gateway_open_queries",
@@ -64,6 +89,11 @@ pub(super) const METRICS: &[Metric] = &[
         "Requests to the gateway, by endpoint and HTTP status.",
     ),
     (
+        "quorate_gateway_subscription_dropped_total",
+        Counter,
+        "Batches that subscriptions have not forwarded.",
+    ),
+    (
         "quorate_gateway_tls_expiry_timestamp_seconds",
         Gauge,
         "When the gateway's certificate for HTTPS expires, in seconds since 1970.",
@@ -77,5 +107,10 @@ pub(super) const METRICS: &[Metric] = &[
         "quorate_gateway_tls_reloads_total",
         Counter,
         "Changes of the gateway's certificate for HTTPS, by whether it took the new one.",
+    ),
+    (
+        "quorate_gateway_udp_dropped_total",
+        Counter,
+        "Lines that came over UDP and were not stored, by reason.",
     ),
 ];

@@ -71,6 +71,7 @@ fn what_is_printed_is_what_is_read() {
     assert_eq!(hosted.gateway.take().unwrap().port(), 8086);
     let gateway = &mut hosted.gateway_settings;
     assert_eq!(gateway.database.take().as_deref(), Some("metrics"));
+    assert!(gateway.udp.take().is_some() && gateway.udp_database.take().is_some());
     assert!(gateway.tls_cert.take().is_some() && gateway.tls_key.take().is_some());
     assert!(same(&Settings { node, hosted, memory }, &default));
 
@@ -103,6 +104,7 @@ fn the_file_of_a_gateway_is_read_back() {
     let spelt = read_gateway(&spelt_out(&printed));
     config.tls_cert.clone_from(&spelt.tls_cert);
     config.tls_key.clone_from(&spelt.tls_key);
+    (config.udp, config.udp_database) = (spelt.udp, Some("proxmox".to_owned()));
     assert!(config.tls_cert.is_some() && config.tls_key.is_some());
     assert_eq!(spelt, config);
 }

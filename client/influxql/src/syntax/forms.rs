@@ -1,10 +1,13 @@
-//! The statements of InfluxDB by their first words, and what to do instead of those that Quorate does not have.
+//! The statements of InfluxDB by their first words, with the grammar that follows.
 //!
 //! Invariants: the order is that in which InfluxDB lists the words it expects, and no form begins like another.
 
 use std::fmt;
 
-use super::token::Keyword::{self, *};
+use super::{
+    admin::List,
+    token::Keyword::{self, *},
+};
 
 /// The words that a statement begins with.
 pub(super) struct Form {
@@ -26,7 +29,6 @@ pub(super) enum Rest {
     CountTagKeys,
     ShowTagValues,
     ShowSeries,
-    ShowUsers,
     CreateDatabase,
     DropDatabase,
     CreatePolicy,
@@ -35,8 +37,30 @@ pub(super) enum Rest {
     Delete,
     DropSeries,
     DropMeasurement,
+    Admin(AdminRest),
     /// The statement is not supported, and this is the advice.
     Unsupported(&'static str),
+}
+
+/// Which grammar follows the first words of a statement about the cluster.
+#[derive(Clone, Copy)]
+pub(super) enum AdminRest {
+    CreateQuery,
+    DropQuery,
+    CreateSubscription,
+    DropSubscription,
+    CreateUser,
+    SetPassword,
+    Grant,
+    Revoke,
+    DropUser,
+    KillQuery,
+    DropShard,
+    ShowGrants,
+    ShowStats,
+    ShowDiagnostics,
+    /// Nothing follows.
+    Show(&'static List),
 }
 
 impl fmt::Display for Form {
@@ -46,68 +70,58 @@ impl fmt::Display for Form {
     }
 }
 
-const STATUS: Rest = Rest::Unsupported("'quorate status' shows the state of the cluster");
-const SHARDS: Rest = Rest::Unsupported("'quorate rp groups DB' lists shard groups");
-const DROP_SHARD: Rest = Rest::Unsupported("'quorate rp delete-group' deletes a shard group");
-const USERS: Rest =
-    Rest::Unsupported("Quorate has tokens instead of users, and 'quorate token' manages them");
-const GRANTS: Rest = Rest::Unsupported(
-    "a token has its rights from 'quorate token create', and a client's certificate from 'quorate grant'",
-);
-const CONTINUOUS: Rest = Rest::Unsupported(
-    "Quorate has no continuous queries; to downsample, run SELECT ... INTO on a schedule with 'quorate ql'",
-);
-const SUBSCRIPTIONS: Rest = Rest::Unsupported("the client library can follow writes instead");
-const RUNNING: Rest =
-    Rest::Unsupported("a query ends when its client hangs up, or when it reaches its time limit");
 const EXPLAIN: Rest = Rest::Unsupported("run the SELECT without it");
 
 const fn form(words: &'static [Keyword], rest: Rest) -> Form {
     Form { words, rest }
 }
 
+const fn admin(words: &'static [Keyword], rest: AdminRest) -> Form {
+    form(words, Rest::Admin(rest))
+}
+
 /// All of them.
 pub(super) static FORMS: [Form; 40] = [
     form(&[Select], Rest::Select),
     form(&[Delete], Rest::Delete),
-    form(&[Show, Continuous, Queries], CONTINUOUS),
+    admin(&[Show, Continuous, Queries], AdminRest::Show(&List::ContinuousQueries)),
     form(&[Show, Databases], Rest::ShowDatabases),
-    form(&[Show, Diagnostics], STATUS),
+    admin(&[Show, Diagnostics], AdminRest::ShowDiagnostics),
     form(&[Show, Field, Key], Rest::CountFieldKeys),
     form(&[Show, Field, Keys], Rest::ShowFieldKeys),
-    form(&[Show, Grants, For], GRANTS),
+    admin(&[Show, Grants, For], AdminRest::ShowGrants),
     form(&[Show, Measurement], Rest::CountMeasurements),
     form(&[Show, Measurements], Rest::ShowMeasurements),
-    form(&[Show, Queries], RUNNING),
+    admin(&[Show, Queries], AdminRest::Show(&List::Queries)),
     form(&[Show, Retention, Policies], Rest::ShowPolicies),
     form(&[Show, Series], Rest::ShowSeries),
-    form(&[Show, Shard, Groups], SHARDS),
-    form(&[Show, Shards], SHARDS),
-    form(&[Show, Stats], STATUS),
-    form(&[Show, Subscriptions], SUBSCRIPTIONS),
+    admin(&[Show, Shard, Groups], AdminRest::Show(&List::ShardGroups)),
+    admin(&[Show, Shards], AdminRest::Show(&List::Shards)),
+    admin(&[Show, Stats], AdminRest::ShowStats),
+    admin(&[Show, Subscriptions], AdminRest::Show(&List::Subscriptions)),
     form(&[Show, Tag, Key], Rest::CountTagKeys),
     form(&[Show, Tag, Keys], Rest::ShowTagKeys),
     form(&[Show, Tag, Values], Rest::ShowTagValues),
-    form(&[Show, Users], Rest::ShowUsers),
-    form(&[Create, Continuous, Query], CONTINUOUS),
+    admin(&[Show, Users], AdminRest::Show(&List::Users)),
+    admin(&[Create, Continuous, Query], AdminRest::CreateQuery),
     form(&[Create, Database], Rest::CreateDatabase),
-    form(&[Create, User], USERS),
+    admin(&[Create, User], AdminRest::CreateUser),
     form(&[Create, Retention, Policy], Rest::CreatePolicy),
-    form(&[Create, Subscription], SUBSCRIPTIONS),
-    form(&[Drop, Continuous, Query], CONTINUOUS),
+    admin(&[Create, Subscription], AdminRest::CreateSubscription),
+    admin(&[Drop, Continuous, Query], AdminRest::DropQuery),
     form(&[Drop, Database], Rest::DropDatabase),
     form(&[Drop, Measurement], Rest::DropMeasurement),
     form(&[Drop, Retention, Policy], Rest::DropPolicy),
     form(&[Drop, Series], Rest::DropSeries),
-    form(&[Drop, Shard], DROP_SHARD),
-    form(&[Drop, Subscription], SUBSCRIPTIONS),
-    form(&[Drop, User], USERS),
+    admin(&[Drop, Shard], AdminRest::DropShard),
+    admin(&[Drop, Subscription], AdminRest::DropSubscription),
+    admin(&[Drop, User], AdminRest::DropUser),
     form(&[Explain], EXPLAIN),
-    form(&[Grant], GRANTS),
-    form(&[Revoke], GRANTS),
+    admin(&[Grant], AdminRest::Grant),
+    admin(&[Revoke], AdminRest::Revoke),
     form(&[Alter, Retention, Policy], Rest::AlterPolicy),
-    form(&[Set, Password, For], USERS),
-    form(&[Kill, Query], RUNNING),
+    admin(&[Set, Password, For], AdminRest::SetPassword),
+    admin(&[Kill, Query], AdminRest::KillQuery),
 ];
 
 #[cfg(test)]

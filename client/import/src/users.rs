@@ -1,0 +1,102 @@
+//! Copies the users of InfluxDB with their grants.
+//!
+//! Invariant: a user comes without a password, because InfluxDB hands out no hashes. So it is locked, and does not close
+//! the cluster. A user who has a password in Quorate is not changed.
+
+use quorate_influxql::Name;
+use quorate_protocol::{definition::Edit, grant::Access};
+
+use crate::{
+    error::Error,
+    influx::{Token, quote},
+    options::Event,
+    plan::Plan,
+    tasks::Sides,
+};
+
+#[derive(Debug)]
+pub(crate) struct User {
+    name: String,
+    admin: bool,
+    /// By the names of the databases in Quorate.
+    grants: Vec<(String, Access)>,
+}
+
+/// Reads all users. An import of some databases takes only the users with grants in them, and makes nobody an admin.
+pub(crate) async fn read(sides: &Sides, plan: &Plan) -> Result<Vec<User>, Error> {
+    let takes_all = sides.options.databases.is_empty();
+    let (mut answer, mut users) = (sides.influx.query("", "SHOW USERS").await?, Vec::new());
+    while let Some(row) = answer.next().await? {
+        let admin = takes_all && row.cells.get(1) == Some(&Token::Boolean(true));
+        users.push(User { name: row.text(0)?, admin, grants: Vec::new() });
+    }
+    for user in &mut users {
+        let mut answer =
+            sides.influx.query("", &format!("SHOW GRANTS FOR {}", quote(&user.name))).await?;
+        while let Some(row) = answer.next().await? {
+            let (database, privilege) = (row.text(0)?, row.text(1)?);
+            let has = |word| privilege == word || privilege == "ALL PRIVILEGES";
+            let access = Access { read: has("READ"), write: has("WRITE") };
+            let schema =
+                plan.schemas.iter().find(|it| it.source == database && access != Access::NONE);
+            user.grants.extend(schema.map(|schema| (schema.name.clone(), access)));
+        }
+    }
+    users.retain(|user| takes_all || !user.grants.is_empty());
+    Ok(users)
+}
+
+/// Creates the users, and prints the statements that unlock them. A user whom the cluster refuses is a warning.
+pub(crate) async fn create(sides: &Sides, users: &[User]) -> Result<(), Error> {
+    if users.is_empty() {
+        return Ok(());
+    }
+    let admin = sides.client.admin();
+    let known = sides.retry(|| async { Ok(admin.definitions().await?) }).await?;
+    let mut locked = Vec::new();
+    for user in users {
+        let (name, present) = (&user.name, known.users().find(|it| it.rights.name == user.name));
+        if present.is_some_and(|it| !it.is_locked()) {
+            continue;
+        }
+        let first = present.is_none().then(|| Edit::CreateUser {
+            name: name.clone(),
+            password: None,
+            admin: user.admin,
+        });
+        let grants = user.grants.iter().cloned().map(|(database, added)| Edit::SetAccess {
+            name: name.clone(),
+            database,
+            removed: Access::NONE,
+            added,
+        });
+        let edits = Vec::from_iter(first.into_iter().chain(grants));
+        let attempt = || async {
+            for edit in &edits {
+                match admin.define(edit.clone()).await {
+                    Err(error) if !error.retryable() => return Ok(Some(error)),
+                    outcome => outcome?,
+                }
+            }
+            Ok(None)
+        };
+        match sides.retry(attempt).await? {
+            Some(error) => sides
+                .options
+                .emit(Event::Warning(&format!("the user {name:?} is not copied: {error}"))),
+            None => locked.push(user),
+        }
+    }
+    if !locked.is_empty() {
+        // The first password closes the gateways, so it must be that of an admin.
+        locked.sort_by_key(|user| !user.admin);
+        let statements =
+            locked.iter().map(|user| format!("\n  SET PASSWORD FOR {} = '...'", Name(&user.name)));
+        sides.options.emit(Event::Note(&format!(
+            "InfluxDB hands out no passwords, so its users are locked. Type these in 'quorate ql', with the old \
+             passwords. After the first one, gateways without --open ask every sender to log in:{}",
+            String::from_iter(statements)
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,143 @@
+//! Runs the statements about the cluster.
+//!
+//! Invariants: running a statement again does no harm. No error repeats a password, or a URL that may contain one.
+
+mod continuous;
+mod lists;
+mod statistics;
+mod users;
+
+use quorate_client::{Client, Code, admin::Change};
+use quorate_protocol::{definition::Edit, id::ShardId, name::shell_word};
+
+pub use self::statistics::Statistic;
+use crate::{
+    Command, Loss,
+    admin::{Admin, SubscriptionName},
+    engine::{Context, Engine},
+    error::Error,
+    manage::fresh_map,
+    result::Chunk,
+    source,
+};
+
+impl Engine {
+    /// Like [`Self::loss`], for a statement of any kind.
+    ///
+    /// # Errors
+    /// As [`Self::loss`].
+    pub async fn loss_of(
+        &self,
+        command: &Command,
+        context: &Context,
+    ) -> Result<Option<Loss>, Error> {
+        match command {
+            Command::Statement(statement) => self.loss(statement, context).await,
+            Command::Admin(Admin::DropShard(id)) => {
+                let map = fresh_map(self.cluster()?).await?;
+                let place = map.shard(ShardId(*id)).filter(|place| place.group.shards.len() == 1);
+                Ok(place.map(|place| {
+                    Loss::Shard(place.policy.name.clone(), place.group.clone().into())
+                }))
+            }
+            Command::Admin(_) => Ok(None),
+        }
+    }
+
+    pub(crate) async fn administer(
+        &self,
+        statement: &Admin,
+        context: &Context,
+    ) -> Result<Vec<Chunk>, Error> {
+        match statement {
+            Admin::Show(list) => return self.list(list, context).await,
+            Admin::CreateQuery(query) => self.create_query(query, context).await?,
+            Admin::DropQuery { name, database } => {
+                let (name, database) = (name.clone(), database.clone());
+                // In a cluster without queries, the command would only keep nodes of earlier versions from returning.
+                if self.cluster()?.admin().definitions().await?.queries().any(|it| it.name == name)
+                {
+                    define(self.cluster()?, Edit::DropQuery { name, database }).await?;
+                }
+            }
+            Admin::CreateSubscription { place, to_all, destinations } => {
+                destinations.iter().try_for_each(|url| check_destination(url))?;
+                let SubscriptionName { name, database, policy } =
+                    resolved(self.cluster()?, place).await?;
+                let (to_all, destinations) = (*to_all, destinations.clone());
+                define(
+                    self.cluster()?,
+                    Edit::CreateSubscription { database, policy, name, to_all, destinations },
+                )
+                .await?;
+            }
+            Admin::DropSubscription(place) => {
+                let SubscriptionName { name, database, policy } =
+                    resolved(self.cluster()?, place).await?;
+                if !self
+                    .cluster()?
+                    .admin()
+                    .definitions()
+                    .await?
+                    .subscriptions()
+                    .any(|it| it.name == name)
+                {
+                    return Err(Error::statement("subscription not found"));
+                }
+                define(self.cluster()?, Edit::DropSubscription { database, policy, name }).await?;
+            }
+            Admin::User(name, action) => self.change_user(name, action).await?,
+            Admin::KillQuery(id) => self.running.kill(*id)?,
+            Admin::DropShard(id) => drop_shard(self.cluster()?, ShardId(*id)).await?,
+        }
+        Ok(Vec::new())
+    }
+}
+
+/// Makes an edit. The cluster refuses some in InfluxDB's words, which clients look for.
+async fn define(client: &Client, edit: Edit) -> Result<(), Error> {
+    client.admin().define(edit).await.map_err(|error| match error {
+        quorate_client::Error::Refused { code: Code::AlreadyExists | Code::Invalid, detail } => {
+            Error::Statement(detail)
+        }
+        other => other.into(),
+    })
+}
+
+/// The place of a subscription, with the real name of its policy.
+async fn resolved(client: &Client, place: &SubscriptionName) -> Result<SubscriptionName, Error> {
+    let map = fresh_map(client).await?;
+    let policy =
+        source::policy(source::database(&map, Some(&place.database))?, Some(&place.policy))?;
+    Ok(SubscriptionName { policy: policy.name.clone(), ..place.clone() })
+}
+
+fn check_destination(url: &str) -> Result<(), Error> {
+    let (scheme, rest) = url.split_once("://").unwrap_or_default();
+    let host = rest.rsplit('@').next().and_then(|it| it.split('/').next()).unwrap_or_default();
+    let has_port = host
+        .rsplit_once(':')
+        .is_some_and(|(name, port)| !name.is_empty() && port.parse::<u16>().is_ok());
+    match scheme {
+        "http" | "https" if !host.is_empty() && !host.contains(char::is_whitespace) => Ok(()),
+        "udp" if has_port => Ok(()),
+        _ => Err(Error::statement(
+            "invalid subscription URL: use http://HOST:PORT, https://HOST:PORT or udp://HOST:PORT",
+        )),
+    }
+}
+
+/// Deletes the group of a shard. As in InfluxDB, a shard that does not exist is no error.
+async fn drop_shard(client: &Client, shard: ShardId) -> Result<(), Error> {
+    let map = fresh_map(client).await?;
+    let Some(place) = map.shard(shard) else { return Ok(()) };
+    let (group, shards) = (place.group.id, place.group.shards.len());
+    if shards > 1 {
+        return Err(Error::statement(format!(
+            "shard {shard} is one of {shards} in group {group}, which can only be deleted together; \
+             'quorate rp delete-group {} {group}' does that",
+            shell_word(&place.database.name)
+        )));
+    }
+    Ok(client.admin().change_metadata(Change::DeleteGroup { group }).await.map(drop)?)
+}

@@ -1,0 +1,138 @@
+//! Checks and creates continuous queries.
+//!
+//! Invariant: the stored text names every database and policy, so a later change of the default policy moves no query.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use quorate_protocol::{definition::Edit, map::ClusterMap};
+
+use super::define;
+use crate::{
+    Bound, Command, Schedule,
+    admin::{Admin, ContinuousQuery},
+    ast::{Input, Measurement, Select, Statement},
+    engine::{Context, Engine},
+    error::Error,
+    manage::fresh_map,
+    parse_commands, source,
+};
+
+impl ContinuousQuery {
+    /// Reads a stored `CREATE CONTINUOUS QUERY`.
+    ///
+    /// # Errors
+    /// The text is anything else.
+    pub fn parse(text: &str) -> Result<Self, Error> {
+        let commands = parse_commands(text, &Bound::default())
+            .map_err(|why| Error::statement(why.to_string()))?;
+        match <[Command; 1]>::try_from(commands) {
+            Ok([Command::Admin(Admin::CreateQuery(query))]) => Ok(*query),
+            _ => Err(Error::statement("this is no continuous query")),
+        }
+    }
+
+    /// The stored points that the statement and its subqueries read.
+    #[must_use]
+    pub fn sources(&self) -> Vec<&Measurement> {
+        fn of(select: &Select) -> Vec<&Measurement> {
+            let each = select.from.iter().flat_map(|input| match input {
+                Input::Measurement(source) => vec![source],
+                Input::Subquery(inner) => of(inner),
+            });
+            each.collect()
+        }
+        of(&self.select)
+    }
+
+    /// Calls `change` with the database and the policy of the target and of each source.
+    ///
+    /// # Errors
+    /// The first error of `change`.
+    pub fn change_places<E>(
+        &mut self,
+        mut change: impl FnMut(&mut Option<String>, &mut Option<String>) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let mut selects = vec![&mut self.select];
+        while let Some(Select { into, from, .. }) = selects.pop() {
+            into.iter_mut()
+                .try_for_each(|target| change(&mut target.database, &mut target.policy))?;
+            for input in from {
+                match input {
+                    Input::Measurement(source) => change(&mut source.database, &mut source.policy)?,
+                    Input::Subquery(inner) => selects.push(inner),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The query with the names of all databases and policies, which must exist.
+    fn resolved(&self, map: &ClusterMap) -> Result<Self, Error> {
+        let (mut query, own) = (self.clone(), source::database(map, Some(&self.database))?);
+        query.change_places(|database, policy| {
+            let found =
+                source::database(map, Some(database.get_or_insert_with(|| own.name.clone())))?;
+            *policy = Some(source::policy(found, policy.as_deref())?.name.clone());
+            Ok::<_, Error>(())
+        })?;
+        Ok(query)
+    }
+}
+
+impl Engine {
+    pub(super) async fn create_query(
+        &self,
+        query: &ContinuousQuery,
+        context: &Context,
+    ) -> Result<(), Error> {
+        self.create_continuous_query(query, context.now, None).await
+    }
+
+    /// Creates a continuous query at the time `now`. With `from`, it makes up for all windows from that time on, and
+    /// never writes an earlier one.
+    ///
+    /// # Errors
+    /// The query could never write, another one has its name, or the cluster does not answer.
+    pub async fn create_continuous_query(
+        &self,
+        query: &ContinuousQuery,
+        now: i64,
+        from: Option<i64>,
+    ) -> Result<(), Error> {
+        let map = fresh_map(self.cluster()?).await?;
+        let query = query.resolved(&map)?;
+        let schedule = Schedule::of(&query)?;
+        let target = query
+            .select
+            .into
+            .as_ref()
+            .ok_or_else(|| Error::statement("a continuous query needs INTO"))?;
+        let policy = source::policy(
+            source::database(&map, target.database.as_deref())?,
+            target.policy.as_deref(),
+        )?;
+        if policy.duration > 0
+            && Duration::from_nanos(policy.duration) <= schedule.first_result_after()
+        {
+            return Err(Error::statement(format!(
+                "the policy {:?} keeps points for no longer than one window lasts, so it would keep no result",
+                policy.name
+            )));
+        }
+        // Without INTO, and long before any point, the statement is planned and does nothing.
+        let mut trial = schedule.statement(&schedule.window(i64::MIN / 2));
+        if let Statement::Select(select) = &mut trial {
+            select.into = None;
+        }
+        let mut answer = self.run(&trial, &Context { now, ..Context::default() });
+        while answer.try_next().await?.is_some() {}
+
+        let due = from.map_or(now, |from| schedule.next_due(from).min(now));
+        let from = from.unwrap_or_else(|| schedule.times(now).start);
+        let (text, ContinuousQuery { name, database, .. }) = (query.to_string(), query);
+        // A bound parameter can have a value that no literal can spell.
+        ContinuousQuery::parse(&text)?;
+        define(self.cluster()?, Edit::CreateQuery { database, name, text, due, from }).await
+    }
+}

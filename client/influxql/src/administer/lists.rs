@@ -1,0 +1,174 @@
+//! The lists of continuous queries, subscriptions, users, running queries and shards, in the shapes that InfluxDB has.
+//!
+//! Invariant: only the list of continuous queries is for callers who are no admins, and it leaves out what they may not see.
+
+use std::{sync::Arc, time::Duration};
+
+use chrono::{DateTime, SecondsFormat};
+use quorate_client::admin::Definitions;
+use quorate_protocol::{
+    batch::Values,
+    definition::Subscription,
+    map::{Database, Group, Policy, ShardPlace},
+};
+
+use super::users::not_found;
+use crate::{
+    admin::{List, privilege},
+    engine::{Context, Engine},
+    error::Error,
+    manage::fresh_map,
+    result::{Chunk, DESTINATIONS},
+    show::catalog::{list, texts},
+    syntax::duration::clock,
+};
+
+impl Engine {
+    pub(super) async fn list(&self, wanted: &List, context: &Context) -> Result<Vec<Chunk>, Error> {
+        match wanted {
+            List::Queries => return Ok(vec![self.list_running()]),
+            List::Stats(module) => {
+                return Ok(only(
+                    module,
+                    self.statistics().await?.iter().map(super::Statistic::chunk),
+                ));
+            }
+            List::Diagnostics(module) => return Ok(only(module, self.diagnostics().into_iter())),
+            _ => {}
+        }
+        let client = self.cluster()?;
+        let (known, map) = (client.admin().definitions().await?, fresh_map(client).await?);
+        let databases = map.databases.iter().filter(|database| (context.visible)(&database.name));
+        Ok(match wanted {
+            List::ContinuousQueries => Vec::from_iter(databases.map(|database| {
+                let own = || known.queries().filter(|query| query.database == database.id);
+                let columns = [
+                    ("name", texts(own().map(|it| it.name.clone()))),
+                    ("query", texts(own().map(|it| it.text.clone()))),
+                ];
+                list(Some(database.name.as_bytes()), columns)
+            })),
+            List::Subscriptions => {
+                databases.filter_map(|database| subscriptions(database, &known)).collect()
+            }
+            List::Users => {
+                let admins = Values::Boolean(known.users().map(|user| user.rights.admin).collect());
+                vec![list(
+                    None,
+                    [
+                        ("user", texts(known.users().map(|user| user.rights.name.clone()))),
+                        ("admin", admins),
+                    ],
+                )]
+            }
+            List::Grants(name) => {
+                let user =
+                    known.users().find(|user| user.rights.name == *name).ok_or_else(not_found)?;
+                let grants = || {
+                    user.rights
+                        .databases
+                        .iter()
+                        .filter_map(|it| Some((map.database(it.database)?, it.access)))
+                };
+                let names = texts(grants().map(|(database, _)| database.name.clone()));
+                vec![list(
+                    None,
+                    [
+                        ("database", names),
+                        ("privilege", texts(grants().map(|(_, it)| privilege(it).to_owned()))),
+                    ],
+                )]
+            }
+            List::Shards => databases
+                .map(|it| {
+                    shards(
+                        it,
+                        &Vec::from_iter(map.shards().filter(|place| place.database.id == it.id)),
+                    )
+                })
+                .collect(),
+            _ => vec![groups(databases)],
+        })
+    }
+
+    fn list_running(&self) -> Chunk {
+        let all = self.running.list();
+        let duration = |it: Duration| match it.as_secs() {
+            0 => format!("{}ms", it.as_millis()),
+            seconds => clock(Duration::from_secs(seconds)),
+        };
+        let columns = [
+            ("qid", numbers(all.iter().map(|it| it.id))),
+            ("query", texts(all.iter().map(|it| it.text.clone()))),
+            ("database", texts(all.iter().map(|it| it.database.clone()))),
+            ("duration", texts(all.iter().map(|it| duration(it.duration)))),
+            ("status", texts(all.iter().map(|_| "running".to_owned()))),
+        ];
+        list(None, columns)
+    }
+}
+
+fn only(module: &Option<String>, all: impl Iterator<Item = Chunk>) -> Vec<Chunk> {
+    all.filter(|chunk| module.is_none() || chunk.series.name == *module).collect()
+}
+
+fn subscriptions(database: &Database, known: &Definitions) -> Option<Chunk> {
+    let own = || known.subscriptions().filter_map(|it| Some((database.policy(it.policy)?, it)));
+    own().next()?;
+    let urls = |it: &Subscription| serde_json::Value::from(it.destinations.clone()).to_string();
+    let columns = [
+        ("retention_policy", texts(own().map(|(policy, _)| policy.name.clone()))),
+        ("name", texts(own().map(|(_, it)| it.name.clone()))),
+        ("mode", texts(own().map(|(_, it)| if it.to_all { "ALL" } else { "ANY" }.to_owned()))),
+        (DESTINATIONS, texts(own().map(|(_, it)| urls(it)))),
+    ];
+    Some(list(Some(database.name.as_bytes()), columns))
+}
+
+fn shards(database: &Database, all: &[ShardPlace<'_>]) -> Chunk {
+    let owners = |place: &ShardPlace<'_>| {
+        Vec::from_iter(place.shard.owners.iter().map(ToString::to_string)).join(",")
+    };
+    let columns = [
+        ("id", numbers(all.iter().map(|it| it.shard.id.0))),
+        ("database", texts(all.iter().map(|_| database.name.clone()))),
+        ("retention_policy", texts(all.iter().map(|it| it.policy.name.clone()))),
+        ("shard_group", numbers(all.iter().map(|it| it.group.id.0))),
+        ("start_time", texts(all.iter().map(|it| date(it.group.start)))),
+        ("end_time", texts(all.iter().map(|it| date(it.group.end)))),
+        ("expiry_time", texts(all.iter().map(|it| expiry(it.policy, it.group)))),
+        ("owners", texts(all.iter().map(owners))),
+    ];
+    list(Some(database.name.as_bytes()), columns)
+}
+
+fn groups<'m>(databases: impl Iterator<Item = &'m Arc<Database>>) -> Chunk {
+    let policies = databases
+        .flat_map(|database| database.policies.iter().map(move |policy| (database, policy)));
+    let all = policies.flat_map(|(database, policy)| {
+        policy.groups.iter().map(move |group| (database, policy, group))
+    });
+    let all = Vec::from_iter(all);
+    let columns = [
+        ("id", numbers(all.iter().map(|(.., group)| group.id.0))),
+        ("database", texts(all.iter().map(|(database, ..)| database.name.clone()))),
+        ("retention_policy", texts(all.iter().map(|(_, policy, _)| policy.name.clone()))),
+        ("start_time", texts(all.iter().map(|(.., group)| date(group.start)))),
+        ("end_time", texts(all.iter().map(|(.., group)| date(group.end)))),
+        ("expiry_time", texts(all.iter().map(|(_, policy, group)| expiry(policy, group)))),
+    ];
+    list(Some(b"shard groups"), columns)
+}
+
+/// As in InfluxDB, a policy that keeps points for ever shows the end of the group.
+fn expiry(policy: &Policy, group: &Group) -> String {
+    date(group.end.saturating_add_unsigned(policy.duration))
+}
+
+pub(super) fn date(time: i64) -> String {
+    DateTime::from_timestamp_nanos(time).to_rfc3339_opts(SecondsFormat::AutoSi, true)
+}
+
+fn numbers(numbers: impl Iterator<Item = u64>) -> Values {
+    Values::Unsigned(numbers.collect())
+}

@@ -1,0 +1,106 @@
+//! `SHOW STATS` and `SHOW DIAGNOSTICS`.
+//!
+//! Invariant: a figure has InfluxDB's name only if it means the same, and none is made up.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use futures_util::future::join_all;
+use quorate_protocol::{batch::Values, point::time::unix_ns};
+
+use super::lists::date;
+use crate::{
+    engine::Engine,
+    error::Error,
+    manage::fresh_map,
+    result::{Chunk, Series},
+    show::catalog::{list, texts},
+    syntax::duration::clock,
+};
+
+/// How long a node may take to list its shards. The shards of a slower one are left out.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The counters of one thing, such as a shard.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Statistic {
+    /// The module, such as `httpd`.
+    pub name: &'static str,
+    /// Which thing it is, ordered by key.
+    pub tags: Vec<(&'static str, String)>,
+    /// The figures, ordered by name.
+    pub values: Vec<(&'static str, u64)>,
+}
+
+impl Statistic {
+    pub(super) fn chunk(&self) -> Chunk {
+        let tags =
+            self.tags.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
+        let columns = self.values.iter().map(|(name, _)| (*name).to_owned()).collect();
+        let series =
+            Arc::new(Series { name: Some(self.name.to_owned()), tags, columns, zone: None });
+        let columns =
+            self.values.iter().map(|(_, value)| Values::Unsigned(vec![*value]).into()).collect();
+        Chunk { series, continues: false, times: None, columns }
+    }
+}
+
+impl Engine {
+    /// The counters of this engine and its server, and those of the databases and shards.
+    ///
+    /// # Errors
+    /// No node answers.
+    pub async fn statistics(&self) -> Result<Vec<Statistic>, Error> {
+        let client = self.cluster()?;
+        let ((active, begun), map) = (self.running.counts(), fresh_map(client).await?);
+        let values = vec![
+            ("queriesActive", active),
+            ("queriesExecuted", begun),
+            ("queriesFinished", begun - active),
+        ];
+        let mut all = vec![Statistic { name: "queryExecutor", tags: Vec::new(), values }];
+        all.extend(self.server_statistics.iter().flat_map(|of_server| of_server()));
+        all.extend(map.databases.iter().map(|database| Statistic {
+            name: "database",
+            tags: vec![("database", database.name.clone())],
+            values: vec![("numMeasurements", database.measurements.len() as u64)],
+        }));
+        let asked = Vec::from_iter(
+            map.active_nodes().map(|node| client.admin().shard_states(node.id, TIMEOUT)),
+        );
+        // Of the copies of a shard, the largest counts.
+        let mut sizes = BTreeMap::<_, (u64, u64)>::new();
+        for state in join_all(asked).await.into_iter().flatten().flatten() {
+            let size = sizes.entry(state.shard).or_default();
+            *size = (*size).max((state.bytes, state.series));
+        }
+        all.extend(map.shards().filter_map(|place| {
+            let (bytes, series) = *sizes.get(&place.shard.id)?;
+            let (database, policy) = (place.database.name.clone(), place.policy.name.clone());
+            let tags = vec![
+                ("database", database),
+                ("id", place.shard.id.to_string()),
+                ("retentionPolicy", policy),
+            ];
+            Some(Statistic {
+                name: "shard",
+                tags,
+                values: vec![("diskBytes", bytes), ("seriesCreate", series)],
+            })
+        }));
+        Ok(all)
+    }
+
+    pub(super) fn diagnostics(&self) -> Vec<Chunk> {
+        let text = |text: String| texts([text].into_iter());
+        let (now, uptime) =
+            (std::time::SystemTime::now(), self.started.elapsed().unwrap_or_default());
+        let system = [
+            ("PID", Values::Unsigned(vec![std::process::id().into()])),
+            ("currentTime", text(date(unix_ns(now)))),
+            ("started", text(date(unix_ns(self.started)))),
+            ("uptime", text(clock(Duration::from_secs(uptime.as_secs())))),
+        ];
+        let version = text(concat!("quorate ", env!("CARGO_PKG_VERSION")).to_owned());
+        vec![list(Some(b"build"), [("Version", version)]), list(Some(b"system"), system)]
+    }
+}

@@ -1,0 +1,110 @@
+//! The queries that an engine is running, for `SHOW QUERIES` and `KILL QUERY`.
+//!
+//! Invariants: a query is listed until its answer is dropped. The answer of a killed query ends with an error.
+
+use std::{
+    collections::BTreeMap,
+    future::ready,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures_util::{
+    StreamExt,
+    stream::{self, AbortHandle},
+};
+use tokio::time::Instant;
+
+use crate::{error::Error, result::Chunks};
+
+/// A query that is running.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RunningQuery {
+    /// The id that `KILL QUERY` takes.
+    pub id: u64,
+    /// Its text, of which a long one lacks the middle.
+    pub text: String,
+    /// The database of its request, which may be empty.
+    pub database: String,
+    /// How long it has been running.
+    pub duration: Duration,
+}
+
+#[derive(Clone, Default)]
+pub(crate) struct Running(Arc<Mutex<State>>);
+
+#[derive(Default)]
+struct State {
+    begun: u64,
+    queries: BTreeMap<u64, (RunningQuery, Instant, AbortHandle)>,
+}
+
+/// Takes a query off the list when it is dropped.
+struct Listed(Running, u64);
+
+impl Drop for Listed {
+    fn drop(&mut self) {
+        self.0.lock().queries.remove(&self.1);
+    }
+}
+
+impl Running {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Lists the query with this answer.
+    pub(crate) fn track(&self, text: String, database: Option<&str>, chunks: Chunks) -> Chunks {
+        let ((chunks, handle), mut state) = (stream::abortable(chunks), self.lock());
+        state.begun += 1;
+        // A request can name a database of any length.
+        let database =
+            database.unwrap_or_default().chars().take(quorate_protocol::name::MAX_BYTES).collect();
+        let query = RunningQuery { id: state.begun, text, database, duration: Duration::ZERO };
+        let listed = Listed(self.clone(), query.id);
+        state.queries.insert(query.id, (query, Instant::now(), handle.clone()));
+        let end = stream::once(async move {
+            drop(listed);
+            handle.is_aborted().then(|| Err(Error::statement("query interrupted")))
+        });
+        chunks.chain(end.filter_map(ready)).boxed()
+    }
+
+    pub(crate) fn list(&self) -> Vec<RunningQuery> {
+        let aged = |(query, begun, _): &(RunningQuery, Instant, _)| RunningQuery {
+            duration: begun.elapsed(),
+            ..query.clone()
+        };
+        self.lock().queries.values().map(aged).collect()
+    }
+
+    /// The number of queries that are running, and of those that have ever begun.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        let state = self.lock();
+        (state.queries.len() as u64, state.begun)
+    }
+
+    pub(crate) fn kill(&self, id: u64) -> Result<(), Error> {
+        let handle = self.lock().queries.get(&id).map(|(.., handle)| handle.clone());
+        handle
+            .map(|handle| handle.abort())
+            .ok_or_else(|| Error::statement(format!("no such query id: {id}")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_killed_query_ends_with_an_error_and_leaves_the_list() {
+        let running = Running::default();
+        let mut answer = running.track("SELECT".to_owned(), Some("db"), stream::pending().boxed());
+        drop(running.track("abandoned".to_owned(), None, stream::pending().boxed()));
+        assert_eq!(Vec::from_iter(running.list().into_iter().map(|it| it.id)), [1]);
+        assert!(running.kill(2).is_err() && running.kill(1).is_ok());
+        assert_eq!(answer.next().await.unwrap().unwrap_err().to_string(), "query interrupted");
+        assert_eq!(running.counts(), (0, 2));
+    }
+}

@@ -1,0 +1,364 @@
+//! When a continuous query runs, and over which times.
+//!
+//! The schedule is InfluxDB's. A run is *due* at each multiple of `EVERY`, and covers the windows of the `FOR` before it. A
+//! result can depend on that range, as with `fill(linear)`, so missed runs are made up for one by one. Only a query whose
+//! windows are independent of each other has its runs joined.
+//!
+//! Invariant: the runs that this module gives leave the same results as all scheduled runs would, in their order. It is
+//! pure. Times are in ns since the Unix epoch.
+
+use std::{ops::Range, time::Duration};
+
+use chrono_tz::Tz;
+
+use crate::{
+    admin::ContinuousQuery,
+    ast::{Expr, Fill, Input, Operator, Page, Select, Statement},
+    error::Error,
+    plan,
+    syntax::duration::short,
+};
+
+/// The functions whose result in a window depends only on the points of that window.
+const LOCAL: [&str; 15] = [
+    "count",
+    "sum",
+    "mean",
+    "median",
+    "mode",
+    "spread",
+    "stddev",
+    "min",
+    "max",
+    "first",
+    "last",
+    "percentile",
+    "top",
+    "bottom",
+    "distinct",
+];
+/// Joined runs cover at most this time and this many windows, so that they take little more memory than one run does.
+const JOINED: (i64, i64) = (3_600_000_000_000, 1_000);
+
+/// The schedule of one continuous query.
+#[derive(Clone, Debug)]
+pub struct Schedule {
+    window: i64,
+    offset: i64,
+    zone: Option<Tz>,
+    every: i64,
+    span: i64,
+    /// How long before its range a run may read, as a derivative does.
+    reach: i64,
+    /// Whether each window has the same result in any run, so that runs may be joined and divided.
+    is_separable: bool,
+    /// The statement, and the parts of its condition that are not about time.
+    select: Select,
+    conditions: Vec<Expr>,
+}
+
+/// One execution of a continuous query.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Run {
+    /// When it is due, which is its value of `now()`. It stands for some runs before it too.
+    pub due: i64,
+    /// The times of its windows. There may be none.
+    pub times: Range<i64>,
+}
+
+impl Schedule {
+    /// # Errors
+    /// The query has no windows, or its `FOR` is too short.
+    pub fn of(query: &ContinuousQuery) -> Result<Self, Error> {
+        let Some((window, offset)) = plan::windows_of(&query.select)? else {
+            return Err(Error::statement(
+                "a continuous query needs an aggregate and GROUP BY time(...), or it never writes",
+            ));
+        };
+        let ns = |duration: Duration| i64::try_from(duration.as_nanos()).unwrap_or(i64::MAX);
+        let every = query.every.map_or(window, ns);
+        let (least, mut select) = (window.max(every), query.select.clone());
+        let span = query.span.map_or(least, ns);
+        if span < least {
+            let [least, span] =
+                [least, span].map(|it| short(Duration::from_nanos(it.unsigned_abs())));
+            return Err(Error::statement(format!(
+                "FOR duration must be >= GROUP BY time duration: must be a minimum of {least}, got {span}"
+            )));
+        }
+        let (windows, longest) = lookback(&select)?;
+        // Runs that are out of step with the windows can leave some out, as in InfluxDB. Joining runs would fill those.
+        let has_holes = every % window != 0 && window % every != 0;
+        let is_separable = windows == 0
+            && !has_holes
+            && matches!(select.fill, Fill::Null | Fill::None)
+            && (select.rows, select.series) == (Page::default(), Page::default())
+            && select.from.iter().all(|input| matches!(input, Input::Measurement(_)));
+        let (conditions, reach) = (plan::without_times(&select)?, windows.saturating_mul(longest));
+        select.condition = None;
+        Ok(Self {
+            window,
+            offset,
+            zone: select.zone,
+            every,
+            span,
+            reach,
+            is_separable,
+            select,
+            conditions,
+        })
+    }
+
+    fn bounds(&self, length: i64, time: i64) -> Range<i64> {
+        let (start, end) = plan::grid((length, self.offset), self.zone, time..time).bounds(time);
+        start..end
+    }
+
+    /// The window that holds a time.
+    #[must_use]
+    pub fn window(&self, time: i64) -> Range<i64> {
+        self.bounds(self.window, time)
+    }
+
+    /// When the first run after this time is due.
+    #[must_use]
+    pub fn next_due(&self, time: i64) -> i64 {
+        self.bounds(self.every, time).end
+    }
+
+    /// When the last run at or before this time is due.
+    #[must_use]
+    pub fn last_due(&self, time: i64) -> i64 {
+        self.bounds(self.every, time).start
+    }
+
+    /// What is added to the time of a run to find its first window, and the window behind its last.
+    const fn shifts(&self) -> [i64; 2] {
+        [
+            self.window - self.span - 1,
+            if self.every < self.window { self.window - self.every } else { 0 },
+        ]
+    }
+
+    /// The times of the run that is due at this time.
+    #[must_use]
+    pub fn times(&self, due: i64) -> Range<i64> {
+        let [start, end] = self.shifts().map(|shift| self.window(due.saturating_add(shift)).start);
+        start..end
+    }
+
+    /// How long after a window's start its first result is written.
+    #[must_use]
+    pub fn first_result_after(&self) -> Duration {
+        Duration::from_nanos(self.every.min(self.window).unsigned_abs())
+    }
+
+    /// The times that one step of a backfill covers.
+    #[must_use]
+    pub fn step(&self) -> i64 {
+        if self.is_separable {
+            self.window.saturating_mul(JOINED.1).min(JOINED.0).max(self.window)
+        } else {
+            self.span
+        }
+    }
+
+    /// The run that takes the place of the one at `due`, and of as many later ones up to `until` as it can.
+    #[must_use]
+    pub fn run(&self, due: i64, until: i64) -> Run {
+        let last = if self.is_separable {
+            due.saturating_add(self.step() - self.window)
+        } else {
+            // Of runs with the same times, only the last one leaves a trace.
+            let changes = self
+                .shifts()
+                .map(|shift| self.window(due.saturating_add(shift)).end.saturating_sub(shift));
+            changes[0].min(changes[1]).saturating_sub(1)
+        };
+        let last = self.last_due(last.min(until)).max(due);
+        Run { due: last, times: self.times(due).start..self.times(last).end }
+    }
+
+    /// The runs up to `until` that write into these windows, in their order. Their results outside must be left out.
+    pub fn runs_into(&self, windows: Range<i64>, until: i64) -> impl Iterator<Item = Run> {
+        let (mut due, mut from) = (self.last_due(windows.start), windows.start);
+        let end = windows.end.min(self.times(self.last_due(until)).end);
+        std::iter::from_fn(move || {
+            if self.is_separable {
+                let times = from..self
+                    .window(from.saturating_add(self.step()))
+                    .start
+                    .max(self.window(from).end)
+                    .min(end);
+                from = times.end;
+                return (!times.is_empty()).then_some(Run { due: until, times });
+            }
+            while due <= until && self.times(due).start < windows.end {
+                let run = self.run(due, until);
+                due = self.next_due(run.due);
+                if run.times.end > windows.start && !run.times.is_empty() {
+                    return Some(run);
+                }
+            }
+            None
+        })
+    }
+
+    /// The windows whose results can depend on the points at these times.
+    #[must_use]
+    pub fn affected(&self, times: Range<i64>) -> Range<i64> {
+        // A run covers its span, rounded up to whole windows.
+        let around =
+            if self.is_separable { 0 } else { (self.span - 1) / self.window * self.window };
+        let last = times.end.saturating_sub(1).saturating_add(around).saturating_add(self.reach);
+        self.window(times.start.saturating_sub(around)).start..self.window(last).end
+    }
+
+    /// The statement of a run. Its times take the place of any condition on time.
+    #[must_use]
+    pub fn statement(&self, times: &Range<i64>) -> Statement {
+        let time = || Expr::Name { name: "time".to_owned(), cast: None };
+        let bounds = [(Operator::AtLeast, times.start), (Operator::Less, times.end)];
+        let bounds = bounds.map(|(op, at)| Expr::binary(op, time(), Expr::Integer(at)));
+        let condition = Some(Expr::And(self.conditions.iter().cloned().chain(bounds).collect()));
+        Statement::Select(Box::new(Select { condition, ..self.select.clone() }))
+    }
+}
+
+/// How many earlier windows the calls of a statement and its subqueries may read, and the longest of those windows.
+fn lookback(select: &Select) -> Result<(i64, i64), Error> {
+    fn windows(expr: &Expr) -> i64 {
+        let own = match expr {
+            Expr::Call { name, arguments } if !LOCAL.contains(&name.as_str()) => {
+                match arguments.last() {
+                    Some(Expr::Integer(count)) => (*count).max(1),
+                    _ => 1,
+                }
+            }
+            _ => 0,
+        };
+        expr.children().map(windows).fold(own, i64::saturating_add)
+    }
+    let count = select.fields.iter().map(|field| windows(&field.expr)).max().unwrap_or(0);
+    let mut all = (count, plan::windows_of(select)?.map_or(0, |(length, _)| length));
+    for input in &select.from {
+        if let Input::Subquery(inner) = input {
+            let (count, length) = lookback(inner)?;
+            all = (all.0.saturating_add(count), all.1.max(length));
+        }
+    }
+    Ok(all)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::{Bound, Command, admin::Admin, parse_commands};
+
+    const SECOND: i64 = 1_000_000_000;
+    const HOUR: i64 = 3_600 * SECOND;
+
+    fn schedule(resample: &str, rest: &str) -> Result<Schedule, Error> {
+        let text = format!(
+            "CREATE CONTINUOUS QUERY c ON d {resample} BEGIN SELECT mean(v) INTO n FROM m {rest} END"
+        );
+        let Command::Admin(Admin::CreateQuery(query)) =
+            parse_commands(&text, &Bound::default()).unwrap().remove(0)
+        else {
+            panic!("{text}")
+        };
+        Schedule::of(&query)
+    }
+
+    #[test]
+    fn runs_cover_what_they_cover_in_influxdb() {
+        let minutes = |resample, rest, due: i64| {
+            let times = schedule(resample, rest).unwrap().times(due * 60 * SECOND);
+            times.start / (60 * SECOND)..times.end / (60 * SECOND)
+        };
+        assert_eq!(minutes("", "GROUP BY time(1h)", 480), 420..480);
+        assert_eq!(minutes("", "GROUP BY time(1h, 15m)", 495), 435..495);
+        assert_eq!(minutes("RESAMPLE EVERY 30m", "GROUP BY time(1h)", 510), 480..540);
+        assert_eq!(minutes("RESAMPLE EVERY 30m", "GROUP BY time(1h)", 540), 480..540);
+        assert_eq!(minutes("RESAMPLE FOR 1h", "GROUP BY time(30m)", 480), 420..480);
+        assert_eq!(minutes("RESAMPLE EVERY 1h FOR 90m", "GROUP BY time(30m)", 540), 450..540);
+        assert!(
+            minutes("", "GROUP BY time(1h)", 490).is_empty(),
+            "a new query waits for the end of its window"
+        );
+    }
+
+    #[test]
+    fn a_day_with_a_change_of_the_clock_is_one_run() {
+        let schedule = schedule("", "GROUP BY time(1d) tz('Europe/Berlin')").unwrap();
+        // Noon of 31 March 2024, and of 27 October 2024.
+        for (noon, hours) in [(1_711_879_200, 23), (1_730_026_800, 25)] {
+            let due = schedule.next_due(noon * SECOND);
+            assert_eq!(schedule.times(due), due - hours * HOUR..due);
+        }
+    }
+
+    #[test]
+    fn a_query_that_could_not_run_is_refused() {
+        let why = |resample, rest| schedule(resample, rest).unwrap_err().to_string();
+        assert!(why("", "").contains("GROUP BY time"));
+        assert!(why("RESAMPLE FOR 30m", "GROUP BY time(1h)").ends_with("minimum of 1h, got 30m"));
+        assert!(
+            why("RESAMPLE EVERY 2h FOR 1h", "GROUP BY time(1h)").ends_with("minimum of 2h, got 1h")
+        );
+    }
+
+    #[test]
+    fn the_times_of_a_run_replace_those_of_the_condition() {
+        let schedule =
+            schedule("", "WHERE time < now() - 1w AND host = 'a' GROUP BY time(1h)").unwrap();
+        let expected = "SELECT mean(v) INTO n FROM m WHERE host = 'a' AND time >= 1 AND time < 2 GROUP BY time(1h)";
+        assert_eq!(schedule.statement(&(1..2)).to_string(), expected);
+    }
+
+    /// For each window, what the last run that wrote it has read, as far as that can change its result.
+    fn traces(schedule: &Schedule, runs: impl Iterator<Item = Run>) -> BTreeMap<i64, Range<i64>> {
+        let mut traces = BTreeMap::new();
+        for Run { times, .. } in runs {
+            for start in times.clone().step_by(schedule.window as usize) {
+                traces.insert(
+                    start,
+                    if schedule.is_separable { schedule.window(start) } else { times.clone() },
+                );
+            }
+        }
+        traces
+    }
+
+    proptest! {
+        #[test]
+        fn runs_that_are_made_up_or_repeated_leave_what_the_scheduled_ones_leave(
+            (window, every, more, offset) in (1..8_i64, 1..8_i64, 0..9_i64, 0..3_i64),
+            fill in prop::sample::select(vec!["none", "linear"]),
+            (first, length, late) in (100..120_i64, 0..60_i64, 100..180_i64),
+        ) {
+            let resample = format!("RESAMPLE EVERY {every}s FOR {}s", window.max(every) + more);
+            let schedule = schedule(&resample, &format!("GROUP BY time({window}s, {offset}s) fill({fill})")).unwrap();
+            let (first, until) = (schedule.next_due(first * SECOND), (first + length) * SECOND);
+            let dues = |first| (first..=until).step_by((every * SECOND) as usize);
+            let on_time = |first| dues(first).map(|due| Run { due, times: schedule.times(due) });
+            let next = |run: &Run| Some(schedule.next_due(run.due)).filter(|due| *due <= until).map(|due| schedule.run(due, until));
+            let made_up = std::iter::successors((first <= until).then(|| schedule.run(first, until)), next);
+            prop_assert_eq!(traces(&schedule, made_up), traces(&schedule, on_time(first)));
+
+            let windows = schedule.affected(late * SECOND..late * SECOND + 1);
+            let mut expected = traces(&schedule, on_time(schedule.last_due(0)));
+            for (start, read) in &expected {
+                prop_assert!(!read.contains(&(late * SECOND)) || windows.contains(start));
+            }
+            expected.retain(|start, _| windows.contains(start));
+            let mut repeated = traces(&schedule, schedule.runs_into(windows.clone(), until));
+            repeated.retain(|start, _| windows.contains(start));
+            prop_assert_eq!(repeated, expected);
+        }
+    }
+}

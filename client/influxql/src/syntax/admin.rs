@@ -1,0 +1,269 @@
+//! The statements that administer a cluster: continuous queries, users, subscriptions, and the lists for operators.
+//!
+//! Invariant: a statement prints as text that parses to the same statement, except that no password is ever printed.
+
+use std::{
+    fmt::{self, Display, Formatter},
+    time::Duration,
+};
+
+use quorate_protocol::grant::Access;
+
+use super::{
+    ast::{Select, Statement},
+    duration::short,
+    print::{Name, quoted},
+};
+
+/// Anything that a query can contain. [`Statement`] alone has what concerns the data of one database.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Command {
+    /// A statement about databases, policies and points.
+    Statement(Statement),
+    /// A statement about the cluster.
+    Admin(Admin),
+}
+
+/// A statement about the cluster.
+#[derive(Clone, Debug, PartialEq)]
+#[non_exhaustive]
+pub enum Admin {
+    /// `CREATE CONTINUOUS QUERY`.
+    CreateQuery(Box<ContinuousQuery>),
+    /// `DROP CONTINUOUS QUERY`.
+    DropQuery {
+        /// Its name.
+        name: String,
+        /// Its database.
+        database: String,
+    },
+    /// `CREATE SUBSCRIPTION`.
+    CreateSubscription {
+        /// Which one it is.
+        place: SubscriptionName,
+        /// Whether the statement says `ALL`, and not `ANY`.
+        to_all: bool,
+        /// The URLs.
+        destinations: Vec<String>,
+    },
+    /// `DROP SUBSCRIPTION`.
+    DropSubscription(SubscriptionName),
+    /// A statement about the user with this name.
+    User(String, UserAction),
+    /// `KILL QUERY`, with the id that `SHOW QUERIES` gives.
+    KillQuery(u64),
+    /// `DROP SHARD`.
+    DropShard(u64),
+    /// A `SHOW`.
+    Show(List),
+}
+
+/// A `SELECT INTO` with its schedule.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ContinuousQuery {
+    /// Its name.
+    pub name: String,
+    /// The database behind `ON`, which is also that of sources and targets that name none.
+    pub database: String,
+    /// The duration behind `EVERY`.
+    pub every: Option<Duration>,
+    /// The duration behind `FOR`.
+    pub span: Option<Duration>,
+    /// The statement.
+    pub select: Select,
+}
+
+/// `name ON database.policy`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SubscriptionName {
+    /// The name.
+    pub name: String,
+    /// The database.
+    pub database: String,
+    /// The policy.
+    pub policy: String,
+}
+
+/// What a statement does to a user.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UserAction {
+    /// `CREATE USER`.
+    Create {
+        /// Its password.
+        password: Password,
+        /// Whether the statement says `WITH ALL PRIVILEGES`.
+        admin: bool,
+    },
+    /// `SET PASSWORD`.
+    SetPassword(Password),
+    /// `GRANT`, in a database. Without one, it makes the user an admin.
+    Grant(Access, Option<String>),
+    /// `REVOKE`, in a database. Without one, it makes the user an ordinary one.
+    Revoke(Access, Option<String>),
+    /// `DROP USER`.
+    Drop,
+}
+
+/// A password, which cannot be printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Password(pub(crate) String);
+
+impl fmt::Debug for Password {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        f.write_str(REDACTED)
+    }
+}
+
+const REDACTED: &str = "[REDACTED]";
+
+/// What a `SHOW` lists.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum List {
+    /// The continuous queries.
+    ContinuousQueries,
+    /// The subscriptions.
+    Subscriptions,
+    /// The users.
+    Users,
+    /// The rights of this user.
+    Grants(String),
+    /// The queries that this engine is running.
+    Queries,
+    /// The shards.
+    Shards,
+    /// The shard groups.
+    ShardGroups,
+    /// Counters, or only those of this module.
+    Stats(Option<String>),
+    /// Facts about the process, or only those of this module.
+    Diagnostics(Option<String>),
+}
+
+/// A URL without the user and the password that it may have.
+#[must_use]
+pub fn without_login(url: &str) -> String {
+    let (scheme, rest) = url.split_once("://").unwrap_or(("", url));
+    rest.rsplit_once('@')
+        .map_or_else(|| url.to_owned(), |(_, host)| format!("{scheme}://{REDACTED}@{host}"))
+}
+
+impl Command {
+    /// The statement, unless it is about the cluster.
+    #[must_use]
+    pub const fn as_statement(&self) -> Option<&Statement> {
+        if let Self::Statement(statement) = self { Some(statement) } else { None }
+    }
+}
+
+impl From<Statement> for Command {
+    fn from(statement: Statement) -> Self {
+        Self::Statement(statement)
+    }
+}
+
+impl Display for Command {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Statement(statement) => statement.fmt(f),
+            Self::Admin(admin) => admin.fmt(f),
+        }
+    }
+}
+
+impl Display for Admin {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::CreateQuery(query) => query.fmt(f),
+            Self::DropQuery { name, database } => {
+                write!(f, "DROP CONTINUOUS QUERY {} ON {}", Name(name), Name(database))
+            }
+            Self::CreateSubscription { place, to_all, destinations } => {
+                write!(
+                    f,
+                    "CREATE SUBSCRIPTION {place} DESTINATIONS {}",
+                    if *to_all { "ALL" } else { "ANY" }
+                )?;
+                destinations.iter().enumerate().try_for_each(|(at, url)| {
+                    f.write_str(if at > 0 { ", " } else { " " })?;
+                    quoted(f, &without_login(url), '\'')
+                })
+            }
+            Self::DropSubscription(place) => write!(f, "DROP SUBSCRIPTION {place}"),
+            Self::User(name, action) => user(f, Name(name), action),
+            Self::KillQuery(id) => write!(f, "KILL QUERY {id}"),
+            Self::DropShard(id) => write!(f, "DROP SHARD {id}"),
+            Self::Show(list) => list.fmt(f),
+        }
+    }
+}
+
+fn user(f: &mut Formatter<'_>, name: Name<'_>, action: &UserAction) -> fmt::Result {
+    let rights = |access: &Access, database: &Option<String>| {
+        let on = database.as_deref().map(|it| format!(" ON {}", Name(it))).unwrap_or_default();
+        format!("{}{on}", privilege(*access))
+    };
+    match action {
+        UserAction::Create { admin, .. } => {
+            let admin = if *admin { " WITH ALL PRIVILEGES" } else { "" };
+            write!(f, "CREATE USER {name} WITH PASSWORD {REDACTED}{admin}")
+        }
+        UserAction::SetPassword(_) => write!(f, "SET PASSWORD FOR {name} = {REDACTED}"),
+        UserAction::Grant(access, database) => {
+            write!(f, "GRANT {} TO {name}", rights(access, database))
+        }
+        UserAction::Revoke(access, database) => {
+            write!(f, "REVOKE {} FROM {name}", rights(access, database))
+        }
+        UserAction::Drop => write!(f, "DROP USER {name}"),
+    }
+}
+
+/// InfluxDB's words for some rights.
+pub(crate) const fn privilege(access: Access) -> &'static str {
+    match (access.read, access.write) {
+        (true, true) => "ALL PRIVILEGES",
+        (true, false) => "READ",
+        (false, true) => "WRITE",
+        (false, false) => "NO PRIVILEGES",
+    }
+}
+
+impl Display for ContinuousQuery {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "CREATE CONTINUOUS QUERY {} ON {}", Name(&self.name), Name(&self.database))?;
+        f.write_str(if self.every.or(self.span).is_some() { " RESAMPLE" } else { "" })?;
+        for (word, duration) in [("EVERY", self.every), ("FOR", self.span)] {
+            duration.map_or(Ok(()), |duration| write!(f, " {word} {}", short(duration)))?;
+        }
+        write!(f, " BEGIN {} END", self.select)
+    }
+}
+
+impl Display for SubscriptionName {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        write!(f, "{} ON {}.{}", Name(&self.name), Name(&self.database), Name(&self.policy))
+    }
+}
+
+impl Display for List {
+    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
+        let (words, module) = match self {
+            Self::ContinuousQueries => ("CONTINUOUS QUERIES", &None),
+            Self::Subscriptions => ("SUBSCRIPTIONS", &None),
+            Self::Users => ("USERS", &None),
+            Self::Grants(name) => return write!(f, "SHOW GRANTS FOR {}", Name(name)),
+            Self::Queries => ("QUERIES", &None),
+            Self::Shards => ("SHARDS", &None),
+            Self::ShardGroups => ("SHARD GROUPS", &None),
+            Self::Stats(module) => ("STATS", module),
+            Self::Diagnostics(module) => ("DIAGNOSTICS", module),
+        };
+        write!(f, "SHOW {words}")?;
+        module
+            .as_ref()
+            .map_or(Ok(()), |module| f.write_str(" FOR ").and_then(|()| quoted(f, module, '\'')))
+    }
+}

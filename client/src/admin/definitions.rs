@@ -1,0 +1,154 @@
+//! Manages users, continuous queries and subscriptions. The crate `quorate-influxql` has the statements for them.
+//!
+//! Invariant: a new password is hashed here, so the cluster's log never has one.
+
+use std::{num::NonZeroU32, time::Duration};
+
+use aws_lc_rs::pbkdf2::{PBKDF2_HMAC_SHA256, derive};
+use bytes::Bytes;
+use quorate_protocol::{
+    change::Change,
+    code::Code,
+    definition::{ContinuousQuery, Definition, Edit, PasswordHash, Runs, Subscription, User},
+    id::MetaIndex,
+    message::{CheckPassword, ListDefinitions},
+};
+use tokio::time::Instant;
+
+use super::{Admin, tokens::explain_old_node};
+use crate::error::Error;
+
+/// The longest password, in bytes.
+const MAX_PASSWORD: usize = 1 << 10;
+
+/// The definitions that concern a client. Without the role admin, those are the users who share a right with it, and the
+/// continuous queries of the databases that it may read.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Definitions {
+    /// The index of the map that has them.
+    pub index: MetaIndex,
+    /// The cluster's time when it answered, in ns since the Unix epoch.
+    pub now_ns: u64,
+    /// Whether the client has the role admin, and so may run queries and subscriptions.
+    pub is_admin: bool,
+    /// Users by name, and then queries and subscriptions in the order of their creation.
+    pub list: Vec<Definition>,
+    /// Which gateway runs them, and how far they are.
+    pub runs: Runs,
+    /// A number that identifies `list`, or 0 before the first answer.
+    pub edition: u64,
+}
+
+impl Definitions {
+    /// The users, by name.
+    pub fn users(&self) -> impl Iterator<Item = &User> {
+        self.list.iter().filter_map(Definition::as_user)
+    }
+
+    /// The continuous queries, oldest first.
+    pub fn queries(&self) -> impl Iterator<Item = &ContinuousQuery> {
+        self.list.iter().filter_map(Definition::as_query)
+    }
+
+    /// The subscriptions, oldest first.
+    pub fn subscriptions(&self) -> impl Iterator<Item = &Subscription> {
+        self.list.iter().filter_map(Definition::as_subscription)
+    }
+
+    /// How long the first unfinished run of a query has been due.
+    #[must_use]
+    pub fn lag(&self, query: &ContinuousQuery) -> Duration {
+        Duration::from_nanos(self.now_ns.saturating_sub(self.runs.due(query).max(0).unsigned_abs()))
+    }
+}
+
+impl Admin<'_> {
+    /// Changes a user, a continuous query or a subscription.
+    ///
+    /// # Errors
+    /// [`Code::Unsupported`] while a node runs an earlier version; as [`Self::change_metadata`].
+    pub async fn define(self, edit: Edit) -> Result<(), Error> {
+        self.change_metadata(Change::Define { edit }).await.map(drop).map_err(explain_old_node)
+    }
+
+    /// Lists the definitions, with every change that was complete before the call.
+    ///
+    /// # Errors
+    /// As [`Self::update_definitions`].
+    pub async fn definitions(self) -> Result<Definitions, Error> {
+        self.fresh_map().await?;
+        let mut known = Definitions::default();
+        self.update_definitions(&mut known, self.core.config.meta_timeout).await?;
+        Ok(known)
+    }
+
+    /// Brings definitions up to date, for polling. The list travels only if it has changed, and never goes back. Nodes of
+    /// earlier versions have no definitions.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the code of the last node that was asked, or [`Code::Unavailable`] if none is up in time.
+    pub async fn update_definitions(
+        self,
+        known: &mut Definitions,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let (index, edition) = (known.index, known.edition);
+        let request = |own: MetaIndex| ListDefinitions { meta_index: own.max(index), edition };
+        let (reply, payload) =
+            match self.core.ask_any(ListDefinitions::MINOR, request, timeout).await {
+                Err(error) if error.code() == Code::Unsupported && known.list.is_empty() => {
+                    known.index = self.core.topology.map().index;
+                    return Ok(());
+                }
+                answered => answered?,
+            };
+        let malformed = |why: postcard::Error| Error::refused(Code::Malformed, why.to_string());
+        let (runs, list) = postcard::take_from_bytes(&payload).map_err(malformed)?;
+        if reply.edition != edition {
+            known.list = postcard::from_bytes(list).map_err(malformed)?;
+        }
+        (known.index, known.edition, known.runs) = (reply.index, reply.edition, runs);
+        (known.now_ns, known.is_admin) = (reply.now_ns, reply.is_admin);
+        Ok(())
+    }
+
+    /// Hashes a new password on a blocking thread, which takes about a tenth of a second.
+    ///
+    /// # Errors
+    /// [`Code::Invalid`] if the password is empty or longer than 1,024 bytes.
+    pub async fn hash_password(self, password: &str) -> Result<PasswordHash, Error> {
+        if !(1..=MAX_PASSWORD).contains(&password.len()) {
+            return Err(Error::refused(Code::Invalid, "a password must have 1 to 1,024 bytes"));
+        }
+        let [salt, one, other] = [(); 3].map(|()| self.core.env.next_u128().to_le_bytes());
+        let stamp = std::array::from_fn(|at| if at < 16 { one[at] } else { other[at - 16] });
+        let (rounds, password) = (PasswordHash::ROUNDS, password.to_owned());
+        let hashed = tokio::task::spawn_blocking(move || {
+            let mut key = [0; 32];
+            let iterations = NonZeroU32::new(rounds).unwrap_or(NonZeroU32::MIN);
+            derive(PBKDF2_HMAC_SHA256, iterations, &salt, password.as_bytes(), &mut key);
+            PasswordHash { rounds, salt, key, stamp }
+        });
+        hashed.await.map_err(|_| Error::Closed)
+    }
+
+    /// Has a node compare a password with that of a user. Returns the user's [stamp](PasswordHash::stamp) if it is right.
+    ///
+    /// # Errors
+    /// [`Error::Refused`] with the code of the last failure, if no node has answered in time.
+    pub async fn check_password(
+        self,
+        name: &str,
+        password: &str,
+        timeout: Duration,
+    ) -> Result<Option<[u8; 32]>, Error> {
+        if password.len() > MAX_PASSWORD {
+            return Ok(None);
+        }
+        let request = |meta_index, _| CheckPassword { meta_index, name: name.to_owned() };
+        let (password, deadline) = (Bytes::from(password.to_owned()), Instant::now() + timeout);
+        let (_, (checked, _)) =
+            self.core.ask_until(ListDefinitions::MINOR, request, password, deadline).await?;
+        Ok(checked.stamp)
+    }
+}

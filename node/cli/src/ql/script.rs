@@ -1,0 +1,133 @@
+//! Reads the text of `quorate ql`: InfluxQL, and the `INSERT` of InfluxDB's shell.
+//!
+//! Invariant: an `INSERT` takes the rest of its line, because line protocol may contain semicolons.
+
+use quorate_client::{Batch, Client, WriteOptions};
+use quorate_influxql::{Bound, Command, Context, parse_commands};
+use quorate_protocol::line;
+
+use crate::fail::Fail;
+
+pub(super) const NAME_A_DATABASE: &str =
+    "name a database: 'quorate ql DB', or 'use DB' at the prompt";
+
+/// One statement.
+pub(super) enum Step {
+    Command(Box<Command>),
+    Insert(Insert),
+}
+
+/// `INSERT [INTO [DB.]POLICY] LINE`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Insert {
+    database: Option<String>,
+    policy: Option<String>,
+    line: String,
+}
+
+pub(super) fn read(text: &str, bound: &Bound) -> Result<Vec<Step>, Fail> {
+    let commands = |text: &str| match parse_commands(text, bound) {
+        Ok(commands) => Ok(Vec::from_iter(commands.into_iter().map(|it| Step::Command(it.into())))),
+        Err(error) => Err(Fail::usage(format!("error parsing query: {error}"))),
+    };
+    // A line that begins with INSERT may also lie in a comment.
+    let steps = commands(text).or_else(|_| {
+        let (mut steps, mut pending) = (Vec::new(), String::new());
+        for line in text.split_inclusive('\n') {
+            let Some(rest) = after(line, "insert") else {
+                pending.push_str(line);
+                continue;
+            };
+            steps.extend(commands(&std::mem::take(&mut pending))?);
+            let insert = Insert::new(rest);
+            insert.batch(0)?;
+            steps.push(Step::Insert(insert));
+        }
+        steps.extend(commands(&pending)?);
+        Ok::<_, Fail>(steps)
+    })?;
+    if steps.is_empty() {
+        return Err(Fail::usage("there is no statement; try 'SHOW MEASUREMENTS'"));
+    }
+    Ok(steps)
+}
+
+/// The rest of a text whose first word is this one, in any case.
+fn after<'t>(text: &'t str, word: &str) -> Option<&'t str> {
+    let (first, rest) = text.trim().split_once(char::is_whitespace)?;
+    first.eq_ignore_ascii_case(word).then(|| rest.trim_start())
+}
+
+/// Splits off a name, which may be in double quotes.
+fn name(text: &str) -> (String, &str) {
+    let quoted = text.strip_prefix('"').and_then(|rest| rest.split_once('"'));
+    let (name, rest) =
+        quoted.unwrap_or_else(|| text.split_at(text.find(['.', ' ']).unwrap_or(text.len())));
+    (name.to_owned(), rest)
+}
+
+impl Insert {
+    fn new(text: &str) -> Self {
+        let Some(place) = after(text, "into") else {
+            return Self { line: text.to_owned(), ..Self::default() };
+        };
+        let (first, rest) = name(place);
+        let (database, (policy, line)) = match rest.strip_prefix('.') {
+            Some(rest) => (Some(first), name(rest)),
+            None => (None, (first, rest)),
+        };
+        Self { database, policy: Some(policy), line: line.trim().to_owned() }
+    }
+
+    fn batch(&self, default_time: i64) -> Result<Batch, Fail> {
+        let mut batch = Batch::new();
+        let options = line::Options { default_time, ..line::Options::default() };
+        match line::parse_into(&mut batch, self.line.as_bytes(), options).errors.first() {
+            Some(error) => Err(Fail::usage(format!(
+                "INSERT needs line protocol, such as 'cpu,host=a usage=0.5': {error}"
+            ))),
+            None => Ok(batch),
+        }
+    }
+
+    pub(super) async fn write(&self, client: &Client, context: &Context) -> Result<(), Fail> {
+        let database = self
+            .database
+            .as_ref()
+            .or(context.database.as_ref())
+            .ok_or_else(|| Fail::usage(NAME_A_DATABASE))?;
+        let retention_policy = self.policy.clone().or_else(|| context.policy.clone());
+        let options = WriteOptions { retention_policy, ..WriteOptions::at(context.level) };
+        client
+            .write(database, &self.batch(context.now)?, &options)
+            .await
+            .map(drop)
+            .map_err(Fail::failed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_insert_may_name_its_place_and_takes_its_line() {
+        let text = "SHOW DATABASES;\ninsert m s=\"a;b\"\nINSERT INTO \"my db\".p m v=1\nINSERT INTO p m v=2\nSHOW USERS";
+        let steps = read(text, &Bound::default()).unwrap();
+        let shown = steps.iter().map(|step| match step {
+            Step::Command(command) => command.to_string(),
+            Step::Insert(it) => format!("{:?} {:?} {}", it.database, it.policy, it.line),
+        });
+        let expected = [
+            "SHOW DATABASES",
+            r#"None None m s="a;b""#,
+            r#"Some("my db") Some("p") m v=1"#,
+            r#"None Some("p") m v=2"#,
+            "SHOW USERS",
+        ];
+        assert_eq!(Vec::from_iter(shown), expected);
+        assert!(
+            matches!(read("INSERT m", &Bound::default()), Err(Fail::Usage(text)) if text.contains("line protocol"))
+        );
+    }
+}

@@ -1,0 +1,292 @@
+//! Stores continuous queries and subscriptions, and the turn of the gateway that runs them. [`super::users`] has the users.
+//!
+//! Invariants: a definition ends with its database, and a subscription with its policy too. A continuous query outlives
+//! the policies that it names, as in InfluxDB. Every record of progress belongs to a definition.
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    change::Outcome,
+    code::Code,
+    definition::{
+        Backfill, ContinuousQuery, Definition, DefinitionKey, Edit, Progress, Subscription, Turn,
+        User,
+    },
+    grant::granted,
+    id::{DatabaseId, PolicyId},
+    map::ClusterMap,
+    name,
+    restore::{is_new, is_restoring},
+};
+
+use super::{Refusal, policies, refuse, users};
+
+/// The continuous queries and subscriptions that a cluster may have together.
+const MAX_JOBS: usize = 2_000;
+/// The bytes that their texts and destinations may have together, and those of one of them.
+const MAX_BYTES: (usize, usize) = (4 << 20, 64 << 10);
+const MAX_DESTINATIONS: usize = 16;
+/// The longest turn, in ns, so that no gateway can keep the others out for long.
+const MAX_TURN_NS: u64 = 60_000_000_000;
+
+pub(super) fn edit(
+    map: &mut ClusterMap,
+    (index, at_ns): (u64, u64),
+    edit: &Edit,
+) -> Result<(), Refusal> {
+    match edit {
+        Edit::CreateUser { name, password, admin } => {
+            users::create(map, at_ns, (name, *admin), password.as_ref())?
+        }
+        Edit::SetPassword { name, password } => {
+            users::change(map, name, |user| user.password = Some(password.clone()))?
+        }
+        Edit::SetAdmin { name, admin } => {
+            users::change(map, name, |user| user.rights.admin = *admin)?
+        }
+        Edit::SetAccess { name, database, removed, added } => {
+            let id = database_id(map, database)?;
+            users::change(map, name, |User { rights, .. }| {
+                rights.set(id, granted(&rights.databases, id).without(*removed).with(*added));
+            })?;
+        }
+        Edit::DropUser { name } => users::drop(map, name),
+        Edit::CreateQuery { database, name, text, due, from } => {
+            let (database, name, text) = (database_id(map, database)?, name.clone(), text.clone());
+            let query = ContinuousQuery {
+                database,
+                name,
+                text,
+                due: *due,
+                from: *from,
+                ..Default::default()
+            };
+            add(map, (index, at_ns), Definition::Query(query))?;
+        }
+        Edit::Backfill { database, name, from, to } => {
+            let query = query_named(map, database_id(map, database)?, name);
+            let mut query =
+                query.ok_or_else(|| refuse(Code::Invalid, "continuous query not found"))?.clone();
+            if from >= to {
+                return Err(refuse(
+                    Code::Invalid,
+                    "the time range is empty: its start must be before its end",
+                ));
+            }
+            let is_running = map.runs.backfilled(&query).is_some_and(|done| done < *to);
+            if !is_running || query.backfill.is_none_or(|it| (it.from, it.to) != (*from, *to)) {
+                query.backfill = Some(Backfill { id: index, from: *from, to: *to });
+                map.define(Definition::Query(query));
+            }
+        }
+        Edit::DropQuery { database, name } => {
+            let id = database_id(map, database).ok();
+            retain(map, |it| {
+                it.as_query().is_none_or(|it| Some(it.database) != id || it.name != *name)
+            });
+        }
+        Edit::CreateSubscription { database, policy, name, to_all, destinations } => {
+            let ((database, policy), to_all) = (policy_id(map, database, policy)?, *to_all);
+            let (name, destinations) = (name.clone(), destinations.clone());
+            let new =
+                Subscription { database, policy, name, to_all, destinations, ..Default::default() };
+            add(map, (index, at_ns), Definition::Subscription(new))?;
+        }
+        Edit::DropSubscription { database, policy, name } => {
+            let (_, id) = policy_id(map, database, policy)?;
+            retain(map, |it| {
+                it.as_subscription().is_none_or(|it| it.policy != id || it.name != *name)
+            });
+        }
+        Edit::StateCopies { database, policy } => {
+            let (database, policy) = policy_id(map, database, policy)?;
+            map.define(Definition::StatedCopies { database, policy });
+        }
+        _ => return Err(refuse(Code::Unsupported, "edit is not implemented")),
+    }
+    Ok(())
+}
+
+fn database_id(map: &ClusterMap, name: &str) -> Result<DatabaseId, Refusal> {
+    let id = map.database_named(name).map(|database| database.id);
+    id.ok_or_else(|| refuse(Code::DatabaseNotFound, "no database has this name"))
+}
+
+fn policy_id(
+    map: &ClusterMap,
+    database: &str,
+    name: &str,
+) -> Result<(DatabaseId, PolicyId), Refusal> {
+    let id = database_id(map, database)?;
+    let policy = map.database(id).and_then(|database| database.policy_named(Some(name)));
+    Ok((id, policy.ok_or_else(policies::no_policy)?.id))
+}
+
+fn query_named<'m>(
+    map: &'m ClusterMap,
+    database: DatabaseId,
+    name: &str,
+) -> Option<&'m ContinuousQuery> {
+    let mut queries = map.definitions.iter().filter_map(|it| it.as_query());
+    queries.find(|it| it.database == database && it.name == name)
+}
+
+/// The id and the bytes of a query or a subscription.
+fn job(definition: &Definition) -> Option<(u64, usize)> {
+    match definition {
+        Definition::Query(query) => Some((query.id, query.text.len())),
+        Definition::Subscription(it) => {
+            Some((it.id, it.destinations.iter().map(String::len).sum()))
+        }
+        _ => None,
+    }
+}
+
+/// Adds a query or a subscription under a new id, unless the same exists.
+fn add(map: &mut ClusterMap, (index, now): (u64, u64), mut new: Definition) -> Result<(), Refusal> {
+    let jobs = Vec::from_iter(map.definitions.iter().filter_map(|it| job(it)));
+    let bytes = job(&new).map_or(0, |(_, bytes)| bytes);
+    let (name, id, at_ns) = match &mut new {
+        Definition::Query(new) => match query_named(map, new.database, &new.name) {
+            Some(known) if known.text.eq_ignore_ascii_case(&new.text) => return Ok(()),
+            Some(_) => return Err(refuse(Code::AlreadyExists, "continuous query already exists")),
+            None => (&new.name, &mut new.id, &mut new.at_ns),
+        },
+        Definition::Subscription(new) => {
+            let mut known = map.definitions.iter().filter_map(|it| it.as_subscription());
+            match known.find(|it| it.policy == new.policy && it.name == new.name) {
+                Some(it) if (it.to_all, &it.destinations) == (new.to_all, &new.destinations) => {
+                    return Ok(());
+                }
+                Some(_) => return Err(refuse(Code::AlreadyExists, "subscription already exists")),
+                None if (1..=MAX_DESTINATIONS).contains(&new.destinations.len()) => {
+                    (&new.name, &mut new.id, &mut new.at_ns)
+                }
+                None => {
+                    return Err(refuse(
+                        Code::Invalid,
+                        format!("a subscription has 1 to {MAX_DESTINATIONS} destinations"),
+                    ));
+                }
+            }
+        }
+        _ => return Err(refuse(Code::Invalid, "this is no query and no subscription")),
+    };
+    if !name::is_label(name) {
+        return Err(refuse(Code::Invalid, "the name must be 1 to 255 bytes of printable text"));
+    }
+    let total = bytes + jobs.iter().map(|(_, bytes)| bytes).sum::<usize>();
+    if jobs.len() >= MAX_JOBS || total > MAX_BYTES.0 || bytes > MAX_BYTES.1 {
+        let detail = format!(
+            "a cluster may have {MAX_JOBS} continuous queries and subscriptions, of 64 KiB each and 4 MiB together"
+        );
+        return Err(refuse(Code::LimitExceeded, detail));
+    }
+    // One command can add many, so each index stands for a range of ids.
+    let after = jobs.last().map_or(0, |(id, _)| id.saturating_add(1));
+    (*id, *at_ns) = (index.saturating_mul(MAX_JOBS as u64).max(after), now);
+    map.define(new);
+    Ok(())
+}
+
+/// Keeps some definitions, and their progress.
+fn retain(map: &mut ClusterMap, stays: impl Fn(&Definition) -> bool) {
+    map.definitions.retain(|it| stays(it));
+    let mut runs = Arc::clone(&map.runs);
+    let is_defined = |it: &Progress| map.definition(&DefinitionKey::Job(it.id)).is_some();
+    if !runs.progress.iter().all(is_defined) {
+        Arc::make_mut(&mut runs).progress.retain(is_defined);
+        map.runs = runs;
+    }
+}
+
+/// Whether the database or the policy of a definition exists.
+fn has_place(map: &ClusterMap, definition: &Definition) -> bool {
+    let Some(database) = definition.database() else { return true };
+    map.database(database).is_some_and(|database| match definition {
+        Definition::Subscription(Subscription { policy, .. })
+        | Definition::StatedCopies { policy, .. } => database.policy(*policy).is_some(),
+        _ => true,
+    })
+}
+
+/// Forgets what belongs to a database or a policy that is gone.
+pub(super) fn forget_gone(map: &mut ClusterMap) {
+    let known = map.clone();
+    retain(map, |it| has_place(&known, it));
+    for definition in &mut map.definitions {
+        let Some(user) = definition.as_user() else { continue };
+        let mut user = user.clone();
+        user.rights.databases.retain(|grant| known.database(grant.database).is_some());
+        *definition = Arc::new(Definition::User(user));
+    }
+}
+
+pub(super) fn restore(
+    map: &mut ClusterMap,
+    command: (u64, u64),
+    wanted: &[Definition],
+) -> Result<Outcome, Refusal> {
+    // The command works on a copy, so that a refusal half-way changes nothing.
+    let mut next = map.clone();
+    for definition in wanted {
+        if !definition.database().is_none_or(|id| is_restoring(map, id))
+            || !has_place(map, definition)
+        {
+            return Err(super::restore::ended());
+        }
+        match definition {
+            Definition::User(user) => restore_user(&mut next, user)?,
+            Definition::StatedCopies { .. } => next.define(definition.clone()),
+            _ => add(&mut next, command, definition.clone())?,
+        }
+    }
+    *map = next;
+    Ok(Outcome::Done)
+}
+
+/// Creates a user only in a new cluster, which cannot have dropped it. Another password under the same name is another user.
+fn restore_user(map: &mut ClusterMap, wanted: &User) -> Result<(), Refusal> {
+    let mut user = match map.user(&wanted.rights.name) {
+        Some(known) if known.password == wanted.password => known.clone(),
+        None if is_new(map) => {
+            let mut user = wanted.clone();
+            user.rights.databases.clear();
+            user
+        }
+        _ => return Ok(()),
+    };
+    for grant in wanted.rights.databases.iter().filter(|it| is_restoring(map, it.database)) {
+        user.rights.set(grant.database, grant.access);
+    }
+    users::store(map, user)
+}
+
+pub(super) fn run(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    (runner, name, for_ns): (u128, &str, u64),
+    progress: &[Progress],
+) -> Result<Outcome, Refusal> {
+    if let Some(other) = map.runs.turn_at(at_ns).filter(|turn| turn.runner != runner) {
+        return Err(refuse(Code::AlreadyExists, format!("gateway {} has the turn", other.name)));
+    }
+    let is_long =
+        |it: &Progress| it.error.as_ref().is_some_and(|text| text.len() > Progress::MAX_ERROR);
+    if !name::is_label(name) || for_ns > MAX_TURN_NS || progress.iter().any(is_long) {
+        return Err(refuse(Code::Invalid, "the name, the turn or an error is too long"));
+    }
+    let mut runs = Arc::clone(&map.runs);
+    let changed = Arc::make_mut(&mut runs);
+    changed.turn =
+        Some(Turn { runner, name: name.to_owned(), until_ns: at_ns.saturating_add(for_ns) });
+    for record in progress.iter().filter(|it| map.definition(&DefinitionKey::Job(it.id)).is_some())
+    {
+        match changed.progress.binary_search_by_key(&record.id, |it| it.id) {
+            Ok(at) => changed.progress[at] = record.clone(),
+            Err(at) => changed.progress.insert(at, record.clone()),
+        }
+    }
+    map.runs = runs;
+    Ok(Outcome::Done)
+}

@@ -1,0 +1,186 @@
+//! Gives policies their own fields; [`quorate_protocol::map::PolicySchema`] describes the lists.
+//!
+//! Invariants: one name and type have one id in a database. An inventory ends only when every member has searched under the
+//! present owners of all shards, so a policy lists every field that an owner or a hint can hold.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    change::{NewField, Outcome},
+    code::Code,
+    id::{DatabaseId, FieldId, GroupId, MetaIndex, NodeId, PolicyId},
+    map::{ClusterMap, Database, Field, FieldInventory, Measurement, PolicySchema, add_fields},
+    restore::is_restoring,
+};
+
+use super::{Refusal, fields, policies, refuse, take_id};
+
+fn database(map: &ClusterMap, id: DatabaseId) -> Result<&Database, Refusal> {
+    map.database(id).ok_or_else(|| refuse(Code::DatabaseNotFound, "no such database"))
+}
+
+fn insert(map: &mut ClusterMap, schema: PolicySchema) {
+    if let Err(at) = map.schemas.binary_search_by_key(&schema.policy, |known| known.policy) {
+        map.schemas.insert(at, Arc::new(schema));
+    }
+}
+
+pub(super) fn separate(
+    map: &mut ClusterMap,
+    (index, at_ns): (u64, u64),
+    id: DatabaseId,
+) -> Result<Outcome, Refusal> {
+    let database = database(map, id)?.clone();
+    for policy in &database.policies {
+        let mut schema =
+            PolicySchema { database: id, policy: policy.id, ..PolicySchema::default() };
+        if database.policies.len() == 1 {
+            schema.measurements.clone_from(&database.measurements);
+        } else if !policy.groups.is_empty() {
+            let (index, next_group) = (MetaIndex(index), GroupId(map.next.group));
+            schema.inventory =
+                Some(FieldInventory { index, at_ns, next_group, ..FieldInventory::default() });
+        }
+        insert(map, schema);
+    }
+    Ok(Outcome::Done)
+}
+
+/// Gives a new policy an empty list, if other policies of its database have their own.
+pub(super) fn add_policy(map: &mut ClusterMap, database: DatabaseId, policy: PolicyId) {
+    if map.schemas.iter().any(|known| known.database == database) {
+        insert(map, PolicySchema { database, policy, ..PolicySchema::default() });
+    }
+}
+
+/// Forgets the lists of policies that are gone.
+pub(super) fn forget_gone(map: &mut ClusterMap) {
+    let live = BTreeSet::from_iter(map.policies().map(|policy| policy.id));
+    map.schemas.retain(|schema| live.contains(&schema.policy));
+}
+
+pub(super) fn register(
+    map: &mut ClusterMap,
+    (id, policy): (DatabaseId, PolicyId),
+    wanted: &[NewField],
+) -> Result<Outcome, Refusal> {
+    database(map, id)?.policy(policy).ok_or_else(policies::no_policy)?;
+    if map.policy_schema(policy).is_none() {
+        return fields::register(map, id, wanted);
+    }
+    Ok(fields::register_each(wanted, |new| register_one(map, (id, policy), new)))
+}
+
+fn register_one(
+    map: &mut ClusterMap,
+    (id, policy): (DatabaseId, PolicyId),
+    new: &NewField,
+) -> Result<(), Refusal> {
+    let (database, own) =
+        (database(map, id)?, map.policy_schema(policy).ok_or_else(policies::no_policy)?);
+    let measurement = own.schema().measurement(&new.measurement);
+    if measurement.is_some_and(|it| it.field(&new.field).is_some()) {
+        return Ok(());
+    }
+    fields::check(database, new, measurement.map_or(0, |it| it.fields.len()))?;
+    let namesakes =
+        map.schemas_of(database).filter_map(|it| it.field(&new.measurement, &new.field));
+    let namesakes = Vec::from_iter(namesakes);
+    // Until its inventory ends, the policy may store the name under its first id.
+    let is_bound = own.inventory.is_some();
+    let field = match namesakes.iter().find(|it| is_bound || it.kind == new.kind) {
+        Some(known) => Field::clone(known),
+        None => Field {
+            id: FieldId(take_id!(map.next.field)?),
+            name: fields::owned(&new.field),
+            kind: new.kind,
+        },
+    };
+    add(map, (id, policy), &fields::owned(&new.measurement), &field);
+    Ok(())
+}
+
+/// Adds a field to a policy, and to its database if that lacks the name.
+fn add(
+    map: &mut ClusterMap,
+    (id, policy): (DatabaseId, PolicyId),
+    measurement: &Bytes,
+    field: &Field,
+) {
+    let first = map.database(id).and_then(|it| it.field(measurement, &field.name)).map(|it| it.id);
+    if first.is_none()
+        && let Some(database) = map.database_mut(id)
+    {
+        add_fields(&mut database.measurements, measurement, std::slice::from_ref(field));
+    }
+    if let Some(own) = map.policy_schema_mut(policy) {
+        own.has_other_types |= first.is_some_and(|first| first != field.id);
+        add_fields(&mut own.measurements, measurement, std::slice::from_ref(field));
+    }
+}
+
+/// Removes dropped fields from all lists of a database.
+pub(super) fn drop_fields(map: &mut ClusterMap, id: DatabaseId, dropped: &BTreeSet<FieldId>) {
+    let remove = |list: &mut Vec<Arc<Measurement>>| {
+        list.retain_mut(|known| {
+            if known.fields.iter().any(|field| dropped.contains(&field.id)) {
+                Arc::make_mut(known).fields.retain(|field| !dropped.contains(&field.id));
+            }
+            !known.fields.is_empty()
+        });
+    };
+    let Some(database) = map.databases.iter_mut().find(|it| it.id == id).map(Arc::make_mut) else {
+        return;
+    };
+    remove(&mut database.measurements);
+    for own in map.schemas.iter_mut().filter(|it| it.database == id).map(Arc::make_mut) {
+        remove(&mut own.measurements);
+        let differs =
+            |(name, field): (&Bytes, &Field)| database.field(name, &field.name) != Some(field);
+        own.has_other_types = own.has_other_types && own.schema().fields().any(differs);
+    }
+}
+
+pub(super) fn report(
+    map: &mut ClusterMap,
+    node: NodeId,
+    policy: PolicyId,
+    searched: Option<u64>,
+) -> Outcome {
+    let Some(mut inventory) = map.policy_schema(policy).and_then(|it| it.inventory.clone()) else {
+        return Outcome::Done;
+    };
+    if !inventory.settled.contains(&node) {
+        inventory.settled.push(node);
+    }
+    if let Some(epochs) = searched {
+        inventory.searched.retain(|(known, _)| *known != node);
+        inventory.searched.push((node, epochs));
+    }
+    let epochs = map.searched_epochs(policy, &inventory);
+    let goes_on = map.active_nodes().any(|node| !inventory.searched.contains(&(node.id, epochs)));
+    if let Some(own) = map.policy_schema_mut(policy) {
+        own.inventory = goes_on.then_some(inventory);
+    }
+    Outcome::Done
+}
+
+pub(super) fn restore(
+    map: &mut ClusterMap,
+    (id, policy): (DatabaseId, PolicyId),
+    wanted: &[(Bytes, Field)],
+) -> Result<Outcome, Refusal> {
+    if !is_restoring(map, id) || database(map, id)?.policy(policy).is_none() {
+        return Err(super::restore::ended());
+    }
+    if let Some((_, field)) = wanted.iter().find(|(_, field)| field.id.0 >= map.next.field) {
+        return Err(refuse(Code::Invalid, format!("a field cannot have the id {}", field.id)));
+    }
+    insert(map, PolicySchema { database: id, policy, ..PolicySchema::default() });
+    for (measurement, field) in wanted {
+        let field = Field { name: fields::owned(&field.name), ..field.clone() };
+        add(map, (id, policy), &fields::owned(measurement), &field);
+    }
+    Ok(Outcome::Done)
+}

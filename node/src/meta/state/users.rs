@@ -1,0 +1,89 @@
+//! Users come and go, and get passwords and rights.
+//!
+//! Invariant: from the first password on, the cluster has the lock of tokens. Gateways of every release therefore ask
+//! for credentials, also after the last user is dropped.
+
+use std::sync::Arc;
+
+use quorate_protocol::{
+    code::Code,
+    definition::{Definition, DefinitionKey, PasswordHash, User},
+    grant::{Access, MAX_GRANTS},
+    map::ClusterMap,
+    name,
+    token::{LOCK, MAX_TOKENS, Token},
+};
+
+use super::{Refusal, refuse};
+
+fn not_found() -> Refusal {
+    refuse(Code::Invalid, "user not found")
+}
+
+pub(super) fn create(
+    map: &mut ClusterMap,
+    at_ns: u64,
+    (name, admin): (&str, bool),
+    password: Option<&PasswordHash>,
+) -> Result<(), Refusal> {
+    match map.user(name) {
+        Some(known) if known.password.as_ref() == password && known.rights.admin == admin => Ok(()),
+        Some(_) => Err(refuse(Code::AlreadyExists, "user already exists")),
+        None => {
+            let rights = Token { name: name.to_owned(), at_ns, admin, ..Token::lock() };
+            store(map, User { rights, password: password.cloned() })
+        }
+    }
+}
+
+pub(super) fn change(
+    map: &mut ClusterMap,
+    name: &str,
+    change: impl FnOnce(&mut User),
+) -> Result<(), Refusal> {
+    let mut user = map.user(name).ok_or_else(not_found)?.clone();
+    change(&mut user);
+    store(map, user)
+}
+
+/// A user that does not exist is no error here, because the command may be a repetition. Gateways check the name before.
+pub(super) fn drop(map: &mut ClusterMap, name: &str) {
+    let key = DefinitionKey::User(name.to_owned());
+    map.definitions.retain(|known| known.key() != key);
+}
+
+/// Checks a user, derives what follows from its password and its role, and stores it.
+pub(super) fn store(map: &mut ClusterMap, mut user: User) -> Result<(), Refusal> {
+    if !name::is_label(&user.rights.name) {
+        return Err(refuse(
+            Code::Invalid,
+            "a user's name must be 1 to 255 bytes of printable text",
+        ));
+    }
+    if user.password.as_ref().is_some_and(|it| !(1..=PasswordHash::MAX_ROUNDS).contains(&it.rounds))
+    {
+        return Err(refuse(
+            Code::Invalid,
+            "the hash of the password has too few or too many rounds",
+        ));
+    }
+    let others = map.definitions.iter().filter_map(|it| it.as_user());
+    let others = others.filter(|it| it.rights.name != user.rights.name);
+    let (users, grants) = others
+        .chain([&user])
+        .fold((0, 0), |(users, grants), it| (users + 1, grants + it.rights.databases.len()));
+    if users > MAX_TOKENS || grants > MAX_GRANTS {
+        let detail =
+            format!("a cluster may have {MAX_TOKENS} users with {MAX_GRANTS} grants: drop some");
+        return Err(refuse(Code::LimitExceeded, detail));
+    }
+    user.rights.all = if user.rights.admin { Access::ALL } else { Access::NONE };
+    user.rights.hash = user.password.as_ref().map_or([0; 32], |password| password.stamp);
+    if user.password.is_some()
+        && let Err(at) = map.tokens.binary_search_by(|known| known.name.as_str().cmp(LOCK))
+    {
+        map.tokens.insert(at, Arc::new(Token::lock()));
+    }
+    map.define(Definition::User(user));
+    Ok(())
+}

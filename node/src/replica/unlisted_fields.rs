@@ -1,0 +1,140 @@
+//! Registers a field in a policy on behalf of a sender that knows only the database's list.
+//!
+//! Such senders are the clients before minor 4, every client while a policy has an inventory under way, and old hints and rows.
+//!
+//! Invariant: a value is stored only once its policy lists its field, under the id that the value has.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use quorate_protocol::{
+    batch::{Column, EncodedBatch},
+    change::{Change, NewField, Outcome},
+    code::Code,
+    id::{DatabaseId, PolicyId, ShardId},
+    message::Failure,
+    point::key::{measurement_of, unescape_measurement},
+};
+
+use super::{
+    Replicas,
+    check::{Checked, Violation},
+};
+use crate::{routing::Snapshot, shard::SeriesRows};
+
+/// The bytes of names in one command. Other changes of metadata wait behind it.
+const COMMAND_BYTES: usize = 32 << 10;
+const COMMAND_MS: u32 = 5_000;
+
+impl Replicas {
+    /// Checks a part, after registering the fields that only its policy lacks.
+    pub(crate) async fn check_part(
+        &self,
+        snapshot: &Arc<Snapshot>,
+        batch: EncodedBatch,
+    ) -> Result<Checked, Violation> {
+        let violation = match self.checks.check_part(snapshot, batch.clone()).await {
+            Err(violation) if violation.code == Code::StaleMeta => violation,
+            other => return other,
+        };
+        let (shard, decoded) = (batch.header().part.shard, batch.clone());
+        let Ok(Ok(decoded)) = self.executor.run(move || decoded.decode()).await else {
+            return Err(violation);
+        };
+        let mut columns = Vec::new();
+        for measurement in &decoded.measurements {
+            columns.extend(
+                measurement.columns.iter().map(|column| (measurement.name.clone(), column)),
+            );
+        }
+        self.checks.check_part(&self.list_fields(shard, columns).await?, batch).await
+    }
+
+    /// Registers the fields of rows that only their policy lacks, and returns a map that has them.
+    pub(super) async fn list_fields_of(
+        &self,
+        shard: ShardId,
+        rows: &[SeriesRows],
+    ) -> Result<Arc<Snapshot>, Violation> {
+        let mut columns = BTreeMap::new();
+        for SeriesRows { key, rows } in rows {
+            for column in &rows.columns {
+                let name = || Bytes::from(unescape_measurement(measurement_of(key)));
+                columns.entry(column.field).or_insert_with(|| (name(), column));
+            }
+        }
+        self.list_fields(shard, columns.into_values().collect()).await
+    }
+
+    async fn list_fields(
+        &self,
+        shard: ShardId,
+        columns: Vec<(Bytes, &Column)>,
+    ) -> Result<Arc<Snapshot>, Violation> {
+        let snapshot = self.cx.routing.current();
+        let map = &snapshot.map;
+        let own = snapshot.shard(shard).and_then(|place| map.policy_schema(place.policy));
+        let Some((own, database)) = own.and_then(|own| Some((own, map.database(own.database)?)))
+        else {
+            return Ok(snapshot);
+        };
+        let mut unlisted = Vec::new();
+        for (measurement, column) in columns {
+            let Some(first) =
+                database.field(&measurement, &column.name).filter(|it| it.id == column.field)
+            else {
+                continue;
+            };
+            match own.schema().field(&measurement, &column.name) {
+                None => unlisted.push(NewField {
+                    measurement,
+                    field: first.name.clone(),
+                    kind: first.kind,
+                }),
+                Some(listed) if listed == first => {}
+                Some(listed) => {
+                    let rule = format!(
+                        "field '{}' of '{}' is {} in this retention policy, and {} in another one; a client of an earlier \
+                         version knows only the latter, so upgrade it",
+                        first.name.escape_ascii(),
+                        measurement.escape_ascii(),
+                        listed.kind.name(),
+                        first.kind.name(),
+                    );
+                    return Err(Violation { code: Code::TypeConflict, rule });
+                }
+            }
+        }
+        let registered = self.register_fields((own.database, own.policy), unlisted).await;
+        registered.map_err(|Failure { code, detail, .. }| Violation { code, rule: detail })
+    }
+
+    /// Registers fields in a policy, and returns a map that has them.
+    pub(crate) async fn register_fields(
+        &self,
+        (database, policy): (DatabaseId, PolicyId),
+        mut wanted: Vec<NewField>,
+    ) -> Result<Arc<Snapshot>, Failure> {
+        let mut index = self.cx.routing.index();
+        while !wanted.is_empty() {
+            let mut bytes = 0;
+            let fitting = wanted.iter().rev().take_while(|new| {
+                let fits = bytes < COMMAND_BYTES;
+                bytes += new.measurement.len() + new.field.len();
+                fits
+            });
+            let fields = wanted.split_off(wanted.len() - fitting.count());
+            let proposed = self
+                .cx
+                .propose(Change::RegisterPolicyFields { database, policy, fields }, COMMAND_MS)
+                .await?;
+            if let Outcome::Refused { code, detail } | Outcome::Partly { code, detail } =
+                proposed.outcome
+            {
+                return Err(self.cx.failure(code, detail));
+            }
+            index = proposed.index;
+        }
+        self.cx.snapshot_for(index).await.map_err(|code| self.cx.failure(code, ""))
+    }
+}

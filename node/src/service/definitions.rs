@@ -1,0 +1,174 @@
+//! Tells gateways about users, continuous queries and subscriptions, checks passwords, and reports what does not run.
+//!
+//! Invariants: no client gets the hash of a password here. A client without the role admin learns only of the users who
+//! share a right with it, and can try only their passwords. Of the rest, it gets what belongs to databases that it may read,
+//! and no subscription, because a destination may contain a password.
+
+use std::{num::NonZeroU32, sync::Arc};
+
+use aws_lc_rs::pbkdf2::{PBKDF2_HMAC_SHA256, verify};
+use bytes::Bytes;
+use quorate_certs::{Identity, Role};
+use quorate_protocol::{
+    code::Code,
+    definition::{Definition, DefinitionKey, PasswordHash, Runs, User},
+    grant::Access,
+    map::ClusterMap,
+    message::{
+        CheckPassword, DefinitionList, Failure, ListDefinitions, Notice, PasswordChecked, RaftRole,
+    },
+    restore::is_restoring,
+};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Core,
+    grants::{allows, limits},
+};
+use crate::{notice::notice, session::Peer};
+
+/// How long no gateway may have the turn before that is a notice, in ns. A takeover takes less.
+const UNATTENDED_NS: u64 = 15_000_000_000;
+/// How long dropped batches stay a notice, in ns.
+const DROPPED_NS: u64 = 600_000_000_000;
+
+impl Core {
+    /// The progress, and the definitions that concern a peer unless it has this list already.
+    pub(super) async fn definition_list(
+        &self,
+        peer: &Peer,
+        request: ListDefinitions,
+    ) -> Result<(DefinitionList, Bytes), Failure> {
+        self.cx.snapshot_for(request.meta_index).await.map_err(|code| self.cx.failure(code, ""))?;
+        // The snapshot follows the index, which progress does not change.
+        let map = self.cx.meta.map();
+        let list = Vec::from_iter(
+            map.definitions.iter().filter_map(|it| visible(&map, it, &peer.identity)),
+        );
+        let mut runs = Runs::clone(&map.runs);
+        runs.progress.retain(|it| {
+            list.binary_search_by_key(&DefinitionKey::Job(it.id), |it| it.key()).is_ok()
+        });
+        let (runs, list) = (self.encoded(&runs)?, self.encoded(&list)?);
+        let (edition, is_admin) = (xxh3_64(&list).max(1), peer.identity.permits(Role::Admin));
+        let answer =
+            DefinitionList { index: map.index, edition, now_ns: self.cx.clocks.now(), is_admin };
+        Ok((answer, if edition == request.edition { runs } else { [runs, list].concat().into() }))
+    }
+
+    /// Compares a password with that of a user.
+    pub(super) async fn check_password(
+        &self,
+        peer: &Peer,
+        request: CheckPassword,
+        password: Bytes,
+    ) -> Result<(PasswordChecked, Bytes), Failure> {
+        let snapshot = self.cx.snapshot_for(request.meta_index).await;
+        let map = &snapshot.map_err(|code| self.cx.failure(code, ""))?.map;
+        let user =
+            map.user(&request.name).filter(|user| shared_part(map, user, &peer.identity).is_some());
+        let Some(hash) = user.and_then(|user| user.password.clone()) else {
+            return Ok((PasswordChecked { stamp: None }, Bytes::new()));
+        };
+        // The work goes on when its request has gone, so it keeps the turn itself.
+        let turn = Arc::clone(&self.hashing).lock_owned().await;
+        let checked = self.replicas.executor.run(move || {
+            let _turn = turn;
+            is_password(&hash, &password).then_some(hash.stamp)
+        });
+        let stamp =
+            checked.await.map_err(|why| self.cx.failure(Code::ShuttingDown, why.to_string()))?;
+        Ok((PasswordChecked { stamp }, Bytes::new()))
+    }
+
+    /// Reports queries and subscriptions that fail or that no gateway runs. Only the leader does, so that each shows once.
+    pub(crate) fn job_notices(&self) -> Vec<Notice> {
+        if self.cx.meta.role() != RaftRole::Leader {
+            return Vec::new();
+        }
+        job_notices(&self.cx.meta.map(), self.cx.clocks.now())
+    }
+}
+
+fn is_password(hash: &PasswordHash, password: &[u8]) -> bool {
+    let rounds = NonZeroU32::new(hash.rounds);
+    rounds.is_some_and(|rounds| {
+        verify(PBKDF2_HMAC_SHA256, rounds, &hash.salt, password, &hash.key).is_ok()
+    })
+}
+
+/// A user without its password, and with the rights that a peer has too.
+fn shared_part(map: &ClusterMap, user: &User, who: &Identity) -> Option<User> {
+    let roles = Access { read: who.permits(Role::Read), write: who.permits(Role::Write) };
+    let rights = if who.permits(Role::Admin) {
+        user.rights.clone()
+    } else {
+        user.rights.within(roles, limits(map, who))?
+    };
+    Some(User { rights, password: None })
+}
+
+fn visible(
+    map: &ClusterMap,
+    definition: &Arc<Definition>,
+    who: &Identity,
+) -> Option<Arc<Definition>> {
+    let may_read = |id| who.permits(Role::Read) && allows(map, who, id, Access::READ);
+    let is_visible = match &**definition {
+        Definition::User(user) => {
+            return Some(Arc::new(Definition::User(shared_part(map, user, who)?)));
+        }
+        Definition::Subscription(_) => who.permits(Role::Admin),
+        other => who.permits(Role::Admin) || other.database().is_some_and(may_read),
+    };
+    is_visible.then(|| Arc::clone(definition))
+}
+
+fn job_notices(map: &ClusterMap, now_ns: u64) -> Vec<Notice> {
+    let (mut oldest, mut queries, mut subscriptions) = (u64::MAX, Vec::new(), Vec::new());
+    for definition in &map.definitions {
+        let (id, name, at_ns, problems) = match &**definition {
+            Definition::Query(it) => (it.id, &it.name, it.at_ns, &mut queries),
+            Definition::Subscription(it) => (it.id, &it.name, it.at_ns, &mut subscriptions),
+            _ => continue,
+        };
+        let database = definition.database().filter(|id| !is_restoring(map, *id));
+        let Some(database) = database.and_then(|id| map.database(id)) else { continue };
+        oldest = oldest.min(at_ns);
+        let Some(progress) = map.runs.of(id) else { continue };
+        let has_dropped =
+            progress.dropped > 0 && now_ns.saturating_sub(progress.dropped_ns) < DROPPED_NS;
+        let dropped = has_dropped.then(|| format!("has dropped {} batches", progress.dropped));
+        let what = Vec::from_iter(
+            dropped.into_iter().chain(progress.error.iter().map(|why| format!("fails: {why}"))),
+        );
+        if !what.is_empty() {
+            problems.push(format!(
+                "{name:?} of database {:?} {}",
+                database.name,
+                what.join(", and ")
+            ));
+        }
+    }
+    let since = oldest.max(map.runs.turn.as_ref().map_or(0, |turn| turn.until_ns));
+    let unattended = (now_ns.saturating_sub(since) > UNATTENDED_NS).then(|| {
+        let detail = "no gateway runs the continuous queries and subscriptions; start one in a node with --gateway, or one \
+                      whose certificate has the role admin";
+        notice("no_runner", false, detail)
+    });
+    let first = |kind, what: &str, problems: &[String], advice: &str| {
+        let others = problems.len().checked_sub(1)?;
+        let others =
+            if others > 0 { format!(" ({others} more have problems)") } else { String::new() };
+        Some(notice(kind, false, format!("{what} {}{others}; {advice}", problems.first()?)))
+    };
+    let queries =
+        first("continuous_query", "the continuous query", &queries, "'quorate cq ls' shows all");
+    let subscriptions = first(
+        "subscription",
+        "the subscription",
+        &subscriptions,
+        "check its destination, or end it with DROP SUBSCRIPTION",
+    );
+    [unattended, queries, subscriptions].into_iter().flatten().collect()
+}

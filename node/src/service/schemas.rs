@@ -1,0 +1,187 @@
+//! Gives the policies of a database their own fields once it has several, and finds the fields that each one stores.
+//!
+//! An inventory has two steps. Each member first waits until the writes and hints from before the inventory are gone, and then
+//! searches its shards. Whatever a member accepts meanwhile is registered by [`crate::replica`].
+//!
+//! Invariant: no member searches before all have settled, so no hint can bring an unlisted field into a searched shard.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    sync::Arc,
+    time::Duration,
+};
+
+use quorate_protocol::{
+    change::{Change, NewField},
+    code::Code,
+    id::{DatabaseId, Epoch, FieldId, ShardId},
+    map::{ClusterMap, FieldInventory, PolicySchema},
+    message::{Failure, Notice, RaftRole},
+    restore::Unfinished,
+};
+use tokio::time::{Instant, sleep};
+
+use super::Core;
+use crate::{meta::SCHEMAS_MINOR, notice::notice, repair::rebuild::propose};
+
+/// Why a client before minor 4 is refused.
+pub(super) const OTHER_TYPES: &str = "a field has another type in this retention policy than in another one, which this client's version cannot handle; upgrade it";
+
+/// The pause between two looks while there is work.
+const PAUSE: Duration = Duration::from_secs(1);
+/// How long a new policy waits for the newest map.
+const CATCH_UP: Duration = Duration::from_secs(1);
+/// How long an inventory may take before it is a notice, in ns.
+const SLOW_NS: u64 = 300_000_000_000;
+
+/// The fields that were found in shards. A shard is searched again if its owners have changed.
+type Found = BTreeMap<(ShardId, Epoch), BTreeSet<FieldId>>;
+
+/// Runs for as long as the node does.
+pub(crate) async fn run(core: Arc<Core>) {
+    let (mut maps, mut found) = (core.cx.meta.watch(), Found::new());
+    loop {
+        let map = Arc::clone(&maps.borrow_and_update());
+        if unseparated(&map).next().is_none() && inventories(&map).next().is_none() {
+            found.clear();
+            if maps.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        if let Err(failure) = core.advance_schemas(&map, &mut found).await {
+            tracing::debug!(why = failure.detail, "the fields of a policy are not separated yet");
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// The databases that have several policies, of which some lack their own list.
+fn unseparated(map: &ClusterMap) -> impl Iterator<Item = DatabaseId> {
+    let several =
+        map.databases.iter().filter(|it| it.policies.len() > 1 && Unfinished::of(it).is_none());
+    several
+        .filter(|it| it.policies.iter().any(|policy| map.policy_schema(policy.id).is_none()))
+        .map(|it| it.id)
+}
+
+fn inventories(map: &ClusterMap) -> impl Iterator<Item = (&PolicySchema, &FieldInventory)> {
+    map.schemas.iter().filter_map(|schema| Some((&**schema, schema.inventory.as_ref()?)))
+}
+
+impl Core {
+    /// Separates the schemas of a database before it gets another policy, which then needs no inventory.
+    pub(super) async fn separate_schemas_before(
+        &self,
+        change: &Change,
+        deadline: Instant,
+    ) -> Result<(), Failure> {
+        let Change::CreatePolicy { database, policy, .. } = change else { return Ok(()) };
+        if self.cx.meta.map().database_named(database).is_none() {
+            // This node may not have heard of a new database yet. Otherwise the state machine refuses the policy.
+            let _ = self.catch_up(deadline.min(Instant::now() + CATCH_UP)).await;
+        }
+        let map = self.cx.meta.map();
+        let known =
+            map.database_named(database).filter(|it| it.policy_named(Some(&policy.name)).is_none());
+        let Some(known) = known.filter(|it| map.policy_schema(it.default_policy).is_none()) else {
+            return Ok(());
+        };
+        if !self.cx.meta.all_speak(&map, SCHEMAS_MINOR) {
+            return Ok(());
+        }
+        match propose(&self.cx, Change::SeparateSchemas { database: known.id }).await {
+            Err(failure) if failure.code != Code::Unsupported => Err(failure),
+            _ => Ok(()),
+        }
+    }
+
+    async fn advance_schemas(&self, map: &ClusterMap, found: &mut Found) -> Result<(), Failure> {
+        let (cx, node) = (&self.cx, self.cx.node);
+        if cx.meta.role() == RaftRole::Leader && cx.meta.all_speak(map, SCHEMAS_MINOR) {
+            for database in Vec::from_iter(unseparated(map)) {
+                propose(cx, Change::SeparateSchemas { database }).await?;
+            }
+        }
+        for (schema, inventory) in Vec::from_iter(inventories(map).filter(|_| !cx.has_left(node))) {
+            let (policy, epochs) = (schema.policy, map.searched_epochs(schema.policy, inventory));
+            let has_searched = |node| inventory.searched.contains(&(node, epochs));
+            // If the last missing member has left, another report must end the inventory.
+            let is_due = !has_searched(node) || map.active_nodes().all(|it| has_searched(it.id));
+            if !inventory.settled.contains(&node) {
+                self.repairs.fence(inventory.index).await?;
+                if self.handoff.totals().pending == 0 {
+                    propose(cx, Change::ReportInventory { node, policy, searched: None }).await?;
+                }
+            } else if is_due && map.active_nodes().all(|it| inventory.settled.contains(&it.id)) {
+                self.register_stored(map, (schema, inventory), found).await?;
+                propose(cx, Change::ReportInventory { node, policy, searched: Some(epochs) })
+                    .await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches this node's shards of a policy, also those that it no longer owns, and registers their fields.
+    async fn register_stored(
+        &self,
+        map: &ClusterMap,
+        (schema, inventory): (&PolicySchema, &FieldInventory),
+        found: &mut Found,
+    ) -> Result<(), Failure> {
+        let (held, mut stored) = (BTreeSet::from_iter(self.shards.shards()), BTreeSet::new());
+        let older = map
+            .shards()
+            .filter(|it| it.policy.id == schema.policy && it.group.id < inventory.next_group);
+        let older = Vec::from_iter(older.map(|it| (it.shard.id, it.shard.epoch)));
+        for key in older.into_iter().filter(|(shard, _)| held.contains(shard)) {
+            if let Entry::Vacant(entry) = found.entry(key) {
+                let fields = self.shards.stored_fields(key.0).await;
+                entry.insert(fields.map_err(|error| self.replicas.shard_failure(&error))?);
+            }
+            stored.extend(found.get(&key).into_iter().flatten().copied());
+        }
+        // The search may have taken long, and a field that was dropped meanwhile must not return.
+        let map = self.cx.meta.map();
+        let (Some(database), Some(own)) =
+            (map.database(schema.database), map.policy_schema(schema.policy))
+        else {
+            return Ok(());
+        };
+        let unlisted = database.schema().fields().filter(|(measurement, field)| {
+            stored.contains(&field.id) && own.schema().field(measurement, &field.name).is_none()
+        });
+        let fields = unlisted.map(|(name, field)| NewField {
+            measurement: name.clone(),
+            field: field.name.clone(),
+            kind: field.kind,
+        });
+        let fields = Vec::from_iter(fields);
+        self.replicas.register_fields((schema.database, schema.policy), fields).await.map(drop)
+    }
+
+    /// Reports an inventory that takes long, with the members that it waits for. Only the leader does, so that it shows once.
+    pub(crate) fn inventory_notice(&self) -> Option<Notice> {
+        let (map, now) = (self.cx.meta.map(), self.cx.clocks.now());
+        let (schema, inventory) = inventories(&map)
+            .find(|(_, inventory)| now.saturating_sub(inventory.at_ns) > SLOW_NS)?;
+        let epochs = map.searched_epochs(schema.policy, inventory);
+        let unsettled = map.active_nodes().find(|it| !inventory.settled.contains(&it.id));
+        let waits = match unsettled {
+            Some(node) => format!(
+                "node {} to run and to deliver its hints; 'quorate hints ls' shows them",
+                node.name
+            ),
+            None => {
+                let node =
+                    map.active_nodes().find(|it| !inventory.searched.contains(&(it.id, epochs)))?;
+                format!("node {} to read its shards once; start it if it is down", node.name)
+            }
+        };
+        let name = &map.database(schema.database)?.name;
+        let detail = format!(
+            "the policies of database {name:?} still share their fields and types. Separating them waits for {waits}"
+        );
+        (self.cx.meta.role() == RaftRole::Leader).then(|| notice("field_inventory", false, detail))
+    }
+}

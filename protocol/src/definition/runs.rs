@@ -1,0 +1,86 @@
+//! Which gateway runs the continuous queries and subscriptions, and how far they are.
+//!
+//! Invariant: only the gateway that has the turn records progress.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+
+use super::{ContinuousQuery, Definition};
+
+/// The state of all continuous queries and subscriptions.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Runs {
+    /// The latest turn, which may be over.
+    pub turn: Option<Turn>,
+    /// Ascending by id.
+    pub progress: Vec<Progress>,
+}
+
+/// The right of one gateway to run them.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Turn {
+    /// The number that the gateway has drawn at its start.
+    pub runner: u128,
+    /// What people call the gateway.
+    pub name: String,
+    /// From when another gateway may take the turn, in ns since the Unix epoch.
+    pub until_ns: u64,
+}
+
+/// How one continuous query or subscription is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// The query or the subscription.
+    pub id: u64,
+    /// When the first run that has not succeeded is due, in ns since the Unix epoch.
+    pub due: i64,
+    /// The id of a backfill, and the time up to which it is done.
+    pub backfilled: Option<(u64, i64)>,
+    /// Why it is failing, if it is.
+    pub error: Option<String>,
+    /// The batches that a subscription has dropped.
+    pub dropped: u64,
+    /// When it last dropped one, in ns since the Unix epoch.
+    pub dropped_ns: u64,
+}
+
+impl Progress {
+    /// The longest error that is stored, in bytes.
+    pub const MAX_ERROR: usize = 400;
+}
+
+impl Runs {
+    /// The record of a query or a subscription, if it has one yet.
+    #[must_use]
+    pub fn of(&self, id: u64) -> Option<&Progress> {
+        self.progress.get(self.progress.binary_search_by_key(&id, |it| it.id).ok()?)
+    }
+
+    /// The turn, if it has not ended at this time.
+    #[must_use]
+    pub fn turn_at(&self, now_ns: u64) -> Option<&Turn> {
+        self.turn.as_ref().filter(|turn| now_ns < turn.until_ns)
+    }
+
+    /// When the first run of a query is due that has not succeeded.
+    #[must_use]
+    pub fn due(&self, query: &ContinuousQuery) -> i64 {
+        self.of(query.id).map_or(query.due, |it| it.due.max(query.due))
+    }
+
+    /// The time up to which the backfill of a query is done, if it has one.
+    #[must_use]
+    pub fn backfilled(&self, query: &ContinuousQuery) -> Option<i64> {
+        let (backfill, done) = (query.backfill?, self.of(query.id).and_then(|it| it.backfilled));
+        Some(done.filter(|(id, _)| *id == backfill.id).map_or(backfill.from, |(_, time)| time))
+    }
+
+    /// A definition as a backup keeps it: a query then begins where it is now.
+    #[must_use]
+    pub fn resumable(&self, definition: &Arc<Definition>) -> Arc<Definition> {
+        let Some(query) = definition.as_query() else { return Arc::clone(definition) };
+        let query = ContinuousQuery { due: self.due(query), backfill: None, ..query.clone() };
+        Arc::new(Definition::Query(query))
+    }
+}

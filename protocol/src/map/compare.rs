@@ -1,0 +1,185 @@
+//! Finds the [`MapDelta`] between two maps.
+//!
+//! Invariant: parts that both maps share are skipped, so the work is as large as the difference.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::{
+    ClusterMap, Database, Field, MapChange, MapDelta, Measurement, Policy, PolicySchema,
+    differences::{Differences, groups},
+};
+use crate::{
+    definition::Definition,
+    deletion::Deletions,
+    id::{DatabaseId, DeletionId, FieldId},
+};
+
+impl MapDelta {
+    /// What makes `new` of `old`. Nodes are never removed from a map.
+    #[must_use]
+    pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
+        let mut changes = Vec::new();
+        if (old.cluster, &old.name) != (new.cluster, &new.name) {
+            changes.push(MapChange::Cluster { cluster: new.cluster, name: new.name.clone() });
+        }
+        let nodes = new.nodes.iter().filter(|node| old.node(node.id) != Some(node));
+        changes.extend(nodes.cloned().map(MapChange::Node));
+        let databases = Differences::of(&old.databases, &new.databases, |database| database.id);
+        changes.extend(databases.gone.iter().map(|gone| MapChange::DatabaseGone(gone.id)));
+        for (old, new) in databases.changed {
+            database(old, new, &mut changes);
+        }
+        let grants = Differences::of(&old.grants, &new.grants, |grants| grants.client.clone());
+        changes.extend(grants.gone.iter().map(|it| MapChange::GrantsGone(it.client.clone())));
+        let changed = grants.changed.into_iter().map(|(_, new)| new.as_ref().clone());
+        changes.extend(changed.map(MapChange::Grants));
+        let not_whole = Differences::of(&old.not_whole, &new.not_whole, |known| known.shard);
+        changes.extend(not_whole.gone.iter().map(|gone| MapChange::WholeAgain(gone.shard)));
+        let changed = not_whole.changed.into_iter().map(|(_, new)| new.as_ref().clone());
+        changes.extend(changed.map(MapChange::NotWhole));
+        let tokens = Differences::of(&old.tokens, &new.tokens, |token| token.name.clone());
+        changes.extend(tokens.gone.iter().map(|gone| MapChange::TokenGone(gone.name.clone())));
+        let changed = tokens.changed.into_iter().map(|(_, new)| new.as_ref().clone());
+        changes.extend(changed.map(MapChange::Token));
+        let sets = Differences::of(&old.deletions, &new.deletions, |set| set.database());
+        for gone in sets.gone {
+            deletions(Some(gone), &Deletions::new(gone.database()), &mut changes);
+        }
+        for (old, new) in sets.changed {
+            deletions(old, new, &mut changes);
+        }
+        let moves = Differences::of(&old.moves, &new.moves, |known| known.shard);
+        changes.extend(moves.gone.iter().map(|gone| MapChange::MoveGone(gone.shard)));
+        changes.extend(moves.changed.into_iter().map(|(_, new)| MapChange::Move(**new)));
+        if old.wishes != new.wishes {
+            changes.push(MapChange::Wishes(new.wishes.as_ref().clone()));
+        }
+        schemas(&old.schemas, &new.schemas, &mut changes);
+        let defined = Differences::of(&old.definitions, &new.definitions, |it| it.key());
+        changes.extend(defined.gone.iter().map(|gone| MapChange::DefinitionGone(gone.key())));
+        let changed = defined.changed.into_iter().map(|(_, new)| Box::new(Definition::clone(new)));
+        changes.extend(changed.map(MapChange::Definition));
+        changes.extend((old.runs != new.runs).then(|| MapChange::Runs(Arc::clone(&new.runs))));
+        changes
+            .extend((new.allows_all_names && !old.allows_all_names).then_some(MapChange::AllNames));
+        Self { from: old.index, index: new.index, next: new.next, changes }
+    }
+
+    /// The delta that gives a whole map its schemas, which its encoding leaves out. `None` if it has none.
+    #[must_use]
+    pub fn of_schemas(map: &ClusterMap) -> Option<Self> {
+        let mut changes = Vec::new();
+        schemas(&[], &map.schemas, &mut changes);
+        (!changes.is_empty()).then_some(Self {
+            from: map.index,
+            index: map.index,
+            next: map.next,
+            changes,
+        })
+    }
+}
+
+fn database(old: Option<&Arc<Database>>, new: &Database, changes: &mut Vec<MapChange>) {
+    let id = new.id;
+    let head = |database: &Database| (database.name.clone(), database.default_policy);
+    if old.map(|old| head(old)) != Some(head(new)) {
+        let (name, default_policy) = head(new);
+        changes.push(MapChange::Database { id, name, default_policy });
+    }
+    let known = old.map_or(&[][..], |old| &old.policies[..]);
+    let policies = Differences::of(known, &new.policies, |policy| policy.id);
+    let gone = policies.gone.iter();
+    changes.extend(gone.map(|gone| MapChange::PolicyGone { database: id, policy: gone.id }));
+    for (old, new) in policies.changed {
+        policy(id, old, new, changes);
+    }
+    let known = old.map_or(&[][..], |old| &old.measurements[..]);
+    let gone = |measurement, fields| MapChange::FieldsGone { database: id, measurement, fields };
+    let added = |measurement, fields| MapChange::Fields { database: id, measurement, fields };
+    fields(known, &new.measurements, (gone, added), changes);
+}
+
+fn schemas(old: &[Arc<PolicySchema>], new: &[Arc<PolicySchema>], changes: &mut Vec<MapChange>) {
+    let schemas = Differences::of(old, new, |schema| schema.policy);
+    let gone = schemas.gone.iter();
+    changes
+        .extend(gone.map(|it| MapChange::SchemaGone { database: it.database, policy: it.policy }));
+    for (old, new) in schemas.changed {
+        let (head, database, policy) = (new.without_fields(), new.database, new.policy);
+        if old.is_none_or(|old| old.without_fields() != head) {
+            changes.push(MapChange::Schema(head));
+        }
+        let gone = |measurement, fields| MapChange::PolicyFieldsGone {
+            database,
+            policy,
+            measurement,
+            fields,
+        };
+        let added =
+            |measurement, fields| MapChange::PolicyFields { database, policy, measurement, fields };
+        fields(
+            old.map_or(&[][..], |old| &old.measurements[..]),
+            &new.measurements,
+            (gone, added),
+            changes,
+        );
+    }
+}
+
+/// Adds a change for each measurement that has lost fields, and then one for each that has got some.
+fn fields(
+    old: &[Arc<Measurement>],
+    new: &[Arc<Measurement>],
+    (removed, added): (
+        impl Fn(Bytes, Vec<FieldId>) -> MapChange,
+        impl Fn(Bytes, Vec<Field>) -> MapChange,
+    ),
+    changes: &mut Vec<MapChange>,
+) {
+    let measurements = Differences::of(old, new, |known| known.name.clone());
+    let gone = measurements.gone.into_iter().map(|old| (old, None));
+    let changed = measurements.changed.iter().filter_map(|(old, new)| Some(((*old)?, Some(*new))));
+    for (old, new) in gone.chain(changed) {
+        let stays = |field: &&Field| new.and_then(|new| new.field(&field.name)) == Some(field);
+        let fields: Vec<_> = old.fields.iter().filter(|it| !stays(it)).map(|it| it.id).collect();
+        changes.extend((!fields.is_empty()).then(|| removed(old.name.clone(), fields)));
+    }
+    for (old, new) in measurements.changed {
+        let known = |field: &&Field| old.and_then(|old| old.field(&field.name)) == Some(field);
+        let fields: Vec<Field> = new.fields.iter().filter(|field| !known(field)).cloned().collect();
+        changes.extend((!fields.is_empty()).then(|| added(new.name.clone(), fields)));
+    }
+}
+
+/// A record never changes, so its id stands for it.
+fn deletions(old: Option<&Arc<Deletions>>, new: &Deletions, changes: &mut Vec<MapChange>) {
+    let none = Deletions::default();
+    let old = old.map_or(&none, Arc::as_ref);
+    changes.extend(new.missing_in(old).map(|it| MapChange::Deletion(Box::new(it.clone()))));
+    let gone: Vec<DeletionId> = old.missing_in(new).map(|it| it.id).collect();
+    if !gone.is_empty() {
+        changes.push(MapChange::DeletionsGone { database: new.database(), deletions: gone });
+    }
+}
+
+fn policy(
+    database: DatabaseId,
+    old: Option<&Arc<Policy>>,
+    new: &Policy,
+    changes: &mut Vec<MapChange>,
+) {
+    let bare = new.without_groups();
+    if old.map(|old| old.without_groups()) != Some(bare.clone()) {
+        changes.push(MapChange::Policy { database, policy: bare });
+    }
+    let policy = new.id;
+    let groups = groups(old, new);
+    if !groups.gone.is_empty() {
+        let groups = groups.gone.iter().map(|gone| gone.id).collect();
+        changes.push(MapChange::GroupsGone { database, policy, groups });
+    }
+    let changed = groups.changed.into_iter().map(|(_, group)| Arc::clone(group));
+    changes.extend(changed.map(|group| MapChange::Group { database, policy, group }));
+}

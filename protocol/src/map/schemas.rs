@@ -1,0 +1,177 @@
+//! The fields of each retention policy.
+//!
+//! A database lists the first id and type of every field name, which is all that clients before minor 4 know. While it has
+//! one policy, that list is also the policy's. With a second policy, each gets a [`PolicySchema`].
+//!
+//! Invariants: within a database, one name and type have one id, and the database lists every name of its policies. While
+//! a policy's stored fields are in an [inventory](FieldInventory), the database's list counts for it.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{ClusterMap, Database, Field, Measurement};
+use crate::id::{DatabaseId, FieldId, GroupId, MetaIndex, NodeId, PolicyId};
+
+/// The measurements and fields that count in some place.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Schema<'a> {
+    /// Sorted by name.
+    pub measurements: &'a [Arc<Measurement>],
+}
+
+impl<'a> Schema<'a> {
+    /// The measurement with this unescaped name.
+    #[must_use]
+    pub fn measurement(self, name: &[u8]) -> Option<&'a Measurement> {
+        let at = self.measurements.binary_search_by(|it| it.name.as_ref().cmp(name)).ok()?;
+        self.measurements.get(at).map(AsRef::as_ref)
+    }
+
+    /// The field with these unescaped names.
+    #[must_use]
+    pub fn field(self, measurement: &[u8], field: &[u8]) -> Option<&'a Field> {
+        self.measurement(measurement)?.field(field)
+    }
+
+    /// Every field, with the name of its measurement.
+    pub fn fields(self) -> impl Iterator<Item = (&'a Bytes, &'a Field)> {
+        let measurements = self.measurements.iter();
+        measurements.flat_map(|it| it.fields.iter().map(move |field| (&it.name, field)))
+    }
+}
+
+/// The fields of one policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicySchema {
+    /// Its database.
+    pub database: DatabaseId,
+    /// The policy.
+    pub policy: PolicyId,
+    /// Whether some name has another type here than in the database's list.
+    pub has_other_types: bool,
+    /// The search for the fields that the policy had before it got this list, until that has ended.
+    pub inventory: Option<FieldInventory>,
+    /// Sorted by name.
+    pub measurements: Vec<Arc<Measurement>>,
+}
+
+/// How far the members are in reporting the fields that they store of a policy.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FieldInventory {
+    /// The command that began it. From there on, nodes register every field that they accept.
+    pub index: MetaIndex,
+    /// When it began, in ns since the Unix epoch.
+    pub at_ns: u64,
+    /// The first group that was created after that command. Only earlier ones are searched.
+    pub next_group: GroupId,
+    /// The members that have finished their earlier writes and delivered their hints.
+    pub settled: Vec<NodeId>,
+    /// The members that have registered their fields, each with the [`ClusterMap::searched_epochs`] of its search.
+    pub searched: Vec<(NodeId, u64)>,
+}
+
+impl PolicySchema {
+    /// The fields that are known so far.
+    #[must_use]
+    pub fn schema(&self) -> Schema<'_> {
+        Schema { measurements: &self.measurements }
+    }
+
+    /// Everything but the fields.
+    #[must_use]
+    pub fn without_fields(&self) -> Self {
+        Self { inventory: self.inventory.clone(), measurements: Vec::new(), ..*self }
+    }
+}
+
+impl Database {
+    /// The first id and type of each field name, in any policy. [`ClusterMap::schema`] has those of one policy.
+    #[must_use]
+    pub fn schema(&self) -> Schema<'_> {
+        Schema { measurements: &self.measurements }
+    }
+}
+
+impl ClusterMap {
+    /// The fields of a policy of this database.
+    #[must_use]
+    pub fn schema<'a>(&'a self, database: &'a Database, policy: PolicyId) -> Schema<'a> {
+        self.complete_schema(policy).map_or_else(|| database.schema(), PolicySchema::schema)
+    }
+
+    /// The fields of the policy with this name, or of the default one.
+    #[must_use]
+    pub fn schema_named(&self, database: &str, policy: Option<&str>) -> Option<Schema<'_>> {
+        let database = self.database_named(database)?;
+        Some(self.schema(database, database.policy_named(policy)?.id))
+    }
+
+    /// The policy's own list, if it has one.
+    #[must_use]
+    pub fn policy_schema(&self, policy: PolicyId) -> Option<&PolicySchema> {
+        super::find(&self.schemas, |it| it.policy, policy).map(AsRef::as_ref)
+    }
+
+    /// The policy's own list, to be changed: no other map sees it.
+    pub fn policy_schema_mut(&mut self, policy: PolicyId) -> Option<&mut PolicySchema> {
+        super::find_mut(&mut self.schemas, |it| it.policy, policy)
+    }
+
+    /// The policy's own list, if that has all of its fields.
+    #[must_use]
+    pub fn complete_schema(&self, policy: PolicyId) -> Option<&PolicySchema> {
+        self.policy_schema(policy).filter(|it| it.inventory.is_none())
+    }
+
+    /// Every list of a database: its own, and those of its policies.
+    pub fn schemas_of<'a>(&'a self, database: &'a Database) -> impl Iterator<Item = Schema<'a>> {
+        let own = database.policies.iter().filter_map(|policy| self.policy_schema(policy.id));
+        [database.schema()].into_iter().chain(own.map(PolicySchema::schema))
+    }
+
+    /// Whether two maps have the same databases, policies, groups and fields.
+    #[must_use]
+    pub fn has_same_databases(&self, other: &Self) -> bool {
+        self.databases == other.databases && self.schemas == other.schemas
+    }
+
+    /// A number that changes whenever a shard that an inventory searches gets other owners. Rows may then have moved from a
+    /// member that has not searched yet to one that has.
+    #[must_use]
+    pub fn searched_epochs(&self, policy: PolicyId, inventory: &FieldInventory) -> u64 {
+        let groups = self.policies().filter(|it| it.id == policy).flat_map(|it| &it.groups);
+        let shards = groups.filter(|it| it.id < inventory.next_group).flat_map(|it| &it.shards);
+        let epochs = Vec::from_iter(shards.map(|shard| (shard.id, shard.epoch)));
+        crate::hash::series_hash(&postcard::to_allocvec(&epochs).unwrap_or_default())
+    }
+}
+
+/// Adds fields to a sorted list of measurements, each in the place of one with the same name.
+pub fn add_fields(list: &mut Vec<Arc<Measurement>>, measurement: &Bytes, fields: &[Field]) {
+    let at = list.partition_point(|known| known.name < *measurement);
+    if list.get(at).is_none_or(|known| known.name != *measurement) {
+        list.insert(at, Arc::new(Measurement { name: measurement.clone(), fields: Vec::new() }));
+    }
+    // The entry existed, or was just created.
+    let Some(known) = list.get_mut(at) else { return };
+    let known = &mut Arc::make_mut(known).fields;
+    for field in fields {
+        super::delta::put(known, field.clone(), |known| known.name.clone());
+    }
+}
+
+/// Removes fields from a measurement of a list, and the measurement if it has no others.
+pub(super) fn remove_fields(
+    list: &mut Vec<Arc<Measurement>>,
+    measurement: &[u8],
+    fields: &[FieldId],
+) {
+    list.retain_mut(|known| {
+        if known.name == measurement {
+            Arc::make_mut(known).fields.retain(|field| !fields.contains(&field.id));
+        }
+        !known.fields.is_empty()
+    });
+}
