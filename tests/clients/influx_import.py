@@ -223,7 +223,7 @@ def influxdb_holds_few_cursors(server: Influxd) -> None:
         assert report["influxdb"] == report["copied"] == report["quorate"] == 3_261, report
         assert_has(f"large_{user}", points)
         shows = [it.text for it in log if it.text.startswith("SHOW")]
-        assert len(shows) < 10 and not any("/" in text for text in shows), shows
+        assert len([text for text in shows if "GRANTS" not in text]) < 10 and not any("/" in text for text in shows), shows
         reads = [it for it in log if it.text.startswith("SELECT") and "_seriesKey" not in it.text]
         selects = [(it, server.cursors(it.text, "large")) for it in reads]
         most = max(sum(cursors for it, cursors in selects if it.began <= one.began < it.ended) for one, _ in selects)

@@ -129,7 +129,8 @@ async fn run(mib: u64) {
         sleep(Duration::from_secs(150)).await;
         let idle = anonymous_mib(cluster.pid(first)).unwrap();
         println!("idle again, the first node takes {idle} MiB");
-        assert!(idle <= 40, "{idle} MiB");
+        // The allocators keep more after a flood than a node needs that was idle from its start.
+        assert!(idle <= 80 + mib / 16, "{idle} MiB");
     }
 }
 

@@ -256,7 +256,7 @@ impl Session {
 fn explain(error: Error, had_rows: bool) -> Fail {
     let advice = match &error {
         Error::DatabaseNotFound(_) => Some("SHOW DATABASES lists them"),
-        Error::Statement(text) if text == "database name required" => Some(script::NAME_A_DATABASE),
+        Error::NoDatabase => Some(script::NAME_A_DATABASE),
         Error::PolicyNotFound(_) => Some("SHOW RETENTION POLICIES lists them"),
         Error::Limit { .. } => Some("--set changes the limit"),
         _ => None,
